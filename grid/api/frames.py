@@ -8,7 +8,7 @@ bytes. Every length is checked against its bound before memory is taken.
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Any, TypeAlias
 
 from grid import msgpack
@@ -35,6 +35,14 @@ def encode(message: Any, body_length: int = 0) -> bytes:
     header = _encoder.encode(message)
     check(len(header), body_length)
     return PREFIX.pack(len(header), body_length) + header
+
+
+def size_of(buffers: Iterable[Buffer]) -> int:
+    """Return how many bytes the buffers have together."""
+    size = 0
+    for buffer in buffers:
+        size += len(buffer) if type(buffer) is bytes else memoryview(buffer).nbytes
+    return size
 
 
 def check(header_length: int, body_length: int) -> None:

@@ -56,9 +56,9 @@ class Reclaimer:
     def _wanting(self) -> bool:
         runner = self._scheduler.runner
         slots = runner.slots
-        if slots.draining or not runner.quiet or slots.free <= 0:
+        if self._scheduler.unsettled <= runner.in_hand:  # all that is left runs here already
             return False
-        return self._scheduler.unsettled > runner.in_hand  # else all that is left runs here already
+        return not slots.draining and runner.quiet and slots.free > 0
 
     async def run(self) -> None:
         """Ask while there is room, until cancelled."""

@@ -132,7 +132,7 @@ class TaskRunner:
     @property
     def busy(self) -> int:
         """How many slots it uses."""
-        return sum(worker.slots for worker in self.workers)
+        return sum([worker.slots for worker in self.workers if worker.bundles])
 
     @property
     def memory_bytes(self) -> int:

@@ -98,12 +98,12 @@ class Slots:
             tell()
 
     def _share(self) -> None:
-        if self.draining:
-            return
         waiting = [runner for runner in self.runners if runner.queue]
+        if self.draining or not waiting:
+            return
         free = self.free
         while free > 0 and waiting:
-            runner = min(waiting, key=lambda each: each.busy)
+            runner = min(waiting, key=lambda each: each.busy) if len(waiting) > 1 else waiting[0]
             used = _guarded(runner, runner.feed, free)
             if used > 0:
                 self.runners.remove(runner)

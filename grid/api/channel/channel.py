@@ -10,7 +10,6 @@ Rules this file keeps:
 from __future__ import annotations
 
 import contextlib
-import io
 import select
 import socket
 import threading
@@ -27,17 +26,6 @@ class ChannelClosed(ConnectionError):
     """The other end closed the channel or died."""
 
 
-class _Incoming(socket.SocketIO):
-    """Counts what arrives, for a buffer doesn't tell whether it holds anything."""
-
-    received = 0
-
-    def readinto(self, buffer: Any) -> int | None:
-        count = super().readinto(buffer)
-        self.received += count or 0
-        return count
-
-
 class Channel:
     """Frames over a connected stream socket, which it owns. `decoder` is for what arrives."""
 
@@ -45,9 +33,7 @@ class Channel:
         sock.setblocking(True)
         self._socket = sock
         self._decoder = decoder
-        self._incoming = _Incoming(sock, "rb")
-        self._buffered = io.BufferedReader(self._incoming, RECEIVE_BYTES)  # it fills large bodies in place
-        self._taken = 0
+        self._buffer = bytearray()  # what has arrived and is not taken yet
         self._send_lock = threading.Lock()
         self._receive_lock = threading.Lock()
         self._closed = False
@@ -58,7 +44,7 @@ class Channel:
 
     def send(self, message: Any, *buffers: frames.Buffer) -> None:
         """Send one frame, whose body is the buffers one after the other. Raises ChannelClosed."""
-        length = sum(memoryview(buffer).nbytes for buffer in buffers)
+        length = frames.size_of(buffers)
         parts = [frames.encode(message, length), *buffers]
         if length < RECEIVE_BYTES:  # else the copy costs more than the calls
             parts = [b"".join(parts)]
@@ -71,7 +57,7 @@ class Channel:
 
     def ready(self, timeout_s: float | None = 0.0, also: socket.socket | None = None) -> bool:
         """Wait until there is something to receive, `timeout_s` has passed, or `also` has data."""
-        if self._incoming.received > self._taken:
+        if self._buffer:
             return True
         try:
             wanted = [self._socket] if also is None else [self._socket, also]
@@ -82,23 +68,40 @@ class Channel:
     def receive(self) -> tuple[Any, bytearray]:
         """Wait for one frame. Raises ChannelClosed at the end of the stream, FrameError."""
         with self._receive_lock:
-            header_length, body_length = frames.PREFIX.unpack(self._take(frames.PREFIX.size))
-            frames.check(header_length, body_length)
-            header, body = self._take(header_length), self._take(body_length)
+            buffer, start = self._buffer, frames.PREFIX.size
+            try:
+                while len(buffer) < start:
+                    self._read()
+                header_length, body_length = frames.PREFIX.unpack_from(buffer)
+                frames.check(header_length, body_length)
+                middle = start + header_length
+                while len(buffer) < middle:
+                    self._read()
+                header, body = buffer[start:middle], buffer[middle : middle + body_length]
+                del buffer[: middle + body_length]
+                if len(body) < body_length:
+                    body = self._complete(body, body_length)
+            except (OSError, EOFError) as error:
+                raise ChannelClosed("the grid's peer closed the channel") from error
         try:
             return self._decoder.decode(header), body
         except ValueError as error:
             raise frames.FrameError(f"not a message: {error}") from None
 
-    def _take(self, size: int) -> bytearray:
-        data = bytearray(size)
-        try:
-            if size and self._buffered.readinto(data) != size:
+    def _read(self) -> None:
+        if not (data := self._socket.recv(RECEIVE_BYTES)):
+            raise EOFError
+        self._buffer += data
+
+    def _complete(self, begun: bytearray, size: int) -> bytearray:
+        """Return a body whose rest is read in place, as it may be large."""
+        body, at = bytearray(size), len(begun)
+        body[:at] = begun
+        while at < size:
+            if not (count := self._socket.recv_into(memoryview(body)[at:])):
                 raise EOFError
-        except (OSError, ValueError, EOFError) as error:
-            raise ChannelClosed("the grid's peer closed the channel") from error
-        self._taken += size
-        return data
+            at += count
+        return body
 
     def close(self) -> None:
         """Close the socket; a thread blocked in `receive` gets ChannelClosed. Idempotent."""

@@ -4,11 +4,37 @@ from __future__ import annotations
 
 import concurrent.futures
 import itertools
-from typing import Any
+import threading
+from typing import TYPE_CHECKING, Any
 
 from grid.api import prints
 
+if TYPE_CHECKING:
+    _RLock = threading.Condition
+else:
+    from _thread import RLock as _RLock
+
 _settled = itertools.count()
+
+
+class _LazyCondition(_RLock):
+    """A condition that is only a lock until a thread waits on it, which few futures ever see.
+
+    A `threading.Condition` is eight objects for the garbage collector, and is entered through
+    Python code: that was a third of what a trivial call cost its script.
+    """
+
+    _real: threading.Condition | None = None
+    wait_for = threading.Condition.wait_for
+
+    def wait(self, timeout: float | None = None) -> bool:
+        if self._real is None:
+            self._real = threading.Condition(self)  # type: ignore[arg-type]
+        return self._real.wait(timeout)
+
+    def notify_all(self) -> None:
+        if self._real is not None:
+            self._real.notify_all()
 
 
 class OrderedFuture(concurrent.futures.Future[Any]):
@@ -18,6 +44,15 @@ class OrderedFuture(concurrent.futures.Future[Any]):
     """Its place among this process's futures that are done; -1: it is not."""
     call = -1
     """Its number among this process's calls."""
+
+    def __init__(self) -> None:
+        # As Future.__init__, but for the condition. A test compares the two.
+        self._condition = _LazyCondition()
+        self._state = "PENDING"
+        self._result = None
+        self._exception = None
+        self._waiters = []
+        self._done_callbacks: list[Any] = []
 
     def __eq__(self, other: object) -> bool:
         return self is other

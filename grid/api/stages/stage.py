@@ -17,6 +17,7 @@ import os
 import time
 from collections import deque
 from collections.abc import Callable
+from itertools import chain
 from threading import Condition, RLock
 from typing import Any
 
@@ -113,12 +114,11 @@ class Stage(open_stages.Stage):
             return
         self._segments = []
         size, self._segment_bytes = self._segment_bytes, 0
-        parts = [part for segment in segments for part in segment[0]]
-        counts = tuple(segment[2] for segment in segments)
-        lengths = tuple(segment[1] for segment in segments)
+        buffers, lengths, counts, named = zip(*segments, strict=True) if segments else ((), (), (), ())
+        parts = [*chain.from_iterable(buffers)]
         refs: tuple[tuple[str, ...], ...] = ()
-        if self._function_refs or any(segment[3] for segment in segments):
-            refs = tuple((*self._function_refs, *segment[3]) for segment in segments)
+        if self._function_refs or any(named):
+            refs = tuple((*self._function_refs, *each) for each in named)
         first = self._flushed
         self._flushed += sum(counts)
         if final:

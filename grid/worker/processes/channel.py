@@ -66,7 +66,7 @@ class ChildChannel:
 
     def post(self, message: wire.ToChild, *bodies: wire.Buffer) -> None:
         """Send a frame without waiting; the caller bounds what is under way. Raises ChildGone."""
-        head = frames.encode(message, sum(memoryview(body).nbytes for body in bodies))
+        head = frames.encode(message, frames.size_of(bodies))
         if type(message) is wire.Run:
             self._stages[message.bundle] = message.stage
         if self.exited.is_set() or self._socket.fileno() < 0:
