@@ -6,6 +6,7 @@ Only the module of the command that was typed is imported: the time from Enter t
 from __future__ import annotations
 
 import os
+import signal
 import sys
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -57,7 +58,11 @@ def main(arguments: list[str] | None = None) -> int:
         return _version()
     name = "" if COMPLETING in os.environ else next((word for word in argv if not word.startswith("-")), "")
     try:
-        return _run(name, argv)
+        try:
+            return _run(name, argv)
+        finally:
+            if arguments is None:  # the program ends: one more Ctrl-C must not change its status
+                signal.signal(signal.SIGINT, signal.SIG_IGN)
     except KeyboardInterrupt:  # before there was a command to handle it
         return 130
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import Counter, deque
+from collections import Counter, defaultdict, deque
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any, cast
@@ -290,8 +290,10 @@ class Worker(FakeChild):
         world = self._world
         told, spent_s = run.lo, 0.0
         for index in range(run.lo, run.hi):
-            world.running[index] += 1
-            world.most = max(world.most, world.running[index])
+            running = world.running[index]
+            running.append(self._peer)
+            world.most = max(world.most, len(running))
+            world.most_helpers = max(world.most_helpers, len(running) - running.count(LEADER.id))
             began_s = trio.current_time()
             try:
                 each_s = world.cost_s(index) * world.factors.get(self._peer, 1.0)
@@ -300,7 +302,7 @@ class Worker(FakeChild):
                 while self._peer in world.stopped and not self.exited.is_set():
                     await world.changed.wait()
             finally:
-                world.running[index] -= 1
+                running.remove(self._peer)
             if self.exited.is_set():
                 return
             world.executed[index] += 1
@@ -342,9 +344,9 @@ class World:
         self.stopped: set[PeerId] = set()
         self.silent: set[PeerId] = set()
         self.changed = trio.Event()
-        self.running: Counter[int] = Counter()
+        self.running: defaultdict[int, list[PeerId]] = defaultdict(list)
         self.executed: Counter[int] = Counter()
-        self.most = 0
+        self.most = self.most_helpers = 0
         self.dropped: list[tuple[PeerId, Drop]] = []
         self.wires: dict[tuple[PeerId, PeerId], deque[Any]] = {}
         self.team = team = Team(nursery, folder, thieves=0, slots=slots)
@@ -462,7 +464,7 @@ async def test_paused_half_dead_and_slow_peers_do_not_hold_a_stage_up(
         nursery.start_soon(gone_bad, world)
         took_s = await world.run(TASKS, 60.0)
         assert took_s < 2 * ALONE_S / GOOD  # a thief may be waiting for a stopped peer's answer meanwhile
-        assert world.most == 2
+        assert world.most_helpers <= 2 <= world.most <= 3  # the leader also runs what two helpers are late with
         again = sum(count - 1 for count in world.executed.values() if count > 1)
         assert again <= TASKS // 10
         nursery.cancel_scope.cancel()
