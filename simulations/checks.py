@@ -78,9 +78,10 @@ class Checks:
 
     def released(self, job: str, host: str, fd: int, at: int, data: bytes) -> None:
         """A member made output bytes readable."""
-        if not self._scene.groups.is_final(bytes.fromhex(job), fd, at + len(data)):
-            self._scene.violation(f"{host} releases output up to byte {at + len(data)} of fd {fd} before it is committed")
-        known = self._jobs.get(job)
+        known, end = self._jobs.get(job), at + len(data)
+        if not self._scene.groups.is_final(bytes.fromhex(job), fd, end):
+            name = f"job {known.number}" if known is not None else "a new job"
+            self._scene.violation(f"{name}: {host} releases output up to byte {end} of fd {fd} before it is committed")
         if known is None:
             self._early.setdefault(job, []).append((host, fd, at, data))
         else:

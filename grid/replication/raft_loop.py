@@ -24,7 +24,7 @@ from grid.replication.batch import Batch
 from grid.replication.journal.journal import Journal
 from grid.replication.raft import effects as fx
 from grid.replication.raft.base import Role
-from grid.replication.raft.limits import ELECTION_S
+from grid.replication.raft.limits import ELECTION_S, ELECTION_SPREAD_S
 from grid.replication.raft.messages import NodeId, decode, encode
 from grid.replication.raft.raft import Raft
 
@@ -67,7 +67,7 @@ class RaftLoop:
         raft = self.raft
         if raft.role is Role.LEADER:
             return self._clock() < raft.quorum_until_s()
-        return raft.leader is not None and self._clock() < raft.leader_heard_s + 2 * ELECTION_S
+        return raft.leader is not None and self._clock() < raft.leader_heard_s + ELECTION_S + ELECTION_SPREAD_S
 
     def mail(self, sender: NodeId, data: bytes) -> None:
         """Take a message from another member. Raises CodecError.

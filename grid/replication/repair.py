@@ -29,6 +29,7 @@ from grid.protocol.errors import NotLeadingError
 from grid.protocol.messages import Enlist
 from grid.replication.client import ReplicaClient
 from grid.replication.placement import newcomers
+from grid.replication.raft.limits import ELECTION_S
 from grid.replication.raft.messages import Config, NodeId, config_of
 from grid.replication.state.events import Confirmed
 
@@ -36,11 +37,11 @@ if TYPE_CHECKING:
     from grid.replication.replica import Replica
     from grid.replication.state.job_state import Provisional
 
-SILENT_S: Final = 3.0
-"""More than two election timeouts: a pause of a disk or an interpreter is over by then."""
-LOST_S: Final = 1.5
-"""The same for a peer without a connection that makes no new one for an election timeout: its
-process is dead."""
+SILENT_S: Final = ELECTION_S + 1.0
+"""More than an election timeout: a pause of a disk or an interpreter is over by then."""
+LOST_S: Final = ELECTION_S + 0.3
+"""The same for a peer without a connection that makes no new one: its process is dead. Longer than
+a lease, or a leader that is cut off would drop the others and go on as if it were a majority."""
 UPKEEP_S: Final = 0.25
 """Between two looks at the group."""
 SHUN_S: Final = 10.0

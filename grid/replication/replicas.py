@@ -44,7 +44,7 @@ from grid.replication.store import ReplicaStore
 if TYPE_CHECKING:
     from grid.storage.blobs.disk import Disk
 
-FOUND_S: Final = 6.0
+FOUND_S: Final = 8.0
 """For a majority to have the founding on disk. Then it is tried once more, and at last alone."""
 REPLICAS_HELD_MAX: Final = 512
 """On one peer: each costs a file and some memory."""

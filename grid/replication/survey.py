@@ -16,7 +16,7 @@ from grid.protocol.messages import Surveyed
 from grid.replication.raft.messages import Config, NodeId
 
 RECOVERY_S: Final = 6.0
-"""Without a leader before a survey: several elections fail in that time only if there is no
+"""Without a leader before a survey: two elections fail in that time only if there is no
 majority."""
 NEWS_SLACK: Final = 3
 """Announcements of the parent that may be on their way when a branch is opened. Only one that is

@@ -15,7 +15,6 @@ from grid.replication.raft.messages import (
     NodeId,
     RaftMessage,
     RequestVote,
-    TimeoutNow,
     VoteReply,
 )
 
@@ -87,7 +86,6 @@ class Naive:
             if isinstance(message, AppendReply) and self.leads and message.ok:
                 self.match[sender] = max(self.match.get(sender, 0), message.index)
                 self._count()
-        assert not isinstance(message, TimeoutNow)
         return None
 
     def _append(self, sender: NodeId, message: AppendEntries, now_s: float) -> AppendReply:

@@ -72,8 +72,8 @@ def test_election_timeouts_are_random_in_a_fixed_interval() -> None:
         before = cluster.now_s = cluster[1].election_due_s
         cluster.tick(1)
         spans.append(cluster[1].election_due_s - before)
-    assert min(spans) >= 1.2
-    assert max(spans) < 2.4
+    assert min(spans) >= 2.0
+    assert max(spans) < 3.2
     assert max(spans) - min(spans) > 1.0
     assert len(set(spans)) == 200
 
@@ -237,7 +237,7 @@ def test_no_vote_while_a_leader_is_heard(pre: bool) -> None:
     does not update its term or grant its vote" (4.2.3); for pre-votes, (9.6)."""
     cluster = lone([1], 1)
     cluster.receive(1, 2, AppendEntries(1, 1, 1, 1))
-    cluster.now_s += 1.19
+    cluster.now_s += 1.99
     effects = cluster.receive(1, 3, RequestVote(2, 5, 1, pre))
     assert not any(isinstance(send.message, VoteReply) and send.message.granted for send in effects if isinstance(send, fx.Send))
     assert (cluster[1].term, cluster[1].leader) == (1, node(2))

@@ -89,7 +89,7 @@ def test_leader_steps_down_without_a_majority() -> None:
     its cluster" (6.2), and says nothing more."""
     cluster = led(5)
     cluster.isolate(1, 2)
-    cluster.advance(1.5)
+    cluster.advance(2.3)
     assert cluster[1].role is Role.FOLLOWER
     cluster.wire.clear()
     cluster.now_s = cluster[1].election_due_s - 0.01
@@ -129,10 +129,10 @@ def test_lease_counts_from_when_the_question_left() -> None:
     cluster.tick(1)
     cluster.now_s = 1.0
     cluster.stabilize()
-    assert cluster[1].quorum_until_s() == 0.2 + 1.2
+    assert cluster[1].quorum_until_s() == 0.2 + 2.0
     assert cluster[2].quorum_until_s() == -math.inf
     cluster.receive(1, 2, AppendReply(1, True, 2, sent_us=10**15))  # nobody answers from the future
-    assert cluster[1].quorum_until_s() == 1.0 + 1.2
+    assert cluster[1].quorum_until_s() == 1.0 + 2.0
 
 
 def test_lone_voter_never_loses_its_majority() -> None:

@@ -149,7 +149,7 @@ def test_learner_that_lags_or_is_gone_is_not_made_a_voter() -> None:
     cluster.advance(0.4)
     assert cluster[1].caught_up(node(4))
     cluster.crash(node(4))
-    cluster.advance(1.4)
+    cluster.advance(2.2)
     assert refused(cluster.change(1, ids(1, 2, 3, 4))) is fx.Why.NOT_CAUGHT_UP
 
 

@@ -7,7 +7,7 @@ import pytest
 from grid.replication.raft import effects as fx
 from grid.replication.raft import limits
 from grid.replication.raft.base import Role
-from grid.replication.raft.messages import AppendReply, NodeId, TimeoutNow, VoteReply
+from grid.replication.raft.messages import AppendReply, NodeId, VoteReply
 from tests.raft.naive import Naive
 from tests.raft.planted import CommitsOldTerms
 from tests.raft.world import Chaos, Member, SmallRaft, World
@@ -46,7 +46,7 @@ class Twins:
         raft, twin = member.raft, self.naive[member.id]
         assert raft is not None
         answer = None
-        if isinstance(event, fx.Receive) and not isinstance(event.message, TimeoutNow):
+        if isinstance(event, fx.Receive):
             answer = twin.receive(event.sender, event.message, self.world.now_s)
         stood = any(isinstance(effect, fx.Persist) and effect.point is fx.Point.PERSIST_CANDIDACY for effect in effects)
         if stood:

@@ -52,7 +52,7 @@ async def test_a_group_that_another_member_came_to_lead_is_not_founded_again(
             founded = world[1].replica(job)
             assert founded is not None
             await world.kill(3, 4)  # no majority is left for now
-            await trio.sleep(1.0)
+            await trio.sleep(2.1)  # the founder's lease is over
             await world.start(4)
         _, leader = await world.led(job)
         assert leader.term > 1

@@ -28,7 +28,7 @@ from grid.replication.raft.effects import (
     WakeAt,
     Why,
 )
-from grid.replication.raft.limits import ELECTION_S, LOG_BYTES_SNAPSHOT
+from grid.replication.raft.limits import ELECTION_S, ELECTION_SPREAD_S, LOG_BYTES_SNAPSHOT
 from grid.replication.raft.log import Durable, InvariantError, RaftLog
 from grid.replication.raft.messages import HardState, NodeId, RaftMessage, Record
 
@@ -197,7 +197,7 @@ class RaftBase:
 
     def _restart_election_timer(self) -> None:
         """Draw a new election timeout from now on (section 3.4)."""
-        self.election_due_s = self._now_s + ELECTION_S * (1 + self._rng.random())
+        self.election_due_s = self._now_s + ELECTION_S + ELECTION_SPREAD_S * self._rng.random()
 
     def _commit_to(self, index: int) -> None:
         """Entries up to `index` are final."""

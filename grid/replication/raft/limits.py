@@ -7,10 +7,11 @@ from typing import Final
 HEARTBEAT_S: Final = 0.2
 """Between a leader's heartbeats. Several may be lost within one election timeout before anybody
 doubts the leader."""
-ELECTION_S: Final = 1.2
-"""The shortest election timeout; those drawn lie in [ELECTION_S, 2 x ELECTION_S). A dead leader is
-replaced in about 1.6 s, yet a peer whose disk or interpreter stalls for a second keeps its
-leadership."""
+ELECTION_S: Final = 2.0
+"""The shortest election timeout. It outlasts a second without a network, as when Wi-Fi roams: TCP
+doubles its pauses, so it sends again only after 1.7 s, and the last answer is a heartbeat older."""
+ELECTION_SPREAD_S: Final = 1.2
+"""Timeouts are drawn from so long a time after that. A silent leader is replaced in about 2.3 s."""
 DOUBT_S: Final = 0.15
 """A follower whose connection to the leader broke stands within this time. It is drawn at random,
 so that one follower stands first, but after the others have lost their connections, too."""
