@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import json
 import os
-from collections.abc import Iterable, Iterator
+from collections.abc import Container, Iterable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, TypeAlias
@@ -18,7 +18,6 @@ from blake3 import blake3
 
 from grid.api import patterns
 from grid.api.errors import PackError
-from grid.peer.packing import archive
 
 PACK_BYTES = 1 << 20
 """One chunk of a blob: a worker that reads one file fetches and extracts at most this much more."""
@@ -40,12 +39,10 @@ class Staged:
 
     manifest: Path
     packs: list[Path]
-    placed: dict[str, int]
-    """Absolute path → bytes of those whose place on a peer follows from the script's: they were not given by an absolute path."""
 
 
-def stage(specs: Iterable[tuple[str, Path]], home: Path, staging: Path, notes: list[str]) -> Staged:
-    """Stage what the specs name: (path, folder or pattern, folder that it is relative to). Raises PackError.
+def find(specs: Iterable[tuple[str, Path]], home: Path, notes: list[str]) -> dict[str, str]:
+    """Return name → path of what the specs name: (path, folder or pattern, folder that it is relative to). Raises PackError.
 
     `home`: the script's folder, which names are relative to.
     """
@@ -59,6 +56,21 @@ def stage(specs: Iterable[tuple[str, Path]], home: Path, staging: Path, notes: l
                 raise PackError(f"more than {FILES_MAX} input files", "put them into fewer, larger files")
         if not matched:
             raise PackError(f"no file matches --file {spec}", "a pattern or path is relative to the folder you are in")
+    return found
+
+
+def placed(found: dict[str, str]) -> dict[str, int]:
+    """Return path → bytes of the files whose place on a peer follows from the script's: those not given by an absolute path."""
+    return {path: os.stat(path).st_size for name, path in found.items() if _has_place(name)}
+
+
+def _has_place(name: str) -> bool:
+    return not name.startswith(("@/", patterns.STDLIB))
+
+
+def stage(found: dict[str, str], archived: Container[Path], staging: Path) -> Staged:
+    """Stage the files that the job's archive doesn't bring to their places: none is uploaded twice. Raises PackError."""
+    found = {name: path for name, path in found.items() if not (_has_place(name) and Path(path) in archived)}
     folder = staging / "packs"
     folder.mkdir(parents=True, exist_ok=True)
     writer = _PackWriter(folder)
@@ -68,15 +80,11 @@ def stage(specs: Iterable[tuple[str, Path]], home: Path, staging: Path, notes: l
     manifest = staging / "manifest.json"
     with manifest.open("w", encoding="ascii") as out:
         json.dump(_exact(writer.entries, found), out, separators=(",", ":"))
-    sizes = {name: size for name, size, _, _ in writer.entries}
-    placed = {path: sizes[name] for name, path in found.items() if not name.startswith(("@/", patterns.STDLIB))}
-    return Staged(manifest, writer.packs, placed)
+    return Staged(manifest, writer.packs)
 
 
 def _exact(entries: list[Entry], found: dict[str, str]) -> list[tuple[Any, ...]]:
-    """The rows of the manifest: with modes and times if not all fits into the job's archive, where the files have them."""
-    if sum(size for _, size, _, _ in entries) < archive.BYTES_MAX // 2:
-        return [*entries]
+    """Return the rows of the manifest, with modes and times."""
     states = {name: os.stat(found[name]) for name, *_ in entries}
     return [(*entry, (states[entry[0]].st_mode & 0o777, max(0.0, states[entry[0]].st_mtime))) for entry in entries]
 

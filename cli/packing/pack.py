@@ -105,14 +105,15 @@ def pack(
     inputs = [*((spec, Path.cwd()) for spec in options.get("files") or ())]
     inputs += [(spec, path.absolute().parent) for spec in header.options.get("files", ())]
     merged.pop("files", None)
-    staged = pack_inputs.stage(inputs, real.parent, staging, notes) if inputs else None
+    input_files = pack_inputs.find(inputs, real.parent, notes)
+    placed = pack_inputs.placed(input_files)
     stdin = merged.get("stdin")
     if stdin and "stdin" not in options:
         merged["stdin"] = str(path.absolute().parent / stdin)
     if script_header.SEEDS.search(text) and "seed" not in merged:
         notes.append(script_header.UNSEEDED)
     _check_hidden(collector, merged.get("env", {}), notes)
-    _check_outside(collector, staged.placed if staged else {}, notes)
+    _check_outside(collector, placed, notes)
     if collector.elsewhere:
         places = ", ".join(collector.elsewhere)
         notes.append(f"each machine has its own {places}: what the script writes there is not brought home; relative paths are")
@@ -121,8 +122,9 @@ def pack(
     if unsent := [name for name in dict.fromkeys(named) if name not in given]:
         ask = " ".join(f"--env {name}" for name in unsent)
         notes.append(f"the script reads {', '.join(unsent)}, set here but not for the job: to send it, add {ask}")
-    snapshot = _snapshot(collector, found.files, staged.placed if staged else {}, notes)
+    snapshot = _snapshot(collector, found.files, placed, notes)
     snapshot.write(staging / "code.tar")
+    staged = pack_inputs.stage(input_files, snapshot.files, staging) if inputs else None
     return Submission(
         name=str(merged.pop("name", "") or path.name),
         script=snapshot.name(real),
@@ -136,7 +138,7 @@ def pack(
         options=merged,
         notes=notes,
         cwd=snapshot.name(collector.cwd),
-        lay_out=_read_plainly(snapshot, collector, staged.placed if staged else {}),
+        lay_out=_read_plainly(snapshot, collector, placed),
         left=snapshot.left,
         unsent=_write_unsent(snapshot, staging),
     )

@@ -60,7 +60,14 @@ def manifest(submission: Submission) -> dict[str, bytes]:
     assert submission.manifest is not None
     blobs = {blake3(Path(path).read_bytes()).hexdigest(): Path(path).read_bytes() for path in submission.pack_paths}
     rows = json.loads(Path(submission.manifest).read_text())
-    return {name: blobs[blob][offset : offset + size] for name, size, blob, offset in rows}
+    found = {name: blobs[blob][offset : offset + size] for name, size, blob, offset, _ in rows}
+    with tarfile.open(submission.code) as archive:
+        for member in archive:
+            if member.isfile() and member.name != submission.script:
+                name = patterns.manifest_name(os.path.relpath(member.name, os.path.dirname(submission.script)))
+                assert name not in found, "it is sent twice"
+                found[name] = archive.extractfile(member).read()
+    return found
 
 
 # ---- script, header --------------------------------------------------------------------------------------------------
@@ -367,7 +374,8 @@ def test_inputs_that_are_not_there(desk: Path, spec: str, message: str) -> None:
     assert message in str(refused(desk, "", files=[spec]))
 
 
-def test_inputs_small_ones_share_packs_and_large_ones_have_their_own(desk: Path) -> None:
+def test_inputs_small_ones_share_packs_and_large_ones_have_their_own(desk: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("grid.peer.packing.archive.BYTES_MAX", 0)
     for number in range(300):
         write(desk, f"corpus/{number:03}.txt", f"{number}" * 4000)
     write(desk, "corpus/large.bin", "x" * 3_000_000)
