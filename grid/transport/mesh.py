@@ -54,7 +54,7 @@ from grid.transport.limits import (
 from grid.transport.link import Link
 from grid.transport.reception import Reception
 from grid.transport.remote import Dial, Remote
-from grid.transport.service import ReadBlob, Service, check_size
+from grid.transport.service import Service, check_size, read_over
 from grid.transport.twins import Twins
 
 log = logging.getLogger(__name__)
@@ -412,7 +412,7 @@ class Mesh:
             link = await self._link_for_blobs(remote)
             try:
                 with trio.fail_after(BLOB_READ_S):
-                    data = await link.request(codec.encode(ReadBlob(blob, offset, length)))
+                    data = await read_over(link, remote.meter, blob, offset, length)
             except trio.TooSlowError:
                 raise PeerUnreachable(peer, f"a piece of a blob took over {BLOB_READ_S:g} s") from None
             except RemoteError as error:

@@ -9,12 +9,16 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
+import trio
+
 from dht.core.identity import PeerId
 from grid.protocol import codec
+from grid.transport import compression
 from grid.transport.errors import RemoteError, TransportError
 from grid.transport.handler import MeshHandler
 from grid.transport.limits import BLOB_CHUNK_BYTES, MESSAGE_BYTES_MAX
 from grid.transport.link import Link
+from grid.transport.meter import Meter
 from grid.transport.noise import Buffer
 from grid.transport.remote import Remote
 
@@ -27,6 +31,22 @@ class ReadBlob(codec.Struct, frozen=True):
     blob: bytes
     offset: int
     length: int
+    compress: bool = False
+    """The answer may be compressed."""
+
+
+async def read_over(link: Link, meter: Meter, blob: bytes, offset: int, length: int) -> bytes:
+    """Return the answer to a `ReadBlob`, unpacked. Raises PeerUnreachable, RemoteError.
+
+    meter: the link's. It counts unpacked bytes, so a link that has become fast is found to be so.
+    """
+    slow = meter.bytes_per_s is not None and meter.bytes_per_s < compression.SLOW_BYTES_PER_S
+
+    async def read() -> bytes:
+        data = await link.request(codec.encode(ReadBlob(blob, offset, length, slow)))
+        return await trio.to_thread.run_sync(compression.decompress, data, length) if slow and len(data) < length else data
+
+    return await meter.measure(read, length)
 
 
 class Service:
@@ -84,7 +104,8 @@ class Service:
         try:
             asked = codec.decode(message, ReadBlob)
             if asked.offset >= 0 and 0 < asked.length <= BLOB_CHUNK_BYTES:
-                return await self.handler.read_blob(peer, asked.blob, asked.offset, asked.length) or b""
+                data = await self.handler.read_blob(peer, asked.blob, asked.offset, asked.length) or b""
+                return await trio.to_thread.run_sync(compression.compress, data) if asked.compress else data
         except Exception:
             self.fault(peer)
         return b""

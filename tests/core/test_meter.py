@@ -6,7 +6,7 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from grid.storage.blobs.meter import WINDOW_S, Meter
+from grid.transport.meter import WINDOW_S, Meter
 
 
 async def carry(meter: Meter, size: int, seconds: float) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+import zlib
 from typing import Any
 
 import pytest
@@ -10,6 +11,7 @@ import trio
 import trio.testing
 
 from dht.core.identity import PeerId
+from grid.transport import compression
 from grid.transport.errors import BlobMissing, PeerUnreachable
 from grid.transport.limits import BLOB_CHUNK_BYTES, BLOB_READS_MAX, BLOB_SERVED_AT_ONCE, IDLE_S
 from tests.transport.support import Grid, World
@@ -182,3 +184,28 @@ async def test_200_megabytes_over_loopback(grid: Grid) -> None:
         for at in range(0, len(data), BLOB_CHUNK_BYTES):
             chunk = await one.mesh.read_blob(two.id, NAME, at, BLOB_CHUNK_BYTES)
             assert chunk == data[at : at + BLOB_CHUNK_BYTES]
+
+
+@pytest.mark.parametrize(("bytes_per_s", "text", "shrinks"), [(1e6, True, True), (1e6, False, False), (1e8, True, False)])
+async def test_chunks_are_compressed_where_it_helps(
+    autojump_clock: Any, grid: Grid, monkeypatch: pytest.MonkeyPatch, bytes_per_s: float, text: bool, shrinks: bool
+) -> None:
+    async def inline(function: Any, *arguments: Any) -> Any:
+        return function(*arguments)
+
+    monkeypatch.setattr(trio.to_thread, "run_sync", inline)  # virtual time doesn't wait for threads
+    async with peers(World(memory=True, bytes_per_s=bytes_per_s), grid, 2) as (one, two):
+        lines = b"".join(b"GET /page/%d 200\n" % number for number in range(70_000))
+        data = two.handler.blobs[NAME] = lines[:BLOB_CHUNK_BYTES] if text else random.Random(1).randbytes(BLOB_CHUNK_BYTES)
+        assert await one.mesh.read_blob(two.id, NAME, 0, len(data)) == data  # shows how fast the link is
+        began_s = trio.current_time()
+        assert await one.mesh.read_blob(two.id, NAME, 0, len(data)) == data
+        share = (trio.current_time() - began_s) * bytes_per_s / len(data)
+        assert share < 0.3 if shrinks else share >= 1
+        with pytest.raises(BlobMissing):
+            await one.mesh.read_blob(two.id, b"x" * 32, 0, len(data))
+
+
+def test_a_compressed_answer_is_never_longer_than_what_was_asked_for() -> None:
+    assert compression.decompress(zlib.compress(bytes(1 << 22)), 1000) == bytes(1000)
+    assert compression.decompress(b"nonsense", 1000) == b""

@@ -23,14 +23,12 @@ import trio
 from dht.core.identity import PeerId
 from grid.protocol.messages import Chunks, Fetching, decode, encode
 from grid.storage.blobs.blob import BLOB_BYTES_MAX, BlobId, BlobUnavailable
-from grid.storage.blobs.meter import Meter
 from grid.storage.blobs.store import BlobStore
 from grid.storage.blobs.transfer import Read, Transfer
+from grid.transport.meter import Meter
 
 CHUNKS_IN_FLIGHT_MAX = 32
 """Chunks asked for at a time by all fetches of this peer: 32 MiB of memory."""
-METERED_BYTES_MIN = 1 << 16
-"""Shorter reads tell of a link's delay, not of how much it carries."""
 
 LOOK_S = 2.0
 """For a short answer that can be done without."""
@@ -85,15 +83,7 @@ class Fetcher:
         return Chunks()
 
     async def _read(self, peer: PeerId, name: bytes, offset: int, length: int) -> bytes:
-        if length < METERED_BYTES_MIN:
-            return await self._read_unmeasured(peer, name, offset, length)
-        data = b""
-        self.meter.begin()
-        try:
-            data = await self._read_unmeasured(peer, name, offset, length)
-        finally:
-            self.meter.end(len(data))
-        return data
+        return await self.meter.measure(partial(self._read_unmeasured, peer, name, offset, length), length)
 
     async def fetch(
         self,

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable
 from typing import Final
 
 import trio
 
 WINDOW_S: Final = 4.0
 """Seconds of transfers that count in full; earlier ones count half as much for each further window."""
+METERED_BYTES_MIN: Final = 1 << 16
+"""Shorter reads tell of a link's delay, not of how much it carries."""
 
 
 class Meter:
@@ -18,6 +21,18 @@ class Meter:
         self._since_s = 0.0
         self._busy_s = 0.0
         self._bytes = 0.0
+
+    async def measure(self, read: Callable[[], Awaitable[bytes]], length: int) -> bytes:
+        """Return what a read of `length` bytes brings, and count it."""
+        if length < METERED_BYTES_MIN:
+            return await read()
+        data = b""
+        self.begin()
+        try:
+            data = await read()
+        finally:
+            self.end(len(data))
+        return data
 
     def begin(self) -> None:
         """A read is under way."""
