@@ -9,12 +9,12 @@ import json
 import os
 import sys
 import time
-from collections.abc import Callable
-
-import grid
+from collections.abc import Callable, Iterable
+from typing import Any
 
 PEERS = 4
 SLOTS = 4
+Map = Callable[[Callable[[Any], Any], Iterable[Any]], Iterable[Any]]
 
 
 def nap(seconds: float) -> float:
@@ -30,7 +30,7 @@ def noise(seed: int, size: int) -> bytes:
     return random.Random(seed).randbytes(size)
 
 
-def reach(size: int) -> None:
+def reach(spread: Map, size: int) -> None:
     """Print how long it took until all peers had a task."""
 
     def where(_: int) -> tuple[str, float]:
@@ -39,34 +39,39 @@ def reach(size: int) -> None:
         return os.readlink("/proc/self/ns/net"), began_s
 
     first: dict[str, float] = {}
-    for network, began_s in grid.map(where, range(4 * PEERS * SLOTS)):
+    for network, began_s in spread(where, range(4 * PEERS * SLOTS)):
         first[network] = min(first.get(network, began_s), began_s)
     print(json.dumps({"peers": len(first), "at_s": max(first.values())}))
 
 
-def short(size: int) -> None:
+def short(spread: Map, size: int) -> None:
     """1,000 tasks of 50 ms."""
-    sum(grid.map(nap, [0.05] * 1000))
+    sum(spread(nap, [0.05] * 1000))
 
 
-def long(size: int) -> None:
+def long(spread: Map, size: int) -> None:
     """300 tasks of 1 s."""
-    sum(grid.map(nap, [1.0] * 300))
+    sum(spread(nap, [1.0] * 300))
 
 
-def both_ways(size: int) -> None:
+def roaming(spread: Map, size: int) -> None:
+    """The same, while the submitter's network is gone for a second again and again."""
+    long(spread, size)
+
+
+def both_ways(spread: Map, size: int) -> None:
     """100 tasks of 1 s, with so many bytes in and out."""
 
     def turn(data: bytes) -> bytes:
         nap(1.0)
         return data[::-1]
 
-    for seed, data in enumerate(grid.map(turn, (noise(seed, size) for seed in range(100)))):
+    for seed, data in enumerate(spread(turn, (noise(seed, size) for seed in range(100)))):
         if data[::-1] != noise(seed, size):
             raise ValueError(f"result {seed} is wrong")
 
 
-def file(size: int) -> None:
+def file(spread: Map, size: int) -> None:
     """64 tasks of 1 s that all read one file of the job."""
 
     def read(number: int) -> int:
@@ -75,23 +80,25 @@ def file(size: int) -> None:
         nap(1.0)
         return found
 
-    if set(grid.map(read, range(64))) != {size}:
+    if set(spread(read, range(64))) != {size}:
         raise ValueError("the file was cut short")
 
 
-def results(size: int) -> None:
+def results(spread: Map, size: int) -> None:
     """24 tasks of 2 s with so many bytes of result."""
 
     def make(seed: int) -> bytes:
         nap(2.0)
         return noise(seed, size)
 
-    for seed, data in enumerate(grid.map(make, range(24))):
+    for seed, data in enumerate(spread(make, range(24))):
         if data != noise(seed, size):
             raise ValueError(f"result {seed} is wrong")
 
 
-ROWS: dict[str, Callable[[int], None]] = {each.__name__: each for each in (reach, short, long, both_ways, file, results)}
+ROWS = {each.__name__: each for each in (reach, short, long, roaming, both_ways, file, results)}
 
 if __name__ == "__main__":
-    ROWS[sys.argv[1]](int(sys.argv[2]))
+    import grid  # not above: the rivals' workers import this module
+
+    ROWS[sys.argv[1]](grid.map, int(sys.argv[2]))

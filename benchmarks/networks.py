@@ -1,18 +1,20 @@
 """Jobs on the networks that people have: four peers of four slots behind emulated links, beside the submitter's machine alone.
 
-    python -m benchmarks networks [--only ROW …] [--links lan wifi home] [--runs N] [--json FILE]
+    python -m benchmarks networks [--only ROW …] [--links lan wifi home] [--rivals dask ray] [--runs N] [--json FILE]
 
 Needs root, `ip` and `tc` (Debian: iproute2), and `vde_switch` and `wirefilter` (vde2, vde-wirefilter), which delay and lose
 packets also where the kernel can't. Each peer has a network namespace of its own; nothing outside them is sent anything.
 
 What is shown is the time that `grid submit network_jobs.py` takes, and its ratio to the same command on a machine that knows no
-others. At most 1.1 is wanted.
+others. At most 1.1 is wanted. Dask and Ray, where they are installed (`uv sync --extra bench`), run the same jobs on the LAN;
+their time is that of the whole script, too.
 """
 
 from __future__ import annotations
 
 import argparse
-import importlib
+import contextlib
+import importlib.util
 import json
 import math
 import os
@@ -20,16 +22,19 @@ import shutil
 import subprocess
 import sys
 import tempfile
+import threading
 import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from statistics import median
 from typing import Any, NamedTuple
 
-from benchmarks import network_jobs
+from benchmarks import network_jobs, network_rivals
 from benchmarks.network_jobs import PEERS, ROWS, SLOTS
 
 JOB_S = 600.0
+DROP_S = 1.0
+BETWEEN_DROPS_S = 2.3
 MB = 1_000_000
 BYTES = {"both_ways": MB, "file": 100 * MB, "results": 10 * MB}
 
@@ -99,6 +104,25 @@ class Network:
         words = ["ip", "netns", "exec", self.name(i), "cat", "/sys/class/net/eth0/statistics/rx_bytes"]
         return int(subprocess.run(words, check=True, capture_output=True, text=True).stdout)
 
+    @contextlib.contextmanager
+    def roaming(self, i: int) -> Iterator[None]:
+        """Meanwhile lose all packets of a machine for DROP_S, again and again."""
+        over = threading.Event()
+
+        def roam() -> None:
+            while not over.wait(BETWEEN_DROPS_S):
+                self._in_hub("link", "set", f"port{i}", "type", "bridge_slave", "state", "0")  # disabled
+                time.sleep(DROP_S)
+                self._in_hub("link", "set", f"port{i}", "type", "bridge_slave", "state", "3")  # forwarding
+
+        thread = threading.Thread(target=roam)
+        thread.start()
+        try:
+            yield
+        finally:
+            over.set()
+            thread.join()
+
     def _in_hub(self, *words: str) -> None:
         shell("ip", "-n", self._hub, *words)
 
@@ -149,7 +173,7 @@ def seconds(row: str, size: int, first: Any) -> float:
     """Submit one row's job and return what it took."""
     options = []
     if row == "file":
-        (first.folder / "input.bin").write_bytes(network_jobs.noise(1, size))
+        (first.folder / "input.bin").write_bytes(os.urandom(size))  # new each time, or the peers would have it
         options = ["--file", "input.bin"]
     script = shutil.copy(network_jobs.__file__, first.folder)
     began_s = time.time()
@@ -179,9 +203,45 @@ def measured(link: str, machines: int, rows: Sequence[str], runs: int) -> Iterat
         grids.until(lambda: all(len(peer.status()["peers"]) == machines for peer in peers), "all peers know each other")
         for row in rows:
             size = HOME_FILE_BYTES if (link, row) == ("home", "file") else BYTES.get(row, 0)
-            took_s = median(seconds(row, size, peers[0]) for _ in range(runs))
-            tallies = peers[0].show("last")["peers"]
-            yield row, size, took_s, " ".join(str(tallies.get(peer.id, {}).get("done", 0)) for peer in peers)
+            with network.roaming(0) if row == "roaming" else contextlib.nullcontext():
+                took_s = median(seconds(row, size, peers[0]) for _ in range(runs))
+            job = peers[0].show("last")
+            tasks = " ".join(str(job["peers"].get(peer.id, {}).get("done", 0)) for peer in peers)
+            yield row, size, took_s, f"{tasks}; leaders: {job['epoch']}"
+
+
+def of_rival(engine: str, rows: Sequence[str], runs: int) -> Iterator[tuple[str, float]]:
+    """Yield each row's seconds with Dask or Ray on the LAN. Raises CalledProcessError."""
+    grids: Any = importlib.import_module("tests.e2e.grids")
+    with (
+        tempfile.TemporaryDirectory() as name,
+        Network(LINKS["lan"], PEERS, folder := Path(name)) as network,
+        grids.Grid(folder) as keeper,  # ends processes with all that they have started
+    ):
+        head, work = network.address(0), folder / "work"
+        work.mkdir()
+        variables = os.environ | {"PYTHONPATH": str(Path(__file__).parents[1]), "RAY_ENABLE_UV_RUN_RUNTIME_ENV": "0"}
+        for i in range(PEERS):
+            # Ray keeps what it has fetched at the same path on all machines, so each needs its own folder there.
+            (own := folder / f"disk{i}").mkdir()
+            mount = ["sh", "-c", f'mount --bind {own} {folder / "disk0"} && exec "$@"', "sh"]
+            variables["RAY_TMPDIR"] = str(folder / "disk0")
+            for words in network_rivals.daemons(engine, head, network.address(i), own):
+                command = ["ip", "netns", "exec", network.name(i), *mount, *words]
+                keeper.processes.append(grids.Command(command, variables, folder, "", folder / f"{i}.log"))
+
+        def once(row: str) -> float:
+            if row == "file":
+                (work / "input.bin").write_bytes(os.urandom(BYTES[row]))
+            words = ["ip", "netns", "exec", network.name(0), sys.executable, "-m", network_rivals.__name__]
+            words += [engine, head, row, str(BYTES.get(row, 0))]
+            began_s = time.time()
+            subprocess.run(words, check=True, capture_output=True, cwd=work, env=variables, timeout=JOB_S)
+            return time.time() - began_s
+
+        once("reach")  # waits until the cluster stands
+        for row in rows:
+            yield row, median(once(row) for _ in range(runs))
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
@@ -190,19 +250,30 @@ def main(arguments: Sequence[str] | None = None) -> None:
     parser = argparse.ArgumentParser("python -m benchmarks networks", description=__doc__, formatter_class=form)
     parser.add_argument("--only", nargs="+", choices=list(ROWS), default=list(ROWS))
     parser.add_argument("--links", nargs="+", choices=list(LINKS), default=list(LINKS))
+    installed = [engine for engine, module in network_rivals.ENGINES.items() if importlib.util.find_spec(module)]
+    parser.add_argument("--rivals", nargs="*", choices=installed, default=installed)
     parser.add_argument("--runs", type=int, default=1)
     parser.add_argument("--json", type=Path, metavar="FILE")
     options = parser.parse_args(arguments)
     if sys.platform != "linux" or os.geteuid() != 0:
         raise SystemExit("error: this needs Linux and root, since it makes network namespaces")
+    needed = ("ip", "tc", *(("vde_switch", "wirefilter") if options.links != ["lan"] else ()))
+    if missing := [program for program in needed if shutil.which(program) is None]:
+        raise SystemExit(f"error: this needs {', '.join(missing)}: apt install iproute2 vde2 vde-wirefilter")
     print(f"{'row':12}{'links':8}{'seconds':>9}{'alone':>9}{'ratio':>8}   tasks by peer", flush=True)
     found = []
-    lone = [row for row in options.only if row != "reach"]
+    lone = [row for row in options.only if row not in ("reach", "roaming")]
     alone = {row: took_s for row, _, took_s, _ in measured("lan", 1, lone, options.runs)}
     for link in options.links:
         for row, size, took_s, tasks in measured(link, PEERS, options.only, options.runs):
             alone_s = alone.get(row, math.nan)
             print(f"{row:12}{link:8}{took_s:9.1f}{alone_s:9.1f}{took_s / alone_s:8.2f}   {tasks}", flush=True)
             found.append({"row": row, "links": link, "bytes": size, "seconds": took_s, "alone_s": alone_s})
+    for engine in options.rivals if "lan" in options.links and lone else ():
+        for row, took_s in of_rival(engine, lone, options.runs):
+            ours = next(each for each in found if (each["row"], each["links"]) == (row, "lan"))
+            ours[f"{engine}_s"] = took_s
+            ratio = ours["seconds"] / took_s
+            print(f"{row:12}{'lan':8}{took_s:9.1f}   with {engine}: the grid takes {ratio:.2f} of that", flush=True)
     if options.json is not None:
         options.json.write_text(json.dumps({"schema": 1, "peers": PEERS, "slots": SLOTS, "rows": found}) + "\n")
