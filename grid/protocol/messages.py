@@ -109,6 +109,8 @@ class GrantTaken(Message, tag=13, frozen=True):
 
     job: bytes
     number: int
+    declined: bool = False
+    """Instead: it isn't ready for the job, and the giver should queue the tasks again."""
 
 
 class Poke(Message, tag=14, frozen=True):

@@ -26,6 +26,7 @@ from grid.protocol.ranges import RangeSet, TaskRange
 from grid.protocol.signed import COMPLETION_DOMAIN, Completion, ResultRange, Signed, TaskFailure, open_signed
 from grid.scheduler.speculation import Arrival
 from grid.storage import payload as payloads
+from grid.storage.blobs.blob import CHUNK_BYTES
 from grid.storage.payload import Payload
 from grid.worker.completions import UNACKNOWLEDGED_MAX
 
@@ -219,6 +220,8 @@ class Completions:
         """Called once per heartbeat: end the transfers that nobody needs any more, and return when
         the others will be through."""
         rate, size = self._data.bytes_per_s, 0
+        if rate is None and (first := next(iter(self._coming), None)):  # not even a chunk has come since then
+            rate = min(first.result.size, CHUNK_BYTES) / max(trio.current_time() - first.since_s, 1e-6)
         arrivals: list[Arrival] = []
         for coming in self._coming:
             if self._is_awaited(coming.result):
@@ -244,6 +247,7 @@ class _Coming:
     peer: PeerId
     result: ResultRange
     transfer: trio.CancelScope = field(default_factory=trio.CancelScope)
+    since_s: float = field(default_factory=trio.current_time)
 
 
 @dataclass(slots=True)

@@ -175,6 +175,10 @@ class Helpers:
     def handle(self, peer: PeerId, message: Message) -> None:
         """Take a message about this job. Raises RefusedError, BadSignature, CodecError."""
         match message:
+            case GrantTaken(number=number, declined=True):
+                for stage, lo, hi in self.granter.declined(peer, number):
+                    self.scheduler.claims.held(peer, stage).remove(lo, hi)
+                self._referrals.heard(peer)
             case GrantTaken(number=number):
                 works = self.granter.taken(peer, number)
                 self.scheduler.claims.grant(peer, works, trio.current_time())

@@ -104,6 +104,14 @@ class Granter:
         del self._given[number]
         return given.works
 
+    def declined(self, thief: PeerId, number: int) -> list[TaskRange]:
+        """The thief won't run the grant of this number: queue its ranges again, and return them."""
+        given = self._given.get(number)
+        if given is None or given.to != thief:
+            return []
+        self._return(number)
+        return given.works
+
     def came_back(self, works: Sequence[TaskRange]) -> None:
         """These have come back in a grant: the peer that had them just has not said so yet."""
         for given in self._given.values():

@@ -32,6 +32,7 @@ from grid.protocol.messages import (
     Completed,
     FindBlob,
     Give,
+    GrantTaken,
     Holders,
     JobsWanted,
     Message,
@@ -40,6 +41,7 @@ from grid.protocol.messages import (
     decode,
     encode,
 )
+from grid.protocol.signed import check_grant
 from grid.storage.job_blobs import JobData, Task
 from grid.transport.errors import TransportError
 from grid.worker.remote_scheduler import RemoteScheduler
@@ -50,12 +52,13 @@ if TYPE_CHECKING:
     from grid.transport.mesh import Mesh
     from grid.transport.outgoing import OutgoingQueue
 
-GRANT_AGE_S_MAX = limits.STEAL_TIMEOUT_S / 2
-"""A grant that has waited longer for its workspace may have been taken back: it is dropped."""
+GRANT_AGE_S_MAX = 1.0
+"""A grant waits so long for its workspace. Then it is declined: while files or packages are on their
+way here, others can run its tasks."""
 RETRY_S_MIN = 30.0
 RETRY_S_MAX = 3600.0
 """A job that can't run here is tried again after the one, then twice as long, up to the other."""
-INSTALLING_TOLD_S = limits.LEASE_S
+INSTALLING_TOLD_S = limits.LEASE_S - GRANT_AGE_S_MAX
 """How often a leader is told that its job's packages are being installed here."""
 log = logging.getLogger(__name__)
 
@@ -287,27 +290,32 @@ class Helper:
             return _Answer(False, tuple(PeerId(hint) for hint in answer.hints[: limits.HINTS_MAX]), answer.parked)
         if not isinstance(answer, Give) or ask.job in self._retired or self._leads(ask.job):
             return _Answer()
-        began_s = trio.current_time()
-        helped = await self._open(ask.job, self._board.get(ask.job) or entry)
-        late = trio.current_time() - began_s > GRANT_AGE_S_MAX
-        if helped.remote is None or late or helped.leaving.is_set() or self.jobs.get(ask.job) is not helped:
+        helped = self._open(ask.job, self._board.get(ask.job) or entry)
+        with trio.move_on_after(GRANT_AGE_S_MAX):
+            await helped.ready.wait()
+        if helped.remote is None or helped.leaving.is_set() or self.jobs.get(ask.job) is not helped:
+            grant, _ = check_grant(answer.grant, ask.victim, self._services.me, ask.job, steal.epoch)
+            self._outgoing.post(ask.victim, GrantTaken(ask.job, grant.number, declined=True))
+            await self._until_ready(ask.job, helped)
             return _Answer()
         await helped.remote.take(ask.victim, answer)
         return _Answer(granted=True)
 
     # ---- workspaces ----
 
-    async def _open(self, job: JobId, entry: Entry) -> HelpedJob:
+    def _open(self, job: JobId, entry: Entry) -> HelpedJob:
         helped = self.jobs.get(job)
         if helped is None:
             helped = self.jobs[job] = HelpedJob(entry)
             self._nursery.start_soon(self._help, job, entry, helped)
+        return helped
+
+    async def _until_ready(self, job: JobId, helped: HelpedJob) -> None:
         while not helped.ready.is_set():
             with trio.move_on_after(INSTALLING_TOLD_S):
                 await helped.ready.wait()
             if job in self._services.installing:
                 self._outgoing.post(helped.leader, Claims(job, helped.epoch, (), 0, 0, installing=True))
-        return helped
 
     async def _help(self, job: JobId, entry: Entry, helped: HelpedJob) -> None:
         """Keep a workspace for the job until it is over."""

@@ -243,7 +243,10 @@ class RemoteScheduler:
     def handle(self, peer: PeerId, message: Message) -> None:
         """Handle a message about this job. Raises RefusedError."""
         if isinstance(message, GrantTaken):
-            self._release_segments(self.granter.taken(peer, message.number))
+            if message.declined:
+                self.granter.declined(peer, message.number)
+            else:
+                self._release_segments(self.granter.taken(peer, message.number))
             return
         if peer != self.leader:
             raise RefusedError("only the job's leader may say that")

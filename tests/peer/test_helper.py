@@ -19,7 +19,7 @@ from dht.core.identity import PeerId
 from grid.protocol import limits
 from grid.protocol.job import RUNNING, JobId
 from grid.protocol.job_board import JobBoard
-from grid.protocol.messages import Claims, Nothing, decode, encode
+from grid.protocol.messages import Claims, GrantTaken, Nothing, decode, encode
 from grid.protocol.signed import COMPLETION_DOMAIN, Completion, open_signed
 from grid.scheduler.waiting import explain
 from grid.storage.blobs.store import BlobStore
@@ -140,6 +140,32 @@ async def test_place_goes_over_to_the_new_leader_as_it_is(autojump_clock: Clock,
     assert (claims.epoch, claims.held) == (2, ((0, ((5, 10),)),))
     assert world.closed == 0
     assert list(world.runner.queue.ranges())
+
+
+async def test_helper_that_still_fetches_the_jobs_files_gives_its_tasks_back(
+    autojump_clock: Clock, world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    fetched = trio.Event()
+
+    @asynccontextmanager
+    async def open_slowly(*arguments: Any) -> AsyncIterator[Any]:
+        await fetched.wait()
+        async with world.open_workspace(*arguments) as place:
+            yield place
+
+    monkeypatch.setattr(helping_module, "open_workspace", open_slowly)
+    await world.begin()
+    assert world.team.runner.queue.total == 5
+    await trio.sleep(1.1)
+    (answer,) = world.outgoing.take(GrantTaken)
+    world.team.helpers.handle(OTHER.id, answer)
+    assert world.team.runner.queue.total == 5, "only the thief may decline"
+    world.team.helpers.handle(THIEF.id, answer)
+    await trio.sleep(3.0)
+    assert (world.team.runner.queue.total, world.team.scheduler.claims.total(THIEF.id)) == (10, 0)
+    fetched.set()
+    await trio.sleep(1.0)
+    assert world.runner.held()
 
 
 async def test_job_is_kept_while_any_leader_of_it_is_heard(autojump_clock: Clock, world: World) -> None:
