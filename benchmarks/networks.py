@@ -265,8 +265,10 @@ def main(arguments: Sequence[str] | None = None) -> None:
     lone = [row for row in options.only if row not in ("reach", "roaming")]
     alone = {row: took_s for row, _, took_s, _ in measured("lan", 1, lone, options.runs)}
     for link in options.links:
+        own = [row for row in lone if (link, row) == ("home", "file")]  # its file is smaller
+        here = alone | {row: took_s for row, _, took_s, _ in (measured(link, 1, own, options.runs) if own else ())}
         for row, size, took_s, tasks in measured(link, PEERS, options.only, options.runs):
-            alone_s = alone.get(row, math.nan)
+            alone_s = here.get(row, math.nan)
             print(f"{row:12}{link:8}{took_s:9.1f}{alone_s:9.1f}{took_s / alone_s:8.2f}   {tasks}", flush=True)
             found.append({"row": row, "links": link, "bytes": size, "seconds": took_s, "alone_s": alone_s})
     for engine in options.rivals if "lan" in options.links and lone else ():
