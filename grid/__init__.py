@@ -42,6 +42,9 @@ if TYPE_CHECKING:
     from grid.api.files import File as File
     from grid.api.files import files as files
     from grid.api.refs import Ref as Ref
+    from grid.api.scratch import scratch as scratch
+    from grid.api.storing import discard as discard
+    from grid.api.storing import store as store
 
 _HOMES = {
     "map": "calls",
@@ -63,6 +66,9 @@ _HOMES = {
     "Executor": "executor",
     "File": "files",
     "files": "files",
+    "scratch": "scratch",
+    "store": "storing",
+    "discard": "storing",
     "Ref": "refs",
     "put": "calls",
 }
@@ -81,13 +87,16 @@ __all__ = [
     "WorkerDied",
     "connect",
     "context",
+    "discard",
     "files",
     "map",
     "map_unordered",
     "options",
     "output",
     "put",
+    "scratch",
     "slots",
+    "store",
     "submit",
 ]
 

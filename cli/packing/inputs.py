@@ -18,9 +18,8 @@ from blake3 import blake3
 
 from grid.api import patterns
 from grid.api.errors import PackError
+from grid.api.patterns import PACK_BYTES
 
-PACK_BYTES = 1 << 20
-"""One chunk of a blob: a worker that reads one file fetches and extracts at most this much more."""
 PACK_FILES_MAX = 1000
 """Extracting them takes some 80 ms."""
 COPY_BYTES = 1 << 20

@@ -1,4 +1,4 @@
-"""grid.files and grid.File: the job's input files, as paths.
+"""grid.files and grid.File: the job's input files, stored files and parts of both, as paths.
 
 Patterns are relative to the script's folder. A file's path is relative to the working folder, as
 `Path.glob` would return it, with `python job.py` and with `grid submit` alike. Files that are too
@@ -9,26 +9,30 @@ them. A file that was given by an absolute path keeps it; one of Python's own li
 
 from __future__ import annotations
 
+import errno
 import functools
+import io
 import json
+import operator
 import os
 import pathlib
 import posixpath
 import shlex
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Any
 
 from grid.api import wire
 from grid.api.current import attached, current
+from grid.api.extents import Extent, ExtentReader, cut, materialize
 from grid.api.folders import unsent
-from grid.api.patterns import STDLIB, library, library_folder, manifest_name, matcher, plain_name, split, walk
+from grid.api.patterns import PACK_BYTES, STDLIB, library, library_folder, manifest_name, matcher, plain_name, split, walk
 from grid.api.pickling.values import note_ref
 from grid.api.session import Session
 
 
 class File(pathlib.PosixPath):
-    """An input file: a `pathlib.Path` that can be opened anywhere. Paths made from it are plain."""
+    """An input or stored file: a `pathlib.Path` that can be opened anywhere. Paths made from it are plain."""
 
     __slots__ = ("_blob", "_name", "size")
 
@@ -65,6 +69,36 @@ class File(pathlib.PosixPath):
         self._blob = blob  # that holds it, if it is no part of the job's archive: it is here before a task that is given the file
         self._name = name  # in the manifest, if that is not what the path says; without a blob: where it lies on this machine
 
+    @staticmethod
+    def from_blobs(name: str, blobs: Iterable[tuple[str, int, Iterable[str]]]) -> File:
+        """Return the file that consists of these blobs, one after the other. Nothing is fetched.
+
+        Each is given as (hex BLAKE3, size in bytes, hex ids of peers that probably have it).
+        """
+        return StoredFile(posixpath.basename(name), *((blob, size, 0, size, tuple(peers)) for blob, size, peers in blobs))
+
+    def part(self, offset: int = 0, length: int | None = None) -> File:
+        """Return a File of the same name with `length` bytes from `offset` on; None: all the rest.
+
+        Like a slice, it ends where this file does. Only what is read of it travels. Raises
+        ValueError for a negative number.
+        """
+        offset, length = operator.index(offset), self.size if length is None else operator.index(length)
+        if offset < 0 or length < 0:
+            raise ValueError(f"{self.name} has no part of {length} bytes at offset {offset}: neither may be negative")
+        return StoredFile(self.name, *cut(self.extents, offset, length))
+
+    @property
+    def extents(self) -> tuple[Extent, ...]:
+        """Where its bytes are."""
+        return (Extent(self._blob if self._blob and self.size >= PACK_BYTES else self, self.size, 0, self.size),)
+
+    def open(self, mode: str = "r", *args: Any, **kwargs: Any) -> Any:  # type: ignore[override]
+        """As `Path.open`. Of a large file that lies on another peer, only what is read is fetched."""
+        if self._blob and self.size >= PACK_BYTES and _only_reads(mode) and not os.path.exists(str(self)):
+            return self.part().open(mode, *args, **kwargs)
+        return super().open(mode, *args, **kwargs)
+
     def __fspath__(self) -> str:
         text = str(self)
         if self._name and not self._blob:
@@ -80,6 +114,103 @@ class File(pathlib.PosixPath):
             return File, (str(self), self.size, *(("", self._name) if self._name else ()))
         note_ref(self._blob)
         return File, (str(self), self.size, self._blob, *((self._name,) if self._name else ()))
+
+
+@functools.total_ordering
+class _ByContent:
+    """Compares stored files by name and content, where pathlib would look at their paths."""
+
+    __slots__ = ()
+    _key: tuple[Any, ...]
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, _ByContent) and self._key == other._key
+
+    def __lt__(self, other: Any) -> bool:
+        return self._key < other._key if isinstance(other, _ByContent) else NotImplemented
+
+    def __hash__(self) -> int:
+        return hash(self._key)
+
+
+class StoredFile(_ByContent, File):
+    """A read-only File that has a name and content, but no path until something asks for one.
+
+    That fetches it: `str`, `os.fspath`, `Path(file)`. The path is good on this machine only.
+    """
+
+    __slots__ = ("_extents", "_local")
+
+    def __new__(cls, *arguments: Any) -> StoredFile:
+        return object.__new__(cls)
+
+    def __init__(self, name: str, *extents: tuple[Any, ...]) -> None:
+        self._extents = tuple(Extent(*extent) for extent in extents)
+        self._local: tuple[Any, str] = (None, "")  # the task that asked for a path, and that path
+        self._set(sum(extent.length for extent in self._extents), "", name)
+
+    def __getattr__(self, name: str) -> Any:
+        # pathlib's private fields, which differ between versions of Python, are left unset.
+        if name in pathlib.PurePath.__slots__:
+            return getattr(pathlib.PosixPath(str(self)), name)
+        raise AttributeError(f"'File' object has no attribute {name!r}")
+
+    def __str__(self) -> str:
+        task = current().task
+        if self._local[0] != task or not os.path.exists(self._local[1]):
+            self._local = task, materialize(self._name, self._extents)
+        return self._local[1]
+
+    __fspath__ = __str__
+
+    def __repr__(self) -> str:
+        return f"<grid.File {self._name}, {self.size} bytes>"
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return StoredFile, (self._name, *map(tuple, self._extents))
+
+    @property
+    def _key(self) -> tuple[Any, ...]:  # type: ignore[override]
+        return self._name, *((str(extent.source), extent.offset, extent.length) for extent in self._extents)
+
+    @property
+    def name(self) -> str:
+        """The name that it was stored under, without a folder."""
+        return self._name
+
+    @property
+    def extents(self) -> tuple[Extent, ...]:
+        """Where its bytes are."""
+        return self._extents
+
+    def with_name(self, name: str) -> Any:
+        """Return a plain path in the working folder."""
+        return pathlib.PosixPath(self._name).with_name(name)
+
+    def with_suffix(self, suffix: str) -> Any:
+        """Return a plain path in the working folder."""
+        return pathlib.PosixPath(self._name).with_suffix(suffix)
+
+    def open(  # type: ignore[override]
+        self,
+        mode: str = "r",
+        buffering: int = -1,
+        encoding: str | None = None,
+        errors: str | None = None,
+        newline: str | None = None,
+    ) -> Any:
+        """As `Path.open`, but only what is read is fetched, and the result has no `fileno`.
+
+        Raises PermissionError for a mode that writes.
+        """
+        if not _only_reads(mode):
+            raise PermissionError(errno.EACCES, "a stored file can't be changed: write another, and grid.store it", self._name)
+        reader = io.BufferedReader(ExtentReader(self._extents), max(buffering, io.DEFAULT_BUFFER_SIZE))
+        return reader if "b" in mode else io.TextIOWrapper(reader, encoding, errors, newline)
+
+
+def _only_reads(mode: str) -> bool:
+    return mode.strip("bt") == "r"
 
 
 def files(pattern: str | os.PathLike[str] = "**") -> list[File]:

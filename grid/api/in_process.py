@@ -53,6 +53,12 @@ class _Answers(Requests):
         match make(0):
             case wire.Fetch(ref=name):
                 return wire.Reply(0, path=str(self._folder / name))
+            case wire.Put(path=path):
+                with open(path, "rb") as file:
+                    name = hashlib.file_digest(file, "sha256").hexdigest()
+                os.chmod(path, 0o444)
+                os.replace(path, self._folder / name)
+                return wire.Reply(0, text=name)
             case wire.CountSlots():
                 return wire.Reply(0, text="1")
             case message:

@@ -14,6 +14,9 @@ from collections.abc import Callable, Container, Iterator, Sequence
 from fnmatch import fnmatchcase
 from typing import TypeAlias
 
+PACK_BYTES = 1 << 20
+"""Smaller inputs share blobs of up to this size, one chunk: a worker that reads one of them fetches
+at most this much more. Any other input is a blob of its own."""
 STDLIB = "{stdlib}"
 """At the head of a pattern: the folder of Python's own library on any machine."""
 PEER_HOME = frozenset({"identity", "machine.json"})

@@ -24,6 +24,8 @@ from grid.api.frames import Buffer as Buffer
 
 INLINE_BYTES_MAX = 1 << 20
 """A body above this is written to the spool folder and named by `path` instead."""
+NAMES_SUFFIX = ".names"
+"""After a blob's hex name: the folder in the spool where children link it under its files' names."""
 
 DIRECT = struct.Struct("<qq")
 """What a direct result begins with: the driver's number for the stage, the task's index."""
@@ -339,11 +341,19 @@ class Put(FromChild, tag=31, frozen=True):
 
 
 class Fetch(FromChild, tag=32, frozen=True):
-    """Make this blob readable here; Reply.path is a read-only file that stays for the job."""
+    """Make this blob readable here; Reply.path is a read-only file that stays for the job.
+
+    With `into`, only `length` bytes from `offset` on are wanted. Unless the whole blob is at hand,
+    they are written to that new file, which Reply.path then names and the child owns.
+    """
 
     id: int
     ref: str
     size: int
+    holders: tuple[str, ...] = ()  # hex ids of peers to ask first
+    offset: int = 0
+    length: int = 0
+    into: str = ""
 
 
 class OpenInput(FromChild, tag=33, frozen=True):

@@ -7,7 +7,9 @@ caller.
 
 from __future__ import annotations
 
+import os
 from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeAlias
 
@@ -21,7 +23,8 @@ from grid.protocol.errors import BlobLostError, RefusedError
 from grid.protocol.job import BlobRef, JobId
 from grid.protocol.messages import Relay
 from grid.storage import payload as payloads
-from grid.storage.blobs.blob import BadBlob, BlobId, BlobMissing, BlobUnavailable, StoreFull
+from grid.storage.blobs.blob import CHUNK_BYTES, BadBlob, BlobId, BlobMissing, BlobUnavailable, StoreFull
+from grid.storage.blobs.disk import unlink_quietly, write_all
 from grid.storage.payload import Payload
 
 if TYPE_CHECKING:
@@ -123,8 +126,8 @@ class JobData:
                     if task is not None:
                         self.stored(task, blob, self.store.size(BlobId(blob)) or 0)
                     reply = wire.Reply(id_, text=blob.hex())
-                case wire.Fetch(id_, ref, size):
-                    reply = wire.Reply(id_, path=str(await self._stored_path(bytes.fromhex(ref), size, task)))
+                case wire.Fetch(id_):
+                    reply = wire.Reply(id_, path=str(await self._stored_path(message, task)))
                 case wire.OpenInput(id_, name):
                     reply = wire.Reply(id_, path=str(await self._input(name)))
                 case wire.ListInputs(id_):
@@ -135,14 +138,33 @@ class JobData:
             reply = wire.Reply(message.id, error=f"{error}" or type(error).__name__)
         post(reply)
 
-    async def _stored_path(self, blob: bytes, size: int, task: Task | None) -> Path:
+    async def _stored_path(self, wanted: wire.Fetch, task: Task | None) -> Path:
         try:
-            return await self.path(blob, size)
+            return await self._fetch(wanted)
         except BlobLostError as error:
             if not isinstance(error.__cause__, BlobUnavailable | BlobMissing):
                 raise  # there is no room for it here
-        await self.recover(task, blob)
-        return await self.path(blob, size)
+        await self.recover(task, bytes.fromhex(wanted.ref))
+        return await self._fetch(wanted)
+
+    async def _fetch(self, wanted: wire.Fetch) -> Path:
+        """Return the file of the whole blob, or the one to which the wanted part was written."""
+        blob = BlobId(bytes.fromhex(wanted.ref))
+        holders = [PeerId(bytes.fromhex(peer)) for peer in wanted.holders[: limits.HOLDERS_MAX]]
+        whole = not wanted.into or wanted.length == wanted.size or wanted.size <= CHUNK_BYTES
+        if whole or self._fetcher is None or await self.store.intact(blob):
+            return await self.path(blob, wanted.size, holders)
+        disk, path = self.store.disk, Path(wanted.into)
+        fd = disk.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL)
+        try:
+            write = partial(disk.run, write_all, disk, fd)
+            await self._fetcher.read_part(blob, wanted.size, holders, wanted.offset, wanted.length, write, self._find)
+        except (BlobUnavailable, OSError) as error:
+            unlink_quietly(disk, path)
+            raise BlobLostError(str(error)) from error
+        finally:
+            disk.close(fd)
+        return path
 
     def relay(self, token: int, frame: wire.Message, payload: Payload) -> Callable[[], Awaitable[Relay]]:
         """What makes the message that carries a frame to or from another peer's child, when its

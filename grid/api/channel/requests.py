@@ -76,12 +76,16 @@ class Requests:
         """Return the path of a read-only file with the blob's bytes. Raises GridError."""
         return self.ask(lambda number: wire.Fetch(number, blob, size)).path
 
-    def spool(self, parts: Sequence[wire.Buffer]) -> str:
-        """Write the parts to a new file for the peer; return its path. Raises GridError."""
+    def spool_path(self) -> str:
+        """Return a path in the spool folder that nothing has yet."""
         with self._changed:
             self._spooled += 1
             name = f"{self._setup.role}-{os.getpid()}-{self._spooled}"
-        path = os.path.join(self._setup.spool, name)
+        return os.path.join(self._setup.spool, name)
+
+    def spool(self, parts: Sequence[wire.Buffer]) -> str:
+        """Write the parts to a new file for the peer; return its path. Raises GridError."""
+        path = self.spool_path()
         try:
             with open(path, "wb") as file:
                 file.writelines(parts)

@@ -49,6 +49,8 @@ class Folder:
         """Blobs of the files that are not laid out yet."""
         self._digests: dict[str, bytes] = {}
         """What files that stay open held when a task ended."""
+        self._stored: dict[str, State | None] = {}
+        """By real path: the files that the task has handed to `grid.store`, as they were then."""
 
     # ---- tasks -----------------------------------------------------------------------------------
 
@@ -56,11 +58,18 @@ class Folder:
         """Whether something here may have changed since `take`, or was written elsewhere."""
         return self.copy.since_task != {} or not self.copy.quiet() or outside.current.new != []
 
+    def stored(self, path: str) -> None:
+        """The task has stored this file: if it is new and stays as it is, it doesn't travel."""
+        path = os.path.realpath(path)
+        if path.startswith(os.path.realpath(self.copy.root) + os.sep):
+            self._stored[path] = changes.state_of(path)
+
     def take(self) -> list[Change]:
         """Take out what was changed: the folder is then as it was before."""
         self.copy.look()
         events, self.copy.since_task = self.copy.since_task, {}
         changed = self.copy.changed(events, self._base)
+        stored, self._stored = self._stored, {}
         if not changed:
             return []
         held = open_inodes(self.copy.root)
@@ -71,7 +80,7 @@ class Folder:
         times: dict[str, int] = {}
         for name, state in changed.items():
             old, path = self._base.get(name), self.copy.path(name)
-            if state is None:
+            if state is None or (stored and old is None and stored.get(os.path.realpath(path)) == state):
                 continue
             if old is not None and no_folder_now(old, state):
                 old = None

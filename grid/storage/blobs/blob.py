@@ -21,6 +21,8 @@ SMALL_BYTES_MAX = 64 << 10
 """Blobs up to this size may live in memory and share files; drivers cut segments of this size."""
 HASH_LIST_SUFFIX = b"#"
 """Reading a blob's id with this suffix returns the BLAKE3 of its chunks, 32 bytes each."""
+CHECKED_SUFFIX = b"!"
+"""Reading a blob's id with this suffix returns its bytes, which the holder checks (`checked.py`)."""
 HASH_LIST_CHUNKS_MAX = 8192
 """Chunk hashes in one such read: 256 KiB."""
 PARALLEL_HASH_BYTES_MIN = 1 << 20

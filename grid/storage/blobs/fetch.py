@@ -24,7 +24,7 @@ from dht.core.identity import PeerId
 from grid.protocol.messages import Chunks, Fetching, decode, encode
 from grid.storage.blobs.blob import BLOB_BYTES_MAX, BlobId, BlobUnavailable
 from grid.storage.blobs.store import BlobStore
-from grid.storage.blobs.transfer import Read, Transfer
+from grid.storage.blobs.transfer import Read, Transfer, Write
 from grid.transport.meter import Meter
 
 CHUNKS_IN_FLIGHT_MAX = 32
@@ -130,6 +130,23 @@ class Fetcher:
             shared.users -= 1
             if not shared.users:
                 del self._shared[blob]
+
+    async def read_part(
+        self,
+        blob: BlobId,
+        size: int,
+        holders: Sequence[PeerId],
+        offset: int,
+        length: int,
+        write: Write,
+        more_holders: MoreHolders | None = None,
+    ) -> None:
+        """Hand a range of other peers' blob to `write`. Raises BlobUnavailable, OSError, ValueError."""
+        if not 0 <= offset <= offset + length <= size <= BLOB_BYTES_MAX:
+            raise ValueError(f"[{offset}, {offset + length}) is no range of a blob of {size} bytes")
+        look = partial(self.look, blob=blob)
+        transfer = Transfer(self.store, self._read, self._places, blob, size, holders, more_holders, "", look)
+        await transfer.read_part(offset, length, write)
 
     async def _transfer(
         self,

@@ -16,6 +16,7 @@ from grid.protocol.messages import Chunks, Fetching
 from grid.protocol.ranges import RangeSet
 from grid.storage.blobs.blob import (
     BLOB_ID_BYTES,
+    CHECKED_SUFFIX,
     CHUNK_BYTES,
     HASH_LIST_CHUNKS_MAX,
     HASH_LIST_SUFFIX,
@@ -23,6 +24,7 @@ from grid.storage.blobs.blob import (
     BlobMissing,
     chunk_count,
 )
+from grid.storage.blobs.checked import CheckedReads
 from grid.storage.blobs.disk import hash_chunks
 from grid.storage.blobs.store import BlobStore
 
@@ -43,6 +45,7 @@ class BlobServer:
 
     def __init__(self, store: BlobStore) -> None:
         self._store = store
+        self._checked = CheckedReads(store)
         self._hash_lists: OrderedDict[tuple[BlobId, int, int], bytes] = OrderedDict()
         self._fetching: OrderedDict[BlobId, OrderedDict[PeerId, float]] = OrderedDict()
 
@@ -51,6 +54,8 @@ class BlobServer:
         try:
             if len(name) == BLOB_ID_BYTES:
                 return await self._read(BlobId(name), offset, length) if length <= CHUNK_BYTES else None
+            if name[BLOB_ID_BYTES:] == CHECKED_SUFFIX:
+                return await self._checked.read(BlobId(name[:BLOB_ID_BYTES]), offset, length)
             if name[BLOB_ID_BYTES:] != HASH_LIST_SUFFIX or offset % BLOB_ID_BYTES or length % BLOB_ID_BYTES:
                 return None
             blob = BlobId(name[:BLOB_ID_BYTES])

@@ -21,6 +21,7 @@ import trio
 from dht.core.identity import PeerId
 from grid.storage.blobs.blob import (
     BLOB_ID_BYTES,
+    CHECKED_SUFFIX,
     CHUNK_BYTES,
     HASH_LIST_CHUNKS_MAX,
     BadBlob,
@@ -38,11 +39,17 @@ from grid.transport import errors as transport
 
 Read: TypeAlias = Callable[[PeerId, bytes, int, int], Awaitable[bytes]]
 """(peer, name, offset, length) → the bytes. May raise anything; BlobMissing means: not held."""
+Write: TypeAlias = Callable[[bytes, int], Awaitable[object]]
+"""Takes bytes of a part and their offset in it, in any order. May raise OSError."""
 
 READ_S = 5.0
 """Patience with one read, whatever its length; and for each byte of it:"""
 READ_S_PER_BYTE = 25e-6
 """A megabyte that takes over half a minute (40 kB/s) counts as a failure."""
+SCAN_S_PER_BYTE = 2e-8
+"""Before its first checked read, a holder reads the whole blob: at 50 MB/s or more."""
+PART_READS_MAX = 4
+"""Chunks of one part that are asked for at a time: they keep a gigabit busy."""
 MORE_HOLDERS_ROUNDS_MAX = 3
 """How often further holders are asked for."""
 
@@ -110,12 +117,12 @@ class Transfer:
         await trio.sleep(best.pause_s)
         return best
 
-    async def ask(self, holder: Source, name: bytes, offset: int, length: int) -> bytes | None:
+    async def ask(self, holder: Source, name: bytes, offset: int, length: int, extra_s: float = 0.0) -> bytes | None:
         """One read; None if it failed, which the holder's account shows then."""
         asked_s = trio.current_time()
         error = ""
         try:
-            with trio.move_on_after(READ_S + length * READ_S_PER_BYTE) as patience:
+            with trio.move_on_after(READ_S + extra_s + length * READ_S_PER_BYTE) as patience:
                 data = await self._read(holder.peer, name, offset, length)
                 if len(data) == length:
                     holder.failures = 0
@@ -130,6 +137,37 @@ class Transfer:
             error = f"{type(failure).__name__}: {failure}".splitlines()[0]
         holder.fail(asked_s, error)
         return None
+
+    # ---- a part ----
+
+    async def read_part(self, offset: int, length: int, write: Write) -> None:
+        """Read a range instead of the whole; nothing enters the store. Raises BlobUnavailable, OSError."""
+        starts = iter(range(0, length, CHUNK_BYTES))
+        errors: list[Exception] = []
+        choosing = trio.Lock()  # so that one at a time looks for more holders
+
+        async def read_chunks() -> None:
+            try:
+                for at in starts:
+                    await write(await self._read_checked(choosing, offset + at, min(CHUNK_BYTES, length - at)), at)
+            except (BlobUnavailable, OSError) as error:
+                errors.append(error)
+                nursery.cancel_scope.cancel()
+
+        async with trio.open_nursery() as nursery:
+            for _ in range(min(PART_READS_MAX, chunk_count(length))):
+                nursery.start_soon(read_chunks)
+        if errors:
+            raise errors[0]
+
+    async def _read_checked(self, choosing: trio.Lock, offset: int, length: int) -> bytes:
+        while True:
+            async with choosing:
+                holder = await self._best()
+            async with self._places:
+                data = await self.ask(holder, self.blob + CHECKED_SUFFIX, offset, length, self.size * SCAN_S_PER_BYTE)
+            if data is not None:
+                return data
 
     # ---- one chunk ----
 

@@ -1,0 +1,66 @@
+"""`grid.store` and `grid.discard`: files that a job writes and hands on, and their end."""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import os
+import shutil
+import stat
+from typing import Any
+
+from grid.api import wire
+from grid.api.current import current
+from grid.api.files import File
+from grid.api.folders import folder
+from grid.api.refs import Ref
+
+
+def store(path: str | os.PathLike[str], *, move: bool = False) -> File:
+    """Store a closed file on the grid until the job ends; return a File of the same name, which
+    costs little to return or pass to tasks, and which they can read anywhere.
+
+    The original stays, and later changes to it don't count. With `move` it is gone afterwards, and
+    nothing is copied if it lay at a `grid.scratch` path. A new file that a task stores from its
+    working folder doesn't also travel home as output, unless it lies under `output/`.
+
+    Raises OSError if `path` is no readable file, GridError if there is no room for it.
+    """
+    source = os.path.abspath(path)
+    status = os.stat(path)
+    if not stat.S_ISREG(status.st_mode):
+        code = errno.EISDIR if stat.S_ISDIR(status.st_mode) else errno.EINVAL
+        raise OSError(code, "grid.store takes one regular file, which this is not", os.fspath(path))
+    session = current()
+    move = move and not isinstance(path, File)  # other tasks read that path, too
+    spooled = session.requests.spool_path()
+    renamed = move and not os.path.islink(source) and _rename(source, spooled)
+    try:
+        if not renamed:
+            shutil.copyfile(source, spooled)
+        size = os.stat(spooled).st_size
+        blob = session.requests.ask(lambda number: wire.Put(number, spooled)).text
+    except BaseException:
+        with contextlib.suppress(OSError):
+            if renamed:
+                os.rename(spooled, source)
+            else:
+                os.unlink(spooled)
+        raise
+    if move and not renamed:
+        os.unlink(source)
+    elif not move and session.worker and folder.current is not None and not source.startswith(os.path.abspath("output") + "/"):
+        folder.current.stored(source)
+    return File.from_blobs(os.path.basename(source), [(blob, size, ())])
+
+
+def _rename(source: str, target: str) -> bool:
+    try:
+        os.rename(source, target)
+    except OSError:  # it lies on another disk
+        return False
+    return True
+
+
+def discard(*stored: File | Ref[Any]) -> None:
+    """Say that nothing will read these stored files or objects again."""

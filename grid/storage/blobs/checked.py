@@ -1,0 +1,87 @@
+"""Reads of a part of a blob that are checked against its name, for peers that don't fetch the rest.
+
+A name is the hash of the whole. So the holder reads the blob once, checks the name and notes a
+checksum for each block on the way. From then on it checks the blocks that a read touches. A blob
+that fails either check is dropped, and the reader turns to another holder.
+"""
+
+from __future__ import annotations
+
+import errno
+from collections import OrderedDict
+from functools import partial
+from pathlib import Path
+from weakref import WeakValueDictionary
+
+import trio
+from blake3 import blake3
+
+from grid.storage.blobs.blob import CHUNK_BYTES, SMALL_BYTES_MAX, BlobId, BlobMissing
+from grid.storage.blobs.disk import Disk, read_range
+from grid.storage.blobs.store import BlobStore
+
+BLOCK_BYTES = 256 << 10
+"""Hashed in 0.1 ms, which is what a read costs anyway."""
+CHECKSUM_BYTES = 8
+KEPT_BYTES_MAX = 32 << 20
+"""Of checksums in memory: those of a terabyte."""
+KEPT_BLOBS_MAX = 1 << 16
+"""Blobs whose checksums are in memory: 15 MB for the table itself."""
+
+
+class CheckedReads:
+    """Those of one store."""
+
+    def __init__(self, store: BlobStore) -> None:
+        self._store = store
+        self._checksums: OrderedDict[BlobId, bytes] = OrderedDict()
+        self._kept_bytes = 0
+        self._locks: WeakValueDictionary[BlobId, trio.Lock] = WeakValueDictionary()
+
+    async def read(self, blob: BlobId, offset: int, length: int) -> bytes:
+        """Return up to a chunk of a blob. Raises BlobMissing, ValueError."""
+        size = self._store.size(blob)
+        if size is None:
+            raise BlobMissing(blob.hex())
+        if offset < 0 or not 0 < length <= min(CHUNK_BYTES, size - offset):
+            raise ValueError(f"[{offset}, {offset + length}) is no range of a blob of {size} bytes")
+        if size <= SMALL_BYTES_MAX and (data := self._store.read_now(blob)) is not None:
+            return data[offset : offset + length]
+        checksums = await self._checksums_of(blob, size)
+        return await self._store.from_file(blob, partial(_read_checked, checksums), size, offset, length)
+
+    async def _checksums_of(self, blob: BlobId, size: int) -> bytes:
+        async with self._locks.setdefault(blob, trio.Lock()):
+            checksums = self._checksums.get(blob)
+            if checksums is None:
+                checksums = self._checksums[blob] = await self._store.from_file(blob, partial(_scan, blob), size)
+                self._kept_bytes += len(checksums)
+            self._checksums.move_to_end(blob)
+            while self._kept_bytes > KEPT_BYTES_MAX or len(self._checksums) > KEPT_BLOBS_MAX:
+                self._kept_bytes -= len(self._checksums.popitem(last=False)[1])
+            return checksums
+
+
+def _sum_blocks(data: bytes) -> bytes:
+    view = memoryview(data)
+    return b"".join(blake3(view[at : at + BLOCK_BYTES]).digest(CHECKSUM_BYTES) for at in range(0, len(view), BLOCK_BYTES))
+
+
+def _scan(blob: BlobId, disk: Disk, path: Path, size: int) -> bytes:
+    whole, checksums = blake3(), bytearray()
+    for offset in range(0, size, CHUNK_BYTES):
+        data = read_range(disk, path, offset, min(CHUNK_BYTES, size - offset))
+        whole.update(data)
+        checksums += _sum_blocks(data)
+    if whole.digest() != blob:
+        raise OSError(errno.EIO, "the blob is damaged")
+    return bytes(checksums)
+
+
+def _read_checked(checksums: bytes, disk: Disk, path: Path, size: int, offset: int, length: int) -> bytes:
+    first, end = offset // BLOCK_BYTES, -(-(offset + length) // BLOCK_BYTES)
+    start = first * BLOCK_BYTES
+    data = read_range(disk, path, start, min(size, end * BLOCK_BYTES) - start)
+    if _sum_blocks(data) != checksums[first * CHECKSUM_BYTES : end * CHECKSUM_BYTES]:
+        raise OSError(errno.EIO, "the blob is damaged")
+    return data[offset - start : offset - start + length]
