@@ -45,6 +45,7 @@ if TYPE_CHECKING:
     from grid.api.scratch import scratch as scratch
     from grid.api.storing import discard as discard
     from grid.api.storing import store as store
+    from grid.data.dask import dask as dask
 
 _HOMES = {
     "map": "calls",
@@ -53,6 +54,7 @@ _HOMES = {
     "slots": "calls",
     "submit": "calls",
     "connect": "connect",
+    "dask": "grid.data.dask",
     "Context": "context",
     "context": "context",
     "output": "context",
@@ -87,6 +89,7 @@ __all__ = [
     "WorkerDied",
     "connect",
     "context",
+    "dask",
     "discard",
     "files",
     "map",
@@ -105,7 +108,7 @@ def __getattr__(name: str) -> Any:
     home = _HOMES.get(name)
     if home is None:
         raise AttributeError(f"module 'grid' has no attribute {name!r}")
-    value = getattr(importlib.import_module(f"grid.api.{home}"), name)
+    value = getattr(importlib.import_module(home if "." in home else f"grid.api.{home}"), name)
     globals()[name] = value
     return value
 
@@ -119,8 +122,13 @@ def _finish() -> None:
         finish()
 
 
+def _imported(module: Any) -> None:
+    if module.__name__ in ("joblib.parallel", "dask.base"):
+        importlib.import_module("grid.data.hooks").register(module)
+
+
 atexit.register(_finish)
-watch()
+watch(_imported)
 
 
 def __dir__() -> list[str]:

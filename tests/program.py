@@ -44,14 +44,14 @@ POLL_S = 0.02
 NUMBER = struct.Struct("i")
 
 
-def until(look: Callable[[], T | None], what: str) -> T:
+def until(look: Callable[[], T | None], what: str, within_s: float = PATIENCE_S) -> T:
     """Return the first true value of `look`, asked again and again. Fails in the end, saying what never came."""
-    deadline = time.monotonic() + PATIENCE_S
+    deadline = time.monotonic() + within_s
     while True:
         found = look()
         if found:
             return found
-        assert time.monotonic() < deadline, f"{what}: not within {PATIENCE_S:g} s (last: {found!r})"
+        assert time.monotonic() < deadline, f"{what}: not within {within_s:g} s (last: {found!r})"
         time.sleep(POLL_S)
 
 

@@ -42,9 +42,9 @@ class Ref(_Argument, Generic[T]):
         self.name = name
         self.size = size
 
-    def get(self) -> T:
-        """Return the object. Raises GridError if no copy is left."""
-        value: T = _cache.get(self)
+    def get(self, *, copy: bool = False) -> T:
+        """Return the object; with `copy`, one that the caller may change. Raises GridError if it is lost."""
+        value: T = _load(self, private=True) if copy else _cache.get(self)
         return value
 
     def __repr__(self) -> str:
@@ -61,6 +61,11 @@ class Ref(_Argument, Generic[T]):
         return Ref, (self.name, self.size)
 
 
+def _load(ref: Ref[Any], private: bool) -> Any:
+    path = requests.current().fetch(ref.name, ref.size)
+    return serialize.load_results(serialize.map_file(path, private))[0]
+
+
 class _Cache:
     """The values of the Refs used last."""
 
@@ -75,8 +80,7 @@ class _Cache:
             if known is not None:
                 self._values.move_to_end(ref.name)
                 return known[1]
-        path = requests.current().fetch(ref.name, ref.size)
-        value = serialize.load_results(serialize.map_file(path, private=False))[0]
+        value = _load(ref, private=False)
         with self._lock:
             if ref.name not in self._values:
                 self._values[ref.name] = (ref.size, value)

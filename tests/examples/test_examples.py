@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.e2e.grids import Grid, Peer
+from tests.examples.harness import share_environments
 from tests.program import PROGRAM, ROOT
 
 pytestmark = [pytest.mark.real, pytest.mark.long]
@@ -27,7 +28,8 @@ def peer(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Peer]:
     """One of two peers of one slot each."""
     with Grid(tmp_path_factory.mktemp("grid")) as grid:
         first = grid.found()
-        grid.join(first)
+        for member in (first, grid.join(first)):
+            share_environments(member)
         yield first
 
 

@@ -22,6 +22,7 @@ import io
 import pickle
 import sys
 import types
+from collections.abc import Callable
 from importlib.machinery import SourceFileLoader
 from operator import is_
 from typing import Any, Final
@@ -259,8 +260,8 @@ _USED: Final = ("hashlib", "json", "pickle", "platform", "subprocess", "time")
 """Scripts replace functions of these modules (`time.time = lambda: 0`) that the grid needs."""
 
 
-def watch() -> None:
-    """Notice when imports end. The grid keeps copies of builtins and of the modules in `_USED`."""
+def watch(imported: Callable[[types.ModuleType], None]) -> None:
+    """Notice when imports end, and tell `imported`. The grid keeps copies of builtins and of the modules in `_USED`."""
     execute = SourceFileLoader.exec_module
     functions = dict(vars(builtins))
     copies: dict[str, types.ModuleType] = {}
@@ -270,6 +271,7 @@ def watch() -> None:
             copy = copies[module.__name__] = types.ModuleType(module.__name__)
             vars(copy).update(vars(module))
         MODULES.note(module)
+        imported(module)
 
     def exec_module(self: SourceFileLoader, module: types.ModuleType) -> None:
         own = module.__name__.startswith(("grid.api.", "grid.worker."))

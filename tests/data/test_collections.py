@@ -1,0 +1,103 @@
+"""Dask and joblib on the grid: known by name, right on several peers, and no finished call is made again after a death."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from importlib.metadata import version
+from pathlib import Path
+
+import pytest
+
+from tests import PATIENCE_S
+from tests.e2e import survival
+from tests.e2e.grids import runs, until
+from tests.examples.conftest import three_peers as three_peers
+from tests.examples.harness import INSTALL_S, ThreePeers
+from tests.program import shell
+
+pytestmark = pytest.mark.real
+
+COLLECTIONS = Path(__file__).with_name("collections_script.py")
+PACKAGES = ("--with", f"dask[array,dataframe]=={version('dask')}", "--with", "joblib")
+BY_NAME = """
+with joblib.parallel_config(backend="grid"):
+    print(joblib.Parallel()(joblib.delayed(abs)(-n) for n in range(3)), dask.delayed(abs)(-3).compute(scheduler="grid"))
+"""
+WITHOUT_STARTUP = "import sys; sys.meta_path[:] = [one for one in sys.meta_path if 'peergrid' not in repr(one)]\n"
+
+
+def python(folder: Path, *words: str, **environment: str) -> str:
+    command = [sys.executable, *words]
+    done = subprocess.run(command, cwd=folder, env=shell(**environment), capture_output=True, text=True, timeout=PATIENCE_S)
+    assert done.returncode == 0, done.stderr
+    return done.stdout
+
+
+@pytest.mark.parametrize(
+    "imports",
+    [
+        "import sys, dask, joblib; assert 'grid' not in sys.modules",
+        WITHOUT_STARTUP + "import joblib, grid, dask",
+        WITHOUT_STARTUP + "import dask, grid, joblib",
+    ],
+    ids=["grid never", "joblib first", "dask first"],
+)
+def test_name_is_known_whatever_is_imported_first(tmp_path: Path, imports: str) -> None:
+    assert python(tmp_path, "-c", imports + BY_NAME, GRID_IN_PROCESS="1") == "[0, 1, 2] 3\n"
+
+
+def test_program_with_a_grid_of_its_own_is_not_disturbed(tmp_path: Path) -> None:
+    (tmp_path / "grid.py").write_text("raise SystemExit('imported')")
+    assert python(tmp_path, "-c", "import joblib; print('grid' in joblib.parallel.BACKENDS)") == "False\n"
+
+
+def test_collections_on_this_machine(tmp_path: Path) -> None:
+    (tmp_path / "job.py").write_text(COLLECTIONS.read_text())
+    assert python(tmp_path, "job.py", GRID_SLOTS="1") == "all equal\n"
+
+
+@pytest.mark.long
+def test_collections_on_three_peers(three_peers: ThreePeers) -> None:
+    peer = three_peers.whole()[0]
+    runs(peer("submit", *PACKAGES, peer.script(COLLECTIONS.read_text()), within_s=INSTALL_S), "all equal\n")
+
+
+REPLAYED = """
+import dask, dask.bag, joblib
+
+def work(key, *_):
+    note("+", key)
+    return os.urandom(8).hex()
+
+def large(key):
+    return work(key) * 10_000
+
+def compute():
+    with joblib.parallel_config(backend="grid"):
+        parts = joblib.effective_n_jobs(-1)
+        calls = (joblib.delayed(work)(f"joblib{n}", parts, bytes(100_000)) for n in range(20))
+        yield list(joblib.Parallel(return_as="generator_unordered")(calls))
+    with dask.config.set(scheduler="grid"):
+        made = [dask.delayed(large)(f"large{n}") for n in range(6)]
+        yield dask.compute([dask.delayed(work)(f"pair{n}", made[n - 1], {"next": made[n]}) for n in range(6)])
+        yield dask.compute([dask.delayed(work)("equal") for _ in range(6)])
+        yield dask.bag.range(12, 3).map(work).groupby(min).map(lambda group: work(group[0], group)).compute()
+
+found = list(compute())
+print(found, flush=True)
+gate()
+print(found)
+"""
+
+
+@pytest.mark.long
+def test_new_leader_has_the_results_of_finished_calls(three_peers: ThreePeers) -> None:
+    peers = three_peers.whole()
+    job = survival.submit(peers[0], peers, survival.NOTE + REPLAYED, *PACKAGES)
+    until(lambda: job.stdout() or job.over, "all results are on record", INSTALL_S)
+    job.kill(job.leader())
+    job.gate.open()
+    run = three_peers.result(job)
+    before, after = run.out.splitlines()
+    assert before == after, run.err  # a call that is made again returns other bytes
