@@ -59,7 +59,7 @@ def fetch(client: Client, job: str, files: Sequence[Mapping[str, Any]], into: Pa
 
 def _fetch(client: Client, job: str, files: Mapping[str, Mapping[str, Any]], into: Path, bounds: Callable[[str], Path]) -> None:
     """Fetch files, named relative to `into`, that lie within their bounds. Raises Failure after fetching all that may be."""
-    packs = _Packs(client, job)
+    packs = Packs(client, job)
     written: list[Mapping[str, Any]] = []
     refused: list[str] = []
     try:
@@ -83,7 +83,7 @@ def _fetch(client: Client, job: str, files: Mapping[str, Mapping[str, Any]], int
         raise Failure("output", message, f"get them with: grid result {job[:8]} -o DIR", status=GRID_FAILED)
 
 
-class _Packs:
+class Packs:
     """Fetches files of a job. Small ones lie together in blobs: each of these is fetched once."""
 
     def __init__(self, client: Client, job: str) -> None:

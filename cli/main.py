@@ -40,6 +40,7 @@ COMMANDS = {
     "leave": Command("cli.peers", "leave", GRID),
     "submit": Command("cli.submit", "submit", JOBS, VERBATIM, OF_THE_SCRIPT),
     "run": Command("cli.run", "run", JOBS, VERBATIM),
+    "sql": Command("cli.sql", "sql", JOBS),
     "jobs": Command("cli.jobs", "jobs", JOBS),
     "show": Command("cli.jobs", "show", JOBS),
     "logs": Command("cli.outcome", "logs", JOBS),

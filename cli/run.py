@@ -38,22 +38,25 @@ def run(
     from grid.api.errors import PackError
 
     try:
-        python = _python(script, requirement or [])
+        python = python_for(script, requirement or [])
     except PackError as error:
         raise Failure(error.code, error.message, error.hint, status=WRONG_USE) from None
     sys.stdout.flush()
     os.execv(python, [python, str(script), *(arguments or [])])
 
 
-def _python(script: Path, texts: list[str]) -> str:
+def python_for(script: Path, texts: list[str]) -> str:
     """The interpreter that runs the script. Raises PackError, Failure."""
+    from cli.packing import implied
     from grid.api import script_header
     from grid.peer.packing import imports
     from grid.peer.packing import lock as pack_lock
 
-    header = script_header.read(script, imports.parse(script)[0])
+    text, tree = imports.parse(script)
+    header = script_header.read(script, text)
     pack_lock.check_python(script, header.requires_python)
     wanted = pack_lock.requirements(script, [*header.dependencies, *header.options.get("with", ()), *texts])
+    wanted += implied.requirements([script, *imports.local_modules(script, tree)])
     if not wanted:
         return sys.executable
     import platformdirs

@@ -179,12 +179,12 @@ def _submit(job: Job, local: int | None) -> int:
             job.notes.append("this machine isn't on a grid: the job runs on a throwaway grid here")
             local = 1
         else:
-            with client, _staging(home.staging) as staging:
+            with client, staging_folder(home.staging) as staging:
                 return _run(job, home, client, staging)
     from cli.local import LocalGrid
 
-    with LocalGrid(local) as grid, _staging(grid.staging) as staging:
-        submission = _pack(job, staging)  # while the peers start
+    with LocalGrid(local) as grid, staging_folder(grid.staging) as staging:
+        submission = pack_job(job, staging)  # while the peers start
         console.busy("Starting a throwaway grid")
         grid.ready()
         with Client.open(grid.home) as client:
@@ -192,7 +192,7 @@ def _submit(job: Job, local: int | None) -> int:
 
 
 def _run(job: Job, home: Home, client: Client, staging: Path) -> int:
-    submission = _pack(job, staging)
+    submission = pack_job(job, staging)
     console.busy(f"Handing {job.called} to the grid")
     if job.detach:
         return _detached(job, home, client.stream("submit", submission=submission, detach=True))
@@ -303,7 +303,7 @@ def _bring_files(follower: Follower, job: Job, output: Path | None, status: int)
         console.fail(error)
 
 
-def _pack(job: Job, staging: Path) -> Any:
+def pack_job(job: Job, staging: Path) -> Any:
     """Return the submission as plain data. Raises Failure: what is wrong with the script or its options."""
     console.busy(f"Preparing {job.called}: its files and packages")
     from cli.packing import locale
@@ -364,7 +364,7 @@ def _environment(words: list[str]) -> dict[str, str] | None:
 
 
 @contextlib.contextmanager
-def _staging(parent: Path) -> Iterator[Path]:
+def staging_folder(parent: Path) -> Iterator[Path]:
     """A folder on the peer's disk for what is submitted; the peer has adopted its files once it accepted the job."""
     try:
         path = Path(tempfile.mkdtemp(prefix="submit-", dir=parent))

@@ -46,6 +46,8 @@ if TYPE_CHECKING:
     from grid.api.storing import discard as discard
     from grid.api.storing import store as store
     from grid.data.dask import dask as dask
+    from grid.data.sql.errors import SqlError as SqlError
+    from grid.data.sql.query import sql as sql
 
 _HOMES = {
     "map": "calls",
@@ -72,6 +74,8 @@ _HOMES = {
     "store": "storing",
     "discard": "storing",
     "Ref": "refs",
+    "sql": "grid.data.sql.query",
+    "SqlError": "grid.data.sql.errors",
     "put": "calls",
 }
 
@@ -83,6 +87,7 @@ __all__ = [
     "MemoryExceeded",
     "Ref",
     "RemoteTraceback",
+    "SqlError",
     "TaskError",
     "TaskTimeout",
     "UnpicklableResult",
@@ -99,6 +104,7 @@ __all__ = [
     "put",
     "scratch",
     "slots",
+    "sql",
     "store",
     "submit",
 ]

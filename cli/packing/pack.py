@@ -19,7 +19,7 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any
 
-from cli.packing import beside, locale
+from cli.packing import beside, implied, locale
 from cli.packing import inputs as pack_inputs
 from grid.api import script_header
 from grid.api.errors import PackError
@@ -97,8 +97,9 @@ def pack(
     args = list(args)
     for word in args:
         collector.take_argument(word)
-    imports.check_before(path, found, requirements)
-    lock = pack_lock.resolve(requirements, python, cache) if requirements else None
+    wanted = [*requirements, *implied.requirements([path, *found.files])]
+    imports.check_before(path, found, wanted)
+    lock = pack_lock.resolve(wanted, python, cache) if wanted else None
     if lock is not None:
         imports.check_after(path, found, requirements, lock)
     notes: list[str] = []

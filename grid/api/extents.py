@@ -125,6 +125,13 @@ class ExtentReader(io.RawIOBase):
             self._window, self._shift = range(self._at, self._at + part.length), -self._at
 
 
+def is_at_hand(extent: Extent) -> bool:
+    """Return whether the extent's whole source is on this machine, so that a path to it costs nothing."""
+    file, whole = _open(extent._replace(length=1))
+    file.close()
+    return whole
+
+
 def _open(extent: Extent) -> tuple[io.FileIO, bool]:
     """Return a file with the extent's bytes, and whether that is its whole source."""
     into = current().requests.spool_path() if isinstance(extent.source, str) else ""

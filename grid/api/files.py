@@ -261,6 +261,11 @@ def _to_here(name: str, folder: str) -> str:
     return os.path.relpath(os.path.join(folder, name))
 
 
+def script_folder() -> str:
+    """Return the folder that patterns are relative to."""
+    return _script_folder(attached())
+
+
 def _script_folder(session: Session | None) -> str:
     if session is not None and session.setup.script:
         return os.path.dirname(os.path.abspath(session.setup.script))

@@ -105,6 +105,16 @@ def walk(script: Path, tree: ast.Module, collector: FileCollector) -> Imports:
         search = found.search  # the source adds folders to sys.path: modules that seemed foreign may be there
 
 
+def local_modules(script: Path, tree: ast.Module) -> list[Path]:
+    """Return the files of the modules beside the script that it imports itself."""
+    return [
+        file
+        for name, _ in _imports(tree, "")
+        if name.partition(".")[0] != "grid"
+        for file, _ in _local(script.parent, name) or ()
+    ]
+
+
 class _Walk:
     """One pass through all modules."""
 

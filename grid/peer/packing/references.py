@@ -295,6 +295,12 @@ class _Reader:
             for text in self._values(call.args[0]) if call.args else ("**",):
                 self._finder.take(join(ROOTED + str(self._script.parent), text), self._path.parent, is_input=True)
             return []
+        if name == "sql" and on is not None and _last(on) == "grid":
+            given = [*call.args, *(word.value for word in call.keywords)]
+            for text in (text for word in given for text in self._values(word) if text.strip(UNKNOWN)):
+                for place in re.findall("'([^']+)'", text) or [text]:
+                    self._finder.take(place, self._path.parent, is_input=True)
+            return [word for word in given if not isinstance(word, ast.Constant)]
         if name in DOTENV and not call.args:
             self._finder.take(".env", self._path.parent)
         target = self._written(call, name, on)

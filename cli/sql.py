@@ -1,0 +1,215 @@
+"""`grid sql`: runs a query as a job, or without a grid as `grid run` would, and hands over its result.
+
+The job is a script of two lines, so its packages and files travel as any job's do. It leaves the
+result as a file: printed, all of it would pass through the job's log. Nothing reaches stdout or the
+output file unless the query succeeded.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import enum
+import glob
+import json
+import os
+import shutil
+import subprocess
+import sys
+import tempfile
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Annotated, Any
+
+import typer
+
+from cli.console import console, is_terminal
+from cli.errors import DETACHED, FAILED, Failure, UsageError, status_of_outcome
+from cli.interrupts import termination_raises
+from cli.options import Debug
+from grid.api.client import Client, NoPeer
+from grid.api.errors import PackError
+from grid.data.sql import PARTITIONS_VARIABLE, REQUIREMENTS, errors, formats, text
+from grid.peer.home import Home, parse_size
+
+SCRIPT = """# /// script
+# dependencies = {requirements}
+# [tool.grid]
+# {memory}
+# ///
+from grid.data.sql.command import main
+raise SystemExit(main(*{arguments!a}))
+"""
+COPY_BYTES = 1 << 20
+NAME_CHARS = 40
+"""Of the query, as its job's name."""
+QUERY = "A SELECT, such as \"SELECT count(*) FROM 'sales/*.parquet'\"; a .sql file; or - for stdin."
+TABLE = "Name a file, folder or pattern (Parquet, CSV, JSON; here or in grid://). Repeatable."
+FORMAT = "By default what -o's suffix says; else table on a terminal, csv elsewhere."
+
+
+class Format(enum.StrEnum):
+    """How rows are written."""
+
+    table = "table"
+    csv = "csv"
+    json = "json"
+    parquet = "parquet"
+
+
+def sql(
+    query: Annotated[str, typer.Argument(metavar="QUERY", help=QUERY, show_default=False)],
+    table: Annotated[list[str] | None, typer.Option("--table", "-t", metavar="NAME=PATH", help=TABLE)] = None,
+    form: Annotated[Format | None, typer.Option("--format", help=FORMAT)] = None,
+    output: Annotated[str | None, typer.Option("--output", "-o", metavar="FILE", help="Write the result to this file.")] = None,
+    explain: Annotated[bool, typer.Option("--explain", help="Show the stages instead of running them.")] = False,
+    memory: Annotated[str | None, typer.Option(metavar="SIZE", help="Memory per task, e.g. 1G.")] = None,
+    partitions: Annotated[
+        int | None, typer.Option(metavar="N", min=1, max=512, help="Tasks per stage (default: by size).")
+    ] = None,
+    debug: Debug = False,
+) -> None:
+    """Run a SQL query over files: on the grid, or on this machine if it isn't on one."""
+    query, output = _text(query), None if output == "-" else output
+    chosen = "explain" if explain else _format(form, output)
+    suffix = Path(output).suffix if output and formats.codec_of(output) else ""
+    result = f"result.{chosen}{suffix}"
+    files: list[str] = []
+    tables = {name: [_source(place, query, files) for place in places] for name, places in _tables(query, table or []).items()}
+    env = {PARTITIONS_VARIABLE: str(partitions)} if partitions else {}
+    with termination_raises(), tempfile.TemporaryDirectory(prefix="grid-sql-") as folder:
+        script = Path(folder, "query.py").resolve()
+        limit = f"memory = {parse_size(memory)}" if memory else ""
+        script.write_text(
+            SCRIPT.format(requirements=json.dumps(REQUIREMENTS), memory=limit, arguments=(query, tables, chosen, result))
+        )
+        home = Home.open()
+        try:
+            client = Client.open(home.path)
+        except NoPeer:
+            if home.joined:
+                raise
+            status = _run_here(script, env, result, output)
+        else:
+            with client:
+                options = {"files": files, "env": env, "name": " ".join(query.split())[:NAME_CHARS]}
+                status = _run_on_grid(home, client, script, options, result, output)
+    raise typer.Exit(status if status in (0, DETACHED) else FAILED)
+
+
+def _text(query: str) -> str:
+    if query == "-":
+        query = sys.stdin.read()
+    elif query.endswith(".sql") and (os.path.exists(query) or " " not in query):
+        query = Path(query).read_text("utf-8-sig")
+    if not text.tokens(query):
+        raise UsageError("the query is empty", "grid sql \"SELECT count(*) FROM 'sales.csv'\"")
+    return query
+
+
+def _format(form: Format | None, output: str | None) -> str:
+    """Return the result's format. Raises UsageError if it can't go where it should."""
+    if output is None:
+        if form == Format.parquet and is_terminal(sys.stdout):
+            raise UsageError("Parquet can't be read on a terminal", "add -o FILE")
+        return form.value if form else "preview" if is_terminal(sys.stdout) else "csv"
+    if os.path.isdir(output) or output.endswith("/"):
+        raise UsageError(f"{output} is a folder", f"name a file: -o {os.path.join(output, 'result.parquet')}")
+    if "://" not in output:
+        Path(output).parent.mkdir(parents=True, exist_ok=True)
+    return form.value if form else formats.of_path(output)
+
+
+def _tables(query: str, given: list[str]) -> dict[str, list[str]]:
+    """Return the places of each table that the query uses."""
+    tables: dict[str, list[str]] = {}
+    for word in given:
+        name, _, place = word.partition("=")
+        if not name or not place:
+            raise UsageError(f"--table {word} doesn't give a name and a path", "write --table NAME=PATH")
+        tables.setdefault(name, []).append(place)
+    return {name: tables.get(name, [name]) for name in text.tables(query, tables)}
+
+
+def _source(place: str, query: str, files: list[str]) -> str:
+    """Return what the job calls a place; add to `files` what has to be sent along for it."""
+    from cli.packing.inputs import expand
+
+    if "://" in place:
+        return place
+    path = os.path.abspath(os.path.expanduser(place))
+    if not os.path.exists(path):
+        path = os.path.normpath(os.path.join(glob.escape(os.getcwd()), os.path.expanduser(place)))
+    notes: list[str] = []
+    try:
+        count = sum(1 for _ in expand(path, Path(), notes)) if place else 0
+    except PackError as error:
+        raise UsageError(error.message, error.hint) from None
+    for note in notes:
+        console.say(note, "yellow")
+    if not count:
+        console.say(f"error: {errors.at_word(f'no file matches {place!r}', query, place)}")
+        raise typer.Exit(FAILED)
+    files.append(path)
+    return path
+
+
+def _run_here(script: Path, env: dict[str, str], result: str, output: str | None) -> int:
+    """Run the script with an embedded grid, which reads the files where they are."""
+    from cli.run import python_for
+
+    console.busy("Preparing DataFusion")
+    try:
+        python = python_for(script, [])
+    except PackError as error:
+        raise Failure(error.code, error.message, error.hint, status=FAILED) from None
+    console.live([])
+    status = subprocess.run([python, script], cwd=script.parent, env=os.environ | env, check=False).returncode
+    if status < 0:
+        raise Failure("killed", f"the query's process was ended by signal {-status}", status=FAILED)
+    if status == 0:
+        with (script.parent / result).open("rb") as file:
+            _deliver(iter(lambda: file.read(COPY_BYTES), b""), output)
+    return status
+
+
+def _run_on_grid(home: Home, client: Client, script: Path, options: dict[str, Any], result: str, output: str | None) -> int:
+    from cli.attach import Detached, Follower
+    from cli.files import Packs
+    from cli.outcome import tell_end
+    from cli.submit import Job, pack_job, staging_folder
+
+    follower = Follower(home.path, client)
+    try:
+        with staging_folder(home.staging) as staging:
+            with contextlib.chdir(script.parent):
+                submission = pack_job(Job(script, [], options, None, False, None), staging) | {"lay_out": False}
+            console.busy("Handing the query to the grid")
+            outcome = follower.run(client.stream("submit", submission=submission, detach=False), home.remember_job)
+        status = status_of_outcome(outcome)
+        if status == 0:
+            left = follower.client.call("result", job=follower.job, stdout=False)["files"]
+            _deliver(Packs(follower.client, follower.job).bodies(next(file for file in left if file["name"] == result)), output)
+        elif status != FAILED:  # else the script has said why
+            tell_end(follower.client, follower.job, outcome)
+    except Detached:
+        return DETACHED
+    finally:
+        follower.client.close()
+    return status
+
+
+def _deliver(bodies: Iterable[bytes], output: str | None) -> None:
+    """Write the result to stdout, or to a file, which appears whole."""
+    if output is None:
+        for body in bodies:
+            console.raw(body)
+        return
+    if os.path.exists(output) and not os.path.isfile(output):  # a device or a pipe
+        with open(output, "wb") as file:
+            file.writelines(bodies)
+        return
+    target = Path(output).resolve()
+    with tempfile.TemporaryDirectory(prefix=".grid-", dir=target.parent) as folder:
+        with open(Path(folder, "result"), "wb") as file:
+            file.writelines(bodies)
+        shutil.move(file.name, target)

@@ -1,0 +1,182 @@
+"""Writes rows as Parquet, CSV, JSON Lines or a table for people, without holding all of them.
+
+Numbers keep all their digits. In CSV a null is nothing and an empty string is "".
+"""
+
+from __future__ import annotations
+
+import functools
+import itertools
+import os
+import unicodedata
+from collections.abc import Callable, Iterable, Iterator
+from pathlib import PurePath
+from typing import IO, Any
+
+import msgspec
+
+SUFFIXES = {
+    **dict.fromkeys((".parquet", ".parq", ".pq"), "parquet"),
+    **dict.fromkeys((".json", ".jsonl", ".ndjson"), "json"),
+    **dict.fromkeys((".arrow", ".feather", ".ipc"), "arrow"),
+    ".csv": "csv",
+    ".tsv": "tsv",
+}
+CODECS = {".gz": "gzip", ".bz2": "bz2", ".zst": "zstd", ".lz4": "lz4", ".xz": "xz"}
+ROW_GROUP_BYTES = 16 << 20
+"""In memory. A row group is the least that a task can read."""
+MEASURED_ROWS = 1000
+"""A table's columns are as wide as these first rows need."""
+
+
+def _name(path: str | os.PathLike[str]) -> PurePath:
+    return PurePath(getattr(path, "name", path))  # a stored file's path would fetch it
+
+
+def codec_of(path: str | os.PathLike[str]) -> str | None:
+    """Return the compression that a file's name stands for."""
+    return CODECS.get(_name(path).suffix.lower())
+
+
+def of_path(path: str | os.PathLike[str], default: str = "csv") -> str:
+    """Return the format that a file's name stands for."""
+    name = _name(path)
+    return SUFFIXES.get((name.with_suffix("") if codec_of(name) else name).suffix.lower(), default)
+
+
+def created(path: str | os.PathLike[str]) -> Any:
+    """Return a new binary file that compresses if its name says so."""
+    import lzma
+
+    import pyarrow as pa
+
+    return lzma.open(path, "wb") if codec_of(path) == "xz" else pa.output_stream(os.fspath(path), codec_of(path))
+
+
+def write_parquet(reader: Any, out: Any, **options: Any) -> None:
+    """Write a `RecordBatchReader`'s rows as Parquet."""
+    import pyarrow as pa
+    import pyarrow.parquet as pq
+
+    with pq.ParquetWriter(out, reader.schema, **options) as writer:
+        held, size = [], 0
+        for batch in reader:
+            held.append(batch)
+            size += batch.nbytes
+            if size >= ROW_GROUP_BYTES:
+                writer.write_table(pa.Table.from_batches(held))
+                held, size = [], 0
+        if held:
+            writer.write_table(pa.Table.from_batches(held))
+
+
+def write_arrow(reader: Any, out: IO[bytes]) -> None:
+    """Write the rows in Arrow's IPC file format."""
+    import pyarrow as pa
+
+    with pa.ipc.new_file(out, reader.schema) as writer:
+        for batch in reader:
+            writer.write_batch(batch)
+
+
+def write_csv(reader: Any, out: IO[bytes], delimiter: str = ",") -> None:
+    """Write a header and the rows. Arrow's own writer would quote every string, and refuse lists."""
+    import pyarrow as pa
+    import pyarrow.compute as pc
+
+    def cells(column: Any) -> Any:
+        texts = _texts(column)
+        if not _is_number(column.type) and pc.any(odd := pc.match_substring_regex(texts, f'^$|["\r\n{delimiter}]')).as_py():
+            texts = pc.if_else(odd, pc.binary_join_element_wise('"', pc.replace_substring(texts, '"', '""'), '"', ""), texts)
+        return texts.fill_null("")
+
+    header = [pa.array([name]) for name in reader.schema.names]
+    for columns in itertools.chain([header], (batch.columns for batch in reader)):
+        lines = pc.binary_join_element_wise(*map(cells, columns), delimiter)
+        out.write("\n".join([*lines.to_pylist(), ""]).encode())
+
+
+def write_json(reader: Any, out: IO[bytes]) -> None:
+    """Write an object a line."""
+    import pyarrow as pa
+
+    names = reader.schema.names
+    for batch in reader:
+        columns = [(_texts(column) if pa.types.is_temporal(column.type) else column).to_pylist() for column in batch.columns]
+        out.write(_JSON.encode_lines([dict(zip(names, row, strict=True)) for row in zip(*columns, strict=True)]))
+
+
+def write_table(reader: Any, out: IO[bytes], rows_max: int | None = None, total: int = 0) -> None:
+    """Write aligned columns; of `total` rows only the first `rows_max`, if that is given."""
+    rows = itertools.islice(_shown_rows(reader), rows_max)
+    head = [tuple(map(_shown, reader.schema.names)), *itertools.islice(rows, MEASURED_ROWS)]
+    widths = [max(map(_width, column)) for column in zip(*head, strict=True)]
+    numbers = [_is_number(kind) for kind in reader.schema.types]
+    head.insert(1, tuple("─" * width for width in widths))
+    count = -2
+    for row in itertools.chain(head, rows):
+        gaps = (" " * (width - _width(cell)) for cell, width in zip(row, widths, strict=True))
+        cells = (gap + cell if right else cell + gap for cell, gap, right in zip(row, gaps, numbers, strict=True))
+        out.write(("  ".join(cells).rstrip() + "\n").encode())
+        count += 1
+    out.write(
+        (f"(the first {count:,} of {total:,} rows)\n" if total > count else f"({count:,} row{'s' * (count != 1)})\n").encode()
+    )
+
+
+WRITERS: dict[str, Callable[[Any, Any], None]] = {
+    "table": write_table,
+    "csv": write_csv,
+    "tsv": functools.partial(write_csv, delimiter="\t"),
+    "json": write_json,
+    "parquet": write_parquet,
+    "arrow": write_arrow,
+}
+_JSON = msgspec.json.Encoder(enc_hook=str, decimal_format="number")
+
+
+def _is_number(kind: Any) -> bool:
+    from pyarrow import types
+
+    return bool(types.is_integer(kind) or types.is_floating(kind) or types.is_decimal(kind))
+
+
+def _texts(column: Any) -> Any:
+    """Return a column as strings; nulls stay."""
+    import pyarrow as pa
+    import pyarrow.compute as pc
+
+    def each(show: Callable[[Any], str], values: Any = column) -> Any:
+        return pa.array([None if value is None else show(value) for value in values.to_pylist()], pa.string())
+
+    kind = column.type
+    if pa.types.is_nested(kind):
+        return each(lambda value: _JSON.encode(value).decode())
+    if pa.types.is_binary(kind) or pa.types.is_large_binary(kind) or pa.types.is_fixed_size_binary(kind):
+        return each(lambda value: "\\x" + value.hex())
+    if pa.types.is_duration(kind):
+        return each(str, column.cast(pa.duration("us"), safe=False))
+    if pa.types.is_interval(kind):
+        return each(lambda value: f"{value.months} months {value.days} days {value.nanoseconds / 1e9} seconds")
+    texts = column.cast(pa.string())
+    if pa.types.is_floating(kind):  # so that it is read back as one
+        return pc.replace_substring_regex(texts, r"^(-?\d+)$", r"\1.0")
+    if pa.types.is_timestamp(kind) or pa.types.is_time(kind):
+        return pc.replace_substring_regex(texts, r"\.0+($|[Z+-])", r"\1")
+    return texts
+
+
+def _shown_rows(batches: Iterable[Any]) -> Iterator[tuple[str, ...]]:
+    for batch in batches:
+        yield from zip(*(map(_shown, _texts(column).to_pylist()) for column in batch.columns), strict=True)
+
+
+def _shown(text: str | None) -> str:
+    """Data must not move a terminal's cursor."""
+    return "NULL" if text is None else text if text.isprintable() else repr(text)[1:-1]
+
+
+def _width(text: str) -> int:
+    if text.isascii():
+        return len(text)
+    return sum(0 if unicodedata.combining(char) else 1 + (unicodedata.east_asian_width(char) in "WF") for char in text)

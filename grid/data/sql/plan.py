@@ -1,0 +1,193 @@
+"""A physical plan as a tree that can be cut, and its way from and to DataFusion's protobuf. No I/O.
+
+The numbers are those of `datafusion.proto`. An operator that isn't listed here makes the query run
+in one task. List one only if it computes partition i from partition i of its inputs, or say
+otherwise in `Node.collects` and `Node.is_separable`.
+"""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, replace
+from typing import Any, NamedTuple
+
+from grid.data.sql.protobuf import every, field, fields, get, without
+
+
+class Unsplittable(Exception):
+    """The query has to run in one task. The message says why."""
+
+
+class Kind(enum.IntEnum):
+    """An operator, by its field in `PhysicalPlanNode`."""
+
+    PARQUET_SCAN = 1
+    EMPTY = 3
+    PROJECTION = 4
+    GLOBAL_LIMIT = 6
+    LOCAL_LIMIT = 7
+    AGGREGATE = 8
+    HASH_JOIN = 9
+    SORT = 10
+    FILTER = 12
+    COALESCE = 13
+    REPARTITION = 14
+    WINDOW = 15
+    CROSS_JOIN = 16
+    UNION = 19
+    MERGE = 21
+    LOOP_JOIN = 22
+    ONE_ROW = 27
+    UNNEST = 30
+    COOPERATIVE = 32
+    SERIES = 33
+    MERGE_JOIN = 34
+    VALUES = 35
+    ARROW_SCAN = 38
+
+
+SCANS = (Kind.PARQUET_SCAN, Kind.ARROW_SCAN)
+JOINS = (Kind.HASH_JOIN, Kind.CROSS_JOIN, Kind.LOOP_JOIN, Kind.MERGE_JOIN)
+_INPUTS: dict[Kind, tuple[int, ...]] = {
+    **dict.fromkeys(Kind, (1,)),
+    **dict.fromkeys((*SCANS, Kind.EMPTY, Kind.ONE_ROW, Kind.SERIES, Kind.VALUES), ()),
+    **dict.fromkeys(JOINS, (1, 2)),
+    Kind.AGGREGATE: (4,),
+}
+"""The fields that hold an operator's inputs."""
+
+INNER, LEFT, RIGHT, FULL, LEFT_SEMI, LEFT_ANTI, RIGHT_SEMI, RIGHT_ANTI, LEFT_MARK, RIGHT_MARK = range(10)
+JOIN_KEYS, JOIN_TYPE, JOIN_IS_PARTITIONED, JOIN_NULL_EQUALITY, JOIN_IS_NULL_AWARE = 3, 4, 6, 7, 10
+LOOP_JOIN_TYPE = 3
+PARTITIONING, HASH, HASH_KEYS, HASH_COUNT = 5, 2, 1, 2
+SCAN_CONFIG, CONFIG_GROUPS, CONFIG_SCHEMA, CONFIG_STATISTICS, CONFIG_CONSTRAINTS, GROUP_FILES = 1, 1, 2, 6, 11, 1
+VALUES_SCHEMA, STATISTICS_COLUMNS = 2, 3
+PROJECTION_VALUES, PROJECTION_NAMES, COLUMN, COLUMN_NAME, COLUMN_INDEX = 2, 3, 1, 1, 2
+FILE_PATH, FILE_SIZE, FILE_TIME, FILE_RANGE = 1, 2, 3, 5
+
+
+class Split(NamedTuple):
+    """A file that a scan reads, or a range of it."""
+
+    source: Any
+    """In a stage, the file's number in the query; in a task, the file or its bytes."""
+    size: int
+    """Of the whole file, in bytes."""
+    settings: bytes = b""
+
+    @property
+    def span(self) -> tuple[int, int]:
+        """The bytes in which the row groups begin that are to be read."""
+        span = get(self.settings, FILE_RANGE, None)
+        return (0, self.size) if span is None else (get(span, 1), get(span, 2))
+
+
+@dataclass(frozen=True)
+class Node:
+    """An operator with its inputs."""
+
+    kind: Kind
+    settings: bytes = b""
+    """Its message, without inputs and files."""
+    inputs: tuple[Node, ...] = ()
+    partitions: int = 1
+    text: str = ""
+    """How DataFusion showed it; "" if it was added here."""
+    groups: tuple[tuple[Split, ...], ...] = ()
+    """Of a scan: the files of each partition."""
+    stage: int | None = None
+    """Of a scan: the stage whose output it reads."""
+
+    @property
+    def join_type(self) -> int:
+        """INNER, LEFT and so on."""
+        return int(get(self.settings, LOOP_JOIN_TYPE if self.kind == Kind.LOOP_JOIN else JOIN_TYPE))
+
+    @property
+    def collects(self) -> bool:
+        """Whether each partition reads all of the first input."""
+        if self.kind == Kind.HASH_JOIN:
+            return bool(get(self.settings, JOIN_IS_PARTITIONED) != 1)
+        return self.kind in (Kind.COALESCE, Kind.MERGE, Kind.REPARTITION, Kind.CROSS_JOIN, Kind.LOOP_JOIN)
+
+    @property
+    def is_separable(self) -> bool:
+        """Whether this operator's partitions may run in different processes."""
+        if self.partitions == 1 or self.kind in (*SCANS, Kind.UNION):
+            return True
+        if self.kind == Kind.HASH_JOIN and get(self.settings, JOIN_IS_NULL_AWARE):  # NOT IN: one null anywhere decides
+            return False
+        if self.kind in JOINS and self.collects:  # rows of the collected side would be emitted once by each task
+            return self.join_type in (INNER, RIGHT, RIGHT_SEMI, RIGHT_ANTI, RIGHT_MARK)
+        return not self.collects and {node.partitions for node in self.inputs} == {self.partitions}
+
+    def walk(self) -> Iterator[Node]:
+        """Yield this operator and all below it."""
+        yield self
+        for node in self.inputs:
+            yield from node.walk()
+
+    def with_files(self, groups: Callable[[Node], tuple[tuple[Split, ...], ...]]) -> Node:
+        """Return the plan for tasks: each scan reads what `groups` returns for it."""
+        inputs = tuple(node.with_files(groups) for node in self.inputs)
+        return replace(self, groups=groups(self)) if self.kind in SCANS else replace(self, inputs=inputs, text="")
+
+    def restricted(self, lo: int, hi: int) -> Node:
+        """Return the plan that computes only partitions `[lo, hi)` of this separable one."""
+        if hi - lo == self.partitions:
+            return self
+        inputs, first = [], 0
+        for index, node in enumerate(self.inputs):
+            start, end = max(lo - first, 0), min(hi - first, node.partitions)
+            if index == 0 and self.collects:
+                inputs.append(node)
+            elif start < end:
+                inputs.append(node.restricted(start, end))
+            if self.kind == Kind.UNION:
+                first += node.partitions
+        if self.kind == Kind.UNION and len(inputs) == 1:
+            return inputs[0]
+        return replace(self, inputs=tuple(inputs), partitions=hi - lo, groups=self.groups[lo:hi])
+
+
+def stage_reader(stage: int, partitions: int, schema: bytes, names: list[str]) -> Node:
+    """Return a scan of a stage's output below a projection that gives these names to its columns "0", "1" and so on."""
+    unknown = field(STATISTICS_COLUMNS, b"") * len(names)
+    config = field(CONFIG_SCHEMA, schema) + field(CONFIG_STATISTICS, unknown) + field(CONFIG_CONSTRAINTS, b"")
+    scan = Node(Kind.ARROW_SCAN, field(SCAN_CONFIG, config), (), partitions, "", ((),) * partitions, stage)
+    columns = (field(COLUMN, field(COLUMN_NAME, str(index)) + field(COLUMN_INDEX, index)) for index in range(len(names)))
+    settings = [*(field(PROJECTION_VALUES, column) for column in columns), *(field(PROJECTION_NAMES, name) for name in names)]
+    return Node(Kind.PROJECTION, b"".join(settings), (scan,), partitions)
+
+
+def decode(data: bytes, plan: Any, source_of: Callable[[str], Any]) -> Node:
+    """Return the tree of an `ExecutionPlan`, given its bytes. Raises Unsplittable."""
+    ((number, body, _),) = fields(data)
+    text = plan.display().strip()
+    if number not in _INPUTS:
+        raise Unsplittable(f"{text.partition(':')[0]} can't be split")
+    kind = Kind(number)
+    if kind in SCANS:
+        config = get(body, SCAN_CONFIG)
+        groups = tuple(
+            tuple(
+                Split(source_of(get(file, FILE_PATH).decode()), get(file, FILE_SIZE), without(file, FILE_PATH, FILE_TIME))
+                for file in every(group, GROUP_FILES)
+            )
+            for group in every(config, CONFIG_GROUPS)
+        )
+        settings = field(SCAN_CONFIG, without(config, CONFIG_GROUPS)) + without(body, SCAN_CONFIG)
+        return Node(kind, settings, (), plan.partition_count, text, groups)
+    inputs = tuple(decode(*pair, source_of) for pair in zip(every(body, *_INPUTS[kind]), plan.children(), strict=True))
+    return Node(kind, without(body, *_INPUTS[kind]), inputs, plan.partition_count, text)
+
+
+def encode(node: Node, path_of: Callable[[Split], str]) -> bytes:
+    """Return the bytes of an `ExecutionPlan`."""
+    numbers = _INPUTS[node.kind] * len(node.inputs)
+    body = [field(number, encode(below, path_of)) for number, below in zip(numbers, node.inputs, strict=False)]
+    for group in node.groups:  # a message that comes several times is merged
+        files = (field(FILE_PATH, path_of(split)) + field(FILE_SIZE, split.size) + split.settings for split in group)
+        body.append(field(SCAN_CONFIG, field(CONFIG_GROUPS, b"".join(field(GROUP_FILES, file) for file in files))))
+    return field(node.kind, b"".join([node.settings, *body]))

@@ -1,0 +1,158 @@
+"""`grid.sql`: takes a query from its text to its result, in the script's process.
+
+Which calls are made depends on the query, its files and the results of earlier calls alone, so a
+script that runs again makes the same ones. A query that runs out of memory is planned once more,
+frugally; one whose stages fail for a reason that isn't in the data runs in one task.
+"""
+
+from __future__ import annotations
+
+import functools
+import importlib.metadata
+import itertools
+import os
+import sys
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
+from typing import Any
+
+import grid
+from grid.data.sql import DATAFUSION, PARTITIONS_VARIABLE, REQUIREMENTS, errors, progress, tasks
+from grid.data.sql import text as words
+from grid.data.sql.errors import SqlError
+from grid.data.sql.plan import Node, Split, Unsplittable
+from grid.data.sql.planner import Plan, plan_query
+from grid.data.sql.result import Result
+from grid.data.sql.shuffle import Piece
+from grid.data.sql.stages import Stage
+from grid.data.sql.table import Table
+from grid.data.sql.tables import resolve
+
+
+def sql(text: str, /, **tables: Any) -> Result:
+    """Run a query on the grid; return its result, whose rows stay there until they are asked for.
+
+    A table is a path in quotes (`FROM 'sales/*.parquet'`) or a keyword's name. A keyword's value is
+    a path, folder or pattern, a `grid.File`, a list of these, a data frame of pandas or polars, an
+    Arrow table, or an earlier result. Files are Parquet, CSV, JSON or Arrow.
+
+    Raises SqlError if the query is wrong, a table can't be read, or the tasks' memory isn't enough,
+    and GridError if DataFusion isn't installed.
+    """
+    found = _tables(text, tables)
+    for frugal in (False, True):
+        try:
+            return _run(text, found, frugal)
+        except (MemoryError, grid.WorkerDied) as error:  # Rust ends a process that is refused memory
+            cause = error
+    what = "ran out of memory" if isinstance(cause, MemoryError) else "died, probably for lack of memory"
+    raise SqlError(f"a task of the query {what}, even with smaller partitions. Allow more with --memory") from cause
+
+
+def explain(text: str, /, **tables: Any) -> str:
+    """Return the stages in which `sql` would run the query, for people. Raises as `sql` does."""
+    return _plan(text, _tables(text, tables), explain=True).text
+
+
+def _tables(text: str, given: Mapping[str, Any]) -> dict[str, Table]:
+    """Return the tables that the query uses."""
+    _check_installed()
+    _check_supported(text)
+    tables = {}
+    for name in words.tables(text, given):
+        try:
+            table = resolve(name, given.get(name, name))
+        except FileNotFoundError as error:
+            raise errors.at_word(str(error), text, name) from None
+        tables[name] = replace(table, files=[file.part() for file in table.files])  # parts are fetched only when read
+    return tables
+
+
+@functools.cache
+def _check_installed() -> None:
+    try:
+        version = importlib.metadata.version("datafusion")
+    except importlib.metadata.PackageNotFoundError:
+        version = ""
+    if not version.startswith(f"{DATAFUSION}."):
+        run = f"grid run {sys.argv[0]} (which brings it along), or " if sys.argv[0].endswith(".py") else ""
+        has = f"this Python has {version or 'none'}"
+        raise grid.GridError(f"grid.sql needs DataFusion {DATAFUSION}; {has}. Try: {run}pip install '{REQUIREMENTS[0]}'")
+
+
+def _check_supported(text: str) -> None:
+    """Refuse what DataFusion accepts and answers wrongly."""
+    for token, following in itertools.pairwise(words.tokens(text)):
+        if token.key in ("except", "intersect") and following.key == "all":
+            how = "Leave out ALL, or number equal rows with row_number() first"
+            raise errors.at(f"{token.key.upper()} ALL is not supported. {how}", text, token.start, following.end)
+        if token.key == "tablesample":
+            raise errors.at("TABLESAMPLE is not supported. Write WHERE random() < 0.1", text, token.start, token.end)
+
+
+def _partitions() -> int:
+    value = os.environ.get(PARTITIONS_VARIABLE) or "0"
+    if not value.isdecimal():
+        raise SqlError(f"{PARTITIONS_VARIABLE} is {value!r}, which is not a number")
+    return int(value)
+
+
+def _plan(text: str, tables: Mapping[str, Table], frugal: bool = False, explain: bool = False) -> Plan:
+    (plan,) = grid.options(pure=False).map(plan_query, [text], [tables], [_partitions()], [frugal], [explain])
+    return plan
+
+
+def _run(text: str, tables: Mapping[str, Table], frugal: bool) -> Result:
+    try:
+        plan = _plan(text, tables, frugal)
+        if plan.stages:
+            files = [file for table in tables.values() for file in table.files]
+            try:
+                return Result(plan.schema, _run_stages(text, plan.stages, files, frugal))
+            except Unsplittable as error:
+                print(f"grid: a stage failed, so one task runs the query: {str(error).splitlines()[0]}", file=sys.stderr)
+        (pieces,) = progress.counted(grid.map(tasks.whole_query, [text], [tables], [frugal]), "the whole query", 1)
+    except SqlError as error:
+        raise SqlError(str(error)) from None  # the task's traceback says nothing about the query
+    return Result(plan.schema, pieces)
+
+
+def _run_stages(text: str, stages: list[Stage], files: Sequence[grid.File], frugal: bool) -> list[Piece]:
+    """Start each stage when those that it reads are done; return the last one's rows."""
+    outputs: dict[int, list[list[Piece]]] = {}
+    running: dict[int, Iterator[list[list[Piece]]]] = {}
+    titles: dict[int, tuple[str, int]] = {}
+    waiting = {number: stage.needs for number, stage in enumerate(stages)}
+
+    def groups(scan: Node) -> tuple[tuple[Split, ...], ...]:
+        if scan.stage is None:
+            return tuple(tuple(split._replace(source=files[split.source]) for split in group) for group in scan.groups)
+        return tuple(tuple(Split(piece.data, piece.size) for piece in pieces) for pieces in outputs[scan.stage])
+
+    try:
+        while waiting or running:
+            for number in [number for number, needs in waiting.items() if all(need in outputs for need in needs)]:
+                del waiting[number]
+                stage = replace(stages[number], root=stages[number].root.with_files(groups))
+                plans = stage.tasks(coalesce=not _partitions())
+                running[number] = grid.map(tasks.StageTask(stage.name, text, frugal), plans)
+                titles[number] = f"stage {number + 1} of {len(stages)}: {stage.name}", len(plans)
+            number = next(iter(running))
+            outputs[number] = _output(stages[number], list(progress.counted(running.pop(number), *titles[number])))
+            read = {need for later in (*waiting, *running) for need in stages[later].needs}
+            for done in [done for done in outputs if done not in read and done != len(stages) - 1]:
+                grid.discard(*(piece.data for piece in itertools.chain(*outputs.pop(done)) if isinstance(piece.data, grid.File)))
+    finally:
+        for results in running.values():
+            results.close()  # type: ignore[attr-defined]
+    return list(itertools.chain(*outputs[len(stages) - 1]))
+
+
+def _output(stage: Stage, results: list[list[list[Piece]]]) -> list[list[Piece]]:
+    """Return the pieces of each partition of a stage, given those of each task."""
+    if stage.shuffles:
+        return [list(itertools.chain(*shares)) for shares in zip(*results, strict=True)]
+    partitions = list(itertools.chain(*results))
+    if stage.is_scalar and sum(piece.rows for piece in itertools.chain(*partitions)) > 1:
+        raise SqlError("a subquery that is used as a value returned more than one row")
+    return partitions

@@ -1,0 +1,197 @@
+"""Reads CSV, JSON and Arrow files block by block, each block with the narrowest types that lose nothing.
+
+CSV has a header; its delimiter is the commonest one there. An empty field is null. Numbers with
+leading zeros, and whole numbers beyond 64 bits, are text.
+"""
+
+from __future__ import annotations
+
+import codecs
+import contextlib
+import csv
+import io
+import json
+import lzma
+import re
+from collections.abc import Iterator, Sequence
+from typing import Any, NamedTuple
+
+import grid
+from grid.data.sql import formats
+from grid.data.sql.errors import SqlError
+from grid.data.sql.table import plain
+
+BLOCK_BYTES = 2 << 20
+"""Parsed at once; no row of a CSV file may be longer."""
+TRIED_ROWS = 16
+"""A type is tried on these first: a cast that fails is slow."""
+DELIMITERS = ",\t;|"
+_NO_NUMBER = r"^[-+]?0[0-9xX]"
+_NO_FLOAT = _NO_NUMBER + r"|^[-+]?[0-9]{19,}$"
+
+
+class CutInQuotes(Exception):
+    """A CSV file may have been cut within a value."""
+
+
+class Chunk(NamedTuple):
+    """A file, or whole lines of one."""
+
+    file: grid.File
+    kind: str
+    constants: dict[str, Any]
+    """Columns from its folders' names."""
+    first_line: bytes = b""
+    """Of the whole file, if this is a part."""
+    start: int = 0
+
+
+@contextlib.contextmanager
+def opened(file: grid.File) -> Iterator[Any]:
+    """Open a file for reading, decompressed."""
+    import pyarrow as pa
+
+    codec = formats.codec_of(file)
+    with file.open("rb") as raw:
+        if codec == "xz":
+            with lzma.open(raw) as data:
+                yield data
+        else:
+            yield raw if codec is None else io.BufferedReader(pa.input_stream(raw, codec))
+
+
+def is_record(line: bytes, kind: str) -> bool:
+    """Return whether a file's first line is complete in itself."""
+    if kind != "json":
+        return line.count(b'"') % 2 == 0
+    try:
+        return isinstance(json.loads(line), dict)
+    except ValueError:
+        return False
+
+
+def read(chunk: Chunk, schema: Any) -> Iterator[Any]:
+    """Yield Arrow tables, with the types of `schema` if that isn't None. Raises SqlError, CutInQuotes."""
+    import pyarrow as pa
+
+    try:
+        with opened(chunk.file) as data:
+            for block in {"json": _json, "arrow": _arrow}.get(chunk.kind, _csv)(chunk, data, schema):
+                for key, value in chunk.constants.items():
+                    block = block.drop_columns([key] if key in block.schema.names else [])
+                    block = block.append_column(key, pa.repeat(value, len(block)))
+                yield block
+    except (ValueError, OSError, EOFError, lzma.LZMAError, csv.Error, pa.ArrowNotImplementedError) as error:
+        raise SqlError(f"can't read {chunk.file.name}: {' '.join(str(error).split())}") from None
+
+
+def _arrow(chunk: Chunk, data: Any, schema: Any) -> Iterator[Any]:
+    import pyarrow as pa
+
+    reader = pa.ipc.open_file(data)
+    own = pa.schema((each.name, plain(each.type)) for each in reader.schema)
+    yield own.empty_table()
+    for index in range(reader.num_record_batches):
+        yield pa.table(reader.get_batch(index)).cast(own)
+
+
+def _json(chunk: Chunk, data: Any, schema: Any) -> Iterator[Any]:
+    import pyarrow as pa
+    import pyarrow.json
+
+    head = data.readline().removeprefix(codecs.BOM_UTF8)
+    if not chunk.first_line and not is_record(head, "json"):  # an array, or objects that span lines
+        head += data.read()
+        if head.lstrip().startswith(b"["):
+            head, data = b"", io.BytesIO("\n".join(map(json.dumps, json.loads(head))).encode())
+    parsing = pyarrow.json.ParseOptions(explicit_schema=schema, newlines_in_values=True)
+    while block := head + data.read(BLOCK_BYTES) + data.readline():
+        head = b""
+        if not block.isspace():
+            yield pyarrow.json.read_json(pa.BufferReader(block), pyarrow.json.ReadOptions(False, len(block) + 1), parsing)
+
+
+def _csv(chunk: Chunk, data: Any, schema: Any) -> Iterator[Any]:
+    import pyarrow as pa
+    import pyarrow.csv
+
+    header = chunk.first_line if chunk.start else b""
+    while (not header.strip() or not is_record(header, "csv")) and len(header) < BLOCK_BYTES and (line := data.readline()):
+        header += line
+    if not (text := header.decode("utf-8-sig").strip("\r\n")):
+        return
+    delimiter = "\t" if chunk.kind == "tsv" else max(DELIMITERS, key=re.sub(r'"[^"]*"', "", text).count)
+    names: list[str] = []
+    for at, name in enumerate(map(str.strip, next(csv.reader([text], delimiter=delimiter)))):
+        names.append(f"{name}_{at}" if name in names else name or f"column{at}")
+    if chunk.first_line:
+        rest = data.read()
+        if not is_record(rest, "csv"):
+            raise CutInQuotes
+        data = io.BufferedReader(io.BytesIO(rest))
+    if not data.peek(1):
+        yield pa.schema(dict.fromkeys(names, pa.null())).empty_table()
+        return
+    strings = dict.fromkeys(names, pa.string())
+    for batch in pyarrow.csv.open_csv(
+        data,
+        pyarrow.csv.ReadOptions(use_threads=False, block_size=BLOCK_BYTES, column_names=names),
+        pyarrow.csv.ParseOptions(delimiter=delimiter, newlines_in_values=True, ignore_empty_lines=len(names) > 1),
+        pyarrow.csv.ConvertOptions(column_types=strings, null_values=[""], strings_can_be_null=True),
+    ):
+        yield pa.table(list(map(_inferred, batch.columns)), names) if schema is None else conformed(pa.table(batch), schema)
+
+
+def _inferred(texts: Any) -> Any:
+    import pyarrow as pa
+    import pyarrow.compute as pc
+
+    if texts.null_count == len(texts):
+        return pa.nulls(len(texts))
+    first = texts.drop_null()[:TRIED_ROWS]
+    times = [pa.date32(), *(pa.timestamp(unit, zone) for unit in ("us", "ns") for zone in (None, "UTC"))]
+    for kind, unless in {pa.int64(): _NO_NUMBER, pa.float64(): _NO_FLOAT, pa.bool_(): "[01]", **dict.fromkeys(times, "")}.items():
+        with contextlib.suppress(pa.ArrowInvalid):
+            first.cast(kind)
+            if not unless or not pc.any(pc.match_substring_regex(texts, unless)).as_py():
+                return texts.cast(kind)
+    return texts
+
+
+def conformed(block: Any, schema: Any) -> Any:
+    """Return a table with the columns of `schema`; those that it lacks are null."""
+    import pyarrow as pa
+
+    filled = {
+        name: column for name, column in zip(block.schema.names, block.columns, strict=True) if column.null_count < len(block)
+    }
+    columns = [filled[each.name].cast(each.type) if each.name in filled else pa.nulls(len(block), each.type) for each in schema]
+    return pa.table(columns, schema=schema)
+
+
+def widest(schemas: Sequence[Any]) -> Any:
+    """Return the schema that holds the rows of all these; where types have nothing in common, text."""
+    import pyarrow as pa
+
+    kinds: dict[str, Any] = {}
+    for schema in schemas:
+        for each in schema:
+            kinds[each.name] = _wider(kinds.get(each.name, each.type), each.type)
+    return pa.schema(kinds)
+
+
+def _wider(one: Any, other: Any) -> Any:
+    import pyarrow as pa
+
+    if one == other:
+        return one
+    if pa.types.is_struct(one) and pa.types.is_struct(other):
+        return pa.struct(widest([one, other]))
+    if pa.types.is_list(one) and pa.types.is_list(other):
+        return pa.list_(_wider(one.value_type, other.value_type))
+    if {one, other} == {pa.date32(), pa.timestamp("us")}:
+        return pa.timestamp("us")
+    try:
+        return pa.unify_schemas([pa.schema({"": one}), pa.schema({"": other})], promote_options="permissive").types[0]
+    except pa.ArrowException:
+        return pa.string()

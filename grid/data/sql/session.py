@@ -1,0 +1,158 @@
+"""DataFusion in a task: its settings, its share of the task's memory, and a query's tables."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import resource
+import sys
+import urllib.parse
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+import grid
+from grid.api.errors import GridError
+from grid.data.sql import errors, text
+from grid.data.sql.errors import SqlError
+from grid.data.sql.table import NULL_PARTITION, Table, merged
+
+SETTINGS = {
+    "sql_parser.enable_ident_normalization": False,  # see `text.prepared`
+    "sql_parser.default_null_ordering": "nulls_last",
+    "sql_parser.recursion_limit": 200,
+    "sql_parser.map_string_types_to_utf8view": False,  # a few views would take their whole buffers into a shuffle
+    "execution.parquet.schema_force_view_types": False,
+    "execution.parquet.pushdown_filters": True,
+    "execution.enable_file_stream_work_stealing": False,  # a partition would read the files of others
+    "optimizer.enable_round_robin_repartition": False,
+}
+SPLIT = {
+    "optimizer.enable_dynamic_filter_pushdown": False,  # they are filled by an operator in another process
+    "optimizer.enable_physical_uncorrelated_scalar_subquery": False,  # as are their values
+    "optimizer.prefer_existing_union": True,  # an interleave needs inputs that know how they are partitioned
+    "optimizer.enable_sort_pushdown": False,  # what it tells a scan is not all in the plan's bytes
+}
+"""Without these, a plan that is cut gives wrong rows."""
+FRUGAL = {"optimizer.prefer_hash_join": False, "execution.batch_size": 2048}
+"""For a query that ran out of memory: a sort-merge join spills to disk, a hash join can't."""
+OVERHEAD_BYTES = 150 << 20
+"""What Python and the libraries take of a task's memory."""
+POOL_BYTES_MIN = 16 << 20
+ROOMY_BYTES = 512 << 20
+"""With such a pool, large batches are affordable; they are faster."""
+
+
+def pool_bytes() -> int:
+    """Return how much memory this task's operators may hold before they spill."""
+    limit = resource.getrlimit(resource.RLIMIT_DATA)[0]
+    if limit == resource.RLIM_INFINITY:
+        limit = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") // len(os.sched_getaffinity(0))
+    return max(POOL_BYTES_MIN, (limit - OVERHEAD_BYTES) // 3)  # DataFusion counts neither batches under way nor waste
+
+
+def tune_libraries() -> None:
+    """Tell Arrow and DataFusion, before they are loaded, that they have one core and maybe little memory."""
+    if "datafusion" in sys.modules or grid.context().task is None:
+        return
+    variables = {"TOKIO_WORKER_THREADS": "1"}
+    if resource.getrlimit(resource.RLIMIT_DATA)[0] != resource.RLIM_INFINITY:  # it counts what is only reserved, too
+        variables |= {"MIMALLOC_ARENA_RESERVE": "32MiB", "ARROW_DEFAULT_MEMORY_POOL": "system"}
+    for name, value in variables.items():
+        if name not in os.environ:
+            os.putenv(name, value)
+
+
+def open_session(folder: Path, settings: Mapping[str, object] | None = None, frugal: bool = False) -> Any:
+    """Return a `SessionContext` that spills into `folder`."""
+    from datafusion import RuntimeEnvBuilder, SessionConfig, SessionContext
+
+    pool = pool_bytes()
+    chosen = {
+        "execution.target_partitions": 1,
+        "execution.batch_size": 32768 if pool >= ROOMY_BYTES else 8192,
+        "execution.sort_spill_reservation_bytes": min(10 << 20, pool // 16),
+        **SETTINGS,
+        **(FRUGAL if frugal else {}),
+        **(settings or {}),
+    }
+    config = SessionConfig({f"datafusion.{key}": str(value).lower() for key, value in chosen.items()})
+    runtime = RuntimeEnvBuilder().with_temp_file_path(folder)
+    runtime = runtime.with_fair_spill_pool(pool) if frugal else runtime.with_greedy_memory_pool(pool)
+    return SessionContext(config.with_information_schema(True), runtime)
+
+
+@contextlib.contextmanager
+def explaining(query: str) -> Iterator[None]:
+    """Turn what DataFusion raises into SqlError or MemoryError."""
+    try:
+        yield
+    except (GridError, OSError):
+        raise
+    except Exception as error:  # it raises the bare class
+        raise MemoryError(str(error)) if errors.is_out_of_memory(error) else errors.explained(error, query) from None
+
+
+def frame_of(session: Any, query: str, tables: Mapping[str, Table]) -> Any:
+    """Return the `DataFrame` of a query over registered tables. It can't write or change anything."""
+    from datafusion import SQLOptions
+
+    columns = [name for table in tables for name in _names(session.table(text.quoted(table)).schema())]
+    options = SQLOptions().with_allow_ddl(False).with_allow_dml(False).with_allow_statements(False)
+    return session.sql(text.prepared(query, [*columns, *tables]), options)
+
+
+def _names(fields: Any) -> Iterator[str]:
+    for field in fields:
+        yield field.name
+        yield from _names(map(field.type.field, range(field.type.num_fields)))
+
+
+def register(session: Any, tables: Mapping[str, Table], paths: Sequence[str], folder: Path) -> int:
+    """Make the tables known; return about how many bytes they are in memory. Raises SqlError.
+
+    paths: where their files are, in order. DataFusion sees links in `folder` whose names are the
+    files' numbers, since it would take odd characters for patterns or escapes.
+    """
+    import pyarrow as pa
+    import pyarrow.parquet as pq
+
+    numbered, size = enumerate(paths), 0
+    for index, (name, table) in enumerate(tables.items()):
+        root = folder / f"table{index}"
+        root.mkdir()
+        schemas: list[Any] = []
+        for at, (file, (number, path)) in enumerate(zip(table.files, numbered, strict=False)):
+            place = root.joinpath(*(f"{key}={_escaped(values[at])}" for key, values in table.partitions.items()))
+            place.mkdir(parents=True, exist_ok=True)
+            (place / f"{number:08}.parquet").symlink_to(path)
+            try:
+                footer = pq.read_metadata(place / f"{number:08}.parquet")
+            except (OSError, pa.ArrowException):
+                raise SqlError(f"{file.name} of {name} is not a Parquet file, or it is damaged") from None
+            encoded = sum(footer.row_group(group).total_byte_size for group in range(footer.num_row_groups))
+            size += max(encoded, 8 * footer.num_rows * footer.num_columns)
+            if (schema := footer.schema.to_arrow_schema()) not in schemas:
+                schemas.append(schema)
+        _register(session, name, table, root, schemas)
+    return size
+
+
+def _escaped(value: object) -> str:
+    return NULL_PARTITION if value is None else urllib.parse.quote(str(value), safe="")
+
+
+def _register(session: Any, name: str, table: Table, root: Path, schemas: list[Any]) -> None:
+    import pyarrow as pa
+    from datafusion import column, functions, literal
+
+    schema = merged(name, schemas) if table.schema is None else table.schema
+    types = {key: pa.array(values).type for key, values in table.partitions.items()}
+    types |= {field.name: field.type for field in schema if field.name in types}
+    schema = pa.schema(field for field in schema if field.name not in types)
+    keys = [(key, pa.string()) for key in types]
+    frame = session.read_parquet(f"{root}/", table_partition_cols=keys, schema=None if schemas == [schema] else schema)
+    for key, kind in types.items():
+        value = functions.nullif(column(text.quoted(key)), literal(pa.scalar(NULL_PARTITION)))
+        frame = frame.with_column(key, value.cast(pa.string() if pa.types.is_null(kind) else kind))
+    session.register_view(text.quoted(name), frame)

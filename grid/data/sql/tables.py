@@ -1,0 +1,95 @@
+"""The one place where what a user gives as a table becomes Parquet files. Runs in the script."""
+
+from __future__ import annotations
+
+import glob
+import os
+import sys
+from typing import Any
+
+import grid
+from grid.api import patterns
+from grid.api.files import script_folder
+from grid.data.sql import convert, formats, local, readers
+from grid.data.sql.errors import SqlError
+from grid.data.sql.result import Result
+from grid.data.sql.table import Table, hive_partitions, merged, parts_of
+
+FRAME_ROWS = 65536
+"""A data frame is written in slices, so that it has several row groups for tasks to share."""
+
+
+def resolve(name: str, source: Any) -> Table:
+    """Return the table for one of `grid.sql`'s sources. Raises SqlError, FileNotFoundError, TypeError."""
+    if isinstance(source, Table):
+        return source
+    if isinstance(source, Result):
+        return Table(source.files())
+    if hasattr(source, "__arrow_c_stream__") or isinstance(source, dict):
+        return _of_frame(name, source)
+    places = [source] if isinstance(source, str) or not hasattr(source, "__iter__") else list(source)
+    if places and all(isinstance(place, dict) for place in places):
+        keys = dict.fromkeys(key for row in places for key in row)
+        return _of_frame(name, {key: [row.get(key) for row in places] for key in keys})
+    if not all(isinstance(place, str | os.PathLike) for place in places):
+        raise TypeError(f"the table {name} is a {type(source).__name__}: give a path, files, a data frame or a query's result")
+    return _of_files(name, [file for place in places for file in _files(place)])
+
+
+def _files(place: str | os.PathLike[str]) -> list[grid.File]:
+    """Return the data files of a path, folder or pattern: from the working folder, else from the script's."""
+    if isinstance(place, grid.File):
+        return [place]
+    given = os.path.expanduser(place)
+    is_relative = not os.path.isabs(given) and "://" not in given
+    bases = [os.path.relpath(given or os.devnull, script_folder()), given] if is_relative else [given]
+    for pattern in dict.fromkeys(each for base in bases for each in (glob.escape(base), base)):  # `a[1].csv` may be a name
+        try:
+            return _data_files(pattern, grid.files(pattern))
+        except FileNotFoundError as error:
+            missing = error
+    raise missing
+
+
+def _data_files(pattern: str, files: list[grid.File]) -> list[grid.File]:
+    """Leave out what writers put beside the data in a folder: `_SUCCESS`, `_temporary/`, a README."""
+    if any("_delta_log" in parts_of(file) or file.name.endswith(".metadata.json") for file in files) and "json" not in pattern:
+        raise SqlError(f"{pattern} holds a Delta or Iceberg table, whose files include old rows: name the table's own folder")
+    named = {*os.path.abspath(patterns.split(pattern)[0]).split("/")}
+    shown = [
+        file for file in files if not any(part[0] == "_" and "=" not in part and part not in named for part in parts_of(file))
+    ]
+    data = [file for file in shown if file.suffix not in (".md", ".crc") and file.stem.upper() not in ("README", "LICENSE")]
+    return data or files
+
+
+def _of_files(name: str, files: list[grid.File]) -> Table:
+    files = [file for file in files if file.size]
+    if not files:
+        raise SqlError(f"{name} is empty: it doesn't even have columns")
+    kinds = {_format(file): file for file in files}
+    if len(kinds) > 1:
+        examples = " and ".join(file.name for file in kinds.values())
+        raise SqlError(f"{name} has files of several formats, such as {examples}. Choose with a pattern, such as *.parquet")
+    (kind,) = kinds
+    partitions = hive_partitions(files)
+    return Table(files, None, partitions) if kind == "parquet" else convert.to_table(name, kind, files, partitions)
+
+
+def _format(file: grid.File) -> str:
+    if kind := formats.of_path(file, ""):
+        return kind
+    with readers.opened(file) as data:
+        head = data.read(6)
+    return "parquet" if head[:4] == b"PAR1" else "arrow" if head == b"ARROW1" else "json" if head[:1] in b"[{" else "csv"
+
+
+def _of_frame(name: str, frame: Any) -> Table:
+    import pyarrow as pa
+
+    if "pandas" in sys.modules and isinstance(frame, sys.modules["pandas"].DataFrame):
+        frame = pa.Table.from_pandas(frame, preserve_index=any(frame.index.names))
+    rows = pa.table(frame)
+    with local.scratch() as folder:
+        formats.write_parquet(rows.cast(merged(name, [rows.schema])).to_reader(FRAME_ROWS), folder / "frame.parquet")
+        return Table([grid.store(folder / "frame.parquet", move=True)])
