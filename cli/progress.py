@@ -59,6 +59,10 @@ class Progress:
     def _update(self, stages: list[Mapping[str, Any]], machines: int) -> None:
         now_s = self._now()
         self._stages, self._machines = stages, machines
+        if len(self._began) > 2 * len(stages) + STAGES_SHOWN:  # a job with checkpoints makes stages without end
+            listed = {int(stage["index"]) for stage in stages}
+            self._began = {index: began for index, began in self._began.items() if index in listed}
+            self._ended &= listed
         for stage in stages:
             index = int(stage["index"])
             started_s, _ = self._began.setdefault(index, (now_s, int(stage.get("done") or 0)))

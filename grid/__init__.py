@@ -27,6 +27,8 @@ if TYPE_CHECKING:
     from grid.api.calls import put as put
     from grid.api.calls import slots as slots
     from grid.api.calls import submit as submit
+    from grid.api.checkpoints import checkpoint as checkpoint
+    from grid.api.checkpoints import resume as resume
     from grid.api.connect import connect as connect
     from grid.api.context import Context as Context
     from grid.api.context import context as context
@@ -55,6 +57,8 @@ _HOMES = {
     "options": "calls",
     "slots": "calls",
     "submit": "calls",
+    "checkpoint": "checkpoints",
+    "resume": "checkpoints",
     "connect": "connect",
     "dask": "grid.data.dask",
     "Context": "context",
@@ -92,6 +96,7 @@ __all__ = [
     "TaskTimeout",
     "UnpicklableResult",
     "WorkerDied",
+    "checkpoint",
     "connect",
     "context",
     "dask",
@@ -102,6 +107,7 @@ __all__ = [
     "options",
     "output",
     "put",
+    "resume",
     "scratch",
     "slots",
     "sql",

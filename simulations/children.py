@@ -44,6 +44,8 @@ class _Worker:
         match message:
             case wire.Function(fn):
                 self.functions[fn] = Function.load(body)
+            case wire.Forget(fn):
+                del self.functions[fn]
             case wire.Run():
                 self.runs.append((message, body))
                 self.news.set()
@@ -210,6 +212,15 @@ class _Driver:
 
     async def think(self, seconds: float) -> None:
         await self._child.work(seconds)
+
+    async def resume(self, state: list[int]) -> list[int]:
+        path = await self.session.ask(wire.Resume)
+        return json.loads(_read(path)) if path else state
+
+    async def checkpoint(self, state: list[int], stored: Iterable[int] = ()) -> None:
+        blobs = tuple(blake3(Function("store", 0).stored(argument)).digest() for argument in stored)
+        self.session.functions.clear()
+        await self.session.ask(lambda number: wire.Checkpoint(number, blobs), json.dumps(state).encode())
 
 
 async def driver(child: SimChild, setup: wire.Setup) -> int:

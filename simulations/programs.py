@@ -20,6 +20,8 @@ FAILS_EVERY = 37
 """Of function "odd": the tasks that raise."""
 BULK_BYTES = 500_000
 """Of function "bulk": the size of a result, a whole number."""
+ROUND_TASKS = 6
+"""Tasks in a map of the program "rounds"."""
 CHILDREN = 4
 """Tasks that a task of function "nest" makes."""
 
@@ -103,6 +105,12 @@ class Script(Protocol):
     async def think(self, seconds: float) -> None:
         """The script's own work."""
 
+    async def resume(self, state: list[int]) -> list[int]:
+        """As `grid.resume`."""
+
+    async def checkpoint(self, state: list[int], stored: Iterable[int] = ()) -> None:
+        """As `grid.checkpoint`. stored: tasks of "store" whose blobs are part of the state."""
+
 
 async def sums(script: Script) -> None:
     """A map, read in order, with a line now and then."""
@@ -183,6 +191,28 @@ async def mixed(script: Script) -> None:
     script.say("done")
 
 
+async def rounds(script: Script) -> None:
+    """Two loops with checkpoints, and calls before each. A round reads what the last has stored."""
+
+    async def add(name: str, arguments: range, ordered: bool = True) -> int:
+        return sum([value or 0 async for value in script.map(Function(name, script.mean_s), arguments, ordered)])
+
+    def batch(number: int) -> range:
+        return range(number * ROUND_TASKS, (number + 1) * ROUND_TASKS)
+
+    count = max(1, script.tasks // (6 * ROUND_TASKS))
+    for begin in (0, count + 1):
+        script.say(f"before {await add('store', batch(begin), ordered=False)}")
+        first, total = await script.resume([begin, 0])
+        for number in range(first, begin + count):
+            total += await add("load", batch(number), ordered=False)
+            script.say(f"round {number}: {total}")
+            total += await add("nest", range(number, number + 1)) + await add("store", batch(number + 1))
+            script.say(f"stored {number}: {total}", fd=1 + number % 2)
+            await script.checkpoint([number + 1, total], batch(number + 1))
+        script.say(f"after {total + await add('load', batch(begin + count))}")
+
+
 PROGRAMS: dict[str, Callable[[Script], Awaitable[None]]] = {
     "sums": sums,
     "bulk": bulk,
@@ -192,6 +222,7 @@ PROGRAMS: dict[str, Callable[[Script], Awaitable[None]]] = {
     "nested": nested,
     "refs": refs,
     "mixed": mixed,
+    "rounds": rounds,
 }
 
 
@@ -234,6 +265,12 @@ class Serial:
         self.files[name] = data
 
     async def think(self, seconds: float) -> None:
+        return
+
+    async def resume(self, state: list[int]) -> list[int]:
+        return state
+
+    async def checkpoint(self, state: list[int], stored: Iterable[int] = ()) -> None:
         return
 
 

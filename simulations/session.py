@@ -130,7 +130,7 @@ class Session:
     def __init__(self, child: SimChild) -> None:
         self.child = child
         self.stages: dict[int, SimStage] = {}
-        self._functions: dict[bytes, int] = {}
+        self.functions: dict[bytes, int] = {}
         self._replies: list[wire.Reply | None] = []
         self._news = trio.Event()
 
@@ -174,9 +174,9 @@ class Session:
     def open(self, function: bytes, name: str, ordered: bool, options: wire.Options | None = None) -> SimStage:
         """A new stage, without tasks."""
         child = self.child
-        fn = self._functions.get(function)
+        fn = self.functions.get(function)
         if fn is None:
-            fn = self._functions[function] = len(self._functions)
+            fn = self.functions[function] = len(self.stages)
             child.say(wire.Define(fn, name), function)
         number = len(self.stages)
         stage = self.stages[number] = SimStage(self, number, ordered)

@@ -27,6 +27,7 @@ from grid.api.current import attached, current
 from grid.api.extents import Extent, ExtentReader, cut, materialize
 from grid.api.folders import unsent
 from grid.api.patterns import PACK_BYTES, STDLIB, library, library_folder, manifest_name, matcher, plain_name, split, walk
+from grid.api.pickling import values
 from grid.api.pickling.values import note_ref
 from grid.api.session import Session
 
@@ -139,7 +140,7 @@ class StoredFile(_ByContent, File):
     That fetches it: `str`, `os.fspath`, `Path(file)`. The path is good on this machine only.
     """
 
-    __slots__ = ("_extents", "_local")
+    __slots__ = ("__weakref__", "_extents", "_local")
 
     def __new__(cls, *arguments: Any) -> StoredFile:
         return object.__new__(cls)
@@ -148,6 +149,7 @@ class StoredFile(_ByContent, File):
         self._extents = tuple(Extent(*extent) for extent in extents)
         self._local: tuple[Any, str] = (None, "")  # the task that asked for a path, and that path
         self._set(sum(extent.length for extent in self._extents), "", name)
+        values.holders[id(self)] = self
 
     def __getattr__(self, name: str) -> Any:
         # pathlib's private fields, which differ between versions of Python, are left unset.
@@ -167,6 +169,9 @@ class StoredFile(_ByContent, File):
         return f"<grid.File {self._name}, {self.size} bytes>"
 
     def __reduce__(self) -> tuple[Any, ...]:
+        for source, *_ in self._extents:
+            if isinstance(source, str):
+                note_ref(source)
         return StoredFile, (self._name, *map(tuple, self._extents))
 
     @property

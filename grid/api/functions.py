@@ -64,6 +64,10 @@ class Functions:
                 self._numbers[data] = number
         return number, refs
 
+    def forget(self) -> None:
+        """Send each function anew from now on, so that the peer can forget them."""
+        self._numbers.clear()
+
 
 def fetched(data: wire.Buffer) -> wire.Buffer:
     """Return a function's bytes, fetched if they were stored. Raises GridError."""

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 from grid.api.channel import requests
 from grid.api.pickling import serialize
-from grid.api.pickling.values import note_ref
+from grid.api.pickling.values import holders, note_ref
 
 T = TypeVar("T")
 
@@ -36,11 +36,12 @@ else:
 class Ref(_Argument, Generic[T]):
     """Stands for a stored object. `name` is the hex BLAKE3 of its `size` pickled bytes."""
 
-    __slots__ = ("name", "size")
+    __slots__ = ("__weakref__", "name", "size")
 
     def __init__(self, name: str, size: int) -> None:
         self.name = name
         self.size = size
+        holders[id(self)] = self
 
     def get(self, *, copy: bool = False) -> T:
         """Return the object; with `copy`, one that the caller may change. Raises GridError if it is lost."""

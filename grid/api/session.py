@@ -17,6 +17,7 @@ import contextlib
 import os
 import socket
 import struct
+import weakref
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
@@ -45,6 +46,8 @@ class Session:
     """This session, if it runs the calls itself, without a grid (`grid.api.in_process`)."""
     open_functions: Any = None
     """Those that have a stage open for submitted calls (`grid.api.calls.OpenFunctions`)."""
+    loop: Any = None
+    """The latest that makes checkpoints (`grid.api.checkpoints.Loop`)."""
 
     def __init__(self, channel: Channel, setup: wire.Setup, on_other: Callable[[Any, Any], None] | None = None) -> None:
         self.channel = channel
@@ -63,6 +66,8 @@ class Session:
         """In a driver that shows itself what its tasks print."""
         self._on_other = on_other
         self.stages = OpenStages()
+        self.maps: weakref.WeakSet[Any] = weakref.WeakSet()
+        """The `MapStage`s that somebody may still read."""
         self.slot = TaskSlot(self.send, self.stages) if self.worker else None
         self.reading = Reading(self, channel, self._take, self.slot)
         self.requests = Requests(setup, self.send, self.reading.wait)

@@ -41,6 +41,9 @@ bundle's number, the last task that ended."""
 CALLS = 2
 """A stage's `kind`: calls that are submitted one by one."""
 
+SAVES = "saves"
+"""In the reply to `Resume`: the job has a log, so its checkpoints are saved."""
+
 # The kinds of `Failed`: what became of a task that has no result.
 DIED = "died"
 """Its worker process died. The task may not be to blame: it runs again, whatever the retries."""
@@ -104,6 +107,12 @@ class Setup(ToChild, tag=1, frozen=True):
 
 class Function(ToChild, tag=2, frozen=True):
     """To a worker, once, before the first Run that names it. body: the pickled function `fn`."""
+
+    fn: int
+
+
+class Forget(ToChild, tag=16, frozen=True):
+    """To a worker: no Run names the function `fn` any more."""
 
     fn: int
 
@@ -373,6 +382,20 @@ class CountSlots(FromChild, tag=39, frozen=True):
     """Reply.text says how many slots the peers have that answer."""
 
     id: int
+
+
+class Resume(FromChild, tag=45, frozen=True):
+    """Driver: a loop begins. Reply.path names a file with its last checkpoint's body, if any."""
+
+    id: int
+
+
+class Checkpoint(FromChild, tag=46, frozen=True):
+    """Driver: body replaces all since the last Resume. Functions are defined anew after it."""
+
+    id: int
+    blobs: tuple[bytes, ...] = ()  # that body names
+    used: tuple[bytes, ...] = ()  # others that this process may yet use
 
 
 class Returned(FromChild, tag=35, frozen=True):

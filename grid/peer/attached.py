@@ -23,6 +23,7 @@ from grid.api import wire
 from grid.peer.control import Call
 from grid.peer.packing import process
 from grid.protocol.job import CANCELLED, FAILED, FINISHED, Outcome, job_id
+from grid.scheduler.checkpoints import Checkpoints
 from grid.scheduler.driver import serve_driver
 from grid.scheduler.job_run import JobRun
 from grid.scheduler.scheduler import Scheduler
@@ -50,7 +51,7 @@ class AttachedJob(JobRun):
         nursery.start_soon(driver.write)
         name = place.setup.workdir.removeprefix(place.setup.code).strip("/")
         driver.post(msgspec.structs.replace(place.setup, role="driver", workdir=self.caller.workdir, picture=name))
-        broken = await serve_driver(driver, scheduler, place, nursery)
+        broken = await serve_driver(driver, scheduler, place, nursery, Checkpoints(scheduler, place, self.copies))
         if broken:
             return Outcome(FAILED, None, broken)
         cancelled = any(stage.cancelled for stage in scheduler.ledger.stages if not stage.parent)

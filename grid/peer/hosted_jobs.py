@@ -26,11 +26,12 @@ from grid.protocol import codec, limits
 from grid.protocol.codec import CodecError
 from grid.protocol.errors import RefusedError
 from grid.protocol.job import FINAL, RUNNING, BlobRef, JobId, JobSpec, Outcome, SignedSpec, Stored, job_id
-from grid.protocol.messages import Keep
+from grid.protocol.messages import Keep, Release
 from grid.replication.aside import FAILED
-from grid.replication.state.events import Confirmed, Ended, JobEvent, Output, RangeDone, SegmentsCut, Told
+from grid.replication.state.events import Checkpointed, Confirmed, Ended, JobEvent, Output, RangeDone, SegmentsCut, Told
 from grid.scheduler.summary import unpack_outcome, unpack_shown
 from grid.storage.copies import owner_of
+from grid.storage.needed import Needed
 
 if TYPE_CHECKING:
     from grid.peer.jobs import HostedJob, JobRegistry
@@ -164,6 +165,9 @@ class HostedJobs:
                     held.output.log(fd).expect(at + len(data))
                     if run := self.jobs.led.get(replica.job):
                         run.disk_failed(error)
+            case Checkpointed(blobs=named):
+                for blob, _ in named:
+                    self._keep(replica.job, blob)
             case Confirmed():
                 held.output.hold(None)
             case Ended(outcome, shown):
@@ -318,6 +322,18 @@ class HostedJobs:
         if peer not in (replica.leader if replica is not None else None, entry.leader if entry is not None else None):
             raise RefusedError("only a job's leader may say what is to be kept")
         self.nursery.start_soon(self.copy_holder.answer_keep, peer, message)
+
+    def release(self, peer: PeerId, message: Release) -> None:
+        """Delete what a job needs no more, unless the log here still names it. Raises RefusedError."""
+        job = JobId(message.job)
+        replica, helped = self.replicas.get(job), self.helper.jobs.get(job)
+        known = replica or self.jobs.board.get(job)
+        if known is None or known.leader != peer:
+            raise RefusedError("only a job's leader may say what is to be deleted")
+        named = [stored.blob for stored in replica.job_state.blobs()] if replica is not None else []
+        self.copy_holder.trim(job, Needed(named, message.needed))
+        if helped is not None and helped.remote is not None and helped.ready.is_set():
+            helped.remote.handle(peer, message)
 
     def release_unknown(self) -> None:
         """Release the copies kept for jobs that nobody has spoken of for long."""

@@ -287,6 +287,7 @@ class Peer:
             messages.JobsWanted: lambda peer, message: gossip.wanted(peer),
             messages.Poke: lambda peer, message: helper.poked(message.job, peer),
             messages.Keep: hosted.keep,
+            messages.Release: hosted.release,
             **dict.fromkeys((messages.Mail, messages.Dismissed), replicas.handle),
             **dict.fromkeys(ABOUT_JOBS, about_jobs.deliver),
         }

@@ -62,7 +62,11 @@ RETRIES_LOST_MAX: Final = 3
 TASKS_MAX: Final = 1 << 40
 """Task numbers of a stage; far over what a job can reach, far under what msgpack can't carry."""
 STAGES_MAX: Final = 1_000_000
-"""Stages of a job, children of tasks included: each costs the leader about a KiB."""
+"""Stages of a job between checkpoints, children of tasks included: each costs the leader a KiB."""
+LOOPS_MAX: Final = 256
+"""Loops of a script whose checkpoints are saved: the last one of each stays in the record."""
+CHECKPOINT_BLOBS_MAX: Final = 12_000
+"""Blobs that one checkpoint names: its event must fit an entry of the log."""
 WORKERS_BLOCKED_MAX: Final = 256
 """Workers of one peer that may wait for children of their tasks: each is a process."""
 GRAIN_TASKS_MAX: Final = 1 << 17

@@ -382,6 +382,15 @@ class Keep(Message, tag=58, frozen=True):
     holders: tuple[bytes, ...] = ()
 
 
+class Release(Message, tag=70, frozen=True):
+    """From a job's leader, after a checkpoint: the stages below `next_stage` are over, and of its
+    blobs the job needs only these (`grid.storage.needed`)."""
+
+    job: bytes
+    next_stage: int
+    needed: bytes
+
+
 AnyMessage: TypeAlias = (
     Announcement
     | JobsWanted
@@ -414,6 +423,7 @@ AnyMessage: TypeAlias = (
     | Endorse
     | Endorsed
     | Keep
+    | Release
     | Fetching
     | Chunks
 )

@@ -75,6 +75,7 @@ class Completions:
         self._unacknowledged: dict[tuple[PeerId, int], _Session] = {}
         self._wake = trio.lowlevel.ParkingLot()
         scheduler.declared_listeners.append(self._declared)
+        scheduler.retired_listeners.append(self._replayed)
 
     def take(self, peer: PeerId, signed: Signed) -> None:
         """Take in a batch. Raises BadSignature, CodecError, RefusedError, FencedError."""
@@ -171,7 +172,12 @@ class Completions:
         try:
             return result.hi > self._scheduler.ledger.stage(result.stage).declared
         except RefusedError:
-            return True
+            return not self._scheduler.is_dropped(result.stage)
+
+    def _replayed(self) -> None:
+        """No more tasks of an earlier epoch will be declared."""
+        for stage in list(self._undeclared):
+            self._declared(stage)
 
     def _declared(self, stage: int) -> None:
         """Tasks were declared: results that wait may be theirs."""

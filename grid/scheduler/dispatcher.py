@@ -85,6 +85,12 @@ class StageOwner(Protocol):
     def relax(self) -> None:
         """Tasks were settled: it may send more."""
 
+    def owes(self, index: int) -> bool:
+        """Return whether results of the stage wait to be delivered."""
+
+    def remove(self, index: int) -> None:
+        """Forget the stage."""
+
 
 class Dispatcher:
     """The tasks of one job. Whoever opens the job's workspace sets `runner`."""
@@ -149,11 +155,10 @@ class Dispatcher:
         return stage
 
     def made_by(self, index: int) -> int:
-        """Return the driver's number for a stage, or for the one from which it descends."""
-        stage = self.ledger.stage(index)
-        while stage.parent is not None:
-            stage = self.ledger.stage(stage.parent[0])
-        return self._owners[stage.index].number(stage.index)
+        """Return the driver's number for a stage, or for the one from which it descends; or -1."""
+        while index in self.ledger and (parent := self.ledger.stage(index).parent) is not None:
+            index = parent[0]
+        return self._owners[index].number(index) if index in self.ledger else -1
 
     def add_page(
         self,

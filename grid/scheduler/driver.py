@@ -13,6 +13,7 @@ import trio
 from grid.api import wire
 from grid.protocol import limits
 from grid.protocol.errors import NotLeadingError, RefusedError
+from grid.scheduler.checkpoints import Checkpoints
 from grid.scheduler.producer import Producer, post_body
 from grid.storage import payload as payloads
 from grid.storage.payload import Payload
@@ -45,7 +46,9 @@ async def start_driver(place: Workspace, stdin: BlobRef | None) -> tuple[Child, 
             os.close(descriptor)
 
 
-async def serve_driver(driver: Child, scheduler: Scheduler, place: Workspace, nursery: trio.Nursery) -> str:
+async def serve_driver(
+    driver: Child, scheduler: Scheduler, place: Workspace, nursery: trio.Nursery, checkpoints: Checkpoints | None = None
+) -> str:
     """Serve the script's process until it closes its channel. Return what went wrong, or ""."""
 
     def post(message: wire.ToChild, body: bytes = b"") -> None:
@@ -58,6 +61,7 @@ async def serve_driver(driver: Child, scheduler: Scheduler, place: Workspace, nu
     def post_frame(message: wire.ToChild, body: Payload) -> None:
         post_body(place.spool, post, message, body)
 
+    checkpoints = checkpoints or Checkpoints(scheduler, place)
     producer = Producer(scheduler, post_frame, nested=False, replayer=scheduler.replayer)
     try:
         async for message, data in driver.frames:
@@ -71,6 +75,10 @@ async def serve_driver(driver: Child, scheduler: Scheduler, place: Workspace, nu
                     producer.handle(message, place.spool.share(path, release))
                 case wire.Page(path=path) if path:
                     producer.handle(message, payloads.whole_file(path))
+                case wire.Resume() | wire.Checkpoint():
+                    if isinstance(message, wire.Checkpoint):
+                        producer.checkpointed()
+                    nursery.start_soon(checkpoints.serve, post, message, bytes(data))
                 case _:
                     producer.handle(message, data)
             if place.runner.direct.bundles:

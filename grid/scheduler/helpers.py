@@ -109,6 +109,7 @@ class Helpers:
         self._completions = Completions(scheduler, data, epoch, outgoing, nursery, self.reasons.__setitem__)
         self._relays = Relays(data, self._relay, self._close_child)
         scheduler.pending.append(self.granter.held)
+        scheduler.retired_listeners.append(self._declarations.clear)
 
     # ---- stealing ----
 
@@ -239,6 +240,8 @@ class Helpers:
     def _over(self, message: Claims) -> Iterator[tuple[int, tuple[Range, ...]]]:
         """Yield what a peer holds though it is cancelled or done, perhaps by somebody else."""
         for stage, ranges in message.held:
+            if self.scheduler.is_dropped(stage):
+                yield stage, ranges
             with suppress(RefusedError):  # a replay has not come to that stage yet
                 settled = self.scheduler.ledger.stage(stage).settled
                 if parts := tuple(part for held in ranges for part in settled.intersect(*held)):

@@ -27,11 +27,13 @@ from grid.protocol.codec import CodecError
 from grid.protocol.errors import GridError, NotLeadingError, in_one_line
 from grid.protocol.job import FAILED, FINISHED, RUNNING, JobId, JobSpec, Outcome, OutputFile
 from grid.protocol.signed import StageOptions
+from grid.scheduler.checkpoints import LoggedCheckpoints
+from grid.scheduler.dispatcher import PeerTally
 from grid.scheduler.driver import killed, serve_driver, start_again, start_driver
+from grid.scheduler.driver_output import DriverOutput
 from grid.scheduler.lost_blobs import LostBlobs
 from grid.scheduler.output_files import keep_output
 from grid.scheduler.recorder import EventRecorder
-from grid.scheduler.replay.output import ReplayedOutput
 from grid.scheduler.scheduler import Scheduler
 from grid.scheduler.summary import describe, pack_outcome, pack_shown, progress_of
 from grid.storage import payload as payloads
@@ -47,7 +49,6 @@ if TYPE_CHECKING:
     from grid.storage.copies import CopyManager
     from grid.worker.processes.pool import Child
 
-PIPE_BYTES = 64 << 10
 OUTCOME_COPIES_S = 120.0
 """The replicas have this long to copy the files that the script left."""
 EARLY_MESSAGES_MAX = 10_000
@@ -290,7 +291,10 @@ class JobRun:
         )
         place.data.stored = partial(recorder.stored, self._services.me)
         nursery.start_soon(recorder.run)
-        if replica.job_state.stages:
+        dropped = replica.job_state.dropped
+        scheduler.ledger.dropped = dropped.first, dropped.done, dropped.failed
+        scheduler.tallies |= {PeerId(peer): PeerTally(done) for peer, done in dropped.tallies}
+        if replica.job_state.stages or replica.job_state.checkpoints:
             from grid.scheduler.replay.replayer import Replayer
 
             scheduler.replayer = Replayer(replica.job_state, scheduler, recorder, copies, nursery)
@@ -359,12 +363,17 @@ class JobRun:
             await scheduler.replayer.prepare()
         driver, pipes = await start_driver(place, spec.stdin)
         self._driver = driver
+        replica, recorder = self.replica, self._recorder
+        assert replica is not None
+        assert recorder is not None
+        written = DriverOutput(pipes, recorder, replica.job_state, self.output, place.runner.direct.hear, self.disk_failed)
+        checkpoints = LoggedCheckpoints(scheduler, place, self.copies, replica, recorder, written) if self.copies else None
         async with trio.open_nursery() as output:
-            for fd, pipe in enumerate(pipes, start=1):
-                output.start_soon(self._copy_output, fd, pipe, place)
+            for fd in (1, 2):
+                output.start_soon(written.copy, fd)
             scheduler.direct = driver.takes_direct and scheduler.replayer is None
             scheduler.on_disputed = self._disputed
-            broken = await serve_driver(driver, scheduler, place, nursery)
+            broken = await serve_driver(driver, scheduler, place, nursery, checkpoints)
             await driver.exited.wait()
             if scheduler.replayer is not None and not broken:
                 scheduler.replayer.end()
@@ -406,23 +415,6 @@ class JobRun:
         assert self.replica is not None
         self.abandon()
         self.replica.resign()
-
-    async def _copy_output(self, fd: int, pipe: int, place: Workspace) -> None:
-        replica, recorder = self.replica, self._recorder
-        assert replica is not None
-        assert recorder is not None
-        notes = replica.job_state.told.values() if fd == 2 else ()
-        replayed = ReplayedOutput(recorder.length[fd], self.output.log(fd).read, notes)
-        async with trio.lowlevel.FdStream(pipe) as stream:
-            while data := await stream.receive_some(PIPE_BYTES):
-                place.runner.direct.hear()  # what it is written because of comes before it
-                try:
-                    await recorder.output(fd, replayed.feed(bytes(data)))
-                except OSError as error:
-                    self.disk_failed(error)
-        replayed.end()
-        if replayed.differs and fd == 1:
-            recorder.tell("stdout", "the script wrote something else when it was run again after its leader was lost")
 
     def _tell_blocked(self, peer: PeerId, reason: str) -> None:
         if self._recorder is not None:  # each reason is told once, however many peers have it

@@ -58,6 +58,8 @@ class Ledger:
     def __init__(self, next_stage: int = 0) -> None:
         """next_stage: the index of the first stage that no earlier leader opened."""
         self.next_stage = next_stage
+        self.dropped = (-1, 0, 0)
+        """Of the stages before checkpoints: the first one's index, tasks done, tasks failed."""
         self._stages: dict[int, StageState] = {}
         self._live: dict[int, StageState] = {}  # `live` removes complete ones
 
@@ -85,6 +87,15 @@ class Ledger:
             raise RefusedError(f"the job has no stage {index}")
         return stage
 
+    def __contains__(self, index: int) -> bool:
+        return index in self._stages
+
+    def remove(self, index: int) -> None:
+        """Forget a complete stage, but for its counts."""
+        stage, (first, done, failed) = self._stages.pop(index), self.dropped
+        self._live.pop(index, None)
+        self.dropped = index if first < 0 else first, done + stage.done, failed + stage.failed
+
     def open_stage(
         self,
         name: str,
@@ -97,7 +108,7 @@ class Ledger:
     ) -> StageState:
         """Return a new stage. index: if an earlier leader opened it. Raises RefusedError."""
         if len(self._stages) >= limits.STAGES_MAX:
-            raise RefusedError(f"a job can have {limits.STAGES_MAX} stages")
+            raise RefusedError(f"a job can have {limits.STAGES_MAX} stages between two calls of grid.checkpoint")
         if index is None:
             index = self.next_stage
             self.next_stage += 1

@@ -41,6 +41,8 @@ class Producer:
         self._replayer = replayer
         self._nested = nested
         self._functions: dict[int, Function] = {}
+        self._stale: list[int] = []  # functions that were defined before the last checkpoint
+        self._removed = -1  # the highest number of a stage that was removed
         self._unopened: dict[int, wire.Stage] = {}
         self._stages: dict[int, StageState] = {}
         self._numbers: dict[int, int] = {}
@@ -54,6 +56,8 @@ class Producer:
 
     def handle(self, message: wire.Message, body: Payload) -> None:
         """Take a frame. Raises RefusedError."""
+        if self._replayer is not None and self._replayer.stopped:
+            self._replayer = None
         if self._replayer is not None and not self._nested:
             self._replayer.frames += 1
         match message:
@@ -64,6 +68,8 @@ class Producer:
                 self._functions[fn] = Function(same or digest, digest, body, name)
             case wire.Stage():
                 self._open(message)
+            case wire.Page(stage) | wire.Cancel(stage) | wire.Consumed(stage) if stage <= self._removed and self._lacks(stage):
+                payloads.release(body)
             case wire.Page():
                 self._page(message, body)
             case wire.Cancel(stage, lo, hi):
@@ -73,8 +79,9 @@ class Producer:
                 self._scheduler.cancel(index, lo, hi, record=True)
                 if self._replayer is not None:
                     self._replayer.strike(index, lo, hi)
-            case wire.Same(number, ranges) if self._replayer is not None and not self._nested:
-                self._replayer.same(number, ranges)
+            case wire.Same(number, ranges) if not self._nested:
+                if self._replayer is not None:
+                    self._replayer.same(number, ranges)
             case wire.Consumed(stage, size):
                 index = self._stage(stage).index
                 delivery = self._deliveries.get(index)
@@ -87,6 +94,27 @@ class Producer:
     def number(self, index: int) -> int:
         """Return the process's own number for one of its stages."""
         return self._numbers[index]
+
+    def owes(self, index: int) -> bool:
+        """Return whether results of the stage wait to be delivered."""
+        return index in self._deliveries and any(True for _ in self._deliveries[index].waiting())
+
+    def remove(self, index: int) -> None:
+        """Forget a stage that is over. What the process still says about it is ignored."""
+        self._abandon(index)
+        number = self._numbers.pop(index)
+        del self._stages[number]
+        self._submitted.discard(number)
+        self._removed = max(self._removed, number)
+
+    def checkpointed(self) -> None:
+        """The driver defines its functions anew. Its other threads may still name the latest ones."""
+        for fn in self._stale:
+            del self._functions[fn]
+        self._stale = list(self._functions)
+
+    def _lacks(self, number: int) -> bool:
+        return number not in self._stages and number not in self._unopened
 
     def _stage(self, number: int, first: tuple[int, bytes] | None = None) -> StageState:
         stage = self._stages.get(number)

@@ -31,6 +31,7 @@ from grid.protocol.errors import NotLeadingError
 from grid.protocol.job import Stored
 from grid.replication.state.events import (
     DIGEST_BYTES,
+    Checkpointed,
     Ended,
     JobEvent,
     Output,
@@ -308,6 +309,13 @@ class EventRecorder(Recorder):
             self.length[fd] += len(part)
         if not self.lost:
             await self._replica.room()
+
+    async def checkpoint(self, event: Checkpointed) -> None:
+        """Return once the checkpoint is committed; the budgets begin anew. Raises NotLeadingError."""
+        self._say(event)
+        self._blobs, self._blob_count, self._argument_bytes = {}, 0, 0
+        await self.flushed()
+        self._inline_bytes = self._replica.job_state.inline_bytes
 
     def lose(self) -> None:
         """The log is not led here any more: nothing is written from now on."""

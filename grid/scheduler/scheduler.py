@@ -16,7 +16,7 @@ from grid.api import wire
 from grid.protocol import limits
 from grid.protocol.errors import RefusedError
 from grid.protocol.job import JobId
-from grid.protocol.ranges import TaskRange
+from grid.protocol.ranges import RangeSet, TaskRange
 from grid.protocol.signed import StageOptions
 from grid.scheduler.dispatcher import Dispatcher
 from grid.scheduler.producer import Post, Producer, post_body
@@ -46,12 +46,39 @@ class Scheduler(Dispatcher):
         self.on_disputed: Callable[[], None] = lambda: None
         self.print_from = printed
         self._children: dict[WorkerHandle | tuple[PeerId, int], Producer] = {}
+        self._retired: dict[int, None] = {}
+        """Stages before a checkpoint. Each is removed once nothing here refers to it."""
+        self.retired_listeners: list[Callable[[], None]] = []
 
     def sweep(self, now_s: float) -> list[TaskRange]:
         """See `Dispatcher.sweep`."""
         if self.replayer is not None:
             self.replayer.sweep()
+        if self._retired:
+            self._remove_retired()
         return super().sweep(now_s)
+
+    def retire(self, kept: RangeSet) -> None:
+        """The script makes a checkpoint: a replay is over, and so are all stages but these."""
+        if self.replayer is not None:
+            self.replayer.stop()
+            self.replayer = None
+        self._retired = {stage.index: None for stage in self.ledger.stages if stage.index not in kept} | self._retired
+        for listener in self.retired_listeners:
+            listener()
+
+    def is_dropped(self, stage: int) -> bool:
+        """Return whether the stage is from before a checkpoint, and nobody wants its tasks."""
+        recorded = self.replayer is not None and self.replayer.knows(stage)
+        return stage < self.ledger.next_stage and stage not in self.ledger and not recorded
+
+    def _remove_retired(self) -> None:
+        busy = {*(work.stage for pending in self.pending for work in pending()), *(stage.index for stage in self.ledger.live)}
+        over = [index for index in self._retired if index not in busy and not self._owners[index].owes(index)]
+        for index in self.runner.remove(over):
+            self._owners.pop(index).remove(index)
+            self.ledger.remove(index)
+            del self._retired[index]
 
     async def watch(self) -> None:
         """Sweep once per heartbeat, until cancelled."""

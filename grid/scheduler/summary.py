@@ -86,9 +86,16 @@ def unpack_outcome(data: bytes) -> Outcome:
         raise CodecError(f"not an outcome: {error}") from None
 
 
+def _dropped(first: int, done: int, failed: int) -> list[dict[str, Any]]:
+    """Return one stage for all that checkpoints have dropped, if there are any."""
+    stage = {"index": first, "name": "(checkpointed)", "total": done + failed, "open": False, "done": done, "failed": failed}
+    return [stage] if first >= 0 else []
+
+
 def stages_of(job_state: JobState) -> list[dict[str, Any]]:
     """Return a job's stages as its log has them."""
-    return [
+    dropped = job_state.dropped
+    return _dropped(dropped.first, dropped.done, dropped.failed) + [
         {
             "index": index,
             "name": stage.name,
@@ -108,7 +115,7 @@ def peers_of(job_state: JobState) -> dict[str, Any]:
 
 def progress_of(scheduler: Dispatcher) -> dict[str, Any]:
     """Return a job's stages, and who did how many tasks, as its scheduler has them."""
-    stages = [
+    stages = _dropped(*scheduler.ledger.dropped) + [
         {
             "index": stage.index,
             "name": stage.name,

@@ -23,9 +23,10 @@ import trio
 
 from dht.core.identity import PeerId
 from grid.protocol.job import JobId, Stored
-from grid.protocol.messages import Have, Keep, Message
+from grid.protocol.messages import Have, Keep, Message, Release
 from grid.storage import copy_plan as core
 from grid.storage.blobs.blob import BLOB_BYTES_MAX, CHUNK_BYTES, BadBlob, BlobId, BlobMissing, BlobUnavailable, StoreFull
+from grid.storage.needed import PACKED_BYTES_MAX, Needed
 from grid.storage.payload import FileSlice, Payload, SpoolFile
 
 if TYPE_CHECKING:
@@ -157,6 +158,12 @@ class CopyHolder:
             kept[blob] = size
             self.kept_bytes += size
 
+    def trim(self, job: JobId, needed: Needed) -> None:
+        """The job has made a checkpoint, and needs no other blobs any more."""
+        kept = self._kept.get(job, {})
+        self.kept_bytes -= sum(kept.pop(blob) for blob in list(kept) if blob not in needed)
+        self.store.trim(owner_of(job), needed)
+
     def release(self, job: JobId, outcome: Iterable[bytes] = (), *, final: bool = True) -> None:
         """The job is over: what was kept for it may go, but for the outcome's files that are here
         (archived jobs only).
@@ -238,6 +245,19 @@ class CopyManager:
         for stored in blobs:
             here = [self._me] if self._store.has(BlobId(stored.blob)) else []
             self.add(stored.blob, stored.blob_size, copies=self._result_copies, holders=[*here, *map(PeerId, stored.peers)])
+
+    def watched(self) -> dict[bytes, int]:
+        """Return the blobs that are to be kept, with their sizes."""
+        return self._plan.sizes()
+
+    def release(self, needed: Needed, next_stage: int, helpers: Iterable[PeerId]) -> None:
+        """Have all other blobs deleted, here and elsewhere. See `Release`."""
+        holders = [peer for blob in self.watched() if blob not in needed for peer in self._plan.remove(blob)]
+        self._copy_holder.trim(self.job, needed)
+        message = Release(self.job, next_stage, needed.pack())
+        for peer in dict.fromkeys([*self._replicas, *helpers, *holders]):
+            if peer != self._me and self._plan.is_up(peer) and len(message.needed) <= PACKED_BYTES_MAX:
+                self._post(peer, message)
 
     def set_replicas(self, replicas: Iterable[PeerId]) -> None:
         """The job's replica set changed."""

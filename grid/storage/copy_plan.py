@@ -175,6 +175,16 @@ class CopyPlan:
         self._look_at(name)
         return True
 
+    def remove(self, name: bytes) -> list[PeerId]:
+        """Watch a blob no more. Return who may have it."""
+        peers = [peer for peer, names in self._known_at.items() if name in names]
+        for peer in peers:
+            self._end_ask(peer, name)
+            del self._known_at[peer][name]
+        self._close(name)
+        self._results -= not self._blobs.pop(name).vital
+        return peers
+
     def require(self, name: bytes, peers: Iterable[PeerId]) -> None:
         """Each of these peers shall hold the blob (which is watched)."""
         self._blobs[name].required.update(dict.fromkeys(peers))
@@ -271,6 +281,14 @@ class CopyPlan:
 
     def __contains__(self, name: bytes) -> bool:
         return name in self._blobs
+
+    def sizes(self) -> dict[bytes, int]:
+        """Return the watched blobs."""
+        return {name: blob.size for name, blob in self._blobs.items()}
+
+    def is_up(self, peer: PeerId) -> bool:
+        """Whether the peer is connected."""
+        return peer in self._peers
 
     def keeps(self, peer: PeerId, name: bytes) -> bool:
         """Whether the peer is connected and has said that it keeps the blob."""

@@ -8,7 +8,7 @@ caller.
 from __future__ import annotations
 
 import os
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Container, Sequence
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeAlias
@@ -187,6 +187,11 @@ class JobData:
         if self.inputs is None:
             raise FileNotFoundError(f"the job was submitted without input files: add --file {name}")
         return await self.inputs.materialize(name)
+
+    def release(self, needed: Container[bytes]) -> None:
+        """The job needs no other blobs any more."""
+        self.store.trim(self.owner, needed)
+        self.fetched = [blob for blob in self.fetched if blob in needed]
 
     def close(self) -> None:
         """The job is over here: its blobs may be evicted."""

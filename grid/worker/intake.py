@@ -53,6 +53,8 @@ class GrantIntake:
         self._leader = leader
         self._epoch = epoch
         self._held = held
+        self.accepting = 0
+        """How many grants are being taken in."""
         self._inherited: set[tuple[int, int]] = set()
         """Stage and first task of the segments that an earlier leader's grants have brought."""
 
@@ -74,6 +76,13 @@ class GrantIntake:
 
         Raises RefusedError, BadSignature, CodecError: then no range was taken.
         """
+        self.accepting += 1
+        try:
+            return await self._accept(granter, give)
+        finally:
+            self.accepting -= 1
+
+    async def _accept(self, granter: PeerId, give: Give) -> tuple[Grant, list[TaskRange]]:
         functions = dict(give.functions)
         for signed in give.declarations:
             declaration = check_declaration(signed, self._job, self._epoch, self._leader)

@@ -38,11 +38,13 @@ from grid.protocol.messages import (
     Printed,
     Relay,
     RelayClosed,
+    Release,
     Steal,
 )
 from grid.protocol.ranges import RangeSet, TaskRange
 from grid.protocol.signed import TaskFailure, segment_name
 from grid.storage.job_blobs import JobData, Task, relayed
+from grid.storage.needed import Needed
 from grid.storage.payload import Payload
 from grid.storage.relays import Relays
 from grid.worker.completions import CompletionQueue
@@ -262,6 +264,8 @@ class RemoteScheduler:
                 for work in works:
                     self.runner.drop(*work)
                 self._release_segments(works)
+            case Release():
+                self._checkpointed(message)
             case Relay():
                 self._relays.take(peer, message)
             case RelayClosed(token=token, why=why):
@@ -269,6 +273,20 @@ class RemoteScheduler:
                 self._end_child(peer, token, why)
             case _:
                 raise RefusedError(f"a helper takes no {type(message).__name__}")
+
+    def _checkpointed(self, message: Release) -> None:
+        """Forget the stages before a checkpoint, and delete the blobs that the job needs no more."""
+        store, granted = self.runner.store, {work.stage for work in self.granter.held()}
+        if self.intake.accepting:
+            return  # the next checkpoint makes up for it
+        for stage in self.runner.remove([stage for stage in store.stages if stage < message.next_stage and stage not in granted]):
+            self.intake.declarations.pop(stage, None)
+            self.intake.functions.pop(stage, None)
+        if all(stage < message.next_stage for stage in store.stages):  # else later tasks may have stored something
+            segments = (held.blob for stage in store.stages.values() for held in stage.held.values())
+            needed = Needed([*store.functions, *segments], message.needed)
+            self._data.release(needed)
+            self._told = deque((told for told in self._told if told[0] in needed), BLOBS_TOLD_MAX)
 
     def _relay(self, peer: PeerId, message: Relay, path: Path | None) -> None:
         frame = relayed(message, wire.to_child_decoder)

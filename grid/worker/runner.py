@@ -107,6 +107,15 @@ class TaskRunner:
                 elif self._runs_long(stage):
                     worker.end("dropped")
 
+    def remove(self, stages: list[int]) -> list[int]:
+        """Forget those of these stages of which no task is here, and return them."""
+        busy = {*self.held(), *(bundle.stage for worker in self.workers for bundle in worker.bundles.values())}
+        stages = [stage for stage in stages if stage not in busy]
+        for function in self.store.remove(stages):
+            for worker in self.workers:
+                worker.forget(function)
+        return stages
+
     # ---- what is here ----
 
     def held(self) -> dict[int, RangeSet]:

@@ -5,14 +5,20 @@ A segment's bytes are here, or its blob is named and fetched before a worker get
 
 from __future__ import annotations
 
+import itertools
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 
 from dht.core.identity import PeerId
+from grid.protocol import limits
 from grid.protocol.signed import StageOptions
 from grid.storage import payload as payloads
 from grid.storage.payload import Payload
 from grid.worker.pace import Pace
 from grid.worker.segments import Segment, SegmentTable
+
+UNUSED_FUNCTIONS_MAX = 8
+"""Functions that outlive their stages: a loop calls the same ones again, and they may have caches."""
 
 
 @dataclass(slots=True, eq=False)
@@ -79,14 +85,16 @@ class SegmentStore:
     def __init__(self) -> None:
         self.stages: dict[int, HeldStage] = {}
         self.functions: dict[bytes, HeldFunction] = {}
+        self._numbers = itertools.count()
 
     def add_function(self, digest: bytes, body: Payload | None) -> HeldFunction:
         """Return the function with this BLAKE3 hash. `body` may be None, and given later."""
-        function = self.functions.get(digest)
+        function = self.functions.pop(digest, None)
         if function is None:
-            function = self.functions[digest] = HeldFunction(len(self.functions), digest, body)
+            function = HeldFunction(next(self._numbers), digest, body)
         elif function.body is None:
             function.body = body
+        self.functions[digest] = function  # the one used last comes last
         return function
 
     def add_stage(self, index: int, options: StageOptions, function: HeldFunction) -> HeldStage:
@@ -125,3 +133,12 @@ class SegmentStore:
                 held = known.held.pop(segment.first)
                 if held.body is not None:
                     payloads.release(held.body)
+
+    def remove(self, stages: Iterable[int]) -> list[int]:
+        """Forget stages of which no task is here. Return the numbers of the functions that go, too."""
+        for index in stages:
+            self.forget(index, 0, limits.TASKS_MAX)
+            del self.stages[index]
+        used = {stage.function.digest for stage in self.stages.values()}
+        unused = [digest for digest in self.functions if digest not in used]
+        return [self.functions.pop(digest).number for digest in unused[:-UNUSED_FUNCTIONS_MAX]]

@@ -123,6 +123,12 @@ class WorkerHandle:
         self.child.shared_bytes += body.length
         return body.file.path, b"", True
 
+    def forget(self, function: int) -> None:
+        """No stage has the function of this number any more."""
+        if function in self._functions:
+            self._functions.remove(function)
+            self.post(wire.Forget(function))
+
     def close(self, bundle: Bundle) -> None:
         """It has answered the bundle, or is gone."""
         del self.bundles[bundle.number]

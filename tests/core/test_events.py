@@ -13,6 +13,7 @@ from grid.protocol.codec import CodecError
 from grid.protocol.job import Stored
 from grid.protocol.signed import StageOptions
 from grid.replication.state.events import (
+    Checkpointed,
     Confirmed,
     Ended,
     JobEvent,
@@ -45,6 +46,7 @@ EXAMPLES: list[JobEvent] = [
     Ended(b"outcome"),
     Told("differs", 7, b"grid: it differs\n"),
     Confirmed(),
+    Checkpointed(0, ((0, 2),), (5, 0), b"state", ((b"b", 9),)),
 ]
 
 

@@ -64,7 +64,7 @@ class OpenStages:
         self.lock = threading.RLock()
         """Guards the session's `error`, too: no stage opens unseen while the grid goes away."""
         self.by_number: dict[int, Stage] = {}
-        self._count = 0
+        self.count = 0
         self._unread: list[Stage] = []
         self.ended = 0
         """Results and failures that arrived, of a task or more each."""
@@ -72,8 +72,8 @@ class OpenStages:
     def add(self, stage: Stage) -> int:
         """Number a new stage."""
         with self.lock:
-            number = self._count
-            self._count += 1
+            number = self.count
+            self.count += 1
             self.by_number[number] = stage
             return number
 
@@ -103,6 +103,11 @@ class OpenStages:
         with self.lock:
             if files or len(self._unread) < UNREAD_MAX:
                 self._unread.append(stage)
+
+    def forget_read(self) -> None:
+        """Forget the remembered stages that were read after all."""
+        with self.lock:
+            self._unread = [stage for stage in self._unread if not stage.reading]
 
     def finish_some(self) -> bool:
         """Wait until the stages that are open now are over; return whether there were any."""

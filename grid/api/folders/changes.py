@@ -309,6 +309,12 @@ class Arrivals:
         except OSError as error:
             raise GridError(f"a task's file can't be written: {error}") from error
 
+    def forget(self) -> None:
+        """No call is under way: all that arrives from now on comes after what is here."""
+        with self.lock:
+            self._pieces.clear()
+            self.made.clear()
+
     def _make(self, change: Change, key: Key) -> None:
         pieces = self._pieces.setdefault(change.name, [])
         at = bisect(pieces, key, key=lambda piece: piece[0])

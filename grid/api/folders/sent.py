@@ -7,7 +7,9 @@ for reading and writing is a database or a memory map: tasks find it as it is on
 
 from __future__ import annotations
 
+import functools
 import hashlib
+import operator
 import os
 import stat
 from collections.abc import Sequence
@@ -50,9 +52,26 @@ class Sent:
     def begin(self, states: dict[str, State], layers: Layers) -> None:
         """The folder is like this now, which these layers make it."""
         self._states, self._layers = states, layers
+        self._away: list[str] = []
+        """Blobs of the files that the layers only name."""
         self._own: dict[str, int] = {}
         self._written = written(layers)
         """What this process itself has changed, and all of it together."""
+
+    @property
+    def own(self) -> dict[str, int]:
+        """A number for each file that the script itself has written. A script that resumes sets
+        them, since it has restored its tasks' files, too."""
+        return {name: number for name, number in self._own.items() if number}
+
+    @own.setter
+    def own(self, own: dict[str, int]) -> None:
+        self._own, self._written = own, functools.reduce(operator.xor, own.values(), 0)
+        self._layers = tuple((blob, size, self._written) for blob, size, _ in self._layers)
+
+    def blobs(self) -> list[str]:
+        """Return the hex names of the blobs that the next call's tasks may need."""
+        return [*(layer[0] for layer in self._layers), *self._away]
 
     def capture(self) -> Layers:
         """What makes the picture this folder as it is now."""
@@ -86,6 +105,7 @@ class Sent:
         self._states = {name: state for name, state in {**before, **changed}.items() if state is not None}
         if changed and len(self._layers) >= LAYERS_MAX:
             self._layers, self._bytes, before = (), 0, self._copy.first
+            self._away = []
             names = sorted(before.keys() | self._states.keys())
             changed = {name: self._states.get(name) for name in names if self._states.get(name) != before.get(name)}
         layer = removals(changed, before)
@@ -112,7 +132,9 @@ class Sent:
 
     def _put_away(self, change: Change) -> Change:
         size = memoryview(change.data).nbytes
-        return change._replace(data=(requests.current().put([change.data], size), size))
+        blob = requests.current().put([change.data], size)
+        self._away.append(blob)
+        return change._replace(data=(blob, size))
 
     def changed(self, layers: Layers) -> bool:
         """Whether `capture` would return something else now."""

@@ -13,6 +13,7 @@ import pickle
 import sys
 import threading
 import types
+import weakref
 from collections.abc import Callable
 from typing import Any
 
@@ -41,6 +42,8 @@ class _State(threading.local):
 
 
 _state = _State()
+holders: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
+"""This process's objects that name a stored blob, by `id`: a checkpoint deletes no blob of theirs."""
 
 
 def note_ref(name: str) -> None:

@@ -99,6 +99,7 @@ class MapStage(Stage):
         """Why files that came with unread results are not in place."""
         self._first_failure: BaseException | None = None
         super().__init__(session, function, iterables, name, ordered, options, kind)
+        session.maps.add(self)
         self._cuts = session.record.take(name, ordered)
         self._seen = (-1, 0.0)
         """In a replay: how many tasks there were at the last flush, and since when."""
@@ -264,6 +265,11 @@ class MapStage(Stage):
             self.changed.notify_all()
 
     # ---- reading ---------------------------------------------------------------------------------
+
+    @property
+    def unread(self) -> bool:
+        """Whether results are to come, or wait for their reader."""
+        return not self.over or (bool(self._ready) and not self._unwanted)
 
     def results(self, deadline: float | None = None) -> Results:
         """Return what the caller iterates; TimeoutError comes at the `deadline` (monotonic)."""

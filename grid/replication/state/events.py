@@ -148,8 +148,23 @@ class Confirmed(Event, tag=11, frozen=True):
     """A branch has met the others, or they are gone: all of its output may be shown."""
 
 
+class Checkpointed(Event, tag=20, frozen=True):
+    """The script's `loop`-th loop has this state, in place of all stages that it has made.
+
+    stages: ranges of those that stay, with their descendants. lengths: of stdout and stderr by now.
+    blobs: name and size of each that the state needs.
+    """
+
+    loop: int
+    stages: tuple[tuple[int, int], ...]
+    lengths: tuple[int, int]
+    state: bytes
+    blobs: tuple[tuple[bytes, int], ...] = ()
+
+
 JobEvent: TypeAlias = (
     StageOpened | SegmentsCut | StageClosed | RangeDone | TaskFailed | RangeCancelled | Redo | Output | Ended | Told | Confirmed
+    | Checkpointed
 )
 
 _decoder: msgpack.Decoder[tuple[JobEvent, ...]] = msgpack.Decoder(tuple[JobEvent, ...])

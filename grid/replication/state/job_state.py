@@ -23,7 +23,7 @@ import msgspec
 
 from grid.protocol import limits
 from grid.protocol.job import Stored
-from grid.protocol.ranges import Range
+from grid.protocol.ranges import Range, RangeSet
 from grid.replication.state import events, records
 from grid.replication.state.events import JobEvent, Where
 from grid.replication.state.range_table import Row
@@ -53,6 +53,20 @@ class Provisional(msgspec.Struct, array_like=True, frozen=True):
         return all(2 * len(now.intersection(group)) > len(group) for group in self.groups)
 
 
+class Dropped(msgspec.Struct, array_like=True):
+    """What is left of the stages that checkpoints have dropped: the index of the first (-1: there is
+    none), how many tasks failed, and how many each peer has done."""
+
+    first: int = -1
+    failed: int = 0
+    tallies: tuple[tuple[bytes, int], ...] = ()
+
+    @property
+    def done(self) -> int:
+        """How many tasks all peers have done."""
+        return sum(count for _, count in self.tallies)
+
+
 class JobState:
     """inline_bytes: size of the results and arguments in the record itself. tallies: number of
     tasks done by each peer.
@@ -73,6 +87,9 @@ class JobState:
         self.inline_bytes = 0
         self.next_turn = 0
         self.names = Names()
+        self.checkpoints: dict[int, events.Checkpointed] = {}
+        """The last one of each loop."""
+        self.dropped = Dropped()
         self._apply: dict[type, Callable[[Any], None]] = {
             events.StageOpened: self._opened,
             events.SegmentsCut: self._cut,
@@ -85,6 +102,7 @@ class JobState:
             events.Ended: self._ended,
             events.Told: self._told,
             events.Confirmed: self._confirmed,
+            events.Checkpointed: self._checkpointed,
         }
 
     def apply(self, event: JobEvent) -> None:
@@ -92,17 +110,23 @@ class JobState:
         self._apply[type(event)](event)
 
     def blobs(self) -> Iterator[Stored]:
-        """Yield each blob that holds results or kept arguments, or that tasks stored, as a whole."""
+        """Yield each blob that holds results, arguments or a checkpoint, or that tasks stored, as a whole."""
+        for checkpoint in self.checkpoints.values():
+            yield from (Stored(blob, size, 0, size, ()) for blob, size in checkpoint.blobs)
+        for stage in self.stages.values():
+            yield from itertools.chain.from_iterable(stage.blobs.values())
+        for number in self._blob_numbers():
+            blob, size, peers = self.names.blobs[number]
+            yield Stored(blob, size, 0, size, peers)
+
+    def _blob_numbers(self) -> dict[int, None]:
         used: dict[int, None] = {}
         for stage in self.stages.values():
             for table in (stage.segments, stage.results, stage.left_segments, stage.left_results):
                 if table is not None:
                     used |= dict.fromkeys(row.columns[table.BLOB] for row in table)
-            yield from itertools.chain.from_iterable(stage.blobs.values())
         used.pop(records.NOWHERE, None)
-        for number in used:
-            blob, size, peers = self.names.blobs[number]
-            yield Stored(blob, size, 0, size, peers)
+        return used
 
     # ---- stages ----
 
@@ -302,6 +326,24 @@ class JobState:
         self.inline_bytes += stage.weight - before
 
     # ---- the job ----
+
+    def _checkpointed(self, event: events.Checkpointed) -> None:
+        if not 0 <= event.loop < limits.LOOPS_MAX or not all(0 <= lo < hi < NUMBER_MAX for lo, hi in event.stages):
+            return
+        self.checkpoints[event.loop] = event
+        kept, dropped, tallies = RangeSet(event.stages), self.dropped, dict(self.dropped.tallies)
+        for index, stage in sorted(self.stages.items()):  # a task's own stages follow its stage
+            if index in kept if stage.parent is None else stage.parent[0] in self.stages:
+                continue
+            del self.stages[index]
+            self.inline_bytes -= stage.weight
+            dropped.first = index if dropped.first < 0 else dropped.first
+            dropped.failed += len(stage.failures)
+            for done in stage.results.all():
+                tallies[done.peer] = tallies.get(done.peer, 0) + done.hi - done.lo
+        dropped.tallies = tuple(sorted(tallies.items()))
+        del self.names.blobs[max(self._blob_numbers(), default=-1) + 1 :]
+        self.names.index()
 
     def _output(self, event: events.Output) -> None:
         self._write(event.fd, event.at, event.data)

@@ -62,7 +62,7 @@ class Piece(msgspec.Struct, frozen=True, gc=False):
 class Names:
     """Numbers for blobs (with their size, and who held them) and peers.
 
-    They only ever grow, so that copies of a record may share them.
+    They only grow, so that copies of a record may share them, until a checkpoint ends the replay.
     """
 
     __slots__ = ("_blob_numbers", "_peer_numbers", "blobs", "peers")

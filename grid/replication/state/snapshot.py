@@ -14,8 +14,8 @@ from grid.protocol import codec, limits
 from grid.protocol.codec import CodecError
 from grid.protocol.job import Stored
 from grid.protocol.ranges import RangeSet
-from grid.replication.state.events import StageOpened, TaskFailed
-from grid.replication.state.job_state import JobState, Provisional
+from grid.replication.state.events import Checkpointed, StageOpened, TaskFailed
+from grid.replication.state.job_state import Dropped, JobState, Provisional
 from grid.replication.state.range_table import Columns
 from grid.replication.state.records import NO_TURN, NOWHERE, NUMBER_MAX, PEER, Names, Results, Segments, StageRecord
 
@@ -50,6 +50,8 @@ class _Snapshot(msgspec.Struct, array_like=True, frozen=True):
     stages: tuple[_Stage, ...]
     output: tuple[bytes, ...] = ()
     provisional: Provisional | None = None
+    checkpoints: tuple[Checkpointed, ...] = ()
+    dropped: Dropped = msgspec.field(default_factory=Dropped)
 
 
 class _Renumbering:
@@ -94,6 +96,8 @@ def encode_state(job_state: JobState, provisional: Provisional | None = None) ->
             stages,
             tuple(bytes(job_state.output[fd]) for fd in sorted(job_state.output)),
             provisional or job_state.provisional,
+            tuple(job_state.checkpoints.values()),
+            job_state.dropped,
         )
     )
 
@@ -141,6 +145,8 @@ def _restore(snapshot: _Snapshot, job_state: JobState) -> JobState:
         if len(kept) > length:
             raise CodecError("more output than was written")
         job_state.output[fd] = bytearray(kept)
+    job_state.checkpoints = {checkpoint.loop: checkpoint for checkpoint in snapshot.checkpoints}
+    job_state.dropped, job_state.tallies = snapshot.dropped, dict(snapshot.dropped.tallies)
     before = -1
     for packed in snapshot.stages:
         if not before < packed.opened.stage < snapshot.next_stage:

@@ -59,6 +59,11 @@ class ReplayedOutput:
             at += hi - lo
         return found + self._released(at, size - len(found))
 
+    def skip_to(self, length: int) -> None:
+        """The script goes on from a checkpoint, at which so many bytes had been written."""
+        self.at = length - sum(hi - lo for lo, hi in self._notes if hi <= length)
+        self.differs = self._seeking = False
+
     def end(self) -> None:
         """The stream has ended."""
         if self.at < self.length:

@@ -94,6 +94,7 @@ class Replayer:
                 self._bare[index] = bare
         self._quiet_sweeps = 0
         self._seen = (-1, -1)
+        self.stopped = False
         self.frames = 0
         """How many the driver has sent."""
         scheduler.pending.append(self.held)
@@ -144,6 +145,10 @@ class Replayer:
     def opened(self, stage: StageState) -> None:
         """This stage is new."""
         self._replay.opened(stage.index, stage.function, stage.ordered, stage.parent)
+
+    def knows(self, stage: int) -> bool:
+        """Return whether the record has this stage."""
+        return stage in self._totals
 
     def is_closed(self, stage: int, total: int) -> bool:
         """Return whether the record says that the stage has ended with this total."""
@@ -293,6 +298,13 @@ class Replayer:
         if unused:
             what = f"{unused} result{'s' * (unused != 1)} of before were of no use"
             self._recorder.tell("calls", f"the script made other calls when it was run anew after its leader was lost: {what}")
+
+    def stop(self) -> None:
+        """The script makes a checkpoint, which drops the record."""
+        self.stopped = True
+        for offer in self._replay.order.give_up():
+            self._scheduler.deliver(*offer)
+        self._comparing.clear()
 
     def _busy(self) -> list[TaskRange]:
         """Return the ranges whose results may yet come from the record."""

@@ -15,6 +15,10 @@ class Pins:
     def __contains__(self, blob: BlobId) -> bool:
         return blob in self._counts
 
+    def of(self, owner: str) -> list[BlobId]:
+        """Return what `owner` pins."""
+        return list(self._owners.get(owner, ()))
+
     def add(self, owner: str, blob: BlobId) -> None:
         """Idempotent."""
         pins = self._owners.setdefault(owner, {})

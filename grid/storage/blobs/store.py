@@ -19,7 +19,7 @@ import os
 import stat
 import time
 from collections import OrderedDict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Container, Sequence
 from pathlib import Path
 
 from grid.storage.blobs import disk as files
@@ -255,6 +255,17 @@ class BlobStore:
         """Drop one pin of `owner`, or all of them. What nobody pins may be evicted from now on."""
         for freed in self._pins.drop(owner, blob):
             self._touch(freed)
+
+    def pinned_by(self, owner: str) -> list[BlobId]:
+        """Return what `owner` pins."""
+        return self._pins.of(owner)
+
+    def trim(self, owner: str, needed: Container[bytes]) -> None:
+        """Drop the pins of `owner` on all other blobs, and delete those that nobody else pins."""
+        for blob in self._pins.of(owner):
+            if blob not in needed:
+                self.unpin(owner, blob)
+                self.discard(blob)
 
     def pinned(self, blob: BlobId) -> bool:
         """Whether anybody pins the blob."""

@@ -69,6 +69,11 @@ class Loader:
         del self.pickled[run.fn]
         return loaded
 
+    def forget(self, fn: int) -> None:
+        """No bundle needs this function any more."""
+        self.pickled.pop(fn, None)
+        self._functions.pop(fn, None)
+
     def _enter(self, states: States, count: int) -> None:
         if states is not self._entered or count != self._threads:
             self._entered = None  # should this fail half way, the next function enters anew

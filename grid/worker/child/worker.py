@@ -84,6 +84,9 @@ class Worker:
         if kind is wire.Function:
             self._tasks.loader.pickled[message.fn] = body
             return
+        if kind is wire.Forget:
+            self._tasks.loader.forget(message.fn)
+            return
         with self._arrived:
             if kind is wire.Run:
                 self._queue.append((message, body))
