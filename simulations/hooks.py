@@ -23,7 +23,6 @@ from grid.replication.raft.raft import Raft
 from grid.replication.raft_loop import RaftLoop
 from grid.replication.replica import Replica
 from grid.scheduler.scheduler import Scheduler
-from grid.storage.blobs import layout
 from grid.storage.job_output import JobOutput
 from simulations.checks import Checks
 from simulations.scene import Scene
@@ -54,10 +53,8 @@ def _sign_open(signed: bytes, public: bytes) -> bytes:
 
 CHEAP: list[tuple[Any, str, Any]] = [
     (identity, "crypto_sign_open", _sign_open),
-    (layout, "SHARDS", ("",)),
-    (layout.Layout, "path", lambda self, blob: self.root / blob.hex()),
 ]
-"""Pure functions that remember, and one folder for a store's blobs instead of 256."""
+"""Pure functions that remember."""
 
 
 def _name(message: bytes) -> str:

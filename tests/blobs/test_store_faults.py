@@ -103,6 +103,7 @@ async def test_restart_finds_blobs_and_cleans_up(make: Callable[..., BlobStore])
     lost = await store.put(b"in memory only")
     (store.root / "tmp" / "7").write_bytes(b"half")
     (store.root / "packs" / "0").write_bytes(b"pack")
+    (store.root / "00").mkdir(exist_ok=True)
     (store.root / "00" / "README").write_bytes(b"not ours")
     used = store.used_bytes
     store = make()
@@ -150,10 +151,11 @@ async def test_durable_adopt_survives_power_loss(tmp_path: Path, make: Callable[
     spool = tmp_path / "spool"
     spool.write_bytes(bytes_of(BIG))
     blob = await store.adopt(spool, durable=True)
-    assert [line for line in disk.log if line.startswith(("fsync", "replace"))][-3:] == [
+    assert [line for line in disk.log if line.startswith(("fsync", "replace"))][-4:] == [
         f"fsync {1}",
         f"replace {blob.hex()[:2]}",
         f"fsync {blob.hex()[:2]}",
+        f"fsync {store.root.name}",
     ]
     disk.lose_power()
     assert await content(make(), blob) == bytes_of(BIG)
@@ -222,6 +224,7 @@ async def test_adopted_file_takes_the_place_of_a_damaged_one(make: Callable[...,
 
 @settings(deadline=None, max_examples=30)
 @given(st.lists(st.tuples(st.integers(0, 6), st.integers(0, 5), st.booleans()), max_size=40), st.integers(0, 400_000))
+@pytest.mark.long
 def test_any_history_keeps_the_books(
     tmp_path_factory: pytest.TempPathFactory, steps: list[tuple[int, int, bool]], quota: int
 ) -> None:

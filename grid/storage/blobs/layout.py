@@ -13,16 +13,16 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from grid.storage.blobs.blob import BlobId, blob_id_from_hex
-from grid.storage.blobs.disk import Disk, sync_folder
 
 SHARDS = tuple(f"{number:02x}" for number in range(256))
-"""One folder for each first byte, all made at once: a million blobs are 4,000 files a folder."""
+"""One folder for each first byte: a million blobs are 4,000 files a folder. Each is made when it is
+first needed, as removing 256 of them with a throwaway grid takes a second on some disks."""
 
 
 class Layout:
     """Paths under `root`. Making one creates the folders and empties scratch; raises OSError."""
 
-    def __init__(self, root: Path, disk: Disk) -> None:
+    def __init__(self, root: Path) -> None:
         self.root = root
         self.packs = root / "packs"
         self._tmp = root / "tmp"
@@ -30,10 +30,11 @@ class Layout:
         self._temps = 0
         for scratch in (self._tmp, self.packs):
             shutil.rmtree(scratch, ignore_errors=True)
-        for folder in (self._tmp, self.packs, self._partial, *(root / shard for shard in SHARDS)):
+        for folder in (self._tmp, self.packs, self._partial):
             folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         self.device = os.stat(self._tmp).st_dev
-        sync_folder(disk, root)
+        self.synced: set[Path] = set()
+        """Folders of blobs whose own names are known to survive a power cut."""
 
     def path(self, blob: BlobId) -> Path:
         """The file of a blob."""
@@ -51,7 +52,8 @@ class Layout:
 
     def blobs(self) -> list[tuple[BlobId, os.stat_result]]:
         """Every blob's file, oldest first."""
-        found = [each for shard in SHARDS for each in _named_files(self.root / shard, shard)]
+        there = set(os.listdir(self.root))
+        found = [each for shard in SHARDS if shard in there for each in _named_files(self.root / shard, shard)]
         return sorted(found, key=lambda each: each[1].st_mtime_ns)
 
     def partials(self) -> list[tuple[BlobId, os.stat_result]]:

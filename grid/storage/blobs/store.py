@@ -79,7 +79,7 @@ class BlobStore:
         self.writing: dict[BlobId, Writer] = {}
         """What is being fetched."""
         self._syncs = 0
-        self._layout = Layout(root, self.disk)
+        self._layout = Layout(root)
         self._partials = Partials(self._layout, self.disk, clock())
         self._room = Room(root, quota_bytes, (self._partials.free, self._free_idle, self._free_packs))
         self._room.used_bytes = self._partials.used_bytes
@@ -320,7 +320,9 @@ class BlobStore:
             return False
         try:
             stamp = os.stat(temp).st_mtime_ns
-            self.disk.replace(temp, self._layout.path(blob))
+            path = self._layout.path(blob)
+            path.parent.mkdir(mode=0o700, exist_ok=True)
+            self.disk.replace(temp, path)
         except OSError:
             unlink_quietly(self.disk, temp)
             self._room.release(allocated(size))
@@ -354,6 +356,9 @@ class BlobStore:
             if not synced:
                 await self.disk.run(files.sync_file, self.disk, path)
             await self.disk.run(files.sync_folder, self.disk, path.parent)
+            if path.parent not in self._layout.synced:
+                await self.disk.run(files.sync_folder, self.disk, self._layout.root)
+                self._layout.synced.add(path.parent)
             entry.durable = True
 
     async def _in_file(self, blob: BlobId) -> bool:
