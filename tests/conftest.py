@@ -40,6 +40,12 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
             raise pytest.UsageError(f"{item.nodeid} must take autojump_clock, too")
 
 
+def pytest_itemcollected(item: pytest.Item) -> None:
+    """Hypothesis's state machines are long: each takes seconds, and what it checks has tests by example, too."""
+    if item.name == "runTest":
+        item.add_marker(pytest.mark.long)
+
+
 def pytest_collection_finish() -> None:
     """What is there for all tests is no garbage. Tests that collect often took three times as long looking through it."""
     gc.collect()

@@ -422,6 +422,7 @@ def test_submit_failure_kinds(peer: FakePeer, kind: str, error: type[Exception])
         future.result(PATIENCE_S)
 
 
+@pytest.mark.long
 def test_submit_200_mb_goes_through_a_file_once(peer: FakePeer) -> None:
     data = bytes(200 << 20)
     assert grid.submit(len, data).result(PATIENCE_S) == len(data)

@@ -27,6 +27,7 @@ grid.Executor(mp_context=3)
 """
 
 
+@pytest.mark.long
 def test_refs_pass_for_what_they_stand_for(tmp_path: Path) -> None:
     script = tmp_path / "job.py"
     script.write_text(SCRIPT)

@@ -273,6 +273,7 @@ BEHAVIOURS = [honest, lying_chunks, lying_list, lying_throughout, short, missing
 
 @settings(deadline=None, max_examples=40)
 @given(st.lists(st.sampled_from(BEHAVIOURS), min_size=1, max_size=4))
+@pytest.mark.long
 def test_any_mix_of_holders(tmp_path_factory: pytest.TempPathFactory, behaviours: list[Behaviour]) -> None:
     """One honest holder is enough; without one, the content is right or there is none."""
 

@@ -296,6 +296,7 @@ TestJobStateTwin.settings = settings(deadline=None, max_examples=60, stateful_st
 # ---- scenarios -------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.long
 def test_longer_streams_of_facts_than_hypothesis_comes_to() -> None:
     for seed in range(12):
         dice = random.Random(seed)

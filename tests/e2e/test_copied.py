@@ -21,6 +21,7 @@ def copied(peer: Peer) -> set[str]:
     return {row["id"] for row in peer.status()["peers"] if row.get("copy")}
 
 
+@pytest.mark.long
 def test_copy_of_a_machine_leaves_its_jobs_alone_and_becomes_another(grid: Grid, tmp_path: Path) -> None:
     peers = grow(grid, 3)
     first, original, _ = peers

@@ -63,6 +63,7 @@ def test_script_starts_again_elsewhere(three: list[Peer], tmp_path: Path, victim
     assert three[0].show(job)["leader"] != three[0].id
 
 
+@pytest.mark.long
 def test_script_that_is_killed_each_time_fails_with_the_reason(one: Peer, tmp_path: Path) -> None:
     gate, pids = Gate(tmp_path / "gate"), tmp_path / "pids"
     job = one.detached(SCRIPT, *gate.options, "--env", f"PIDS={pids}")

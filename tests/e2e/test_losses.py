@@ -301,6 +301,7 @@ def test_a_change_that_the_script_would_miss_is_an_error(run: Run) -> None:
     assert run(LOST).out == TOLD
 
 
+@pytest.mark.long
 def test_changes_by_less_direct_ways_are_errors_too(run: Run) -> None:
     done = run(ELSEWHERE)
     assert done.out == TOLD_ELSEWHERE, done.err

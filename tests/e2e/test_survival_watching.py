@@ -66,6 +66,7 @@ def test_submit_goes_on_after_its_own_peer_slept_and_the_next_leader_died(grid: 
     quiet(attached.finish(), OUT)
 
 
+@pytest.mark.long
 def test_what_was_shown_before_a_death_is_shown_after_it(grid: Grid) -> None:
     """From its first byte, by a peer that came when the first leader was dead."""
     peers = grow(grid, 3)

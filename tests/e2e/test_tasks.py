@@ -20,6 +20,7 @@ def peer(three: list[Peer]) -> Peer:
     return three[0]
 
 
+@pytest.mark.long
 def test_what_scripts_define_does_in_tasks_what_it_does_at_home(peer: Peer) -> None:
     runs(peer.job((Path(__file__).parents[1] / "api" / "names_script.py").read_text()), "done\n")
 

@@ -222,6 +222,7 @@ print(sum(grid.map(work, range({COUNT}))))
 """
 
 
+@pytest.mark.long
 def test_declared_dependency_runs_on_all_peers(three: list[Peer], gate: Gate) -> None:
     job = three[0].detached(NUMPY, *gate.options)
     work(gate, *three)

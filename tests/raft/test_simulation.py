@@ -35,8 +35,9 @@ def world_of(seed: int, profile: str, kind: type[Raft] | None = None, rules: boo
     return World(seed, voters=(3, 5, 4, 2)[seed % 4], chaos=chaos, kind=kind or default, rules=rules)
 
 
-@pytest.mark.parametrize("profile", sorted(PROFILES))
-@pytest.mark.parametrize("count", [30, pytest.param(120, marks=pytest.mark.long)])
+@pytest.mark.parametrize(
+    ("profile", "count"), [("storm", 30), *(pytest.param(profile, 120, marks=pytest.mark.long) for profile in sorted(PROFILES))]
+)
 def test_random_groups_keep_every_property(profile: str, count: int) -> None:
     points: set[Point] = set()
     killed: set[tuple[Point, str]] = set()
@@ -103,6 +104,7 @@ def trace_hash(seed: int) -> str:
     return trace.hexdigest()
 
 
+@pytest.mark.long
 def test_same_seed_same_run_under_any_hash_seed() -> None:
     program = "from tests.raft.test_simulation import trace_hash; print(*map(trace_hash, range(6)))"
     runs = {

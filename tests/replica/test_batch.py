@@ -113,6 +113,7 @@ def test_entries_hold_all_facts_in_their_order(sizes: list[list[int]]) -> None:
 
 
 @pytest.mark.parametrize("count", [1, 15, 16, 65, 2_000_000])
+@pytest.mark.long
 def test_a_batch_of_any_size_has_the_bytes_of_the_codec(count: int) -> None:
     batch = Batch()
     batch.add([Told("")] * count, 0.0)

@@ -6,6 +6,7 @@ import contextlib
 import random
 from pathlib import Path
 
+import pytest
 import trio
 from trio.testing import MockClock
 
@@ -92,6 +93,7 @@ def _one(world: World, job: JobId) -> bool:
     return len(states) == 1 and all(len(replica.voters) == 5 for replica in held)
 
 
+@pytest.mark.long
 async def test_after_any_upheaval_one_branch_is_left(tmp_path: Path, autojump_clock: MockClock) -> None:
     for seed in (0, 1, 2, 5, 18, 136):  # the last three found faults once
         folder = tmp_path / str(seed)

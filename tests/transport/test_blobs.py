@@ -178,6 +178,7 @@ async def test_abandoned_read_frees_its_place(clock: Any, world: World, grid: Gr
             assert len(await one.mesh.read_blob(two.id, NAME, 0, 1)) == 1
 
 
+@pytest.mark.long
 async def test_200_megabytes_over_loopback(grid: Grid) -> None:
     async with peers(World(memory=False), grid, 2) as (one, two):
         data = two.handler.blobs[NAME] = random.Random(3).randbytes(1 << 20) * 200

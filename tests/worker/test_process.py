@@ -95,6 +95,7 @@ async def test_child_nobody_listens_to_blocks(tasks: Tasks) -> None:
 
 
 @pytest.mark.real
+@pytest.mark.long
 async def test_argument_of_200_megabytes(tasks: Tasks, tmp_path: object) -> None:
     """It comes as a file that the worker maps."""
     parts, _ = serialize.dump_segment([b"x" * (200 << 20)])
