@@ -54,6 +54,9 @@ def join(
         int | None, typer.Option(metavar="N", min=1, max=4096, help="How many tasks to run at once (default: one per CPU core).")
     ] = None,
     memory: Annotated[str | None, typer.Option(metavar="SIZE", help="Memory that all tasks together may use, e.g. 8G.")] = None,
+    storage: Annotated[
+        str | None, typer.Option(metavar="SIZE", help="Disk for grid://, e.g. 500G, or 0. Default: 40% of what is free.")
+    ] = None,
     tag: Annotated[
         list[str] | None, typer.Option(metavar="T", help="Mark this machine for jobs that ask for it with --tag. Repeatable.")
     ] = None,
@@ -87,6 +90,7 @@ def join(
         listen=_checked_address(listen),
         advertise=_checked_address(advertise),
         slots=slots,
+        storage_bytes=0 if storage == "0" else parse_size(storage) if storage else None,
         memory_bytes=parse_size(memory) if memory else None,
         tags=tuple(tag) if tag else None,
         name=_checked_name(name),
@@ -176,7 +180,7 @@ def _tell_started(ready: Mapping[str, Any], how: str) -> None:
 def _as_arguments(options: JoinOptions) -> list[str]:
     """Return the command line that says the same; the invite goes by stdin, out of sight of other users' `ps`."""
     values = {"--listen": options.listen, "--advertise": options.advertise, "--slots": options.slots, "--name": options.name}
-    values["--memory"] = options.memory_bytes
+    values |= {"--memory": options.memory_bytes, "--storage": options.storage_bytes}
     words = [word for option, value in values.items() if value is not None for word in (option, str(value))]
     words += [word for tag in options.tags or () for word in ("--tag", tag)]
     if options.no_work is not None:

@@ -25,6 +25,7 @@ class Command(NamedTuple):
 
 
 GRID, JOBS, MACHINE = "The grid", "Jobs", "This machine"
+FILES = "Files in grid://"
 VERBATIM = {"allow_interspersed_args": False}  # what follows the script is the script's
 COMPLETING = "_GRID_COMPLETE"
 """Set by the shell that asks what can be typed next."""
@@ -48,6 +49,13 @@ COMMANDS = {
     "result": Command("cli.outcome", "result", JOBS, epilog=OF_THE_SCRIPT),
     "cancel": Command("cli.jobs", "cancel", JOBS),
     "explain": Command("cli.jobs", "explain", JOBS),
+    "put": Command("cli.transfer", "put", FILES),
+    "get": Command("cli.transfer", "get", FILES),
+    "cat": Command("cli.transfer", "cat", FILES),
+    "ls": Command("cli.names", "ls", FILES),
+    "mv": Command("cli.names", "mv", FILES),
+    "rm": Command("cli.names", "rm", FILES),
+    "fsck": Command("cli.names", "fsck", FILES),
     "doctor": Command("cli.doctor", "doctor", MACHINE),
 }
 

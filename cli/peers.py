@@ -51,7 +51,7 @@ def invite(
 def leave(
     forget: Annotated[bool, typer.Option("--forget", help="Forget the grid, too: coming back needs a new invite.")] = False,
     force: Annotated[
-        bool, typer.Option("--force", help="With --forget: even if that loses jobs that no other machine keeps.")
+        bool, typer.Option("--force", help="With --forget: even if that loses jobs or files that no other machine keeps.")
     ] = False,
     json: Json = False,
     debug: Debug = False,

@@ -13,7 +13,7 @@ import os
 from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
 
-from grid.api import wire
+from grid.api import fs_link, wire
 from grid.api.current import current
 from grid.api.scratch import scratch
 
@@ -22,6 +22,8 @@ AHEAD_BYTES_MIN = 64 << 10
 AHEAD_BYTES_MAX = 16 << 20
 """While a file is read straight on, each fetch is twice as long as the last, up to this."""
 COPY_BYTES = 1 << 20
+IN_CATALOGUE = ("",)
+"""The holders of a file of grid://. Its catalogue knows them; in a pickle they would change from run to run."""
 
 
 class Extent(NamedTuple):
@@ -134,7 +136,10 @@ def is_at_hand(extent: Extent) -> bool:
 
 def _open(extent: Extent) -> tuple[io.FileIO, bool]:
     """Return a file with the extent's bytes, and whether that is its whole source."""
-    into = current().requests.spool_path() if isinstance(extent.source, str) else ""
+    if extent.holders == IN_CATALOGUE:
+        into = fs_link.staging_path()
+    else:
+        into = current().requests.spool_path() if isinstance(extent.source, str) else ""
     path = _fetch(extent, into)
     file = io.FileIO(path)
     if path == into:
@@ -147,6 +152,10 @@ def _fetch(extent: Extent, into: str = "") -> str:
     source, size, offset, length, holders = extent
     if not isinstance(source, str):
         return os.fspath(source)
+    if holders == IN_CATALOGUE:
+        name = os.path.basename(into)
+        path: str = fs_link.ask(fs_link.Read(source, size, offset, length, name))
+        return into if os.path.basename(path) == name else path
     return current().requests.ask(lambda number: wire.Fetch(number, source, size, holders, offset, length, into)).path
 
 
@@ -183,7 +192,7 @@ def _link(source: str, path: str) -> None:
 
 
 def _copy(extents: Sequence[Extent], path: str) -> str:
-    if len(extents) != 1 or _fetch(extents[0], path) != path:
+    if len(extents) != 1 or extents[0].holders == IN_CATALOGUE or _fetch(extents[0], path) != path:
         with ExtentReader(extents) as reader, open(path, "wb") as target:
             buffer = memoryview(bytearray(COPY_BYTES))
             while count := reader.readinto(buffer):

@@ -22,9 +22,9 @@ import sys
 from collections.abc import Iterable, Iterator
 from typing import Any
 
-from grid.api import wire
+from grid.api import fs, wire
 from grid.api.current import attached, current
-from grid.api.extents import Extent, ExtentReader, cut, materialize
+from grid.api.extents import IN_CATALOGUE, Extent, ExtentReader, cut, materialize
 from grid.api.folders import unsent
 from grid.api.patterns import PACK_BYTES, STDLIB, library, library_folder, manifest_name, matcher, plain_name, split, walk
 from grid.api.pickling import values
@@ -87,7 +87,12 @@ class File(pathlib.PosixPath):
         offset, length = operator.index(offset), self.size if length is None else operator.index(length)
         if offset < 0 or length < 0:
             raise ValueError(f"{self.name} has no part of {length} bytes at offset {offset}: neither may be negative")
-        return StoredFile(self.name, *cut(self.extents, offset, length))
+        return StoredFile(self.url or self.name, *cut(self.extents, offset, length))
+
+    @property
+    def url(self) -> str:
+        """The whole name of a file of the grid, such as "grid://sales/2024/a.csv"; "" for any other."""
+        return self._name if fs.is_url(self._name) else ""
 
     @property
     def extents(self) -> tuple[Extent, ...]:
@@ -160,7 +165,7 @@ class StoredFile(_ByContent, File):
     def __str__(self) -> str:
         task = current().task
         if self._local[0] != task or not os.path.exists(self._local[1]):
-            self._local = task, materialize(self._name, self._extents)
+            self._local = task, materialize(self.name, self._extents)
         return self._local[1]
 
     __fspath__ = __str__
@@ -181,7 +186,7 @@ class StoredFile(_ByContent, File):
     @property
     def name(self) -> str:
         """The name that it was stored under, without a folder."""
-        return self._name
+        return self._name.rpartition("/")[2]
 
     @property
     def extents(self) -> tuple[Extent, ...]:
@@ -190,11 +195,11 @@ class StoredFile(_ByContent, File):
 
     def with_name(self, name: str) -> Any:
         """Return a plain path in the working folder."""
-        return pathlib.PosixPath(self._name).with_name(name)
+        return pathlib.PosixPath(self.name).with_name(name)
 
     def with_suffix(self, suffix: str) -> Any:
         """Return a plain path in the working folder."""
-        return pathlib.PosixPath(self._name).with_suffix(suffix)
+        return pathlib.PosixPath(self.name).with_suffix(suffix)
 
     def open(  # type: ignore[override]
         self,
@@ -222,9 +227,12 @@ def files(pattern: str | os.PathLike[str] = "**") -> list[File]:
     """Return the input files that the pattern names, sorted.
 
     `*` and `?` stay within a folder, `**` spans folders, `[abc]` is one of a set; a folder's name
-    means all files in it. Raises FileNotFoundError when nothing matches.
+    means all files in it. "grid://…" names the grid's own files, as they are now.
+    Raises FileNotFoundError when nothing matches.
     """
     text = os.fspath(pattern)
+    if fs.is_url(text):
+        return _in_catalogue(text)
     session = attached()
     folder = _script_folder(session)
     submitted = session is not None and bool(session.setup.inputs)
@@ -239,6 +247,14 @@ def files(pattern: str | os.PathLike[str] = "**") -> list[File]:
     if not found:
         raise FileNotFoundError(f"no file matches {text!r}: submit with --file {shlex.quote(text)}")
     return sorted(found.values())
+
+
+def _in_catalogue(pattern: str) -> list[File]:
+    start = len(split(fs.normal(pattern))[0])
+    found = [info for info in fs.glob(pattern) if "/." not in f"/{info.path[start:]}"]
+    if not found:
+        raise FileNotFoundError(f"no file matches {pattern!r}: see what there is with grid ls")
+    return [StoredFile(info.url, (info.blob, info.size, 0, info.size, IN_CATALOGUE)) for info in found]
 
 
 def _local(folder: str, pattern: str) -> Iterator[File]:

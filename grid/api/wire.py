@@ -378,6 +378,12 @@ class ListInputs(FromChild, tag=34, frozen=True):
     id: int
 
 
+class Files(FromChild, tag=60, frozen=True):
+    """The body is a request about grid:// (`fs_link.py`); Reply.text is the answer."""
+
+    id: int
+
+
 class CountSlots(FromChild, tag=39, frozen=True):
     """Reply.text says how many slots the peers have that answer."""
 

@@ -46,6 +46,8 @@ class GridCommands:
     job_list: JobList
     admission: Admission
     wall_s: Callable[[], float]
+    hand_over_files: Callable[[Note, bool], Awaitable[None]]
+    """True: raises ControlError if files would be lost."""
     hand_over: Callable[[Note, bool], Awaitable[None]]
     """Hands over what is running here; True: forgets the membership, too."""
     stop: Callable[[], None]
@@ -120,6 +122,7 @@ class GridCommands:
             names = ", ".join(run.spec.name for run in (*alone, *bound))
             hint = "wait until that has ended, have another machine join, or lose it with: grid leave --forget --force"
             raise ControlError("jobs-here", f"no other machine keeps a copy of {names}", hint)
+        await self.hand_over_files(note, forget and not call.params.get("force"))
         for run in alone:
             end = "is lost with this home's membership" if forget else "goes on here when this machine joins again"
             await note(f"{run.spec.name} is on this machine alone: it {end}")

@@ -88,6 +88,7 @@ class JoinOptions:
     advertise: str | None = None  # HOST:PORT
     slots: int | None = None
     memory_bytes: int | None = None
+    storage_bytes: int | None = None  # for grid://
     tags: tuple[str, ...] | None = None
     name: str | None = None
     no_work: bool | None = None
@@ -95,7 +96,7 @@ class JoinOptions:
     throwaway: bool = False  # lives as long as the command that started it; nothing of it is kept
 
 
-SAVED = ("listen", "advertise", "slots", "memory_bytes", "tags", "name", "no_work", "discovery")
+SAVED = ("listen", "advertise", "slots", "memory_bytes", "storage_bytes", "tags", "name", "no_work", "discovery")
 """What a home remembers from its joins, so that a plain `grid join` starts the same peer again."""
 
 
@@ -112,6 +113,7 @@ class Home:
         self.contacts = path / "contacts"
         self.settings = path / "settings.json"
         self.blobs = path / "blobs"
+        self.files = path / "files"  # of grid://; exists once the grid has any
         self.jobs = path / "jobs"
         self.workspaces = path / "workspaces"  # of jobs that run here; emptied when a peer starts
         self.envs = path / "envs"

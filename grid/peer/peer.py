@@ -28,6 +28,7 @@ from dht.node import Node
 from dht.protocol import is_loopback
 from grid.api.client import DISPLACED, DISPLACED_TEXT, ControlError
 from grid.peer.commands import Commands
+from grid.peer.files import open_files, route_files
 from grid.peer.gossip import Gossip
 from grid.peer.grid_commands import GridCommands
 from grid.peer.home import ConfigError, Home, JoinOptions, format_address, parse_address
@@ -129,6 +130,10 @@ class Peer:
             async with trio.open_nursery() as nursery:
                 overseer = Overseer(nursery)
                 node = await self._listen(nursery, membership, bootstrap)
+                fetcher = Fetcher(store, self.mesh.read_blob, request=self.mesh.request, me=self.identity.id)
+                self.files = await open_files(
+                    home, options, membership, node, self.mesh, fetcher, self.board, machine, self._rng, overseer
+                )
                 self.services = Services(
                     self.identity.id,
                     self._profile.name,
@@ -136,11 +141,12 @@ class Peer:
                     home.workspaces,
                     home.envs,
                     store,
-                    Fetcher(store, self.mesh.read_blob, request=self.mesh.request, me=self.identity.id),
+                    fetcher,
                     slots,
                     overseer,
                     (options.memory_bytes or 0) // max(1, total),
                     functools.partial(count_slots, node, self.identity.id, slots),
+                    self.files.answer,
                 )
                 nursery.start_soon(self._stop_if_displaced, node)
                 await nursery.start(pool.run)
@@ -274,9 +280,11 @@ class Peer:
             helper.up(peer)
             presence.met(peer, hello.name)
             led.up(peer)
+            self.files.node.group.up()
 
         def down(peer: PeerId) -> None:
             helper.down(peer)
+            self.files.node.group.down(peer)
             lost(peer)
 
         about_jobs = JobMessages(jobs, helper, outgoing)
@@ -311,10 +319,12 @@ class Peer:
             job_list,
             admission,
             machine.wall_s,
+            self.files.leave,
             self._leave,
             self.stop.cancel,
         )
         on_jobs = Commands(queries, job_list, submissions, hosted, led, presence, services, node)
+        on_files = route_files(self.files, router, home)
         await nursery.start(replicas.run)
         router.ready.set()
         overseer.start_soon(_end_restart, store)
@@ -322,7 +332,7 @@ class Peer:
             overseer.keep(run)
         if self._options.discovery and not is_loopback(self._profile.listening[0]):
             overseer.keep(Discovery(membership.grid, self._profile.listening, node, self.mesh.look_for_twin).run)
-        await nursery.start(machine.control(home).serve, on_grid.table() | on_jobs.table())
+        await nursery.start(machine.control(home).serve, on_grid.table() | on_jobs.table() | on_files)
 
     # ---- while it runs ----
 
@@ -387,6 +397,7 @@ class Peer:
         if forget:
             for path in (self._home.membership, self._home.contacts, self._home.path / "root"):
                 path.unlink(missing_ok=True)
+            shutil.rmtree(self._home.files, ignore_errors=True)
 
 
 async def _end_restart(store: BlobStore) -> None:

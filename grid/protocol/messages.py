@@ -391,6 +391,12 @@ class Release(Message, tag=70, frozen=True):
     needed: bytes
 
 
+class Files(Message, tag=80, frozen=True):
+    """A request about grid://, or its answer (grid/filesystem/messages.py)."""
+
+    data: bytes
+
+
 AnyMessage: TypeAlias = (
     Announcement
     | JobsWanted
@@ -424,6 +430,7 @@ AnyMessage: TypeAlias = (
     | Endorsed
     | Keep
     | Release
+    | Files
     | Fetching
     | Chunks
 )

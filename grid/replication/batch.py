@@ -21,7 +21,6 @@ from typing import Final
 
 from grid.protocol import codec
 from grid.replication.raft.limits import ENTRY_BYTES_MAX
-from grid.replication.state.events import JobEvent
 
 BATCH_DELAY_S: Final = 0.02
 """How long events wait to be sent together while others are on their way: about as long as an fsync
@@ -57,7 +56,7 @@ class Batch:
         self._urgent = False  # somebody waits for what is in _waiting
         self._quick_until_s = -math.inf
 
-    def add(self, events: Sequence[JobEvent], now_s: float, patient: bool = False) -> int:
+    def add(self, events: Sequence[object], now_s: float, patient: bool = False) -> int:
         """Take events and return the number of the last one.
 
         Raises ValueError if one is too large; then none is taken.

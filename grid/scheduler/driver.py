@@ -67,7 +67,7 @@ async def serve_driver(
         async for message, data in driver.frames:
             place.runner.direct.hear()
             match message:
-                case wire.Put() | wire.Fetch() | wire.OpenInput() | wire.ListInputs() | wire.CountSlots():
+                case wire.Put() | wire.Fetch() | wire.OpenInput() | wire.ListInputs() | wire.CountSlots() | wire.Files():
                     nursery.start_soon(place.data.serve, post, message, data)
                 case wire.Ready() | wire.Print():
                     pass

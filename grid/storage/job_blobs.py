@@ -75,6 +75,8 @@ class JobData:
         """Called when nobody has a blob that a task (None: the driver) wants, before that is tried
         once more."""
         self.count_slots: Callable[[], Awaitable[int]] = _one
+        self.files: Callable[[bytes], Awaitable[str]] | None = None
+        """Answers requests about grid://."""
         self._fetcher = fetcher
         self._find = find
 
@@ -117,7 +119,7 @@ class JobData:
         self, post: Callable[[wire.ToChild], None], message: wire.Message, data: bytes, task: Task | None = None
     ) -> None:
         """Answer one request of a child. task: what it runs; None for a driver."""
-        assert isinstance(message, wire.Put | wire.Fetch | wire.OpenInput | wire.ListInputs | wire.CountSlots)
+        assert isinstance(message, wire.Put | wire.Fetch | wire.OpenInput | wire.ListInputs | wire.CountSlots | wire.Files)
         reply = wire.Reply(message.id)
         try:
             match message:
@@ -132,6 +134,8 @@ class JobData:
                     reply = wire.Reply(id_, path=str(await self._input(name)))
                 case wire.ListInputs(id_):
                     reply = wire.Reply(id_, path=str(self.manifest) if self.manifest else "")
+                case wire.Files(id_) if self.files is not None:
+                    reply = wire.Reply(id_, text=await self.files(data))
                 case wire.CountSlots(id_):
                     reply = wire.Reply(id_, text=str(await self.count_slots()))
         except Exception as error:  # whatever it was, it is the child's one line, never the peer's end

@@ -318,7 +318,7 @@ class TaskRunner:
                 self.scheduler.printed(message, data)
             case wire.Ready():
                 pass
-            case wire.Put() | wire.Fetch() | wire.OpenInput() | wire.ListInputs() | wire.CountSlots():
+            case wire.Put() | wire.Fetch() | wire.OpenInput() | wire.ListInputs() | wire.CountSlots() | wire.Files():
                 self._nursery.start_soon(self._requests, worker.post, message, data, worker.child.running())
             case _:
                 worker.nests = True

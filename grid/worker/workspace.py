@@ -65,6 +65,8 @@ class Services:
     worker_bytes_max: int = 0
     """Memory of a worker whose stage does not say how much it needs; 0: no limit."""
     count_slots: Callable[[], Awaitable[int]] | None = None  # of the whole grid
+    files: Callable[[JobId, Path, bytes], Awaitable[str]] | None = None
+    """Answers a job's requests about grid://, given its spool folder."""
     installing: dict[JobId, str] = field(default_factory=dict)
     """The names of the jobs whose packages are being installed here."""
     _numbers: Iterator[int] = field(default_factory=itertools.count)
@@ -146,6 +148,8 @@ async def open_workspace(
         limit = services.worker_bytes_max or None
         processes = await services.slots.pool.open_job(setup=setup, environment=environment, memory_bytes_max=limit)
 
+        if services.files is not None:
+            data.files = partial(services.files, job, spool.folder)
         if services.count_slots is not None:
             data.count_slots = services.count_slots
         runner = TaskRunner(services.slots, processes, spool, scheduler, nursery, partial(fetch_segment, data), data.serve)

@@ -93,6 +93,7 @@ EXAMPLES: list[Message] = [
     Fetching(b"b" * 32),
     Chunks(9 << 20, b"\xff\x00", b"\x00\x01", (b"p" * 20,)),
     Beat(J, 1_000),
+    messages.Files(b"request"),
 ]
 
 

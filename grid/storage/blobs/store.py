@@ -194,10 +194,10 @@ class BlobStore:
         entry = self._entries.get(blob)
         return entry.size if entry else None
 
-    async def intact(self, blob: BlobId) -> bool:
-        """Whether the blob is held and its file is what it should be; a damaged one is dropped."""
+    async def intact(self, blob: BlobId, again: bool = False) -> bool:
+        """Whether the blob is held and its file is what it should be; a damaged one is dropped. again: hash it anyway."""
         entry = self._entries.get(blob)
-        if entry is None or entry.small or self._unchanged(blob, entry):
+        if entry is None or entry.small or (not again and self._unchanged(blob, entry)):
             return entry is not None
         self._judge(blob, entry, await self.disk.run(self._hash_now, blob))
         return blob in self._entries
@@ -286,6 +286,10 @@ class BlobStore:
         while free < wanted and self._room.free(wanted - free):
             free = self.disk.available_bytes(self.root)
         return free
+
+    def extend_quota(self, more_bytes: int) -> None:
+        """Make room for blobs that count against a quota of their own; take it back if negative."""
+        self._room.quota_bytes += more_bytes
 
     @property
     def quota_bytes(self) -> int:

@@ -5,7 +5,7 @@ It decides what the job's processes can import, before anything else is imported
 - the standard library, and the job's environment (`site=`, `prefix=`) or the caller's path
   (`path=`);
 - `grid`, always from the peer's own installation (`grid=` names the folder that holds the package);
-- `cloudpickle` and `msgspec`, from the peer if the environment has none (`fallback=NAME=FOLDER`).
+- `cloudpickle`, `msgspec` and `fsspec`, from the peer if the environment has none (`fallback=NAME=FOLDER`).
 
 New interpreters that these processes start with multiprocessing find the same (`Spawning`). With
 -S, Python does not run `site`, so what that does for a program is done here.
@@ -44,7 +44,7 @@ class Spawning:
 
     def find_spec(self, name: str, path: Sequence[str] | None = None, target: ModuleType | None = None) -> ModuleSpec | None:
         """Part of the import protocol."""
-        change = {"multiprocessing.spawn": self._tell, "subprocess": _drop_options}.get(name)
+        change = {"multiprocessing.spawn": self._tell, "subprocess": _drop_options, "fsspec.registry": _register}.get(name)
         spec = PathFinder.find_spec(name, path, target) if change is not None else None
         if change is None or spec is None or spec.loader is None:
             return None
@@ -79,6 +79,11 @@ OWN_OPTIONS = ("-S", "-s", "-P")
 def _drop_options(module: Any) -> None:
     options = module._args_from_interpreter_flags
     module._args_from_interpreter_flags = lambda: [option for option in options() if option not in OWN_OPTIONS]
+
+
+def _register(registry: Any) -> None:
+    """Do what our entry point does elsewhere: these processes don't see the peer's metadata."""
+    registry.register_implementation("grid", "grid.data.filesystem.GridFileSystem", clobber=True)
 
 
 class _Told:

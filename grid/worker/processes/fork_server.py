@@ -42,7 +42,7 @@ class WorkerStartError(GridError):
 def _library_folders() -> tuple[str, ...]:
     """The bootstrap arguments that name our own package and the libraries children fall back on."""
     arguments = [f"grid={Path(__file__).parents[3]}"]
-    for name in ("cloudpickle", "msgspec"):
+    for name in ("cloudpickle", "msgspec", "fsspec"):
         spec = importlib.util.find_spec(name)
         assert spec is not None
         assert spec.origin is not None

@@ -1,0 +1,121 @@
+"""fsspec's `grid://`, through which pandas, Dask, pyarrow, DuckDB and others read and write the grid's files.
+
+Nothing is cached, so every process sees a change as soon as it is made. As in a bucket, folders need not be made.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import os
+import shutil
+from datetime import UTC, datetime
+from typing import Any
+
+from fsspec.spec import AbstractFileSystem
+from fsspec.utils import stringify_path
+
+from grid.api import fs
+from grid.api.patterns import has_magic
+
+
+class GridFileSystem(AbstractFileSystem):  # type: ignore[misc]
+    """The files of the grid that this machine, or this job, is on. The methods are fsspec's."""
+
+    protocol = "grid"
+
+    @classmethod
+    def _strip_protocol(cls, path: Any) -> Any:
+        return [cls._strip_protocol(each) for each in path] if isinstance(path, list) else fs.normal(stringify_path(path))
+
+    def info(self, path: Any, **kwargs: Any) -> dict[str, Any]:
+        return _details(fs.stat(self._strip_protocol(path)))
+
+    def exists(self, path: Any, **kwargs: Any) -> bool:
+        return self._type(path) is not None
+
+    def isfile(self, path: Any) -> bool:
+        return self._type(path) == "file"
+
+    def isdir(self, path: Any) -> bool:
+        return self._type(path) == "directory"
+
+    def _type(self, path: Any) -> str | None:
+        """fsspec's own tests for a path take any error for "no", also a grid that doesn't answer."""
+        with contextlib.suppress(FileNotFoundError):
+            return str(self.info(path)["type"])
+        return None
+
+    def ls(self, path: Any, detail: bool = True, **kwargs: Any) -> list[Any]:
+        return [_details(info) if detail else info.path for info in fs.ls(self._strip_protocol(path))]
+
+    def find(self, path: Any, maxdepth: int | None = None, withdirs: bool = False, detail: bool = False, **kwargs: Any) -> Any:
+        """List a whole tree as it is at one moment."""
+        if maxdepth is not None and maxdepth < 1:
+            raise ValueError("maxdepth must be at least 1")
+        root, found = self._strip_protocol(path), {}
+        with contextlib.suppress(FileNotFoundError):
+            found = {info.path: info for info in fs.ls(root, recursive=maxdepth != 1)}
+        for name in list(found) if withdirs else ():
+            while (name := name.rpartition("/")[0]) and len(name) >= len(root) and name not in found:
+                found[name] = fs.Info(name)
+        near = (name for name in found if maxdepth is None or name.count("/", len(root) + 1) < maxdepth)
+        names = sorted(name for name in near if withdirs or not found[name].is_dir)
+        return {name: _details(found[name]) for name in names} if detail else names
+
+    def modified(self, path: Any) -> datetime:
+        return datetime.fromtimestamp(self.info(path)["mtime"], UTC)
+
+    created = modified
+
+    def _open(self, path: str, mode: str = "rb", autocommit: bool = True, **kwargs: Any) -> Any:
+        if mode == "xb" and self.exists(path):  # early, as `open` says it; what counts is decided on closing
+            raise fs.error(errno.EEXIST, path)
+        if mode in ("wb", "xb"):
+            return fs.Upload(path, mode == "wb", autocommit)
+        file: Any = fs.open(path, mode)
+        file.size = file.seek(0, os.SEEK_END)
+        file.seek(0)
+        return file
+
+    def pipe_file(self, path: Any, value: bytes, mode: str = "overwrite", **kwargs: Any) -> None:
+        with self.open(path, "xb" if mode == "create" else "wb") as file:
+            file.write(value)
+
+    def put_file(self, lpath: Any, rpath: Any, callback: Any = None, mode: str = "overwrite", **kwargs: Any) -> None:
+        if not os.path.isdir(lpath):
+            with open(lpath, "rb") as source, self.open(rpath, "xb" if mode == "create" else "wb") as file:
+                shutil.copyfileobj(source, file)
+
+    def cp_file(self, path1: Any, path2: Any, **kwargs: Any) -> None:
+        if not self.isdir(path1):
+            fs.rename(self._strip_protocol(path1), self._strip_protocol(path2), copy=True)
+
+    def mv(self, path1: Any, path2: Any, recursive: bool = False, maxdepth: int | None = None, **kwargs: Any) -> None:
+        """Rename a file or a folder in one step. Lists and patterns are copied and then removed."""
+        source, target = self._strip_protocol(path1), self._strip_protocol(path2)
+        if isinstance(source, list) or maxdepth is not None or (has_magic(source) and not self.exists(source)):
+            super().mv(path1, path2, recursive=recursive, maxdepth=maxdepth, **kwargs)
+        elif source != target:
+            into = self.isdir(target) or (str(path2).endswith("/") and self.isfile(source))
+            fs.rename(source, f"{target}/{source.rpartition('/')[2]}" if into else target)
+
+    def rm_file(self, path: Any) -> None:
+        fs.remove(self._strip_protocol(path))
+
+    def rm(self, path: Any, recursive: bool = False, maxdepth: int | None = None) -> None:
+        if maxdepth is not None:
+            fs.remove(*filter(self.isfile, self.expand_path(path, recursive, maxdepth)))
+            return
+        names = self._strip_protocol(path if isinstance(path, list) else [path])
+        found = (self.expand_path(name) if has_magic(name) and not self.exists(name) else [name] for name in names)
+        fs.remove(*(name for each in found for name in each), recursive=recursive)
+
+    def rmdir(self, path: Any) -> None:
+        if self.exists(path):
+            raise fs.error(errno.ENOTEMPTY, self._strip_protocol(path))
+
+
+def _details(info: fs.Info) -> dict[str, Any]:
+    kind = "directory" if info.is_dir else "file"
+    return {"name": info.path, "size": info.size, "type": kind, "mtime": info.modified_s, "blake3": info.blob}

@@ -1,0 +1,99 @@
+"""Reaching the catalogue from any peer.
+
+Rules: changes go to the leader, and again to the next one under the same id. Questions do, too; if too
+few replicas answer to elect one, the longest log answers and says that it may be stale. A catalogue
+that somebody has heard of is never taken for an empty one.
+"""
+
+from __future__ import annotations
+
+import errno
+from contextlib import suppress
+from typing import Any, Final
+
+import trio
+from msgspec.structs import replace
+
+from dht.core.identity import PeerId
+from grid.filesystem.events import Content, Operation, Outcome
+from grid.filesystem.group import Group
+from grid.filesystem.messages import Commit, Count, Found, List, Locate
+from grid.filesystem.peers import NoAnswer, Peers
+
+WAIT_S: Final = 90.0
+"""For a leader: enough for a branch, several times over."""
+ELECTION_WAIT_S: Final = 10.0
+"""For a majority that answers to elect one, before a question does without; and for any replica to answer."""
+RETRY_S: Final = 0.1
+STALE_S: Final = 1.0
+"""For so long a replica that answered without a leader is asked again, without a survey."""
+AWAY: Final = "the machines that keep the names in grid:// don't answer: start one (lost for good? grid fsck --accept-loss)"
+
+
+class CatalogueClient:
+    """leader: the peer that was last heard to lead."""
+
+    def __init__(self, peers: Peers, group: Group) -> None:
+        self.leader: PeerId | None = None
+        self._peers = peers
+        self._group = group
+        self._stale: tuple[PeerId, float] | None = None
+
+    async def commit(self, operation: Operation, job: bytes = b"") -> Outcome:
+        """Return what came of an operation. Raises OSError; then it may count all the same."""
+        outcome: Outcome | None = await self.ask(Commit(self._group.event(operation), job), Outcome)
+        return outcome or Outcome(errno.ENOENT)
+
+    async def holders(self, blob: bytes) -> list[PeerId]:
+        """Return the peers that hold a file's content, those connected first; none if that can't be told."""
+        with suppress(OSError):
+            if (content := await self.ask(Locate(blob=blob), Content | None)) is not None:
+                return sorted(content.holders, key=lambda peer: self._peers.mesh.hello(peer) is None)
+        return []
+
+    async def ensure(self, anyway: bool = False) -> None:
+        """Have the catalogue founded if there is none. Raises OSError."""
+        with trio.move_on_after(WAIT_S):
+            while anyway or await self.ask(List(), Any) is None:
+                with suppress(NoAnswer):
+                    await self._peers.ask(min(await self._peers.survey()), Found(anyway))
+                    anyway = False
+                await trio.sleep(RETRY_S)
+            return
+        raise OSError(errno.ETIMEDOUT, "no machine could begin grid://: see grid doctor")
+
+    async def ask(self, request: Commit | List | Locate | Count, kind: Any) -> Any:
+        """Return the catalogue's answer; None if this grid never had one. Raises OSError."""
+        began_s = trio.current_time()
+        while (waited_s := trio.current_time() - began_s) < WAIT_S:
+            async with self._group.lock:  # what was written here is in the other history after a merge
+                replica = self._group.replica
+            leader = (replica.standing.leader if replica is not None else None) or self.leader
+            try:
+                if leader is not None:
+                    return await self._peers.ask(leader, request, kind)
+                if self._stale and trio.current_time() < self._stale[1] and not isinstance(request, Commit):
+                    return await self._peers.ask(self._stale[0], replace(request, stale=True), kind)
+            except NoAnswer:
+                self.leader = self._stale = None
+            if waited_s > RETRY_S / 10 or leader is not None:
+                await trio.sleep(RETRY_S)
+            if not await self._search(patient=waited_s < ELECTION_WAIT_S):
+                return None
+        raise OSError(errno.ETIMEDOUT, "the machines that keep the names in grid:// did not agree in time: see grid status")
+
+    async def _search(self, patient: bool) -> bool:
+        """Find out whom to ask. Return False if nobody has heard of a catalogue. Raises OSError."""
+        statuses = (await self._peers.survey()).values()
+        standings = [status.standing for status in statuses if status.standing and status.standing.end[1]]
+        if leaders := [each for each in standings if each.leader == each.node.peer]:
+            self.leader = min(leaders, key=lambda each: each.rank).leader
+        elif standings:
+            best = max(standings, key=lambda each: (each.history, each.end))
+            if not patient or 2 * sum(each.node in best.members for each in standings) <= len(best.members):
+                self._stale = PeerId(best.node.peer), trio.current_time() + STALE_S
+        elif not any(status.knows_files for status in statuses):
+            return False
+        elif not patient:
+            raise OSError(errno.EHOSTUNREACH, AWAY)
+        return True

@@ -1,0 +1,147 @@
+"""Writing and reading files' contents for this machine's processes.
+
+Rules:
+- a file gets its name only when its copies are on disk, one of them on another machine if any that
+  stores answers;
+- a reader gets bytes that were checked against their hash, from here or from any holder.
+"""
+
+from __future__ import annotations
+
+import errno
+import itertools
+import os
+import time
+from collections import OrderedDict
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+from dht.core.identity import PeerId
+from grid.filesystem.events import Content, Outcome, Write
+from grid.filesystem.holdings import LEASE_S, TRUST_S
+from grid.filesystem.messages import Check
+from grid.filesystem.node import FileNode
+from grid.filesystem.peers import ANSWER_S, each
+from grid.filesystem.plan import COPIES, Plan
+from grid.filesystem.repair import hold
+from grid.replication.replica import boot_time_s
+from grid.storage.blobs.blob import CHUNK_BYTES, BlobId, BlobUnavailable
+from grid.storage.blobs.disk import write_all
+from grid.storage.blobs.transfer import READ_S_PER_BYTE
+
+CACHED_MAX: Final = 4_096
+"""Cached contents of which it is remembered when they were checked."""
+NO_ROOM: Final = "no room for its copies: see grid fsck, then remove files or give a machine more with grid join --storage SIZE"
+UNAVAILABLE: Final = "no machine that answers has a good copy of this file, or it was removed meanwhile: see grid fsck"
+
+
+class Contents:
+    """Those that go through one peer."""
+
+    def __init__(self, node: FileNode) -> None:
+        self._node = node
+        self._store = node.fetcher.store
+        self._numbers = itertools.count()
+        self._cached: OrderedDict[BlobId, tuple[int, float]] = OrderedDict()
+
+    async def write(self, files: Sequence[tuple[str, Path]], overwrite: bool, job: bytes) -> tuple[Outcome, int]:
+        """Take these files and name them, all or none. Return that, and the fewest copies of any.
+
+        Raises OSError, StoreFull, ValueError.
+        """
+        node, store, pins = self._node, self._store, f"write:{next(self._numbers)}"
+        await node.catalogue.ensure()
+        contents: dict[BlobId, Content] = {}
+        named, outcome = [], None
+        try:
+            for path, source in files:
+                blob = await store.adopt(source, owner=pins, guard=bool(job))
+                contents[blob] = Content(blob, store.size(blob) or 0)
+                named.append((path, blob))
+            began_s = boot_time_s()
+            await self._copy(contents, named)
+            outcome = await node.catalogue.commit(Write(tuple(named), tuple(contents.values()), time.time(), overwrite), job)
+            if not outcome.errno and boot_time_s() - began_s > LEASE_S / 2:  # as garbage of old, they may have been freed
+                await self._copy(contents, named)
+            return outcome, min(len(content.holders) for content in contents.values())
+        finally:
+            store.unpin(pins)
+            for blob in contents:
+                store.discard(blob)
+            if outcome is None and contents:
+                node.overseer.start_soon(self._abandon, tuple(contents.values()), job)
+
+    async def _abandon(self, contents: tuple[Content, ...], job: bytes) -> None:
+        with suppress(OSError):
+            await self._node.catalogue.commit(Write((), contents, 0.0), job)
+
+    async def _copy(self, contents: dict[BlobId, Content], named: list[tuple[str, BlobId]]) -> None:
+        """Have copies made, on earlier holders first, and note the holders. Each peer is asked once for each."""
+        peers = self._node.peers
+        plan = Plan(statuses := await peers.recent())
+        earlier = {blob: plan.kept(content) for blob, content in contents.items()}
+        contents |= {blob: Content(blob, content.size) for blob, content in contents.items()}
+        tried: dict[BlobId, list[PeerId]] = {blob: [] for blob in contents}
+
+        async def send(peer: PeerId) -> None:
+            for blob in await hold(peers, peer, plan.fetch[peer]):
+                contents[blob] = Content(blob, contents[blob].size, (*contents[blob].holders, peer))
+
+        while True:
+            for blob, content in contents.items():
+                for peer in earlier.pop(blob, None) or plan.targets(content, tried[blob])[: COPIES - len(content.holders)]:
+                    tried[blob].append(peer)
+                    plan.add(peer, Content(blob, content.size, (peers.me,)))
+            if not plan.fetch:
+                break
+            await each(plan.fetch, send)
+            plan.fetch.clear()
+        alone = not any(status.stores and peers.mesh.hello(peer) for peer, status in statuses.items())
+        for path, blob in named:
+            if not any(alone or peer != peers.me for peer in contents[blob].holders):
+                raise OSError(errno.ENOSPC, NO_ROOM, path)
+
+    async def read(self, blob: BlobId, size: int, offset: int, length: int, into: Path | None) -> Path:
+        """Return a file with the whole content, or `into` with this part of it. Raises OSError, StoreFull."""
+        node = self._node
+        node.holdings.lend(blob)
+        await node.scrubber.check(blob)
+        if (path := await self._here(blob)) is not None:
+            return path
+        with suppress(BlobUnavailable):
+            return await self._fetch(blob, size, offset, length, into, await node.catalogue.holders(blob))
+        # Every copy may be damaged, or the catalogue may be behind.
+        everybody = list(await node.peers.survey())
+        await each(everybody, lambda peer: node.peers.ask(peer, Check(blob), None, ANSWER_S + size * READ_S_PER_BYTE))
+        with suppress(BlobUnavailable):
+            return await self._store.path(blob) or await self._fetch(blob, size, offset, length, into, everybody)
+        raise OSError(errno.EIO, UNAVAILABLE)
+
+    async def _here(self, blob: BlobId) -> Path | None:
+        path = await self._store.path(blob)
+        if path is None or blob in self._node.holdings.copies:
+            return path
+        stamp = path.stat().st_ctime_ns, boot_time_s() // TRUST_S
+        if self._cached.pop(blob, None) != stamp and not await self._store.intact(blob, again=True):
+            return None
+        self._cached[blob] = stamp
+        if len(self._cached) > CACHED_MAX:
+            self._cached.popitem(last=False)
+        return path
+
+    async def _fetch(self, blob: BlobId, size: int, offset: int, length: int, into: Path | None, holders: list[PeerId]) -> Path:
+        fetcher, disk = self._node.fetcher, self._store.disk
+        holders = [peer for peer in holders if peer != self._node.peers.me]
+        if into is None or size <= CHUNK_BYTES:
+            return await fetcher.fetch(blob, size, holders)
+        fd = disk.open(into, os.O_WRONLY | os.O_CREAT | os.O_EXCL)
+        try:
+            await fetcher.read_part(blob, size, holders, offset, length, lambda data, at: disk.run(write_all, disk, fd, data, at))
+        except BaseException:
+            disk.unlink(into)
+            raise
+        finally:
+            disk.close(fd)
+        return into

@@ -1,0 +1,93 @@
+"""What the catalogue's log holds. Paths are relative, with "/" between their parts; "" is the root."""
+
+from __future__ import annotations
+
+from typing import Annotated, TypeAlias
+
+import msgspec
+
+from dht.core.identity import PeerId
+from grid.storage.blobs.blob import BLOB_BYTES_MAX, BlobId
+
+
+class _Value(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """Fields are only added at the end, with a default."""
+
+
+class Content(_Value, frozen=True):
+    """A file's bytes, and the peers that have them on disk."""
+
+    blob: BlobId
+    size: Annotated[int, msgspec.Meta(ge=0, le=BLOB_BYTES_MAX)]
+    holders: tuple[PeerId, ...] = ()
+
+
+class Write(_Value, frozen=True, tag=1):
+    """Give names to contents, all or none. Contents that get no name are garbage."""
+
+    files: tuple[tuple[str, BlobId], ...]
+    contents: tuple[Content, ...]
+    modified_s: float
+    overwrite: bool = True
+
+
+class Remove(_Value, frozen=True, tag=2):
+    """Remove files or folders, all or none."""
+
+    paths: tuple[str, ...]
+    recursive: bool = False
+
+
+class Rename(_Value, frozen=True, tag=3):
+    """Rename a file or a folder. overwrite: a file may replace a file. replace: a folder, a folder."""
+
+    source: str
+    target: str
+    overwrite: bool = True
+    replace: bool = False
+    copy: bool = False
+
+
+class Placed(_Value, frozen=True, tag=4):
+    """A peer has gained or lost copies."""
+
+    peer: PeerId
+    gained: tuple[BlobId, ...] = ()
+    lost: tuple[BlobId, ...] = ()
+
+
+class Collected(_Value, frozen=True, tag=5):
+    """Forget these contents, unless they have a name again."""
+
+    blobs: tuple[BlobId, ...]
+
+
+class Merge(_Value, frozen=True, tag=6):
+    """A piece of another history's encoded catalogue. It is merged when its last piece has come."""
+
+    digest: bytes
+    offset: int
+    total: int
+    data: bytes
+
+
+class Confirmed(_Value, frozen=True, tag=7):
+    """No other history can have a majority any more."""
+
+
+Operation: TypeAlias = Write | Remove | Rename | Placed | Collected | Merge | Confirmed
+
+
+class Event(_Value, frozen=True):
+    """id: random, so that an operation that is sent again after a leader's death counts once."""
+
+    id: bytes
+    operation: Operation
+
+
+class Outcome(_Value, frozen=True):
+    """errno: 0, or why nothing was changed; then `path` is at fault. files: how many were affected."""
+
+    errno: int = 0
+    path: str = ""
+    files: int = 0

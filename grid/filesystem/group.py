@@ -1,0 +1,241 @@
+"""This peer's part in the catalogue's group: founding, joining, going on without a majority, merging.
+
+Rules:
+- a peer keeps at most one replica;
+- the catalogue is founded at the first write, by the lowest of the peers that answer, and only if
+  none of them has ever heard of one;
+- survivors of a lost majority begin a provisional branch: a history of its own, from the longest log;
+- where two histories meet, each replica of the worse one stops, has its whole log merged into the
+  better one, and only then deletes its journal. So nothing that was acknowledged is lost.
+"""
+
+from __future__ import annotations
+
+import logging
+import random
+import time
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+import trio
+
+from dht.core.identity import PeerId
+from dht.faults import Overseer
+from grid.filesystem import voters
+from grid.filesystem.catalogue import Catalogue
+from grid.filesystem.events import Confirmed, Event, Merge, Operation, Outcome
+from grid.filesystem.messages import Commit, Seen, Standing, Status
+from grid.filesystem.peers import NoAnswer, Peers
+from grid.filesystem.replica import CatalogueReplica
+from grid.protocol.branches import Branch
+from grid.protocol.job import SignedSpec
+from grid.protocol.messages import Mail
+from grid.replication.journal.journal import Journal, JournalDamaged, ReplicaInfo, destroy
+from grid.replication.raft import effects as fx
+from grid.replication.raft.limits import SNAPSHOT_CHUNK_BYTES
+from grid.replication.raft.log import founding
+from grid.replication.raft.messages import NodeId, config_of
+from grid.replication.raft_loop import Post
+from grid.replication.replica import boot_time_s
+from grid.storage.blobs.blob import blob_id
+from grid.storage.blobs.disk import Disk
+
+CATALOGUE: Final = b"files"
+"""Stands in mail and in the journal where a job's id would."""
+LOOK_S: Final = 2.0
+"""Between a leader's surveys."""
+CHANGING_S: Final = 0.05
+"""The same while members change."""
+ALONE_S: Final = 15.0
+"""Awake and without a leader, before a branch: elections, restarts and a laptop's network take less."""
+log = logging.getLogger(__name__)
+
+
+class Group:
+    """replica: the one here, if any. lock: held while it is replaced."""
+
+    def __init__(self, folder: Path, peers: Peers, post: Post, disk: Disk, rng: random.Random, overseer: Overseer) -> None:
+        self.replica: CatalogueReplica | None = None
+        self.lock = trio.Lock()
+        self._folder = folder
+        self._peers = peers
+        self._post = post
+        self._disk = disk
+        self._rng = rng
+        self._overseer = overseer
+        self._alone_s = 0.0
+        self._wake = trio.Event()
+
+    def event(self, operation: Operation) -> Event:
+        """Return the operation with an id."""
+        return Event(self._rng.randbytes(12), operation)
+
+    def wake(self) -> None:
+        """Look at the other peers now."""
+        self._wake.set()
+
+    def hear(self, standing: Standing) -> None:
+        """A leader has told of its history."""
+        if self.replica is not None and self.replica.history != standing.history and standing.rank < self.replica.standing.rank:
+            self.wake()
+
+    def mail(self, peer: PeerId, mail: Mail) -> None:
+        """Take a consensus message. Raises CodecError."""
+        replica = self.replica
+        if replica is not None and (mail.branch, mail.to) == (replica.history, replica.raft.node.incarnation):
+            replica.loop.mail(NodeId(peer, mail.sender), mail.data)
+
+    def up(self) -> None:
+        """A connection stands: the peer may be a new voter, or of another history."""
+        if self.replica is not None:
+            self.replica.complete = False
+            self.wake()
+
+    def down(self, peer: PeerId) -> None:
+        """The connection to a peer broke."""
+        if self.replica is not None and (leader := self.replica.raft.leader) is not None and leader.peer == peer:
+            self.replica.loop.push(fx.Disconnected(leader))
+
+    # ---- the replica here ----
+
+    async def load(self) -> None:
+        """Start the replica on the disk. Of two, the later one holds all of the earlier, unless it is empty."""
+        self.replica = None
+        for place in reversed(self._places()):
+            try:
+                journal = await Journal.open(place, self._disk)
+            except JournalDamaged as error:
+                log.warning("this machine's copy of the names in grid:// is set aside: %s", error)
+                place.rename(place.with_name(f"damaged-{self._rng.randbytes(4).hex()}"))
+                continue
+            if self.replica is None and journal.durable.last_index and journal.info.node.peer == self._peers.me:
+                self._start(journal)
+            else:
+                await journal.close()
+                await destroy(place, self._disk)
+
+    async def found(self, anyway: bool) -> bool:
+        """Begin an empty catalogue, unless there is one or a lower peer is to. Return whether there is a replica here."""
+        async with self.lock:
+            statuses = await self._peers.survey()
+            exists = any(status.standing or (status.knows_files and not anyway) for status in statuses.values())
+            if not exists and min(statuses) == self._peers.me:
+                await self._create(Catalogue())
+            return self.replica is not None
+
+    async def enlist(self, history: bytes) -> NodeId | None:
+        """Return this peer's name in a history's group; None while it keeps another one."""
+        if self.lock.locked():  # perhaps to merge, which waits for the leader that asks
+            return None
+        async with self.lock:
+            replica = self.replica or await self._create(None, history)
+            if replica.history != history:
+                return None
+            self._alone_s = 0.0
+            return replica.raft.node
+
+    async def _create(self, state: Catalogue | None, history: bytes = b"") -> CatalogueReplica:
+        """Start a replica in place of any other: an empty one, or the only voter of a new history."""
+        node, earlier = NodeId(self._peers.me, self._rng.getrandbits(62)), self._places()
+        history = history or int(time.time()).to_bytes(5) + self._rng.randbytes(5)
+        place = self._folder / f"raft-{int(earlier[-1].name[5:]) + 1 if earlier else 0:09}"
+        journal = await Journal.create(place, ReplicaInfo(CATALOGUE, Branch(history), node, SignedSpec(b"", b"", ())), self._disk)
+        if state is not None:
+            await journal.write([fx.Persist(fx.Point.PERSIST_FOUNDING, founding(config_of([node]), node, state.encode()))])
+        replica = self._start(journal)
+        for place in earlier:
+            await destroy(place, self._disk)
+        return replica
+
+    def _start(self, journal: Journal) -> CatalogueReplica:
+        self.replica, self._alone_s = CatalogueReplica(journal, self._post, self._rng), 0.0
+        self._overseer.start_soon(self.replica.run)
+        return self.replica
+
+    def _places(self) -> list[Path]:
+        return sorted(self._folder.glob("raft-*"))
+
+    async def _drop(self, replica: CatalogueReplica) -> None:
+        await replica.stop()
+        for place in self._places():
+            await destroy(place, self._disk)
+        self.replica = None
+
+    # ---- upkeep ----
+
+    async def run(self) -> None:
+        """Look after the replica here, until cancelled."""
+        while True:
+            changing = self.replica is not None and self.replica.leads() and not self.replica.complete
+            began_s = trio.current_time()  # stands still while the machine sleeps
+            with trio.move_on_after(CHANGING_S if changing else LOOK_S):
+                await self._wake.wait()
+            woken, self._wake = self._wake.is_set(), trio.Event()
+            if (replica := self.replica) is None:
+                continue
+            waited_s = min(LOOK_S, trio.current_time() - began_s)
+            self._alone_s = 0.0 if replica.loop.hears_leader() else self._alone_s + waited_s
+            if woken or self._alone_s or replica.leads():
+                await self._look(replica)
+
+    async def _look(self, replica: CatalogueReplica) -> None:
+        statuses = await self._peers.survey(replica.standing if replica.leads() else None)
+        mine = replica.standing
+        standings = [status.standing for status in statuses.values() if status.standing is not None]
+        leaders = [each for each in standings if each.leader == each.node.peer]
+        best = min(leaders, key=lambda each: each.rank, default=None)
+        async with self.lock:
+            if replica.closed.is_set():
+                await self.load()
+            elif best is not None and best.history != mine.history and best.rank < mine.rank:
+                await self._merge(replica, PeerId(best.node.peer))
+            elif min(self._alone_s, boot_time_s() - replica.loop.heard_s) >= ALONE_S:
+                if not mine.end[1] or (best is not None and mine.node not in best.members):
+                    await self._drop(replica)
+                elif _is_to_branch(replica, standings):
+                    await self._branch(replica)
+        if replica.leads():
+            replica.complete = await voters.mend(replica, self._peers, statuses)
+            await self._confirm(replica, statuses)
+
+    async def _branch(self, replica: CatalogueReplica) -> None:
+        log.warning("most of the machines that keep the names in grid:// are away: the others go on without them")
+        await replica.stop()
+        state = replica.latest()
+        state.awaited = state.awaited or tuple(PeerId(node.peer) for node in replica.raft.log.config.voters)
+        await self._create(state)
+
+    async def _confirm(self, replica: CatalogueReplica, statuses: dict[PeerId, Status]) -> None:
+        awaited = replica.state.awaited
+        here = [statuses[peer].standing for peer in awaited if peer in statuses]
+        if 2 * sum(standing is None or standing.history == replica.history for standing in here) > len(awaited):
+            with suppress(NoAnswer):
+                await replica.commit(self.event(Confirmed()))
+
+    async def _merge(self, replica: CatalogueReplica, leader: PeerId) -> None:
+        await replica.stop()
+        state = replica.latest()
+        seen = Seen(clock=state.clock)
+        with suppress(NoAnswer):
+            if not await self._peers.ask(leader, seen, bool):
+                data = Catalogue(state.files, state.contents, state.clock).encode()
+                digest = blob_id(data)
+                for at in range(0, len(data), SNAPSHOT_CHUNK_BYTES):
+                    piece = Merge(digest, at, len(data), data[at : at + SNAPSHOT_CHUNK_BYTES])
+                    if (await self._peers.ask(leader, Commit(self.event(piece)), Outcome)).errno:
+                        await trio.sleep(self._rng.random() * ALONE_S)  # another one merges: let it finish
+                        break
+            if await self._peers.ask(leader, seen, bool):
+                await self._drop(replica)
+                return
+        await self.load()
+
+
+def _is_to_branch(replica: CatalogueReplica, standings: list[Standing]) -> bool:
+    """Return whether no leader can be elected, and this replica has the longest log of those that answer."""
+    config = replica.raft.log.config
+    ours = [each for each in standings if each.history == replica.history]
+    if any(each.leader for each in ours) or sum(each.node in config.voters for each in ours) >= config.quorum:
+        return False
+    return max(ours, key=lambda each: (each.end, each.node)).node == replica.raft.node

@@ -1,0 +1,173 @@
+"""A peer's part of the file system: builds the other parts, and answers peers.
+
+It sleeps, with no task and no folder, until a leader speaks to it or it is to found the catalogue.
+From then on its folder says that this grid has files, also when nobody who knows them answers.
+"""
+
+from __future__ import annotations
+
+import errno
+import random
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any, Final
+
+import trio
+
+from dht.core.identity import PeerId
+from dht.faults import Overseer
+from grid.filesystem import answers, repair
+from grid.filesystem import messages as asked
+from grid.filesystem.catalogue import covers
+from grid.filesystem.client import CatalogueClient
+from grid.filesystem.events import Collected, Merge, Outcome, Placed
+from grid.filesystem.group import CHANGING_S, Group
+from grid.filesystem.holdings import Holdings
+from grid.filesystem.peers import NoAnswer, Peers
+from grid.filesystem.scrub import Scrubber
+from grid.protocol import codec, messages
+from grid.replication.replica import boot_time_s
+from grid.storage.blobs.blob import BlobId
+from grid.storage.blobs.disk import Disk, sync_folder
+from grid.storage.blobs.fetch import Fetcher
+
+VOTERS_WAIT_S: Final = 15.0
+"""For new voters to catch up before a change, which shall outlive the founder of a young group."""
+
+
+class FileNode:
+    """may_write(peer, job): whether a peer may change files, for itself (b"") or for a job."""
+
+    def __init__(
+        self,
+        folder: Path,
+        peers: Peers,
+        fetcher: Fetcher,
+        quota_bytes: int | None,
+        may_write: Callable[[PeerId, bytes], bool],
+        journal_disk: Disk,
+        rng: random.Random,
+        overseer: Overseer,
+    ) -> None:
+        self.peers = peers
+        self.fetcher = fetcher
+        self.may_write = may_write
+        self.overseer = overseer
+        self.awake = False
+        self.leaving = False
+        self.group = Group(folder, peers, self._post, journal_disk, rng, overseer)
+        self.catalogue = CatalogueClient(peers, self.group)
+        self.holdings = Holdings(folder, fetcher, peers.me, quota_bytes, rng)
+        self.scrubber = Scrubber(self.holdings, peers, self.catalogue)
+        self._listings = answers.Listings(rng)
+        peers.answer = self._answer
+
+    async def start(self) -> None:
+        """Take up what an earlier process left. Raises OSError, JournalTooNew."""
+        if self.holdings.folder.exists():
+            await self.group.load()
+            self._wake()
+
+    def _wake(self) -> None:
+        if self.awake:
+            return
+        folder = self.holdings.folder
+        for name in ("held", "sums", "tmp"):
+            (folder / name).mkdir(parents=True, exist_ok=True)
+        for each in (folder, *folder.parents[:2]):
+            sync_folder(self.fetcher.store.disk, each)
+        self.awake = True
+        self.overseer.keep(self.group.run)
+        self.overseer.keep(self.scrubber.run)
+        self.overseer.keep(repair.run, self.group, self.peers)
+
+    def _post(self, peer: PeerId, mail: messages.Mail) -> None:
+        self.peers.mesh.post(peer, messages.encode(mail))  # surveys see to the connections
+
+    async def request(self, peer: PeerId, message: messages.Files) -> messages.Files:
+        """Answer another peer. Raises NoAnswer, CodecError."""
+        request: asked.Request = codec.decode(message.data, asked.Request)  # type: ignore[arg-type]
+        return messages.Files(codec.encode(await self._answer(peer, request)))
+
+    async def _answer(self, peer: PeerId, request: asked.Request) -> Any:
+        try:
+            match request:
+                case asked.Survey(standing):
+                    return self._status(peer, standing)
+                case asked.Found(anyway):
+                    if await self.group.found(anyway):
+                        self._wake()
+                case asked.Enlist(history):
+                    self._wake()
+                    return await self.group.enlist(history)
+                case asked.Commit():
+                    return await self._commit(peer, request)
+                case asked.Query():
+                    return await self._query(peer, request)
+                case asked.Hold(contents):
+                    self._wake()
+                    return await self.holdings.hold(contents)
+                case asked.Release(blobs, at_s) if peer == self.catalogue.leader:
+                    await self.holdings.release(blobs, at_s)
+                case asked.Inventory(after):
+                    return self.holdings.inventory(after)
+                case asked.Check(blob) if blob is not None:
+                    await self.scrubber.check(blob)
+                    await self.scrubber.mend(blob)
+                case asked.Check() if self.awake:
+                    self.scrubber.check_all()
+                case asked.Chunk(blob, index):
+                    return await self.scrubber.chunk(blob, index)
+        except OSError as error:
+            raise NoAnswer(f"its disk fails: {error}") from error
+        return None
+
+    def _status(self, peer: PeerId, leader: asked.Standing | None) -> asked.Status:
+        if leader is not None:
+            self._wake()
+            self.group.hear(leader)
+            if self.catalogue.leader is None or not leader.provisional:
+                self.catalogue.leader = peer
+        held, replica = self.holdings, self.group.replica
+        return asked.Status(
+            replica.standing if replica is not None else None,
+            self.awake,
+            self.leaving,
+            held.used_bytes,
+            held.quota_bytes,
+            len(held.damaged),
+            self.scrubber.checking,
+            held.version,
+            boot_time_s(),
+        )
+
+    async def _commit(self, peer: PeerId, commit: asked.Commit) -> Outcome:
+        replica, operation = self.group.replica, commit.event.operation
+        if replica is None:
+            raise NoAnswer("this peer does not keep the catalogue")
+        if isinstance(operation, Placed | Collected) or not (isinstance(operation, Merge) or self.may_write(peer, commit.job)):
+            return Outcome(errno.EACCES)
+        with trio.move_on_after(VOTERS_WAIT_S):
+            while replica.leads() and not replica.complete:
+                self.group.wake()
+                await trio.sleep(CHANGING_S)
+        try:
+            return await replica.commit(commit.event)
+        except ValueError:
+            return Outcome(errno.E2BIG)
+
+    async def _query(self, peer: PeerId, query: asked.Query) -> Any:
+        statuses = await self.peers.survey() if isinstance(query, asked.Count) else {}
+        replica = self.group.replica
+        if replica is None or not replica.applied or not (query.stale or replica.leads()):
+            raise NoAnswer("this peer does not lead the catalogue")
+        state = replica.state if replica.leads() else replica.latest()
+        stale = bool(state.awaited) or not replica.leads()
+        match query:
+            case asked.List():
+                return self._listings.page(state, query, stale)
+            case asked.Locate():
+                return state.contents.get(BlobId(query.blob))
+            case asked.Seen():
+                return covers(state.clock, query.clock.items())
+        return answers.health(state, statuses, peer, stale)

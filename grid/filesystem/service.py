@@ -1,0 +1,155 @@
+"""What this machine's commands and jobs can ask of the file system (`grid.api.fs_link`), and leaving it.
+
+Rules: a process names files only within its own staging folder; whatever goes wrong is its OSError.
+"""
+
+from __future__ import annotations
+
+import errno
+import json
+import os
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, Final
+
+import msgspec
+import trio
+
+from dht.core.identity import PeerId
+from grid.api import fs_link as link
+from grid.api.client import ControlError
+from grid.filesystem.contents import Contents
+from grid.filesystem.events import Confirmed, Operation, Outcome, Remove, Rename
+from grid.filesystem.messages import Check, Count, Health, List, Page, Row
+from grid.filesystem.node import FileNode
+from grid.filesystem.peers import each
+from grid.storage.blobs.blob import StoreFull, blob_id_from_hex
+
+POLL_S: Final = 0.25
+STALLED_S: Final = 30.0
+"""A peer that leaves stops waiting when the others have taken nothing for so long."""
+REASONS: Final = {
+    errno.EACCES: "this machine's membership doesn't let it change files: join with an invite of grid invite --role member",
+    errno.ENFILE: "grid:// has as many files as it can keep, about 200,000: remove some, or combine small ones",
+    errno.EAGAIN: "a machine that is away may have a file of this name: start it (lost for good? grid fsck --accept-loss)",
+}
+
+
+class FileService:
+    """name: what people call a machine."""
+
+    def __init__(self, node: FileNode, name: Callable[[PeerId], str]) -> None:
+        self.node = node
+        self._name = name
+        self._contents = Contents(node)
+
+    async def answer(self, job: bytes, staging: Path, request: bytes) -> str:
+        """Return JSON: the "result", or an OSError's arguments as "error". job: b"" for this machine's user."""
+        try:
+            return json.dumps({"result": await self._do(job, staging, link.decoder.decode(request))})
+        except OSError as error:
+            return json.dumps({"error": (error.errno or errno.EIO, error.strerror or str(error), str(error.filename or ""))})
+        except (StoreFull, ValueError) as error:
+            return json.dumps({"error": (errno.ENOSPC if isinstance(error, StoreFull) else errno.EINVAL, str(error), "")})
+
+    async def _do(self, job: bytes, staging: Path, request: link.Request) -> Any:
+        match request:
+            case link.List(path, depth, cursor):
+                page = await self.node.catalogue.ask(List(False, path, depth, bytes.fromhex(cursor)), Page) or Page()
+                there = self.node.peers.reachable()
+                return [_row(row, there) for row in page.rows], page.cursor.hex(), page.stale
+            case link.Read(blob, size, offset, length, into):
+                part = _staged(staging, into) if into else None
+                return str(await self._contents.read(blob_id_from_hex(blob), size, offset, length, part))
+            case link.Write(files, overwrite):
+                self._check_role(job)
+                outcome, copies = await self._contents.write([(path, _staged(staging, at)) for path, at in files], overwrite, job)
+                _check(outcome)
+                return copies
+            case link.Remove(paths, recursive):
+                return await self._commit(Remove(paths, recursive), job)
+            case link.Rename():
+                return await self._commit(Rename(*msgspec.structs.astuple(request)), job)
+            case link.Check(scrub, accept_loss):
+                if accept_loss and not job:
+                    self._check_role(job)
+                    await self.node.catalogue.ensure(anyway=True)
+                    await self._commit(Confirmed(), job)
+                return await self._report(scrub)
+
+    def _check_role(self, job: bytes) -> None:
+        if not job and not self.node.may_write(self.node.peers.me, job):
+            _check(Outcome(errno.EACCES))
+
+    async def _commit(self, operation: Operation, job: bytes) -> int:
+        return _check(await self.node.catalogue.commit(operation, job))
+
+    async def _health(self) -> Health:
+        return await self.node.catalogue.ask(Count(), Health) or Health()
+
+    async def _report(self, scrub: bool) -> dict[str, Any]:
+        peers = self.node.peers
+        if scrub:
+            await each(await peers.survey(), lambda peer: peers.ask(peer, Check()))
+            while any(status.checking for status in (await peers.survey()).values()):  # noqa: ASYNC110
+                await trio.sleep(POLL_S)
+        rows = [
+            {"id": peer.hex(), "name": self._name(peer), "keeps_names": status.standing is not None}
+            | {"used_bytes": status.used_bytes, "quota_bytes": status.quota_bytes, "damaged": status.damaged}
+            for peer, status in (await peers.survey()).items()
+        ]
+        return msgspec.structs.asdict(await self._health()) | {"peers": sorted(rows, key=lambda row: str(row["name"]))}
+
+    async def leave(self, note: Callable[[str], Awaitable[None]], strict: bool) -> None:
+        """Hand over this peer's vote and what only it has. strict: stay and raise ControlError if that fails."""
+        node = self.node
+        if not node.awake:
+            return
+        node.leaving = True
+        try:
+            left, alone = len(node.holdings.copies), True
+            with suppress(OSError):
+                left, alone = await self._hand_over(note)
+            if left and strict:
+                hint = "have another machine with room join, or lose them with: grid leave --forget --force"
+                raise ControlError("files-here", f"no other machine that answers has {left} of the files in grid://", hint)
+            if left:
+                await note(f"no other machine {'that answers has' if alone else 'took'} {left} of the files in grid://")
+        except BaseException:
+            node.leaving = False
+            raise
+
+    async def _hand_over(self, note: Callable[[str], Awaitable[None]]) -> tuple[int, bool]:
+        """Return how many files are here alone in the end, and whether there is nobody to take them."""
+        peers, before, moved_s = self.node.peers, None, 0.0
+        while True:
+            others = [status for status in (await peers.survey()).values() if not status.leaving]
+            health = await self._health()
+            standings = [status.standing for status in others if status.standing is not None and status.standing.leader]
+            votes = not standings or any(node.peer == peers.me for each in standings for node in each.members)
+            if before is None and health.only_here and others:
+                await note(f"handing over {health.only_here} of the files in grid://")
+            if (progress := [status.used_bytes for status in others]) != before:
+                before, moved_s = progress, trio.current_time()
+            if not others or not (votes or health.only_here) or trio.current_time() - moved_s > STALLED_S:
+                return health.only_here, not others
+            await trio.sleep(POLL_S)
+
+
+def _row(row: Row, there: set[PeerId]) -> tuple[Any, ...]:
+    if (content := row.content) is None:
+        return (row.path,)
+    return row.path, content.size, content.blob.hex(), row.modified_s, sum(peer in there for peer in content.holders)
+
+
+def _staged(staging: Path, name: str) -> Path:
+    if "/" in name or name in ("", ".", ".."):
+        raise ValueError(f"{name!r} is no file in the staging folder")
+    return staging / name
+
+
+def _check(outcome: Outcome) -> int:
+    if outcome.errno:
+        raise OSError(outcome.errno, REASONS.get(outcome.errno) or os.strerror(outcome.errno), outcome.path)
+    return outcome.files

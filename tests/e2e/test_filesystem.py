@@ -1,0 +1,132 @@
+"""grid:// on real peers: its commands, and scripts that read and write it. Faults are in tests/filesystem."""
+
+from __future__ import annotations
+
+import random
+import subprocess
+import sys
+from collections.abc import Iterator
+
+import pytest
+
+from tests import PATIENCE_S
+from tests.e2e.grids import Done, Grid, Peer, runs, until
+
+pytestmark = pytest.mark.real
+BIG = random.Random(0).randbytes(2_500_000)
+
+
+@pytest.fixture(scope="module")
+def peers(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Peer, Peer]]:
+    """A desk that stores, and a machine that may only work and stores nothing."""
+    with Grid(tmp_path_factory.mktemp("files")) as grid:
+        desk = grid.found()
+        invite = desk("invite", "--role", "worker", "--json").json["invite"]
+        worker = grid.home().start("--storage", "0", "--tag", "far", invite)
+        until(lambda: len(desk.status()["peers"]) == 2, "they meet")
+        (desk.folder / "in/deep").mkdir(parents=True)
+        for name, data in {"a [1].txt": b"one\n", ".empty": b"", "deep/big": BIG}.items():
+            (desk.folder / "in" / name).write_bytes(data)
+        assert desk("put", "--json", "in", "grid://data/").json["files"] == 3
+        yield desk, worker
+        assert "Traceback" not in desk.log.read_text() + worker.log.read_text()
+
+
+def python(peer: Peer, text: str, **environment: str) -> Done:
+    command, variables = [sys.executable, peer.script(text)], peer.environment(GRID_SLOTS="1", **environment)
+    done = subprocess.run(command, capture_output=True, text=True, timeout=PATIENCE_S, env=variables, cwd=peer.folder)
+    return Done(done.returncode, done.stdout, done.stderr)
+
+
+def test_a_folder_is_listed_and_fetched_elsewhere(peers: tuple[Peer, Peer]) -> None:
+    _, worker = peers
+    runs(worker("ls", "grid://data/in"), "grid://data/in/.empty\ngrid://data/in/a [1].txt\ngrid://data/in/deep/\n")
+    runs(worker("cat", "grid://data/in/a [1].txt", "grid://*/*/*.txt"), "one\none\n")
+    runs(worker("get", "grid://data/in", "copy"), "")
+    assert [(worker.folder / "copy" / name).read_bytes() for name in ("deep/big", ".empty")] == [BIG, b""]
+    assert "--role member" in worker("rm", "-r", "grid://data").error
+
+
+def test_a_file_is_written_once_renamed_and_removed(peers: tuple[Peer, Peer]) -> None:
+    desk, _ = peers
+    runs(desk("put", "-n", "-", "grid://lock/x", stdin="first"), "")
+    assert "grid://lock/x: File exists" in desk("put", "-n", "-", "grid://lock/x", stdin="second").error
+    runs(desk("mv", "grid://lock", "grid://done"), "")
+    runs(desk("cat", "grid://done/x"), "first")
+    assert "add -r" in desk("rm", "grid://done").error
+    assert desk("rm", "-r", "--json", "grid://done").json["files"] == 1
+    assert "grid://done: No such file" in desk("ls", "grid://done").error
+
+
+JOB = """
+import grid, pathlib
+fsspec = __import__("fs" + "spec")  # as pandas does it: the job does not declare it
+
+def work(file):
+    part = pathlib.Path(file.part(2_000_000, 4)).read_bytes()
+    with fsspec.open(f"grid://{grid.context().job}/{file.name}", "wb") as out:
+        out.write(part)
+    return file.name, len(open(file, "rb").read())
+
+print(*grid.map(work, grid.files("grid://data/in")))
+print(fsspec.filesystem("grid").cat(f"{grid.context().job}/big"))
+"""
+
+
+@pytest.mark.parametrize("how", ["submit", *(pytest.param(how, marks=pytest.mark.long) for how in ("python", "in", "connect"))])
+def test_tasks_read_and_write(peers: tuple[Peer, Peer], how: str) -> None:
+    desk, _ = peers
+    if how == "submit":
+        done = desk.job(JOB, "--tag", "far")
+    else:
+        done = python(desk, "import grid; grid.connect()" * (how == "connect") + JOB, GRID_IN_PROCESS=str(int(how == "in")))
+    runs(done, f"('a [1].txt', 4) ('big', {len(BIG)})\n{BIG[2_000_000:2_000_004]!r}\n")
+
+
+LIBRARIES = """
+import dask.dataframe as dd, duckdb, fsspec, pandas as pd, polars as pl, pyarrow.dataset as ds, pyarrow.parquet as pq
+fs = fsspec.filesystem("grid")
+duckdb.register_filesystem(fs)
+frame = pd.DataFrame({"k": [0, 0, 1, 1], "x": [1, 2, 3, 4]})
+frame.to_parquet("grid://t/pandas.parquet")
+pq.write_table(pq.read_table("t/pandas.parquet", filesystem=fs), "t/arrow.parquet", filesystem=fs)
+dd.from_pandas(frame, 2).to_parquet("grid://t", write_index=False)
+for _ in "twice":
+    duckdb.sql("COPY frame TO 'grid://t/duck.parquet'")
+with fs.open("t/polars.parquet", "wb") as file:
+    pl.from_pandas(frame).write_parquet(file)
+print(
+    pd.read_parquet("grid://t").x.sum(),
+    dd.read_parquet("grid://t/*.parquet").x.sum().compute(),
+    sum(pq.read_table("t", filesystem=fs)["x"].to_pylist()),
+    duckdb.sql("SELECT sum(x) FROM 'grid://t/*.parquet'").fetchall()[0][0],
+    pl.scan_pyarrow_dataset(ds.dataset("t", filesystem=fs)).collect()["x"].sum(),
+)
+frame.to_csv("grid://c.csv.gz")
+frame.to_parquet("grid://hive", partition_cols=["k"])
+print(pd.read_csv("grid://c.csv.gz").x.sum(), pd.read_parquet("grid://hive", filters=[("k", "=", 1)]).x.sum())
+print(pl.read_parquet(fs.open("t/duck.parquet"))["x"].sum())
+for guard in (lambda: fs.open("half", "wb"), lambda: fsspec.open("grid://half", "wb")):
+    try:
+        with guard() as file:
+            file.write(b"half")
+            raise KeyError
+    except KeyError:
+        print(fs.exists("half"))
+"""
+
+
+@pytest.mark.long
+def test_five_libraries_read_what_each_other_wrote(peers: tuple[Peer, Peer]) -> None:
+    runs(python(peers[0], LIBRARIES), "50 50 50 50 50\n10 7\n10\nFalse\nFalse\n")
+
+
+@pytest.mark.long
+def test_two_of_three_are_killed_right_after_a_put(grid: Grid) -> None:
+    first = grid.found()
+    second, last = grid.join(first), grid.join(first)
+    until(lambda: len(first.status()["peers"]) == 3, "they meet")
+    assert first("put", "--json", "-", "grid://x", stdin="kept").json["copies"] == 3
+    first.kill()
+    second.kill()
+    runs(last("cat", "grid://x"), "kept")
