@@ -14,7 +14,7 @@ from blake3 import blake3
 from grid.api import wire
 from grid.api.pickling import serialize
 from simulations.processes import SimChild
-from simulations.programs import PROGRAMS, Function, value_of
+from simulations.programs import FILE_BYTES, PART_OFFSET, PROGRAMS, ROUND, Function, file_of, value_of
 from simulations.session import Session, SimStage, TaskFailedError, segment
 
 FLUSH_S = 0.01
@@ -32,7 +32,8 @@ BURST_MAX = 5
 
 
 class _Worker:
-    def __init__(self, child: SimChild) -> None:
+    def __init__(self, child: SimChild, spool: str) -> None:
+        self.spool = spool
         self.child = child
         self.session = Session(child)
         self.functions: dict[int, Function] = {}
@@ -115,6 +116,10 @@ class _Worker:
         elif function.name == "load":
             path = await self.session.ask(lambda number: wire.Fetch(number, blake3(data).hexdigest(), len(data)))
             assert _read(path) == data
+        elif function.name == "pass":
+            if argument >= ROUND:
+                await self._read_part(argument - ROUND)
+            await self.session.ask(wire.Put, file_of(argument))
         children = function.children(argument)
         if not children:
             return function.value(argument)
@@ -129,6 +134,19 @@ class _Worker:
         child.say(wire.Waiting(False))
         return total
 
+    async def _read_part(self, argument: int) -> None:
+        into = f"{self.spool}/part-{self.child.rng.getrandbits(64)}"
+        part = PART_OFFSET, FILE_BYTES - PART_OFFSET
+        path = await self.session.ask(lambda number: wire.Fetch(number, _blob_of(argument), FILE_BYTES, (), *part, into))
+        try:
+            assert _read(path) == file_of(argument)[PART_OFFSET if path == into else 0 :]
+        except FileNotFoundError:  # another copy of this task has finished
+            raise TaskFailedError("the file was discarded") from None
+
+
+def _blob_of(argument: int) -> str:
+    return blake3(file_of(argument)).hexdigest()
+
 
 def _results(values: list[Any]) -> bytes:
     return b"".join(bytes(part) for part in serialize.dump_results(values))
@@ -136,7 +154,7 @@ def _results(values: list[Any]) -> bytes:
 
 async def worker(child: SimChild, setup: wire.Setup) -> int:
     """A worker process."""
-    this = _Worker(child)
+    this = _Worker(child, setup.spool)
     child.take_in(this.take)
     return await this.serve()
 
@@ -158,7 +176,7 @@ class _Driver:
     async def map(self, function: Function, arguments: Iterable[int], ordered: bool = True) -> AsyncIterator[int | None]:
         stage = self.session.open(function.dump(), function.name, ordered)
         listed = list(arguments)
-        self._nursery.start_soon(self._feed, stage, listed)
+        self._nursery.start_soon(self._feed, stage, function, listed)
         async for index, value in stage.values():
             yield self._checked(stage, index, function, listed[index], value)
 
@@ -171,11 +189,16 @@ class _Driver:
             self._child.broken(why)
         return found
 
-    async def _feed(self, stage: SimStage, arguments: list[int]) -> None:
+    async def _feed(self, stage: SimStage, function: Function, arguments: list[int]) -> None:
         segments = [segment(arguments[at : at + SEGMENT_ITEMS]) for at in range(0, len(arguments), SEGMENT_ITEMS)]
         for at in range(0, len(segments), PAGE_SEGMENTS):
             await self._child.work(0.002)
-            stage.page(segments[at : at + PAGE_SEGMENTS], final=at + PAGE_SEGMENTS >= len(segments))
+            reads = tuple(
+                (task, _blob_of(argument - ROUND), FILE_BYTES - PART_OFFSET, False, ())
+                for task, argument in enumerate(arguments[stage.sent : stage.sent + PAGE_SEGMENTS * SEGMENT_ITEMS], stage.sent)
+                if function.name == "pass" and argument >= ROUND
+            )
+            stage.page(segments[at : at + PAGE_SEGMENTS], final=at + PAGE_SEGMENTS >= len(segments), reads=reads)
         if not segments:
             stage.close()
 
@@ -203,6 +226,9 @@ class _Driver:
             for burst in bursts
             for argument in burst
         ]
+
+    def discard(self, arguments: Iterable[int]) -> None:
+        self._child.say(wire.Discard(tuple(map(_blob_of, arguments))))
 
     def say(self, text: str, fd: int = 1) -> None:
         self._child.write(fd, f"{text}\n".encode())

@@ -22,6 +22,11 @@ BULK_BYTES = 500_000
 """Of function "bulk": the size of a result, a whole number."""
 ROUND_TASKS = 6
 """Tasks in a map of the program "rounds"."""
+FILE_BYTES = 1_200_000
+"""Of function "pass": the size of a task's file. Its reader skips PART_OFFSET bytes of it."""
+PART_OFFSET = 1000
+ROUND = 1000
+"""The task with argument n + ROUND reads the file of the one with n."""
 CHILDREN = 4
 """Tasks that a task of function "nest" makes."""
 
@@ -74,6 +79,11 @@ class Function:
         return self._hash(argument, "value") % 1_000_003
 
 
+def file_of(argument: int) -> bytes:
+    """What a task of function "pass" stores."""
+    return hashlib.shake_128(str(argument).encode()).digest(FILE_BYTES // 400) * 400
+
+
 def value_of(function: Function, argument: int) -> int | None:
     """A task's value as a serial run has it; None: it raises."""
     if function.fails(argument):
@@ -95,6 +105,9 @@ class Script(Protocol):
 
     async def submit_all(self, function: Function, bursts: list[list[int]]) -> list[int | None]:
         """Submit one by one, each burst from a thread of its own; the values, burst by burst."""
+
+    def discard(self, arguments: Iterable[int]) -> None:
+        """The files of these tasks of function "pass" are needed no longer."""
 
     def say(self, text: str, fd: int = 1) -> None:
         """Print a line."""
@@ -166,6 +179,17 @@ async def nested(script: Script) -> None:
     script.say(f"nested {total}")
 
 
+async def shuffle(script: Script) -> None:
+    """Three rounds of tasks that each read a part of a file of the round before, and store one."""
+    before = range(0)
+    for first in range(0, 3 * ROUND, ROUND):
+        arguments = range(first, first + script.tasks // 3)
+        total = sum([value or 0 async for value in script.map(Function("pass", script.mean_s), arguments)])
+        script.discard(before)
+        script.say(f"round {first // ROUND}: {total}")
+        before = arguments
+
+
 async def refs(script: Script) -> None:
     """Tasks that store what later ones read, each of two maps after the script's own work."""
     for name in ("store", "load"):
@@ -219,6 +243,7 @@ PROGRAMS: dict[str, Callable[[Script], Awaitable[None]]] = {
     "chain": chain,
     "arrivals": arrivals,
     "threads": threads,
+    "shuffle": shuffle,
     "nested": nested,
     "refs": refs,
     "mixed": mixed,
@@ -257,6 +282,9 @@ class Serial:
 
     async def submit_all(self, function: Function, bursts: list[list[int]]) -> list[int | None]:
         return [value_of(function, argument) for burst in bursts for argument in burst]
+
+    def discard(self, arguments: Iterable[int]) -> None:
+        return
 
     def say(self, text: str, fd: int = 1) -> None:
         self.shown[fd] += f"{text}\n".encode()

@@ -53,7 +53,7 @@ class SimStage:
 
     # ---- sending ----
 
-    def page(self, segments: Sequence[tuple[bytes, int]], final: bool = False) -> None:
+    def page(self, segments: Sequence[tuple[bytes, int]], final: bool = False, reads: tuple[wire.Read, ...] = ()) -> None:
         """Send segments (bytes, count of items) as one page."""
         counts = tuple(count for _, count in segments)
         lengths = tuple(len(data) for data, _ in segments)
@@ -62,7 +62,7 @@ class SimStage:
         if final:
             self.total = self.sent
         self.session.child.say(
-            wire.Page(self.number, first, counts, lengths, final=final), b"".join(data for data, _ in segments)
+            wire.Page(self.number, first, counts, lengths, final=final, reads=reads), b"".join(data for data, _ in segments)
         )
 
     def close(self) -> None:

@@ -79,7 +79,7 @@ def put(obj: T) -> Ref[T]:
     Raises TypeError or PicklingError if the object can't be pickled, GridError if it can't be
     stored.
     """
-    writer = serialize.SegmentWriter()
+    writer = serialize.SegmentWriter(serialize.STORED)
     writer.add(obj)
     parts, size = writer.finish()
     return Ref(current().requests.put(parts, size), size)

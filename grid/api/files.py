@@ -28,7 +28,7 @@ from grid.api.extents import IN_CATALOGUE, Extent, ExtentReader, cut, materializ
 from grid.api.folders import unsent
 from grid.api.patterns import PACK_BYTES, STDLIB, library, library_folder, manifest_name, matcher, plain_name, split, walk
 from grid.api.pickling import values
-from grid.api.pickling.values import note_ref
+from grid.api.pickling.values import note_read
 from grid.api.session import Session
 
 
@@ -99,7 +99,7 @@ class File(pathlib.PosixPath):
         """Where its bytes are."""
         return (Extent(self._blob if self._blob and self.size >= PACK_BYTES else self, self.size, 0, self.size),)
 
-    def open(self, mode: str = "r", *args: Any, **kwargs: Any) -> Any:  # type: ignore[override]
+    def open(self, mode: str = "r", *args: Any, **kwargs: Any) -> Any:
         """As `Path.open`. Of a large file that lies on another peer, only what is read is fetched."""
         if self._blob and self.size >= PACK_BYTES and _only_reads(mode) and not os.path.exists(str(self)):
             return self.part().open(mode, *args, **kwargs)
@@ -118,7 +118,7 @@ class File(pathlib.PosixPath):
     def __reduce__(self) -> tuple[Any, ...]:
         if not self._blob:
             return File, (str(self), self.size, *(("", self._name) if self._name else ()))
-        note_ref(self._blob)
+        note_read(self._blob, self.size)
         return File, (str(self), self.size, self._blob, *((self._name,) if self._name else ()))
 
 
@@ -174,9 +174,9 @@ class StoredFile(_ByContent, File):
         return f"<grid.File {self._name}, {self.size} bytes>"
 
     def __reduce__(self) -> tuple[Any, ...]:
-        for source, *_ in self._extents:
+        for source, size, _, length, holders in self._extents:
             if isinstance(source, str):
-                note_ref(source)
+                note_read(source, length, length == size, holders, prefetch=False)
         return StoredFile, (self._name, *map(tuple, self._extents))
 
     @property
@@ -201,7 +201,7 @@ class StoredFile(_ByContent, File):
         """Return a plain path in the working folder."""
         return pathlib.PosixPath(self.name).with_suffix(suffix)
 
-    def open(  # type: ignore[override]
+    def open(
         self,
         mode: str = "r",
         buffering: int = -1,
@@ -240,7 +240,8 @@ def files(pattern: str | os.PathLike[str] = "**") -> list[File]:
     found = {} if submitted and of_library else {str(file): file for file in _local(folder, text)}
     if session is not None and submitted:
         for file in _listed(session, folder, text):
-            if str(file) not in found or os.path.islink(str(file)):  # a link leads to what was fetched here, not everywhere
+            # A link leads to what was fetched here, an absolute path to what lies here: not everywhere.
+            if str(file) not in found or file.is_absolute() or os.path.islink(str(file)):
                 found[str(file)] = file
     if session is not None and unsent.is_session(session.setup):  # its tasks work in another folder
         found = {text: File(text, file.size, "", os.path.abspath(file)) for text, file in found.items()}

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 from grid.api.channel import requests
 from grid.api.pickling import serialize
-from grid.api.pickling.values import holders, note_ref
+from grid.api.pickling.values import holders, note_read
 
 T = TypeVar("T")
 
@@ -58,7 +58,7 @@ class Ref(_Argument, Generic[T]):
         return hash(self.name)
 
     def __reduce__(self) -> tuple[Any, ...]:
-        note_ref(self.name)
+        note_read(self.name, self.size)
         return Ref, (self.name, self.size)
 
 

@@ -11,9 +11,12 @@ from typing import Any
 
 from grid.api import wire
 from grid.api.current import current
-from grid.api.files import File
+from grid.api.files import File, StoredFile
 from grid.api.folders import folder
 from grid.api.refs import Ref
+
+DISCARDS_MAX = 256
+"""Blobs in one frame, and so in one message to a peer and one event of the log."""
 
 
 def store(path: str | os.PathLike[str], *, move: bool = False) -> File:
@@ -63,4 +66,26 @@ def _rename(source: str, target: str) -> bool:
 
 
 def discard(*stored: File | Ref[Any]) -> None:
-    """Say that nothing will read these stored files or objects again."""
+    """Free the disk space of what `store` and `put` returned, on all peers, before the job ends.
+
+    Call it once for each, when all tasks that read it have returned. Parts stand for their whole
+    file. It does nothing for inputs, nor in a task, which might run again. Raises TypeError.
+    """
+    blobs: list[str] = []
+    parted: dict[str, None] = {}
+    for each in {id(each): each for each in stored}.values():
+        if isinstance(each, StoredFile):
+            for source, size, _, length, _ in each.extents:
+                if isinstance(source, str) and length == size:
+                    blobs.append(source)
+                elif isinstance(source, str):
+                    parted[source] = None
+        elif isinstance(each, Ref):
+            blobs.append(each.name)
+        elif not isinstance(each, File):
+            raise TypeError(f"grid.discard takes Files and Refs, not a {type(each).__name__}: for many, call discard(*files)")
+    blobs += parted.keys() - blobs
+    session = current()
+    if not session.worker and session.in_process is None:
+        for at in range(0, len(blobs), DISCARDS_MAX):
+            session.send(wire.Discard(tuple(blobs[at : at + DISCARDS_MAX])))

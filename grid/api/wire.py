@@ -50,6 +50,10 @@ DIED = "died"
 TIMEOUT = "timeout"
 MEMORY = "memory"
 
+Read = tuple[int, str, int, bool, tuple[str, ...]]
+"""A task, a blob's hex name, how many of its bytes the task reads, whether those are all, and hex
+ids of peers that have it."""
+
 
 class Message(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """Base of all messages on the local channel."""
@@ -285,6 +289,7 @@ class Page(FromChild, tag=23, frozen=True):
     path: str = ""
     final: bool = False
     shared: bool = False  # path is shared memory, which the driver keeps until it is Released
+    reads: tuple[Read, ...] = ()  # so that tasks can run where their data is
 
 
 class Cancel(FromChild, tag=25, frozen=True):
@@ -363,6 +368,12 @@ class Fetch(FromChild, tag=32, frozen=True):
     offset: int = 0
     length: int = 0
     into: str = ""
+
+
+class Discard(FromChild, tag=47, frozen=True):
+    """Driver: nothing will read these blobs (hex), each of which undoes one Put. No answer."""
+
+    blobs: tuple[str, ...]
 
 
 class OpenInput(FromChild, tag=33, frozen=True):

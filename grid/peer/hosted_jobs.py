@@ -26,7 +26,7 @@ from grid.protocol import codec, limits
 from grid.protocol.codec import CodecError
 from grid.protocol.errors import RefusedError
 from grid.protocol.job import FINAL, RUNNING, BlobRef, JobId, JobSpec, Outcome, SignedSpec, Stored, job_id
-from grid.protocol.messages import Keep, Release
+from grid.protocol.messages import Discard, Keep, Release
 from grid.replication.aside import FAILED
 from grid.replication.state.events import Checkpointed, Confirmed, Ended, JobEvent, Output, RangeDone, SegmentsCut, Told
 from grid.scheduler.summary import unpack_outcome, unpack_shown
@@ -316,12 +316,15 @@ class HostedJobs:
 
     # ---- other peers ----
 
-    def keep(self, peer: PeerId, message: Keep) -> None:
-        """Keep copies of blobs, as a job's leader asks. Raises RefusedError."""
+    def keep(self, peer: PeerId, message: Keep | Discard) -> None:
+        """Keep copies of blobs, or no longer, as a job's leader asks. Raises RefusedError."""
         replica, entry = self.replicas.get(JobId(message.job)), self.jobs.board.get(JobId(message.job))
         if peer not in (replica.leader if replica is not None else None, entry.leader if entry is not None else None):
             raise RefusedError("only a job's leader may say what is to be kept")
-        self.nursery.start_soon(self.copy_holder.answer_keep, peer, message)
+        if isinstance(message, Discard):
+            self.copy_holder.discard(JobId(message.job), message.blobs)
+        else:
+            self.nursery.start_soon(self.copy_holder.answer_keep, peer, message)
 
     def release(self, peer: PeerId, message: Release) -> None:
         """Delete what a job needs no more, unless the log here still names it. Raises RefusedError."""

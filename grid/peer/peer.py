@@ -287,12 +287,17 @@ class Peer:
             self.files.node.group.down(peer)
             lost(peer)
 
+        def discard(peer: PeerId, message: messages.Discard) -> None:
+            hosted.keep(peer, message)
+            about_jobs.deliver(peer, message)
+
         about_jobs = JobMessages(jobs, helper, outgoing)
         router = self.router
         router.admission, router.up, router.down = admission, up, down
         router.messages = {
             messages.Announcement: lambda peer, message: gossip.hear(message, peer),
             messages.JobsWanted: lambda peer, message: gossip.wanted(peer),
+            messages.Discard: discard,
             messages.Poke: lambda peer, message: helper.poked(message.job, peer),
             messages.Keep: hosted.keep,
             messages.Release: hosted.release,

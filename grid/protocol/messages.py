@@ -397,6 +397,13 @@ class Files(Message, tag=80, frozen=True):
     data: bytes
 
 
+class Discard(Message, tag=75, frozen=True):
+    """From a job's leader: the job needs these blobs no longer (`grid.discard`)."""
+
+    job: bytes
+    blobs: tuple[bytes, ...]
+
+
 AnyMessage: TypeAlias = (
     Announcement
     | JobsWanted
@@ -420,6 +427,7 @@ AnyMessage: TypeAlias = (
     | Renewed
     | FindBlob
     | Holders
+    | Discard
     | Enlist
     | Enlisted
     | Mail

@@ -96,6 +96,7 @@ class Grant(msgspec.Struct, array_like=True, frozen=True):
     segments: tuple[SegmentRef, ...]
     attempts: tuple[tuple[int, int, int], ...] = ()  # (stage, index, attempt) where not 0
     pace_us: tuple[tuple[int, int], ...] = ()  # (stage, microseconds a task) as the giver measured it
+    stay_ms: int = 0  # their data is with the thief: so long it passes none of them on
 
 
 class ResultRange(msgspec.Struct, array_like=True, frozen=True):

@@ -125,6 +125,7 @@ class Dispatcher:
         self.throttled: dict[StageOwner, None] = {}
         self.pending: list[Callable[[], list[TaskRange]]] = []
         """Each returns ranges that are not lost, though neither queued nor claimed."""
+        self.will_read: Callable[[int, tuple[wire.Read, ...]], None] = lambda stage, reads: None
         self.declared_listeners: list[Callable[[int], None]] = []
 
     def changed(self) -> None:

@@ -69,6 +69,8 @@ async def serve_driver(
             match message:
                 case wire.Put() | wire.Fetch() | wire.OpenInput() | wire.ListInputs() | wire.CountSlots() | wire.Files():
                     nursery.start_soon(place.data.serve, post, message, data)
+                case wire.Discard():
+                    place.data.discard(message)
                 case wire.Ready() | wire.Print():
                     pass
                 case wire.Page(path=path, shared=True):

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import logging
 from collections import OrderedDict
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -29,6 +29,7 @@ from grid.protocol.messages import (
     Beat,
     Claims,
     Completed,
+    Discard,
     Drop,
     GrantTaken,
     Have,
@@ -48,6 +49,7 @@ from grid.protocol.signed import (
 )
 from grid.scheduler.completions import Completions
 from grid.scheduler.dispatcher import PeerTally
+from grid.scheduler.placement import Placement
 from grid.scheduler.reclaim import Reclaimer, Request
 from grid.scheduler.referrals import Referrals
 from grid.scheduler.scheduler import Scheduler
@@ -61,8 +63,6 @@ from grid.worker.grants import Granter, declaration_of
 if TYPE_CHECKING:
     from grid.transport.outgoing import OutgoingQueue
 
-BLOBS_WATCHED_MAX = 1 << 16
-"""Blobs whose holders are remembered: about 20 MB."""
 BEAT_MS = round(limits.HEARTBEAT_S * 1e3)
 """Between the heartbeats of a helper that was not told otherwise."""
 log = logging.getLogger(__name__)
@@ -102,7 +102,9 @@ class Helpers:
         self._declarations: dict[int, Signed] = {}
         self._thieves: OrderedDict[PeerId, None] = OrderedDict()
         self._seeking: dict[PeerId, None] = {}  # had nothing to do when last heard
-        self._holders: OrderedDict[bytes, list[PeerId]] = OrderedDict()
+        self._placement = Placement(scheduler, data, self.poke)
+        self.granter.choose = self._placement.take
+        scheduler.will_read = self._placement.declare
         self._known: dict[PeerId, tuple[int, int]] = {}  # slots, ms between heartbeats
         self._referrals = Referrals(self._surplus)
         self._reclaimer = Reclaimer(scheduler, self.hints, epoch, outgoing, request) if request is not None else None
@@ -126,6 +128,7 @@ class Helpers:
         self._check_epoch(steal.epoch)
         if not self._may_lead():
             return Nothing()
+        self._placement.asked[thief] = steal
         thieves = min(len(self._seeking) + (thief not in self._seeking), limits.WAITING_THIEVES_MAX)
         runner = self.scheduler.runner
         found = None
@@ -166,6 +169,10 @@ class Helpers:
         for _ in range(count):
             thief, _ = self._thieves.popitem(last=False)
             self._outgoing.post(thief, Poke(self.scheduler.job))
+        if self.scheduler.runner.queue.placed:
+            for thief in list(filter(self._placement.locality.wants, self._thieves)):
+                del self._thieves[thief]
+                self._outgoing.post(thief, Poke(self.scheduler.job))
 
     def _check_epoch(self, epoch: int) -> None:
         if epoch != self.epoch:
@@ -200,8 +207,9 @@ class Helpers:
                     self.scheduler.print_from(peer, stage, index, 2, text.encode())
             case Have(blobs=blobs, sizes=sizes, tasks=tasks):
                 for blob in blobs[: limits.HAVE_MAX]:
-                    self.holds(peer, blob)
+                    self._placement.holds(peer, blob)
                 for blob, size, task in zip(blobs[: limits.HAVE_MAX], sizes, tasks, strict=False):
+                    self._data.counts.add(blob, task)
                     self.scheduler.recorder.stored(peer, task, blob, size)
             case Relay():
                 self._relays.take(peer, message)
@@ -227,13 +235,14 @@ class Helpers:
         if interval_ms != before_ms:
             self._outgoing.post(peer, Beat(self.scheduler.job, interval_ms))
         if message.blocked:
+            self._placement.asked.pop(peer, None)
             if peer not in self.reasons:
                 self.on_blocked(peer, message.blocked[: limits.TEXT_MAX])
             self.reasons[peer] = message.blocked[: limits.TEXT_MAX]
         else:
             self.reasons.pop(peer, None)
         for blob in message.have[: limits.HAVE_MAX]:
-            self.holds(peer, blob)
+            self._placement.holds(peer, blob)
         if over := tuple(self._over(message)):
             self._outgoing.post(peer, Drop(self.scheduler.job, self.epoch, over))
 
@@ -260,18 +269,19 @@ class Helpers:
             for work in self._speculator.copies(self.scheduler.me, slots.tags, slots.memory_bytes, slots.free):
                 self.scheduler.run_again(work)
 
-    def holds(self, peer: PeerId, blob: bytes) -> None:
-        """The peer has this blob."""
-        holders = self._holders.setdefault(blob, [])
-        if peer not in holders and len(holders) < limits.HOLDERS_MAX:
-            holders.append(peer)
-        self._holders.move_to_end(blob)
-        while len(self._holders) > BLOBS_WATCHED_MAX:
-            self._holders.popitem(last=False)
-
     def holders(self, blob: bytes) -> list[PeerId]:
         """Return the peers that said that they have the blob."""
-        return list(self._holders.get(blob, ()))
+        return self._placement.holders(blob)
+
+    def discard(self, blobs: Mapping[bytes, Sequence[PeerId]]) -> None:
+        """Have blobs deleted by the peers named with each, and by all others that have them."""
+        by_peer: dict[PeerId, list[bytes]] = {}
+        for blob, peers in blobs.items():
+            for peer in dict.fromkeys([*peers, *self._placement.discard(blob)]):
+                by_peer.setdefault(peer, []).append(blob)
+        by_peer.pop(self.scheduler.me, None)
+        for peer, names in by_peer.items():
+            self._outgoing.post(peer, Discard(self.scheduler.job, tuple(names)))
 
     # ---- children of tasks ----
 
@@ -304,6 +314,7 @@ class Helpers:
         self._thieves.pop(peer, None)
         self._seeking.pop(peer, None)
         self._known.pop(peer, None)
+        self._placement.asked.pop(peer, None)
         self.installing.pop(peer, None)
         for token in sorted({*self.scheduler.close_children(peer), *self._relays.lose(peer)}):
             # The peer may not have noticed that the connection broke: its task would wait for ever.
@@ -313,6 +324,7 @@ class Helpers:
         """Watch over claims, and keep this machine's slots busy, until cancelled."""
         self._nursery.start_soon(self._completions.run)
         self._nursery.start_soon(self._relays.run)
+        self._nursery.start_soon(self._placement.run)
         on_free = self.scheduler.runner.slots.on_free
         looks = [self._copy_here]
         if self._reclaimer is not None:
@@ -331,6 +343,7 @@ class Helpers:
             now_s = trio.current_time()
             self.granter.expire(now_s)
             self.scheduler.sweep(now_s)
+            self._placement.sweep()
             self._speculate(now_s)
             if self.scheduler.runner.queue and self._thieves:
                 self.poke()

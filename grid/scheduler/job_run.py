@@ -28,6 +28,7 @@ from grid.protocol.errors import GridError, NotLeadingError, in_one_line
 from grid.protocol.job import FAILED, FINISHED, RUNNING, JobId, JobSpec, Outcome, OutputFile
 from grid.protocol.signed import StageOptions
 from grid.scheduler.checkpoints import LoggedCheckpoints
+from grid.scheduler.discards import discard_everywhere
 from grid.scheduler.dispatcher import PeerTally
 from grid.scheduler.driver import killed, serve_driver, start_again, start_driver
 from grid.scheduler.driver_output import DriverOutput
@@ -297,15 +298,16 @@ class JobRun:
         if replica.job_state.stages or replica.job_state.checkpoints:
             from grid.scheduler.replay.replayer import Replayer
 
-            scheduler.replayer = Replayer(replica.job_state, scheduler, recorder, copies, nursery)
+            scheduler.replayer = Replayer(replica.job_state, scheduler, recorder, copies, nursery, place.data.counts)
             cuts = place.spool.path("cuts")
             scheduler.replayer.write_cuts(cuts, replica.job_state)
             place.setup = msgspec.structs.replace(place.setup, replay=cuts)
         if copies is not None:
-            restart = partial(start_again, replica, recorder, "lost", "", LOST_MAX)
-            self.lost_blobs = LostBlobs(replica.job_state, scheduler.ledger, copies, restart)
+            restart = partial(start_again, replica, recorder, why="", times_max=LOST_MAX)
+            self.lost_blobs = LostBlobs(replica.job_state, scheduler.ledger, copies, restart, place.data.counts, recorder.flushed)
             nursery.start_soon(self.lost_blobs.run)
             place.data.recover = self.lost_blobs.recover
+            place.data.discarded = lambda freed: discard_everywhere(freed, copies, self.helpers, recorder)
 
     def hold(self, peer: PeerId, message: Message) -> None:
         """Keep a message until the workspace is ready."""

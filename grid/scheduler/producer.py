@@ -165,6 +165,8 @@ class Producer:
         stage = self._stage(message.stage, (pieces[0][0], digests[0]) if digests else None)
         made_as = message.stage if message.stage in self._submitted else -1
         declare = self._replayer.declare if self._replayer is not None else None
+        if message.reads:
+            self._scheduler.will_read(stage.index, message.reads)
         self._scheduler.add_page(stage, message.first, pieces, body, digests, made_as, declare)
         if message.final:
             recorded = self._replayer is not None and self._replayer.is_closed(stage.index, stage.declared)

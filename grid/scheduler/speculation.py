@@ -188,6 +188,10 @@ class Speculator:
         silent_s = self._claims.silent_s(peer, trio.current_time())
         return peer in self._stalled or silent_s > SILENT_HEARTBEATS * self._claims.interval_s
 
+    def typical_s(self, stage: int) -> float:
+        """Return how long a task of the stage takes, wherever it runs; 0 if that isn't known."""
+        return self._duration_s(stage) if stage in self._durations else 0.0
+
     def _duration_s(self, stage: int) -> float:
         """Return the median of the stage's tasks."""
         return max(median(self._durations[stage]), 1e-6)

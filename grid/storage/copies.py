@@ -76,7 +76,7 @@ class CopyHolder:
         self._me = me
         self._post = post
         self._kept: dict[JobId, dict[bytes, int]] = {}
-        self._scopes: dict[JobId, list[trio.CancelScope]] = {}
+        self._scopes: dict[JobId, dict[trio.CancelScope, bytes]] = {}
         self._over: OrderedDict[JobId, None] = OrderedDict()
         self._places = trio.Semaphore(FETCHES_MAX)
         self._waiting = 0
@@ -124,10 +124,10 @@ class CopyHolder:
         if not known and not self.store.pinned(name) and self.kept_bytes + size > self.bytes_max:
             log.debug("blob %s of job %s is not kept: the share for that is used up", blob.hex()[:12], job.hex()[:8])
             return False
-        scopes = self._scopes.setdefault(job, [])
+        scopes = self._scopes.setdefault(job, {})
         self.kept_bytes += size
         with trio.CancelScope() as scope:
-            scopes.append(scope)
+            scopes[scope] = blob
             try:
                 await self._have(name, size, sources, owner_of(job))
             except TROUBLES as error:
@@ -137,7 +137,7 @@ class CopyHolder:
                 return True
             finally:
                 self.kept_bytes -= size
-                scopes.remove(scope)
+                del scopes[scope]
                 if not scopes and self._scopes.get(job) is scopes:
                     del self._scopes[job]
         if known and not self.store.has(name):
@@ -164,6 +164,16 @@ class CopyHolder:
         self.kept_bytes -= sum(kept.pop(blob) for blob in list(kept) if blob not in needed)
         self.store.trim(owner_of(job), needed)
 
+    def discard(self, job: JobId, blobs: Sequence[bytes]) -> None:
+        """Keep these no longer for the job, and delete those that nothing else needs."""
+        for scope, blob in self._scopes.get(job, {}).items():
+            if blob in blobs:
+                scope.cancel()
+        for blob in map(BlobId, blobs):
+            self.kept_bytes -= self._kept.get(job, {}).pop(blob, 0)
+            self.store.unpin(owner_of(job), blob)
+            self.store.discard(blob)
+
     def release(self, job: JobId, outcome: Iterable[bytes] = (), *, final: bool = True) -> None:
         """The job is over: what was kept for it may go, but for the outcome's files that are here
         (archived jobs only).
@@ -176,7 +186,7 @@ class CopyHolder:
             self._over[job] = None
             while len(self._over) > OVER_MAX:
                 self._over.popitem(last=False)
-        for scope in self._scopes.pop(job, []):
+        for scope in self._scopes.pop(job, {}):
             scope.cancel()
         self.kept_bytes -= sum(self._kept.pop(job, {}).values())
         self.store.unpin(owner_of(job))
@@ -242,7 +252,7 @@ class CopyManager:
 
     def recorded(self, blobs: Iterable[Stored]) -> None:
         """Watch what an earlier leader's events refer to, and copy what has only one holder."""
-        for stored in blobs:
+        for stored in (each for each in blobs if each.size):  # the others were discarded
             here = [self._me] if self._store.has(BlobId(stored.blob)) else []
             self.add(stored.blob, stored.blob_size, copies=self._result_copies, holders=[*here, *map(PeerId, stored.peers)])
 
@@ -258,6 +268,13 @@ class CopyManager:
         for peer in dict.fromkeys([*self._replicas, *helpers, *holders]):
             if peer != self._me and self._plan.is_up(peer) and len(message.needed) <= PACKED_BYTES_MAX:
                 self._post(peer, message)
+
+    def discard(self, blobs: Iterable[bytes]) -> dict[bytes, list[PeerId]]:
+        """Keep these no longer, unless they are vital. Return the others, with who may have each."""
+        found = {blob: peers for blob in blobs if (peers := self._plan.discard(blob)) is not None}
+        self._copy_holder.discard(self.job, list(found))
+        self._wake.unpark_all()
+        return found
 
     def set_replicas(self, replicas: Iterable[PeerId]) -> None:
         """The job's replica set changed."""

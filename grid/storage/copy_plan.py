@@ -175,6 +175,12 @@ class CopyPlan:
         self._look_at(name)
         return True
 
+    def discard(self, name: bytes) -> list[PeerId] | None:
+        """Remove a blob and return which connected peers may have it; None: it is vital, and stays."""
+        if name not in self._blobs:
+            return []
+        return None if self._blobs[name].vital else list(filter(self.is_up, self.remove(name)))
+
     def remove(self, name: bytes) -> list[PeerId]:
         """Watch a blob no more. Return who may have it."""
         peers = [peer for peer, names in self._known_at.items() if name in names]

@@ -8,10 +8,10 @@ caller.
 from __future__ import annotations
 
 import os
-from collections.abc import Awaitable, Callable, Container, Sequence
-from functools import partial
+import shutil
+from collections.abc import Awaitable, Callable, Container, Iterable, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any
 
 import trio
 
@@ -26,6 +26,8 @@ from grid.storage import payload as payloads
 from grid.storage.blobs.blob import CHUNK_BYTES, BadBlob, BlobId, BlobMissing, BlobUnavailable, StoreFull
 from grid.storage.blobs.disk import unlink_quietly, write_all
 from grid.storage.payload import Payload
+from grid.storage.stored_blobs import StoredBlobs
+from grid.storage.stored_blobs import Task as Task
 
 if TYPE_CHECKING:
     from grid.storage.blobs.fetch import Fetcher
@@ -33,8 +35,6 @@ if TYPE_CHECKING:
     from grid.storage.blobs.store import BlobStore
 
 BLOB_ERRORS = (BlobUnavailable, BlobMissing, BadBlob, StoreFull, ValueError)
-Task: TypeAlias = tuple[int, int]
-"""A task's stage and number."""
 FindHolders = Callable[[bytes], Awaitable[Sequence[PeerId]]]
 
 
@@ -68,12 +68,16 @@ class JobData:
         self.store = store
         self.inputs: InputTree | None = None
         self.manifest: Path | None = None
+        self.spool: Path | None = None
         self.fetched: list[bytes] = []
         self.stored: Callable[[Task, bytes, int], None] = lambda task, blob, size: None
         """Told what tasks store, before anything may name it."""
         self.recover: Callable[[Task | None, bytes], Awaitable[None]] = _give_up
         """Called when nobody has a blob that a task (None: the driver) wants, before that is tried
         once more."""
+        self.counts = StoredBlobs()
+        self.discarded: Callable[[dict[bytes, list[Task]]], Iterable[bytes]] = list
+        """Told of blobs that the script has freed, and who stored them. Returns those that may go."""
         self.count_slots: Callable[[], Awaitable[int]] = _one
         self.files: Callable[[bytes], Awaitable[str]] | None = None
         """Answers requests about grid://."""
@@ -125,6 +129,7 @@ class JobData:
             match message:
                 case wire.Put(id_, path):
                     blob = await self.put(path, data)
+                    self.counts.add(blob, task)
                     if task is not None:
                         self.stored(task, blob, self.store.size(BlobId(blob)) or 0)
                     reply = wire.Reply(id_, text=blob.hex())
@@ -154,14 +159,19 @@ class JobData:
     async def _fetch(self, wanted: wire.Fetch) -> Path:
         """Return the file of the whole blob, or the one to which the wanted part was written."""
         blob = BlobId(bytes.fromhex(wanted.ref))
+        if blob in self.counts.freed and not wanted.holders and not self.store.has(blob):
+            raise FileNotFoundError(f"blob {wanted.ref[:12]} was given to grid.discard: call that after its last use")
         holders = [PeerId(bytes.fromhex(peer)) for peer in wanted.holders[: limits.HOLDERS_MAX]]
         whole = not wanted.into or wanted.length == wanted.size or wanted.size <= CHUNK_BYTES
         if whole or self._fetcher is None or await self.store.intact(blob):
             return await self.path(blob, wanted.size, holders)
         disk, path = self.store.disk, Path(wanted.into)
         fd = disk.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL)
+
+        async def write(data: bytes, offset: int) -> None:
+            await disk.run(write_all, disk, fd, data, offset)
+
         try:
-            write = partial(disk.run, write_all, disk, fd)
             await self._fetcher.read_part(blob, wanted.size, holders, wanted.offset, wanted.length, write, self._find)
         except (BlobUnavailable, OSError) as error:
             unlink_quietly(disk, path)
@@ -196,6 +206,23 @@ class JobData:
         """The job needs no other blobs any more."""
         self.store.trim(self.owner, needed)
         self.fetched = [blob for blob in self.fetched if blob in needed]
+        self.counts.trim(needed)
+        named = self.spool.glob("*" + wire.NAMES_SUFFIX) if self.spool is not None else ()
+        self.delete([blob for folder in sorted(named) if (blob := bytes.fromhex(folder.stem)) not in needed])
+
+    def discard(self, message: wire.Discard) -> None:
+        """The script needs these no longer."""
+        blobs = map(bytes.fromhex, message.blobs)
+        if freed := {blob: tasks for blob in blobs if (tasks := self.counts.discard(blob)) is not None}:
+            self.delete(self.discarded(freed))
+
+    def delete(self, blobs: Iterable[bytes]) -> None:
+        """Delete blobs here, unless something else than this job needs them."""
+        for blob in map(BlobId, blobs):
+            if self.spool is not None:
+                shutil.rmtree(self.spool / (blob.hex() + wire.NAMES_SUFFIX), ignore_errors=True)
+            self.store.unpin(self.owner, blob)
+            self.store.discard(blob)
 
     def close(self) -> None:
         """The job is over here: its blobs may be evicted."""

@@ -57,6 +57,9 @@ class Granter:
     ) -> None:
         """declare: a stage's signed declaration; declared: whether the present leader has one."""
         self.epoch = epoch
+        self.choose: Callable[[PeerId, Steal], tuple[list[TaskRange], float]] = lambda thief, steal: ([], 0.0)
+        """Takes tasks from the queue that go where their data is; returns them, and for how many
+        seconds they are to stay there."""
         self._runner = runner
         self._data = data
         self._identity = identity
@@ -74,10 +77,12 @@ class Granter:
         look for work now; together they get as much as stays here, but each at least one task per
         slot, if that is no more than half. works: grant these instead, which are not queued here.
         """
+        stay_s = 0.0
         if works is not None:
             works, _ = self._fitting(works)
         else:
-            works, rest = self._fitting(self._take(steal, thieves))
+            works, stay_s = self.choose(thief, steal)
+            works, rest = self._fitting(works or self._take(steal, thieves))
             for work in rest:
                 self._runner.queue.push(work)
         if not works:
@@ -86,7 +91,7 @@ class Granter:
         number = self._last
         self._given[number] = _Given(works, thief, trio.current_time())
         try:
-            give = await self._pack(thief, steal, number, works)
+            give = await self._pack(thief, steal, number, works, stay_s)
         except BaseException:
             self._return(number)
             raise
@@ -145,6 +150,8 @@ class Granter:
             known = stages[stage]
             if not known.options.fits(tags, steal.memory_bytes) or known.function.body is None:
                 return None
+            if trio.current_time() < known.stays_until_s:
+                return None
             return known.pace.per_task_s or 0.0 if self._declared(stage) or _knows(steal, stage) else None
 
         found = runner.queue.steal_tail(share, seconds_of, self._boundary)
@@ -175,7 +182,7 @@ class Granter:
             return index
         return segment.first
 
-    async def _pack(self, thief: PeerId, steal: Steal, number: int, taken: list[TaskRange]) -> Give | None:
+    async def _pack(self, thief: PeerId, steal: Steal, number: int, taken: list[TaskRange], stay_s: float) -> Give | None:
         """Sign the grant and gather what the thief lacks. None: all was settled meanwhile."""
         known = self._runner.store.stages
         refs: list[SegmentRef] = []
@@ -217,7 +224,7 @@ class Granter:
             if work.lo <= index < work.hi
         )
         ranges = tuple((work.stage, work.lo, work.hi) for work in works)
-        grant = Grant(self._data.job, self.epoch, thief, number, ranges, tuple(refs), attempts, paces)
+        grant = Grant(self._data.job, self.epoch, thief, number, ranges, tuple(refs), attempts, paces, int(stay_s * 1e3))
         return Give(sign(grant, GRANT_DOMAIN, self._identity), tuple(declarations), tuple(functions.items()), tuple(inline))
 
     async def _segment(self, stage: int, segment: Segment, bare: bool) -> tuple[SegmentRef, bytes] | None:

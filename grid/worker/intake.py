@@ -110,6 +110,9 @@ class GrantIntake:
         for stage, pace_us in grant.pace_us:
             if stage in store.stages:
                 store.stages[stage].pace.hint(pace_us / 1e6)
+        for work in works if grant.stay_ms else ():
+            if work.stage in store.stages:
+                store.stages[work.stage].stays_until_s = trio.current_time() + grant.stay_ms / 1e3
         return grant, works
 
     async def _declare(self, granter: PeerId, signed: Signed, declaration: Declaration, code: bytes | None) -> None:

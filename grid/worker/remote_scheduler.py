@@ -29,6 +29,7 @@ from grid.protocol.messages import (
     Accepted,
     Beat,
     Claims,
+    Discard,
     Drop,
     Give,
     GrantTaken,
@@ -266,6 +267,10 @@ class RemoteScheduler:
                 self._release_segments(works)
             case Release():
                 self._checkpointed(message)
+            case Discard(blobs=blobs):
+                self._data.delete(blobs)
+                gone = set(blobs)
+                self._told = deque((each for each in self._told if each[0] not in gone), BLOBS_TOLD_MAX)
             case Relay():
                 self._relays.take(peer, message)
             case RelayClosed(token=token, why=why):

@@ -6,6 +6,7 @@ A segment's bytes are here, or its blob is named and fetched before a worker get
 from __future__ import annotations
 
 import itertools
+import math
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 
@@ -60,6 +61,8 @@ class HeldStage:
     segments: SegmentTable = field(default_factory=SegmentTable)
     attempts: dict[int, int] = field(default_factory=dict)
     """Of tasks here that have failed before."""
+    stays_until_s: float = -math.inf
+    """Its tasks were sent here because their data is: no other peer gets them before (trio's time)."""
     direct: int = -1
     """The driver's number for this stage while the driver waits for a single task of it, which no
     other peer has had; else -1.

@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Callable, Iterable
 
-from grid.protocol.ranges import RangeSet, TaskRange, joined
+from grid.protocol.ranges import Range, RangeSet, TaskRange, joined
 
 STEAL_RANGES_MAX = 64
 """Ranges in one answer to a thief: a signed message of about a kilobyte."""
@@ -28,6 +28,9 @@ class TaskQueue:
     def __init__(self) -> None:
         self.total = 0
         """Tasks held."""
+        self.placed: dict[int, Callable[[int, RangeSet, int], Range | None]] = {}
+        """Stages whose tasks go where their data is. None is stolen from the tail, and
+        `placed[stage](stage, queued, count)` says which ones come next here, if any."""
         self._stages: OrderedDict[int, RangeSet] = OrderedDict()
 
     def push(self, work: TaskRange, first: bool = False) -> None:
@@ -47,7 +50,11 @@ class TaskQueue:
         """
         for stage, ranges in self._stages.items():
             count = count_of(stage)
-            if count > 0:
+            if count > 0 and stage in self.placed:
+                if chosen := self.placed[stage](stage, ranges, count):
+                    self.remove(stage, *chosen)
+                    return TaskRange(stage, *chosen)
+            elif count > 0:
                 lo, hi = ranges.take_first(count)
                 self.total -= hi - lo
                 if not ranges:
@@ -65,7 +72,8 @@ class TaskQueue:
         counts nor moves. boundary(stage, index) rounds a split point to a segment's edge nearby; an
         answer that does not lie inside the range is ignored.
         """
-        seconds = {stage: max(SECONDS_MIN, each_s) for stage in self._stages if (each_s := seconds_of(stage)) is not None}
+        stages = (stage for stage in self._stages if stage not in self.placed)
+        seconds = {stage: max(SECONDS_MIN, each_s) for stage in stages if (each_s := seconds_of(stage)) is not None}
         left_s = share * sum(self._stages[stage].count * each_s for stage, each_s in seconds.items())
         taken: list[TaskRange] = []  # tail first
         for stage, each_s in reversed(seconds.items()):
@@ -99,6 +107,10 @@ class TaskQueue:
         """Tasks held of a stage."""
         ranges = self._stages.get(stage)
         return ranges.count if ranges is not None else 0
+
+    def of(self, stage: int) -> RangeSet:
+        """The tasks held of a stage that has some; not to be changed."""
+        return self._stages[stage]
 
     def stages(self) -> Iterable[int]:
         """Stages with tasks here, in their order."""

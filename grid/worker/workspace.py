@@ -119,6 +119,7 @@ async def open_workspace(
     folder = services.new_folder(job)
     spool = payloads.Spool(folder / "spool")
     spool.folder.mkdir(parents=True)
+    data.spool = spool.folder
     processes: JobProcesses | None = None
     runner: TaskRunner | None = None
     try:

@@ -15,6 +15,7 @@ from grid.protocol.signed import StageOptions
 from grid.replication.state.events import (
     Checkpointed,
     Confirmed,
+    Discarded,
     Ended,
     JobEvent,
     Output,
@@ -41,6 +42,7 @@ EXAMPLES: list[JobEvent] = [
     RangeDone(3, 4, 5, 4, None, b""),
     TaskFailed(3, 9, "raised", "ValueError", "no", "trace", b"pickle", b"p" * 20, 4),
     RangeCancelled(3, 10, -1),
+    Discarded(((0, 1, bytes(32)),)),
     Redo(3, 0, 5),
     Output(1, 4096, b"line\n"),
     Ended(b"outcome"),

@@ -24,8 +24,8 @@ from grid.api.pickling.classes import loading
 from grid.api.pickling.definitions import SCALARS
 from grid.api.pickling.exceptions import limit
 from grid.api.pickling.paths import relocatable
-from grid.api.pickling.values import OUT_OF_BAND_BYTES, Pickled, is_large, nbytes, pickle_value
-from grid.api.wire import CALLS, Buffer
+from grid.api.pickling.values import OUT_OF_BAND_BYTES, BlobRead, Pickled, is_large, nbytes, pickle_value
+from grid.api.wire import CALLS, Buffer, Read
 
 HEAD = struct.Struct("<2sBBIIQ")
 """Magic, kind, flags, number of chunks, number of buffers, length of the classes' pickle."""
@@ -41,9 +41,13 @@ ALIGNMENT = 64
 """A cache line, and what numpy and Arrow ask for."""
 EXCEPTION_BYTES_MAX = 1 << 20
 """Of a larger exception only the text reaches the caller, since it travels in a frame."""
+READ_BYTES_MIN = 64 << 10
+"""Where less of a blob is read, that has no say in where the task runs."""
 
 ONE, MANY, CALL = 0, 1, CALLS
 """What an item is: the only argument, a tuple of arguments, or (args, kwargs or None)."""
+STORED = 3
+"""The kind of what `grid.put` stores: to discard that never deletes an equal argument or result."""
 GENERATORS = (types.GeneratorType, types.AsyncGeneratorType, types.CoroutineType)
 
 
@@ -62,6 +66,8 @@ class SegmentWriter:
         self.count = 0
         self.size = 0
         """Bytes gathered so far, but for scalars not flushed yet."""
+        self.reads: list[Read] = []
+        """Of blobs, by the position of the value that names them."""
         self._table = ClassTable() if table is None else table
         self._run: list[Any] = []
         self._run_size = 0
@@ -132,8 +138,11 @@ class SegmentWriter:
         self._parts += item.parts
         self._buffers += item.buffers
         self.size += item.size + CHUNK.size
-        if item.refs:
-            self._refs.update(dict.fromkeys(item.refs))
+        for name in item.refs:
+            if not isinstance(name, BlobRead) or name.prefetch:
+                self._refs[str(name)] = None
+            if isinstance(name, BlobRead) and name.read[1] >= READ_BYTES_MIN:
+                self.reads.append((self.count - 1, *name.read))
 
     @property
     def refs(self) -> tuple[str, ...]:

@@ -51,6 +51,23 @@ def note_ref(name: str) -> None:
     _state.refs.append(name)
 
 
+class BlobRead(str):
+    """A blob's hex name for `note_ref` that also says how much is read of it: see `wire.Read`.
+
+    prefetch: it has to be there before the task begins.
+    """
+
+    read: tuple[str, int, bool, tuple[str, ...]]
+    prefetch: bool
+
+
+def note_read(name: str, size: int, whole: bool = True, holders: tuple[str, ...] = (), prefetch: bool = True) -> None:
+    """As `note_ref`, for an object that stands for `size` bytes of the blob."""
+    noted = BlobRead(name)
+    noted.read, noted.prefetch = (name, size, whole, holders), prefetch
+    note_ref(noted)
+
+
 class Pickled:
     """One value, frozen: pickle parts, out-of-band buffers, names of the blobs it refers to.
 

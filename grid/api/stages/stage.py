@@ -29,6 +29,8 @@ from grid.api.pickling.class_table import ClassTable
 from grid.api.pickling.definitions import DEFINITIONS
 from grid.api.session import Session
 
+PAGE_READS_MAX = 2048
+"""Told with one page: under half a megabyte of its header. Further tasks run anywhere."""
 SEGMENT_BYTES = 64 << 10
 """A segment is the least that another peer fetches."""
 CREDIT_BYTES = 128 << 10
@@ -80,6 +82,7 @@ class Stage(open_stages.Stage):
         self._writer = serialize.SegmentWriter(kind, self._table)
         self._segments: list[tuple[list[wire.Buffer], int, int, tuple[str, ...]]] = []
         self._segment_bytes = 0
+        self._reads: list[wire.Read] = []
         self._flushed = 0
         self._flushed_at = 0.0
         self._settled = 0
@@ -96,6 +99,9 @@ class Stage(open_stages.Stage):
         writer = self._writer
         if writer.count:
             parts, length = writer.finish()
+            if writer.reads and len(self._reads) < PAGE_READS_MAX:
+                first = self._flushed + sum(count for _, _, count, _ in self._segments)
+                self._reads += [(first + read[0], *read[1:]) for read in writer.reads[: PAGE_READS_MAX - len(self._reads)]]
             self._segments.append((parts, length, writer.count, writer.refs))
             self._segment_bytes += length
             self._writer = serialize.SegmentWriter(self._kind, self._table)
@@ -119,6 +125,7 @@ class Stage(open_stages.Stage):
         refs: tuple[tuple[str, ...], ...] = ()
         if self._function_refs or any(named):
             refs = tuple((*self._function_refs, *each) for each in named)
+        reads, self._reads = tuple(self._reads), []
         first = self._flushed
         self._flushed += sum(counts)
         if final:
@@ -128,9 +135,9 @@ class Stage(open_stages.Stage):
             path = self.session.shared_memory.write(parts, size)
             shared = bool(path)
             path = path or self.session.requests.spool(parts)
-            self.session.send(wire.Page(self.number, first, counts, lengths, refs, path, final, shared))
+            self.session.send(wire.Page(self.number, first, counts, lengths, refs, path, final, shared, reads))
         else:
-            self.session.send(wire.Page(self.number, first, counts, lengths, refs, "", final), *parts)
+            self.session.send(wire.Page(self.number, first, counts, lengths, refs, "", final, False, reads), *parts)
 
     def flush(self) -> None:
         """Send what waits, unless the peer says hold."""

@@ -113,6 +113,15 @@ class Redo(Event, tag=7, frozen=True):
     hi: int
 
 
+class Discarded(Event, tag=25, frozen=True):
+    """The script has discarded what tasks stored: (stage, task, blob). Their results still count.
+
+    The record keeps such a blob with a `size` of 0: none of its bytes are needed.
+    """
+
+    blobs: tuple[tuple[int, int, bytes], ...]
+
+
 class Output(Event, tag=8, frozen=True):
     """The driver wrote `data` to its stdout (1) or stderr (2), from byte `at` of that stream on.
 
@@ -165,6 +174,7 @@ class Checkpointed(Event, tag=20, frozen=True):
 JobEvent: TypeAlias = (
     StageOpened | SegmentsCut | StageClosed | RangeDone | TaskFailed | RangeCancelled | Redo | Output | Ended | Told | Confirmed
     | Checkpointed
+    | Discarded
 )
 
 _decoder: msgpack.Decoder[tuple[JobEvent, ...]] = msgpack.Decoder(tuple[JobEvent, ...])

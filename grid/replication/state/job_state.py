@@ -98,6 +98,7 @@ class JobState:
             events.TaskFailed: self._failed,
             events.RangeCancelled: self._cancelled,
             events.Redo: self._redo,
+            events.Discarded: self._discarded,
             events.Output: self._output,
             events.Ended: self._ended,
             events.Told: self._told,
@@ -240,6 +241,14 @@ class JobState:
         for offset, blobs in event.blobs:
             if 0 <= offset < hi - lo:
                 stage.blobs[lo + offset] = blobs
+
+    def _discarded(self, event: events.Discarded) -> None:
+        for index, task, blob in event.blobs:
+            stage = self.stages.get(index)
+            if stage is not None and task in stage.blobs:
+                stage.blobs[task] = tuple(
+                    Stored(blob, each.blob_size, 0, 0) if each.blob == blob else each for each in stage.blobs[task]
+                )
 
     def _open_parts(self, stage: StageRecord, lo: int, hi: int, turn: int) -> list[Range]:
         """Return the parts of [lo, hi) that are declared and neither done, failed nor cancelled.

@@ -2,7 +2,7 @@
 
 The script makes the same calls as before; `matching.py` finds them in the record. Rules:
 - a recorded task is never run again while its result exists: in the log, or in a blob that some
-  peer holds, together with all blobs that the task stored;
+  peer holds, together with all blobs that the task stored and the script has not discarded;
 - results of unordered stages are delivered in the order in which they were recorded, until the
   script waits for something that does not come in it;
 - tasks that were handed out and are not done wait for GRACE_S, so that their holders can claim
@@ -26,10 +26,12 @@ from grid.protocol.job import Stored
 from grid.protocol.ranges import RangeSet, TaskRange
 from grid.replication.state.events import DIGEST_BYTES, RangeDone, Redo, TaskFailed, Where
 from grid.scheduler.dispatcher import Dispatcher, Item
+from grid.scheduler.lost_blobs import DISCARDED_NEEDED
 from grid.scheduler.replay.items import kind_of
 from grid.scheduler.replay.matching import RecordMatcher, Reuse
 from grid.storage import payload as payloads
 from grid.storage.payload import FileSlice, Payload
+from grid.storage.stored_blobs import StoredBlobs
 
 if TYPE_CHECKING:
     from grid.protocol.signed import StageOptions
@@ -73,7 +75,10 @@ class Replayer:
         recorder: EventRecorder,
         copies: CopyManager | None,
         nursery: trio.Nursery,
+        counts: StoredBlobs | None = None,
     ) -> None:
+        self._counts = counts or StoredBlobs()
+        self._needs_discarded = any(key.startswith(DISCARDED_NEEDED) for key in job_state.told)
         self._comparing: dict[int, _Comparing] = {}
         self._replay = RecordMatcher(job_state)
         self._scheduler = scheduler
@@ -242,9 +247,13 @@ class Replayer:
         again.
         """
         body: Payload | None = None
+        stored = [(at, blob) for at, blobs in result.blobs for blob in blobs]
+        needed = [blob for _, blob in stored if blob.size or (blob.blob_size and self._needs_discarded)]
+        for at, blob in stored:  # before the look at them, so that none is deleted after it
+            self._counts.add(blob.blob, (stage.index, reuse.lo + at))
         try:
             async with self._recalls:
-                if all([await copies.has(blob) for _, blobs in result.blobs for blob in blobs]):
+                if all([await copies.has(blob) for blob in needed]):
                     body = await copies.fetch(result.result) if isinstance(result.result, Stored) else result.result
         except Exception as error:  # the disk is full, say: making it again needs no less
             log.warning("a recorded result can't be had: %s", error)
@@ -252,6 +261,8 @@ class Replayer:
         if body is not None:
             self._scheduler.recorded(stage, work.lo, work.hi, skip, body, result.peer)
             return
+        for _, blob in stored:
+            self._counts.withdraw(blob.blob)
         self._recorder.again(Redo(stage.index, reuse.lo, reuse.hi))
         self._scheduler.run_again(work)
 

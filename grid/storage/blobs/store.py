@@ -275,6 +275,8 @@ class BlobStore:
         """Delete a blob unless it is pinned; whether it is gone."""
         if blob not in self._pins:
             self._forget(blob)
+            if writer := self.writing.get(blob):
+                writer.resumable = False
         return blob not in self._entries
 
     def leave_free(self, wanted: int) -> int:

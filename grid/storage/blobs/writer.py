@@ -43,6 +43,8 @@ class Writer:
         self.have = RangeSet()  # chunks that are on disk and good
         self.coming: set[int] = set()
         """Chunks that were asked for."""
+        self.resumable = True
+        """Whether `close` keeps what has come."""
         self._disk = disk
         self._room = room
         self._path = path
@@ -103,7 +105,7 @@ class Writer:
         """End for now; chunks that are there are kept for the next writer. Idempotent."""
         if self._fd >= 0:
             self._shut()
-            keep = bool(self.have)
+            keep = self.resumable and bool(self.have)
             if not keep:
                 unlink_quietly(self._disk, self._path)
             self._ended(False, keep)

@@ -1,0 +1,29 @@
+"""What the leader does with blobs that the script has freed with `grid.discard`."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING
+
+from grid.replication.state.events import Discarded
+
+if TYPE_CHECKING:
+    from grid.scheduler.helpers import Helpers
+    from grid.scheduler.recorder import EventRecorder
+    from grid.storage.copies import CopyManager
+    from grid.storage.stored_blobs import Task
+
+
+def discard_everywhere(
+    freed: Mapping[bytes, Sequence[Task]], copies: CopyManager, helpers: Helpers | None, recorder: EventRecorder
+) -> list[bytes]:
+    """Have all copies deleted, except of the job's inputs, and return of which blobs.
+
+    The log is told, so that a replay doesn't take them for lost and run their tasks again.
+    """
+    holders = copies.discard(freed)
+    if helpers is not None:
+        helpers.discard(holders)
+    if stored := tuple((*task, blob) for blob in holders for task in freed[blob]):
+        recorder.again(Discarded(stored))
+    return list(holders)
