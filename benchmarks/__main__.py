@@ -7,6 +7,7 @@ import sys
 
 PROGRAMS = {
     "rivals": "benchmarks.rivals.program",
+    "files": "benchmarks.files",
     "limits": "benchmarks.limits",
     "scale": "benchmarks.scale",
     "shapes": "benchmarks.shapes",

@@ -85,7 +85,8 @@ def ls(
 
 def _record(info: fs.Info) -> dict[str, object]:
     named: dict[str, object] = {"path": info.url, "type": "directory" if info.is_dir else "file", "size": info.size}
-    return named if info.is_dir else named | {"modified_s": info.modified_s, "copies": info.copies, "blake3": info.blob}
+    of_file = {"modified_s": info.modified_s, "copies": info.copies, "holders": info.holders, "blake3": info.blob}
+    return named if info.is_dir else named | of_file
 
 
 def _cells(info: fs.Info) -> tuple[str, ...]:

@@ -31,6 +31,11 @@ from grid.api.pickling import values
 from grid.api.pickling.values import note_read
 from grid.api.session import Session
 
+HOLDERS_KNOWN_MAX = 200_000
+"""As many files as grid:// can keep."""
+_holders: dict[str, tuple[str, ...]] = {}
+"""Who had the blobs of grid:// when this process listed them."""
+
 
 class File(pathlib.PosixPath):
     """An input or stored file: a `pathlib.Path` that can be opened anywhere. Paths made from it are plain."""
@@ -250,11 +255,19 @@ def files(pattern: str | os.PathLike[str] = "**") -> list[File]:
     return sorted(found.values())
 
 
+def _near(blob: str, holders: tuple[str, ...]) -> tuple[str, ...]:
+    """Return the peers on which a task that reads this blob had best run."""
+    return _holders.get(blob, ()) if holders == IN_CATALOGUE else holders
+
+
 def _in_catalogue(pattern: str) -> list[File]:
     start = len(split(fs.normal(pattern))[0])
     found = [info for info in fs.glob(pattern) if "/." not in f"/{info.path[start:]}"]
     if not found:
         raise FileNotFoundError(f"no file matches {pattern!r}: see what there is with grid ls")
+    if len(_holders) > HOLDERS_KNOWN_MAX:
+        _holders.clear()
+    _holders.update((info.blob, tuple(map(sys.intern, info.holders))) for info in found)
     return [StoredFile(info.url, (info.blob, info.size, 0, info.size, IN_CATALOGUE)) for info in found]
 
 

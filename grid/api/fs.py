@@ -14,7 +14,7 @@ import os
 import posixpath
 import shutil
 import sys
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import IO, Any, Final, NamedTuple
 
 from grid.api import fs_link as link
@@ -36,7 +36,12 @@ class Info(NamedTuple):
     size: int = 0
     blob: str = ""
     modified_s: float = 0.0
-    copies: int = 0
+    holders: Sequence[str] = ()
+
+    @property
+    def copies(self) -> int:
+        """On how many machines that answer it lies; `holders` has their hex ids."""
+        return len(self.holders)
 
     @property
     def is_dir(self) -> bool:

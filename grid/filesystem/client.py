@@ -24,7 +24,9 @@ WAIT_S: Final = 90.0
 """For a leader: enough for a branch, several times over."""
 ELECTION_WAIT_S: Final = 10.0
 """For a majority that answers to elect one, before a question does without; and for any replica to answer."""
-RETRY_S: Final = 0.1
+RETRY_S: Final = 0.05
+RETRY_S_MAX: Final = 0.5
+"""Pauses grow, for each try is a survey of all peers."""
 STALE_S: Final = 1.0
 """For so long a replica that answered without a leader is asked again, without a survey."""
 AWAY: Final = "the machines that keep the names in grid:// don't answer: start one (lost for good? grid fsck --accept-loss)"
@@ -64,7 +66,7 @@ class CatalogueClient:
 
     async def ask(self, request: Commit | List | Locate | Count, kind: Any) -> Any:
         """Return the catalogue's answer; None if this grid never had one. Raises OSError."""
-        began_s = trio.current_time()
+        began_s, pause_s = trio.current_time(), 0.0
         while (waited_s := trio.current_time() - began_s) < WAIT_S:
             async with self._group.lock:  # what was written here is in the other history after a merge
                 replica = self._group.replica
@@ -76,8 +78,8 @@ class CatalogueClient:
                     return await self._peers.ask(self._stale[0], replace(request, stale=True), kind)
             except NoAnswer:
                 self.leader = self._stale = None
-            if waited_s > RETRY_S / 10 or leader is not None:
-                await trio.sleep(RETRY_S)
+            await trio.sleep(pause_s)
+            pause_s = min(pause_s + RETRY_S, RETRY_S_MAX)
             if not await self._search(patient=waited_s < ELECTION_WAIT_S):
                 return None
         raise OSError(errno.ETIMEDOUT, "the machines that keep the names in grid:// did not agree in time: see grid status")

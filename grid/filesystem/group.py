@@ -31,7 +31,7 @@ from grid.filesystem.replica import CatalogueReplica
 from grid.protocol.branches import Branch
 from grid.protocol.job import SignedSpec
 from grid.protocol.messages import Mail
-from grid.replication.journal.journal import Journal, JournalDamaged, ReplicaInfo, destroy
+from grid.replication.journal.journal import Journal, JournalDamaged, JournalTooNew, ReplicaInfo, destroy
 from grid.replication.raft import effects as fx
 from grid.replication.raft.limits import SNAPSHOT_CHUNK_BYTES
 from grid.replication.raft.log import founding
@@ -65,6 +65,8 @@ class Group:
         self._rng = rng
         self._overseer = overseer
         self._alone_s = 0.0
+        self._unread = False
+        """There may be a journal that could not be opened yet. Nothing must replace it."""
         self._wake = trio.Event()
 
     def event(self, operation: Operation) -> Event:
@@ -90,6 +92,7 @@ class Group:
         """A connection stands: the peer may be a new voter, or of another history."""
         if self.replica is not None:
             self.replica.complete = False
+            self.replica.united &= not self.replica.state.awaited
             self.wake()
 
     def down(self, peer: PeerId) -> None:
@@ -101,7 +104,7 @@ class Group:
 
     async def load(self) -> None:
         """Start the replica on the disk. Of two, the later one holds all of the earlier, unless it is empty."""
-        self.replica = None
+        self.replica, self._unread = None, True
         for place in reversed(self._places()):
             try:
                 journal = await Journal.open(place, self._disk)
@@ -109,24 +112,28 @@ class Group:
                 log.warning("this machine's copy of the names in grid:// is set aside: %s", error)
                 place.rename(place.with_name(f"damaged-{self._rng.randbytes(4).hex()}"))
                 continue
+            except (OSError, JournalTooNew) as error:
+                log.warning("this machine's copy of the names in grid:// can't be opened now: %s", error)
+                return
             if self.replica is None and journal.durable.last_index and journal.info.node.peer == self._peers.me:
                 self._start(journal)
             else:
                 await journal.close()
                 await destroy(place, self._disk)
+        self._unread = False
 
     async def found(self, anyway: bool) -> bool:
         """Begin an empty catalogue, unless there is one or a lower peer is to. Return whether there is a replica here."""
         async with self.lock:
             statuses = await self._peers.survey()
             exists = any(status.standing or (status.knows_files and not anyway) for status in statuses.values())
-            if not exists and min(statuses) == self._peers.me:
+            if not (exists or self._unread) and min(statuses) == self._peers.me:
                 await self._create(Catalogue())
             return self.replica is not None
 
     async def enlist(self, history: bytes) -> NodeId | None:
         """Return this peer's name in a history's group; None while it keeps another one."""
-        if self.lock.locked():  # perhaps to merge, which waits for the leader that asks
+        if self._unread or self.lock.locked():  # perhaps to merge, which waits for the leader that asks
             return None
         async with self.lock:
             replica = self.replica or await self._create(None, history)
@@ -173,6 +180,9 @@ class Group:
                 await self._wake.wait()
             woken, self._wake = self._wake.is_set(), trio.Event()
             if (replica := self.replica) is None:
+                if self._unread:
+                    await trio.sleep(ALONE_S)
+                    await self.load()
                 continue
             waited_s = min(LOOK_S, trio.current_time() - began_s)
             self._alone_s = 0.0 if replica.loop.hears_leader() else self._alone_s + waited_s
@@ -196,6 +206,7 @@ class Group:
                 elif _is_to_branch(replica, standings):
                     await self._branch(replica)
         if replica.leads():
+            replica.united = all(each.history == mine.history for each in standings)
             replica.complete = await voters.mend(replica, self._peers, statuses)
             await self._confirm(replica, statuses)
 
@@ -216,7 +227,7 @@ class Group:
     async def _merge(self, replica: CatalogueReplica, leader: PeerId) -> None:
         await replica.stop()
         state = replica.latest()
-        seen = Seen(clock=state.clock)
+        seen = Seen(dots=tuple(state.clock.items()))
         with suppress(NoAnswer):
             if not await self._peers.ask(leader, seen, bool):
                 data = Catalogue(state.files, state.contents, state.clock).encode()

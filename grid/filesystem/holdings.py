@@ -187,7 +187,7 @@ class Holdings:
     async def check(self, blob: BlobId, trust_s: float = TRUST_S) -> bool:
         """Return whether a copy is here, right, and in the store. A damaged one leaves the store."""
         copy, store = self.copies.get(blob), self.store
-        if copy is None or blob in self.damaged:
+        if copy is None or (blob in self.damaged and trust_s):
             return False
         stamp, path = self.stamp(blob), self.path(blob)
         if stamp == copy.stamp and boot_time_s() - copy.checked_s < trust_s and store.has(blob):
@@ -198,6 +198,8 @@ class Holdings:
                     os.link(path, temp := self.temp())
                     await store.adopt(temp, durable=True, shared=True)
                 copy.stamp, copy.checked_s = stamp, boot_time_s()
+                if blob in self.damaged:
+                    self._account(blob, copy.size)
                 return True
         if self.copies.get(blob) is copy:
             self.damaged[blob] = None

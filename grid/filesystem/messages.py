@@ -135,7 +135,7 @@ class Count(Query, frozen=True, tag=7):
 class Seen(Query, frozen=True, tag=8):
     """→ whether the catalogue has seen all these dots."""
 
-    clock: dict[bytes, int] = {}
+    dots: tuple[tuple[bytes, int], ...] = ()
 
 
 class Hold(_Value, frozen=True, tag=9):

@@ -31,8 +31,9 @@ from grid.storage.blobs.blob import BlobId
 from grid.storage.blobs.disk import Disk, sync_folder
 from grid.storage.blobs.fetch import Fetcher
 
-VOTERS_WAIT_S: Final = 15.0
-"""For new voters to catch up before a change, which shall outlive the founder of a young group."""
+SETTLE_S: Final = 15.0
+"""For new voters to catch up before a change, which shall outlive the founder of a young group; and
+for another history to be merged, whose files shall not seem gone meanwhile."""
 
 
 class FileNode:
@@ -63,7 +64,7 @@ class FileNode:
         peers.answer = self._answer
 
     async def start(self) -> None:
-        """Take up what an earlier process left. Raises OSError, JournalTooNew."""
+        """Take up what an earlier process left. Raises OSError."""
         if self.holdings.folder.exists():
             await self.group.load()
             self._wake()
@@ -112,7 +113,7 @@ class FileNode:
                 case asked.Inventory(after):
                     return self.holdings.inventory(after)
                 case asked.Check(blob) if blob is not None:
-                    await self.scrubber.check(blob)
+                    await self.scrubber.check(blob, 0)
                     await self.scrubber.mend(blob)
                 case asked.Check() if self.awake:
                     self.scrubber.check_all()
@@ -147,18 +148,23 @@ class FileNode:
             raise NoAnswer("this peer does not keep the catalogue")
         if isinstance(operation, Placed | Collected) or not (isinstance(operation, Merge) or self.may_write(peer, commit.job)):
             return Outcome(errno.EACCES)
-        with trio.move_on_after(VOTERS_WAIT_S):
-            while replica.leads() and not replica.complete:
-                self.group.wake()
-                await trio.sleep(CHANGING_S)
+        await self._settle(lambda: replica.complete and (replica.united or isinstance(operation, Merge)))
         try:
             return await replica.commit(commit.event)
         except ValueError:
             return Outcome(errno.E2BIG)
 
+    async def _settle(self, ready: Callable[[], bool]) -> None:
+        replica = self.group.replica
+        with trio.move_on_after(SETTLE_S):
+            while replica is not None and replica.leads() and not ready():
+                self.group.wake()
+                await trio.sleep(CHANGING_S)
+
     async def _query(self, peer: PeerId, query: asked.Query) -> Any:
         statuses = await self.peers.survey() if isinstance(query, asked.Count) else {}
         replica = self.group.replica
+        await self._settle(lambda: replica is None or replica.united or isinstance(query, asked.Seen))
         if replica is None or not replica.applied or not (query.stale or replica.leads()):
             raise NoAnswer("this peer does not lead the catalogue")
         state = replica.state if replica.leads() else replica.latest()
@@ -169,5 +175,5 @@ class FileNode:
             case asked.Locate():
                 return state.contents.get(BlobId(query.blob))
             case asked.Seen():
-                return covers(state.clock, query.clock.items())
+                return covers(state.clock, query.dots)
         return answers.health(state, statuses, peer, stale)

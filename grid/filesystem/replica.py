@@ -45,6 +45,8 @@ class CatalogueReplica:
         self.applied = 0
         self.complete = False
         """Whether the leader has made voters of all that it can."""
+        self.united = False
+        """Whether the leader has found no other history that is about to be merged."""
         self.raft, first = Raft.restart(journal.info.node, journal.durable, rng, boot_time_s())
         self._batch = Batch()
         self.loop = RaftLoop(self.raft, first, journal, self._batch, post, boot_time_s)
@@ -64,7 +66,8 @@ class CatalogueReplica:
     def standing(self) -> Standing:
         """What it tells others."""
         raft = self.raft
-        leader = PeerId(raft.leader.peer) if raft.leader is not None and self.loop.hears_leader() else None
+        led = self.loop.hears_leader() and not self.closed.is_set()
+        leader = PeerId(raft.leader.peer) if raft.leader is not None and led else None
         end = raft.log.last_term, raft.log.last_index
         return Standing(self.history, raft.node, leader, raft.log.config.members, end, bool(self.state.awaited))
 
@@ -145,6 +148,6 @@ class CatalogueReplica:
                 state.apply(event, (term, entry.index * BATCH_EVENTS + number))
 
     def _step_down(self) -> None:
-        self._own_term, self.complete = 0, False
+        self._own_term, self.complete, self.united = 0, False, False
         self._batch.lose()
         self._progress.unpark_all()

@@ -94,10 +94,11 @@ class Scrubber:
             if content is None or await holdings.hold([content]):
                 return
             async with self._salvaging:
-                if blob in holdings.damaged and blob not in self._tried_s and content.size > CHUNK_BYTES:
-                    await self._salvage(blob)
+                if blob in holdings.damaged and blob not in self._tried_s:
                     self._tried_s[blob] = boot_time_s()
-                    await holdings.hold([content])
+                    if not await holdings.check(blob, 0) and content.size > CHUNK_BYTES:  # a read may have failed only once
+                        await self._salvage(blob)
+                        await holdings.hold([content])
 
     async def chunk(self, blob: BlobId, index: int) -> bytes:
         """Return a chunk as it is on disk; nothing if it can't be read."""

@@ -140,7 +140,8 @@ class FileService:
 def _row(row: Row, there: set[PeerId]) -> tuple[Any, ...]:
     if (content := row.content) is None:
         return (row.path,)
-    return row.path, content.size, content.blob.hex(), row.modified_s, sum(peer in there for peer in content.holders)
+    holders = [peer.hex() for peer in content.holders if peer in there]
+    return row.path, content.size, content.blob.hex(), row.modified_s, holders
 
 
 def _staged(staging: Path, name: str) -> Path:

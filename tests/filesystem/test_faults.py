@@ -1,0 +1,249 @@
+"""grid:// while machines come, go, are cut off and rot."""
+
+from __future__ import annotations
+
+import os
+import random
+import time
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+import trio
+
+from grid.api import fs_link as link
+from grid.api.client import ControlError
+from grid.filesystem.holdings import TRUST_S, Holdings
+from grid.filesystem.peers import each
+from tests.filesystem.world import Host, World, succeeds, until
+
+SOME = {f"d/{number}": b"%d" % number * 99 for number in range(20)}
+
+
+@pytest.fixture
+async def world(
+    tmp_path: Path, nursery: trio.Nursery, autojump_clock: trio.abc.Clock, monkeypatch: pytest.MonkeyPatch, caplog
+) -> AsyncIterator[World]:
+    monkeypatch.setattr(time, "clock_gettime", lambda which: autojump_clock.current_time())
+    monkeypatch.setattr(time, "time", autojump_clock.current_time)
+    monkeypatch.setattr("grid.replication.raft.leader.HEARTBEAT_S", 0.6)  # most of what these tests cost
+    # trio's own switches for a reproducible order of tasks, which its Hypothesis plugin uses.
+    monkeypatch.setattr("trio._core._run._ALLOW_DETERMINISTIC_SCHEDULING", True)
+    monkeypatch.setattr("trio._core._run._r", random.Random(0))
+    yield World(tmp_path, nursery)
+    assert "Traceback" not in caplog.text
+
+
+async def quiet(text: str) -> None:
+    pass
+
+
+async def test_a_grid_without_files_pays_nothing(world: World, autojump_clock) -> None:
+    a, _ = await world.add(2)
+    assert await a.files() == {}
+    world.messages = 0
+    await trio.sleep(3600)
+    assert (world.messages, list(world.root.glob("*/files"))) == (0, [])
+
+
+async def test_of_three_who_race_to_write_the_first_file_one_wins(world: World, autojump_clock) -> None:
+    hosts, winners = await world.add(3), []
+
+    async def claim(host: Host) -> None:
+        if await succeeds(host.put({"lock": host.id}, overwrite=False)):
+            winners.append({"lock": host.id})
+
+    await each(hosts, claim)
+    assert winners == [await hosts[0].files()]
+
+
+async def test_catalogues_that_were_founded_apart_become_one(world: World, autojump_clock) -> None:
+    a, b = await world.add(2)
+    b.side = 1
+    await a.put({"a": b"a", "both": b"1"})
+    await b.put({"b": b"b", "both": b"2"})
+    await world.heal()
+    found = await b.files()
+    assert [path.split(".")[0] for path in found] == ["a", "b", "both", "lost+found/both"]
+    assert sorted(found.values()) == [b"1", b"2", b"a", b"b"]
+
+
+@pytest.mark.parametrize("survivor", range(3))
+async def test_any_one_of_three_can_read_all_that_was_put(world: World, autojump_clock, survivor: int) -> None:
+    hosts = await world.add(3)
+    assert await hosts[0].put(SOME) == 3
+    last = hosts.pop(survivor)
+    for host in hosts:
+        host.kill()
+    with trio.fail_after(5):
+        assert await last.files() == SOME
+
+
+async def test_both_sides_of_a_partition_write_and_only_the_majority_decides(world: World, autojump_clock) -> None:
+    a, _, c = await world.add(3)
+    await a.put({"old": b"0", "moved": b"1", "changed": b"2"})
+    c.side = 1
+    await a.ask(link.Remove(("old",), False))
+    await a.put({"lock": b"a"}, overwrite=False)
+    await c.put({"changed": b"3"})
+    await c.ask(link.Rename("moved", "there", True, False, False))
+    with pytest.raises(BlockingIOError):
+        await c.put({"lock": b"c"}, overwrite=False)
+    await world.heal()
+    assert await a.files() == await c.files() == {"lock": b"a", "changed": b"3", "there": b"1"}
+
+
+@pytest.mark.long
+async def test_a_survivor_rebuilds_with_new_machines(world: World, autojump_clock) -> None:
+    a, b, c = await world.add(3)
+    await a.put(SOME)
+    a.kill()
+    b.kill()
+    d, e = await world.add(2)
+    await until(lambda: d.held == e.held == len(SOME))
+    c.kill()
+    await d.ask(link.Check(accept_loss=True))
+    await d.put({"new": b""}, overwrite=False)
+    assert await e.files() == SOME | {"new": b""}
+
+
+@pytest.mark.long
+async def test_after_a_power_cut_one_comes_back_long_before_the_others(world: World, autojump_clock) -> None:
+    hosts = await world.add(3)
+    await hosts[0].put(SOME)
+    for host in hosts:
+        host.kill()
+    await trio.sleep(1)
+    assert await (await hosts[2].start()).files() == SOME
+    await hosts[2].put({"early": b"bird"})
+    for host in hosts[:2]:
+        await host.start()
+    for host in hosts * 3:
+        assert await host.files() == SOME | {"early": b"bird"}
+        await trio.sleep(0.5)
+    await world.heal()
+
+
+@pytest.mark.long
+async def test_copies_spread_as_the_grid_grows_and_are_made_anew_as_it_shrinks(world: World, autojump_clock) -> None:
+    hosts = await world.add(1)
+    await hosts[0].put(SOME)
+    hosts += await world.add(5)
+    await until(lambda: sum(host.held for host in hosts) == 60 and all(8 <= host.held <= 12 for host in hosts))
+    hosts.pop(0).kill()
+    hosts.pop(0).kill()
+    await until(lambda: sum(host.held for host in hosts) == 60)
+    hosts.pop().kill()
+    hosts.pop().kill()
+    assert await hosts[0].files() == SOME
+
+
+async def test_a_full_grid_refuses_until_a_removal_has_freed_space(world: World, autojump_clock) -> None:
+    a, b = await world.add(2, quota_bytes=20 * 4096)
+    await a.put(SOME | {"same": SOME["d/0"]})
+    with pytest.raises(OSError, match="--storage"):
+        await a.put({"more": b"x"})
+    await b.ask(link.Remove(("d",), True))
+    await until(lambda: a.held == b.held == 1)
+    assert len(a.blobs()) == len(b.blobs()) == 1
+    await a.put({"more": b"x"})
+    assert await b.files() == {"more": b"x", "same": SOME["d/0"]}
+
+
+async def test_content_that_is_put_again_while_it_is_being_freed_stays(world: World, autojump_clock) -> None:
+    (a,) = await world.add(1)
+    await a.put(SOME)
+    await trio.sleep(60)
+    decided_s, blobs = trio.current_time(), list(a.node.holdings.copies)
+    await a.put({"again": SOME["d/0"]})
+    await trio.sleep(60)
+    await a.node.holdings.release(blobs, decided_s)
+    assert [path.read_bytes() for path in a.blobs()] == [SOME["d/0"]]
+
+
+def rot(path: Path, at: int) -> None:
+    before = path.stat()
+    path.chmod(0o644)
+    with path.open("r+b") as file:
+        os.pwrite(file.fileno(), b"rotten", at)
+    os.utime(path, ns=(before.st_atime_ns, before.st_mtime_ns))
+
+
+async def test_a_file_whose_every_copy_has_rotted_is_pieced_together(world: World, autojump_clock, monkeypatch) -> None:
+    monkeypatch.setattr(Holdings, "stamp", lambda self, blob: self.copies[blob].stamp)  # rot leaves no trace
+    hosts, data = await world.add(2), world.rng.randbytes(2 << 20)
+    await hosts[0].put({"big": data})
+    for number, host in enumerate(hosts):
+        rot(host.blobs()[0], number << 20)
+    (reader,) = await world.add(1, quota_bytes=0)
+    assert await reader.files() == {"big": data}
+    await reader.ask(link.Check(scrub=True))
+    assert [path.read_bytes() for host in hosts for path in host.blobs()] == [data, data]
+
+
+async def test_the_last_copy_rots_and_is_never_read(world: World, autojump_clock) -> None:
+    (a,) = await world.add(1)
+    await a.put({"x": b"precious"})
+    rot(a.blobs()[0], 0)
+    await trio.sleep(TRUST_S)
+    with pytest.raises(OSError, match="good copy"):
+        await a.files()
+    assert (await a.ask(link.Check(scrub=True)))["examples"] == ["x"]
+
+
+async def test_the_only_holder_leaves(world: World, autojump_clock) -> None:
+    (a,) = await world.add(1)
+    await a.put(SOME)
+    with pytest.raises(ControlError, match="20 of the files"):
+        await a.service.leave(quiet, strict=True)
+    (b,) = await world.add(1)
+    with trio.fail_after(20):
+        await a.service.leave(quiet, strict=True)
+    a.kill()
+    await b.put({"new": b""}, overwrite=False)
+    assert await b.files() == SOME | {"new": b""}
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.full) for seed in range(2, 40))])
+async def test_whatever_happens_what_was_acknowledged_stays(world: World, autojump_clock, seed: int) -> None:
+    rng = random.Random(seed)
+    hosts = await world.add(rng.randint(2, 7))
+    kept, removed, calm = {}, [], trio.Event()
+
+    async def storm() -> None:
+        for _ in range(14):
+            await trio.sleep(rng.choice((0.02, 0.5, 3, 18, 25)))
+            host = rng.choice(hosts[1:])
+            if rng.random() < 0.5:
+                for host in hosts:
+                    host.side = rng.randrange(2)
+            elif host.running:
+                host.kill()
+            else:
+                await host.start()
+        calm.set()
+
+    world.nursery.start_soon(storm)
+    while not calm.is_set():
+        host, name = rng.choice([host for host in hosts if host.running]), rng.randbytes(4).hex()
+
+        async def act(host: Host = host, name: str = name) -> None:
+            if kept and rng.random() < 0.3:
+                del kept[name := rng.choice(list(kept))]
+                if await succeeds(host.ask(link.Remove((name,), False))):
+                    removed.append(name)
+            elif await succeeds(host.put({name: name.encode()})):
+                kept[name] = name.encode()
+
+        host.node.overseer.start_soon(act)
+        await trio.sleep(rng.random() * 4)
+    for host in hosts:
+        if not host.running:
+            await host.start()
+    await world.heal()
+    await trio.sleep(30)
+    found = await hosts[0].files()
+    assert kept
+    assert kept.items() <= found.items()
+    assert not found.keys() & removed
