@@ -181,7 +181,7 @@ class StoredFile(_ByContent, File):
     def __reduce__(self) -> tuple[Any, ...]:
         for source, size, _, length, holders in self._extents:
             if isinstance(source, str):
-                note_read(source, length, length == size, holders, prefetch=False)
+                note_read(source, length, length == size, _near(source, holders), prefetch=False)
         return StoredFile, (self._name, *map(tuple, self._extents))
 
     @property
