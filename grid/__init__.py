@@ -50,6 +50,8 @@ if TYPE_CHECKING:
     from grid.data.dask import dask as dask
     from grid.data.sql.errors import SqlError as SqlError
     from grid.data.sql.query import sql as sql
+    from grid.data.streams import Window as Window
+    from grid.data.streams import windows as windows
 
 _HOMES = {
     "map": "calls",
@@ -59,6 +61,8 @@ _HOMES = {
     "submit": "calls",
     "checkpoint": "checkpoints",
     "resume": "checkpoints",
+    "Window": "grid.data.streams",
+    "windows": "grid.data.streams",
     "connect": "connect",
     "dask": "grid.data.dask",
     "Context": "context",
@@ -95,6 +99,7 @@ __all__ = [
     "TaskError",
     "TaskTimeout",
     "UnpicklableResult",
+    "Window",
     "WorkerDied",
     "checkpoint",
     "connect",
@@ -113,6 +118,7 @@ __all__ = [
     "sql",
     "store",
     "submit",
+    "windows",
 ]
 
 

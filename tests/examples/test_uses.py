@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import datetime
 import re
+import statistics
 
 import pytest
 
@@ -29,3 +31,19 @@ def test_landslides_obey_the_energy_line(three_peers: ThreePeers) -> None:
     assert list(lengths) == sorted(lengths, reverse=True)
     assert all(0 < error < length / 4 for length, error in zip(lengths, errors, strict=True))
     assert (run.folder / "landslides.png").read_bytes().startswith(b"\x89PNG")
+
+
+def test_anomalies_in_a_stream_are_each_reported_once(three_peers: ThreePeers) -> None:
+    run = three_peers.survives("anomalies.py", before="recent[week.key] =", when="week.start > 1.15e9")
+    weeks: dict[tuple[datetime.date, str], list[float]] = {}
+    for text, measure, value in map(str.split, (run.folder / "quotes.txt").read_text().splitlines()):
+        day = datetime.date.fromisoformat(text)
+        weeks.setdefault((day - datetime.timedelta((day.weekday() - 3) % 7), measure), []).append(float(value))
+    means = [(*key, statistics.mean(values)) for key, values in sorted(weeks.items())][:-2]
+    wanted = []
+    for at, (thursday, measure, mean) in enumerate(means[24:]):
+        before = [each[2] for each in means[at : at + 24 : 2]]
+        if mean > statistics.mean(before) + 3 * statistics.stdev(before):
+            wanted.append(f"week of {thursday}: {measure}")
+    assert len(wanted) > 5
+    assert [line.partition(" is ")[0] for line in run.out.splitlines()] == wanted

@@ -1,0 +1,76 @@
+"""Reading a Kafka topic from given offsets, with confluent-kafka. It runs as a task.
+
+The offsets are part of the job's checkpoint and are never committed to the broker: so they can't get
+out of step with what was shown.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import importlib
+import os
+import time
+from collections.abc import Hashable
+from typing import Any, Final
+from urllib.parse import parse_qsl, urlsplit
+
+from grid.data.streams.batch import BATCH_BYTES, WAIT_S, Batch
+
+CONNECT_S: Final = 15.0
+RECONNECT_S: Final = 300.0
+"""For brokers that have answered before: they may be restarting."""
+MESSAGES_MAX: Final = 1_000
+"""Taken from the client at once."""
+POLL_S: Final = 0.05
+SETTINGS: Final = {
+    "group.id": "peergrid",  # the client wants one, though it joins no group
+    "enable.auto.commit": False,
+    "enable.partition.eof": True,
+    "auto.offset.reset": "error",
+    "fetch.wait.max.ms": 100,
+    "queued.max.messages.kbytes": BATCH_BYTES >> 10,
+    "log_level": 0,
+}
+
+
+def read(url: str, follow: bool, position: dict[int, int] | None) -> Batch:
+    """Return the next messages' values. Raises OSError, ValueError, ModuleNotFoundError."""
+    parts = urlsplit(url)
+    topic = parts.path.strip("/")
+    if not parts.netloc or not topic:
+        raise ValueError("a Kafka source is written kafka://HOST:PORT/TOPIC")
+    try:
+        client = importlib.import_module("confluent_kafka")
+    except ModuleNotFoundError:
+        raise ModuleNotFoundError("reading Kafka needs a package: grid submit --with confluent-kafka") from None
+    given = {name: os.path.expandvars(value) for name, value in parse_qsl(parts.query)}
+    try:
+        with contextlib.closing(client.Consumer({**SETTINGS, "bootstrap.servers": parts.netloc, **given})) as consumer:
+            found = consumer.list_topics(topic, CONNECT_S if position is None else RECONNECT_S).topics[topic]
+            if found.error is not None:
+                raise client.KafkaException(found.error)
+            offsets = dict.fromkeys(found.partitions, client.OFFSET_BEGINNING) | (position or {})
+            consumer.assign([client.TopicPartition(topic, *each) for each in offsets.items()])
+            return _consume(client, consumer, offsets, follow)
+    except client.KafkaException as error:
+        raise OSError(f"the topic {topic} at {parts.netloc} can't be read: {error.args[0].str()}") from None
+
+
+def _consume(client: Any, consumer: Any, offsets: dict[int, int], follow: bool) -> Batch:
+    records: dict[Hashable, list[bytes]] = {}
+    behind, size, began_s = dict.fromkeys(offsets), 0, time.monotonic()
+    while size < BATCH_BYTES and (behind or (follow and not records)):
+        if time.monotonic() - began_s > (WAIT_S if records or not behind else CONNECT_S):
+            break
+        for message in consumer.consume(MESSAGES_MAX, POLL_S):
+            partition, error = message.partition(), message.error()
+            if error is None:
+                behind[partition], offsets[partition] = None, message.offset() + 1
+                if (value := message.value()) is not None:
+                    records.setdefault(partition, []).append(value)
+                    size += len(value)
+            elif error.code() == client.KafkaError._PARTITION_EOF:
+                behind.pop(partition, None)
+            else:
+                raise client.KafkaException(error)
+    return Batch(records, list(behind), offsets)

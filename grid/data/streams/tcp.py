@@ -1,0 +1,76 @@
+"""Reading lines from a TCP server. The script's own process is the client, as tasks come and go.
+
+A socket has no positions: what was sent and is in no checkpoint yet is lost with the connection.
+The user is told each time that may have happened.
+"""
+
+from __future__ import annotations
+
+import socket
+import sys
+import time
+from collections.abc import Callable
+from typing import Any, Final
+from urllib.parse import urlsplit
+
+from grid.data.streams.batch import BATCH_BYTES, WAIT_S, Batch, lines_of
+
+CONNECT_S: Final = 10.0
+RECONNECTS_MAX: Final = 150
+"""WAIT_S apart: five minutes, in which a server can be restarted."""
+
+
+class Socket:
+    """A source. Its position only says whether it was connected before."""
+
+    def __init__(self, url: str, follow: bool) -> None:
+        parts = urlsplit(url)
+        if not parts.hostname or not parts.port:
+            raise ValueError(f"{url} is no address: write tcp://HOST:PORT")
+        self._url = url
+        self._address = parts.hostname, parts.port
+        self._follow = follow
+        self._socket: socket.socket | None = None
+        self._rest = b""
+
+    def __enter__(self) -> Callable[[Any], Batch]:
+        return self._read
+
+    def __exit__(self, *_: object) -> None:
+        if self._socket is not None:
+            self._socket.close()
+        self._socket, self._rest = None, b""
+
+    def _read(self, position: bool | None) -> Batch:
+        if self._socket is None:
+            self._socket = self._connect(again=bool(position))
+            return Batch({}, [0], True)
+        try:
+            data = self._socket.recv(BATCH_BYTES)
+        except OSError:
+            if not self._follow:
+                raise
+            data = b""
+        if not data:
+            last = b"" if self._follow else self._rest
+            self.__exit__()
+            return Batch({0: lines_of(last)}, [], True)
+        whole, end, self._rest = (self._rest + data).rpartition(b"\n")
+        if len(self._rest) > BATCH_BYTES:
+            raise ValueError(f"{self._url} sent a line of more than {BATCH_BYTES >> 20} MiB: a stream reads lines of text")
+        return Batch({0: lines_of(whole + end)}, [0], True)
+
+    def _connect(self, again: bool) -> socket.socket:
+        if again:
+            print(f"grid: connecting to {self._url} again: lines that it sent meanwhile are lost", file=sys.stderr)
+        for _ in range(RECONNECTS_MAX if again else 1):
+            time.sleep(WAIT_S if again else 0)
+            try:
+                connection = socket.create_connection(self._address, CONNECT_S)
+            except OSError as error:
+                why = error.strerror or str(error)
+            else:
+                connection.settimeout(None)
+                connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+                return connection
+        raise ConnectionError(f"{socket.gethostname()} can't connect to {self._url}: {why}; start the server first")

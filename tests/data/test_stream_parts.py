@@ -1,0 +1,163 @@
+"""Windows don't depend on how a stream is cut, and each line of a source is read once."""
+
+from __future__ import annotations
+
+import math
+import operator
+import os
+import shutil
+import socket
+from collections import Counter
+from pathlib import Path
+from typing import Any
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from grid.data.streams import files, kafka, tcp, windows
+from grid.data.streams.windowing import OpenWindows, Rules, aggregate
+
+
+def rules(size: int, slide: int, lateness: int) -> Rules:
+    return Rules(size, slide, lateness, lambda line: (int(line), int(line) % 2, 1), operator.add, "utf-8")
+
+
+@settings(deadline=None, derandomize=True)
+@given(st.lists(st.tuples(st.lists(st.integers(-9, 40)), st.booleans())), st.integers(1, 5), st.integers(0, 7), st.integers(0, 9))
+def test_windows_equal_a_serial_count_however_the_stream_is_cut(
+    chunks: list[tuple[list[int], bool]], slide: int, overlap: int, lateness: int
+) -> None:
+    size, latest, late = slide + overlap, -math.inf, 0
+    wanted: Counter[tuple[int, int]] = Counter()
+    for at in (at for chunk, _ in chunks for at in chunk):
+        starts = [start for start in range(at - size + 1, at + 1) if start % slide == 0]
+        wanted.update((start, at % 2) for start in starts if start + size + lateness > latest)
+        late += starts[0] + size + lateness <= latest
+        latest = max(latest, at)
+    how, opened, found = rules(size, slide, lateness), OpenWindows(), []
+    for chunk, ends_batch in chunks:
+        opened.add(how, "only", aggregate(how, [b"%d" % at for at in chunk]))
+        found += opened.close(how, [], ended=False) if ends_batch else []
+    found += opened.close(how, [], ended=True)
+    assert [((each.start, each.key), each.value) for each in found] == sorted(wanted.items())
+    assert opened.late == late
+
+
+def test_windows_wait_for_a_partition_that_is_behind() -> None:
+    how, opened = rules(10, 10, 0), OpenWindows()
+    opened.add(how, "a", aggregate(how, [b"2", b"50"]))
+    assert opened.close(how, ["b"], ended=False) == []
+    opened.add(how, "b", aggregate(how, [b"4"]))
+    assert [(each.start, each.count) for each in opened.close(how, [], ended=False)] == [(0, 2)]
+
+
+def test_record_that_cannot_be_parsed_is_named() -> None:
+    with pytest.raises(ValueError, match="in this record of the stream: b'oops'"):
+        aggregate(rules(1, 1, 0), [b"1", b"oops"])
+
+
+@pytest.mark.parametrize(("source", "slide", "words"), [("x", 2, "slide"), ("tcp://a:1", 1, "state"), ("s3://a", 1, "no source")])
+def test_wrong_arguments_are_refused_at_once(source: str, slide: int, words: str) -> None:
+    with pytest.raises(ValueError, match=words):
+        windows(source, print, size=1, slide=slide)
+
+
+class Tail:
+    def __init__(self, source: Path) -> None:
+        self.source = str(source)
+        self.position: Any = None
+
+    def __call__(self, follow: bool = True) -> list[str]:
+        batch = files.poll(self.source, follow, self.position)
+        self.position = batch.position
+        return [line.decode() for lines in batch.records.values() for line in lines]
+
+
+def append(path: Path, text: str) -> None:
+    with path.open("a") as file:
+        file.write(text)
+
+
+def test_line_counts_once_it_is_whole(tmp_path: Path) -> None:
+    tail = Tail(log := tmp_path / "log")
+    append(log, "a\r\n\nb")
+    assert (tail(), tail()) == (["a"], [])
+    append(log, "c\nd")
+    assert tail() == ["bc"]
+    assert Tail(log)(follow=False) == ["a", "bc", "d"]
+
+
+@pytest.mark.parametrize("whole_folder", [False, True])
+def test_rotation_neither_loses_nor_repeats_a_line(tmp_path: Path, whole_folder: bool) -> None:
+    log = tmp_path / "log"
+    tail = Tail(tmp_path if whole_folder else log)
+    append(log, "a\n")
+    assert tail() == ["a"]
+    for line, name in (("b\n", "log.2"), ("c\n", "log.1")):  # twice between two looks
+        append(log, line)
+        log.rename(tmp_path / name)
+    assert sorted(tail()) == ["b", "c"]
+    append(tmp_path / "log.1", "d\n")  # its writer has not opened the new file yet
+    append(log, "e\n")
+    assert sorted(tail()) == ["d", "e"]
+    shutil.copy(log, tmp_path / "log-20260101")
+    assert tail() == []
+    append(log, "f\n")
+    shutil.copy(log, tmp_path / "log-20260101")
+    log.write_text("longer than before\n")
+    assert sorted(tail()) == ["f", "longer than before"]
+    assert tail() == []
+
+
+def test_backlog_is_read_in_batches_and_missed_if_it_goes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(files, "BATCH_BYTES", 5)
+    tail = Tail(log := tmp_path / "log")
+    append(tmp_path / "log.1", "from before the stream\n")
+    append(log, "a\nb\nc\nd\ntoo long\n")
+    assert (tail(), tail()) == (["a", "b"], ["c", "d"])
+    with pytest.raises(ValueError, match="has a line of more than"):
+        tail()
+    log.unlink()
+    with pytest.raises(OSError, match="removed before"):
+        tail()
+
+
+def test_file_that_only_some_machines_have_asks_for_tags(tmp_path: Path) -> None:
+    with pytest.raises(FileNotFoundError, match="tags="):
+        Tail(tmp_path / "log")()
+    with pytest.raises(OSError, match="each have their own"):
+        files.poll(str(tmp_path), True, files.Position({}, "another machine", 0))
+
+
+def test_socket_that_breaks_is_connected_again(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
+    monkeypatch.setattr(tcp, "WAIT_S", 0)
+    with socket.create_server(("127.0.0.1", 0)) as server, tcp.Socket(f"tcp://127.0.0.1:{server.getsockname()[1]}", True) as read:
+        position, lines = None, []
+        for parts in ([b"a\nb", b"c\ncut sh"], [b"d\n"]):
+            position = read(position).position
+            with server.accept()[0] as connection:
+                for part in parts:
+                    connection.sendall(part)
+                    lines += read(position).records[0]
+            assert read(position).behind == []
+    assert lines == [b"a", b"bc", b"d"]
+    assert capsys.readouterr().err.count("are lost") == 1
+
+
+@pytest.mark.long
+def test_kafka_offset_that_the_broker_lacks_is_an_error() -> None:
+    producer, url = kafka_topic()
+    producer.produce(url.rpartition("/")[2], b"only", partition=0)
+    producer.flush()
+    with pytest.raises(OSError, match="out of range"):
+        kafka.read(url, False, {0: 99})
+
+
+def kafka_topic() -> tuple[Any, str]:
+    """A producer and a new topic: at the broker $KAFKA_BROKER, or else at librdkafka's mock of one."""
+    broker = os.environ.get("KAFKA_BROKER")
+    settings = {"bootstrap.servers": broker} if broker else {"test.mock.num.brokers": 1}
+    producer = pytest.importorskip("confluent_kafka").Producer({**settings, "log_level": 0})
+    found = next(iter(producer.list_topics().brokers.values()))
+    return producer, f"kafka://{found.host}:{found.port}/events-{os.urandom(4).hex()}"

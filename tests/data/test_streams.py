@@ -1,0 +1,126 @@
+"""Each window of a stream is shown once, whoever dies."""
+
+from __future__ import annotations
+
+import random
+import socket
+from collections import Counter
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests import PATIENCE_S
+from tests.data.test_stream_parts import append, kafka_topic
+from tests.e2e.grids import Grid, until
+from tests.e2e.survival import Watched, submit
+from tests.examples.harness import ThreePeers
+
+pytestmark = [pytest.mark.real, pytest.mark.long]
+
+SCRIPT = """
+import grid
+
+def parse(line):
+    time, key = line.split()
+    return float(time), key, 1
+
+seen = {{"events": 0}}
+for window in grid.windows("{source}", parse, size=60, until=3600, {options}):
+    seen["events"] += window.count
+    print("from", window.start, window.key, window.value, seen["events"])
+"""
+
+
+@pytest.fixture(scope="module")
+def three(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ThreePeers]:
+    with Grid(tmp_path_factory.mktemp("three")) as grid:
+        yield ThreePeers(grid)
+
+
+def hour(per_s: int) -> list[str]:
+    """Events that are out of order by less than 5 seconds."""
+    rng = random.Random(1)
+    return [f"{second + rng.randrange(500) / 100} {rng.choice('abc')}\n" for second in range(3600) for _ in range(per_s)]
+
+
+def serial(lines: list[str]) -> str:
+    counts = Counter((int(float(time) // 60 * 60), key) for time, key in map(str.split, lines) if float(time) < 3600)
+    out, total = "", 0
+    for (start, key), count in sorted(counts.items()):
+        total += count
+        out += f"from {start} {key} {count} {total}\n"
+    return out
+
+
+def start(three: ThreePeers, source: object, options: str, *words: str) -> Watched:
+    peers = three.whole()
+    return submit(peers[0], peers, SCRIPT.format(source=source, options=options), *words)
+
+
+def shows(job: Watched, start_s: int) -> None:
+    until(lambda: f"from {start_s} " in job.stdout() or job.over, f"the window from {start_s} is shown")
+    assert not job.over, job.output()
+
+
+@pytest.mark.parametrize(
+    ("per_s", "state"),
+    [(10, "seen"), pytest.param(10, "None", marks=pytest.mark.full), pytest.param(1000, "seen", marks=pytest.mark.full)],
+)
+def test_three_leaders_die_in_an_hour_of_events(three: ThreePeers, tmp_path: Path, per_s: int, state: str) -> None:
+    lines, log = hour(per_s), tmp_path / "events"
+    log.touch()
+    job = start(three, log, f"lateness=5, state={state}")
+    for quarter in range(4):
+        text = "".join(lines[quarter * 900 * per_s : (quarter + 1) * 900 * per_s])
+        cut = text.index(" ", len(text) // 2)
+        append(log, text[:cut])
+        shows(job, quarter * 900 + 300)
+        leader = job.leader()
+        append(log, text[cut:])
+        if quarter < 3:
+            job.kill(leader)
+            log.rename(f"{log}.{quarter}")
+            three.whole()
+    append(log, "7 late\n4000 end\n")
+    done = three.result(job)
+    assert done.out == serial(lines)
+    assert done.err.startswith("grid: 1 event came too late")
+    assert done.err.count("\n") == 1
+
+
+def test_socket_keeps_its_open_windows_and_tells_of_the_gap(three: ThreePeers) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        server.settimeout(PATIENCE_S)
+        job = start(three, f"tcp://127.0.0.1:{server.getsockname()[1]}", "state=seen, follow=False")
+        with server.accept()[0] as connection:
+            connection.sendall(b"1 a\n61 a\n")
+            shows(job, 0)
+            job.kill(job.leader())
+        with server.accept()[0] as connection:
+            connection.sendall(b"62 a")
+    done = three.result(job)
+    assert done.out == "from 0 a 1 1\nfrom 60 a 2 3\n"
+    assert "lines that it sent meanwhile are lost" in done.err
+
+
+@pytest.mark.full
+def test_kafka_topic_is_counted_once_though_the_leader_dies(three: ThreePeers) -> None:
+    producer, url = kafka_topic()
+
+    def send(lines: list[str]) -> None:
+        for at in range(0, len(lines), 300):  # no partition is more than a minute ahead of another
+            for line in lines[at : at + 300]:
+                producer.produce(url.rpartition("/")[2], line, key=line)
+            producer.flush()
+
+    lines = hour(5)
+    send(lines[:9000])
+    job = start(three, url, "lateness=300, state=seen", "--with", "confluent-kafka")
+    shows(job, 1200)
+    job.kill(job.leader())
+    send([*lines[9000:], "3700 almost"])
+    shows(job, 3300)
+    send(["4000 end"])
+    done = three.result(job)
+    assert (done.out, done.err) == (serial(lines), "")
