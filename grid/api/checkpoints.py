@@ -28,7 +28,7 @@ from grid.api.folders.saved import SavedFiles
 from grid.api.pickling import serialize, values
 from grid.api.pickling.class_table import ClassTable
 from grid.api.pickling.definitions import DEFINITIONS
-from grid.api.refs import Ref
+from grid.api.refs import Ref, unload_unused
 from grid.api.session import Session
 from grid.api.stages.submit_stage import SubmitStage
 
@@ -133,6 +133,7 @@ class Loop:
         writer = serialize.SegmentWriter(table=table)
         writer.add_pickled(pickled)
         parts, size = writer.finish()
+        unload_unused()
         used = self._reachable(_alive())
         self._inside = {name: inside for name, inside in self._inside.items() if name in used}
         named = self._reachable(used[name] for name in _blobs_of(pickled) if name in used)

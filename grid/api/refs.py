@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import threading
 from collections import OrderedDict
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 from grid.api.channel import requests
@@ -90,8 +90,18 @@ class _Cache:
                     self._size -= self._values.popitem(last=False)[1][0]
             return value
 
+    def keep(self, names: Container[str]) -> None:
+        with self._lock:
+            for name in [name for name in self._values if name not in names]:
+                self._size -= self._values.pop(name)[0]
+
 
 _cache = _Cache()
+
+
+def unload_unused() -> None:
+    """Drop the loaded values of which this process has no Ref any more, and so the Refs in them."""
+    _cache.keep({holder.name for holder in list(holders.values()) if isinstance(holder, Ref)})
 
 
 def bind(segment: serialize.Segment, function: Callable[..., Any]) -> Callable[[Any], Any]:

@@ -137,7 +137,6 @@ class LoggedCheckpoints(Checkpoints):
         await self._output.drain()
         if self._output.behind or max(self._replica.job_state.checkpoints, default=0) > self._loop:
             return  # an earlier run has got further, and what it has shown follows from the record
-        lengths = recorder.length[1], recorder.length[2]
         sizes, store = self._copies.watched(), self._place.data.store
         blobs = {blob: size for blob in message.blobs if (size := sizes.get(blob, store.size(BlobId(blob)))) is not None}
         if why := await self._secure(blobs, len(message.blobs)):
@@ -145,7 +144,8 @@ class LoggedCheckpoints(Checkpoints):
             return
         if scheduler.ledger.next_stage != next_stage:
             return  # another thread has made calls meanwhile
-        self._output.skip_to((recorder.length[1], recorder.length[2]))
+        lengths = recorder.length[1], recorder.length[2]
+        self._output.skip_to(lengths)
         scheduler.retire(self._stages)
         await recorder.checkpoint(Checkpointed(self._loop, tuple(self._stages), lengths, body, tuple(blobs.items())))
         state = self._replica.job_state

@@ -85,6 +85,18 @@ for lo in range(first, {calls}, {batch}):
 print(total)
 gate()
 """
+BY_THE_CLOCK = """
+first, noise = grid.resume((0, []))
+hurried = os.path.exists(os.environ["DIARY"])  # only the runs after the first make checkpoints
+note("+", "run")
+for step in range(first, 4):
+    noise += grid.map(lambda _: os.urandom(4).hex(), [step])
+    print("step", step, noise[-1])
+    gate(step - 1)
+    if hurried:
+        grid.checkpoint((step + 1, noise))
+print(*noise)
+"""
 MISUSE = """
 import gzip, warnings
 import grid
@@ -145,6 +157,17 @@ def test_script_resumes_after_deaths_and_a_power_cut(mortal: list[Peer]) -> None
     before = {"step0", "0.0", "1.0", "1.1", "1.2"}, {"step2", "step3", "4.0", "4.1", "4.2"}, {"step5"}
     for loss, done in zip(job.losses, before, strict=True):
         assert not done & {note.task for note in job.diary.notes() if note.at_s > loss.at_s}
+
+
+@pytest.mark.long
+def test_earlier_checkpoint_of_a_replay_drops_no_result_that_was_shown(mortal: list[Peer]) -> None:
+    job = submit(mortal[0], mortal, NOTE + BY_THE_CLOCK)
+    reaches(job, "step 2")
+    job.kill(job.leader())
+    job.gate.open()
+    *steps, noise = job.witnesses[0]("result", job.id).out.splitlines()
+    assert steps == [f"step {step} {word}" for step, word in enumerate(noise.split())]
+    assert (len(steps), job.output()[1]) == (4, "")
 
 
 def record_bytes(peer: Peer) -> int:
