@@ -1,0 +1,19 @@
+"""`python -m benchmarks data [PART [OPTIONS]]`: all parts at full size, or one of them."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from importlib import import_module
+
+PARTS = ("tpch", "terasort", "dask")
+
+
+def main(arguments: list[str]) -> None:
+    """Entry point."""
+    if not arguments:
+        failed = [part for part in PARTS if subprocess.call([sys.executable, "-m", "benchmarks", "data", part])]
+        raise SystemExit(f"failed: {', '.join(failed)}" if failed else 0)
+    if arguments[0] not in PARTS:
+        raise SystemExit(f"usage: python -m benchmarks data [{'|'.join(PARTS)} [--help]]")
+    import_module(f"benchmarks.data.{arguments[0]}").main(arguments[1:])

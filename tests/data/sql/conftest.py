@@ -1,0 +1,21 @@
+"""Queries whose tasks run in the test's own process, each stage cut into several however small it is."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from grid.api import current
+
+
+@pytest.fixture
+def here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
+    """The working folder, empty."""
+    monkeypatch.setenv("GRID_IN_PROCESS", "1")
+    monkeypatch.setenv("GRID_SQL_PARTITIONS", "4")
+    monkeypatch.chdir(tmp_path)
+    yield tmp_path
+    if (session := current.attached()) is not None:
+        current.leave(session)

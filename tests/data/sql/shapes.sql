@@ -1,0 +1,68 @@
+SELECT id FROM a ORDER BY id DESC LIMIT 7 OFFSET 31
+SELECT id FROM a ORDER BY k DESC, id OFFSET 110
+SELECT count(*) FROM (SELECT * FROM a WHERE v > 2 LIMIT 17 OFFSET 3)
+SELECT count(*) FROM (SELECT a.id FROM a JOIN b USING (k) LIMIT 13)
+SELECT count(*) FROM (SELECT b.id FROM b LEFT JOIN a USING (k) LIMIT 13)
+SELECT count(*) FROM (SELECT DISTINCT k FROM a LIMIT 3)
+SELECT count(DISTINCT r) FROM (SELECT random() + max(v + 1) r FROM b), a
+SELECT count(DISTINCT x.id) FROM (SELECT id FROM b WHERE v >= 0 LIMIT 1) x, a
+SELECT count(DISTINCT concat(now(), id * 0)) FROM a
+SELECT k, max(id) m FROM a GROUP BY k ORDER BY m DESC LIMIT 3
+SELECT k, count(*), count(DISTINCT s), avg(v), median(v * 1.0), stddev(v), sum(v) FILTER (WHERE s = 's1') FROM a GROUP BY k
+SELECT k, s, grouping(k), sum(v) FROM a GROUP BY CUBE (k, s)
+SELECT k, count(*) FROM a WHERE id + v < 0 GROUP BY ROLLUP (k)
+SELECT k, array_agg(id ORDER BY id DESC), string_agg(s, ',' ORDER BY id) FROM a GROUP BY k
+SELECT array_agg(id ORDER BY v, id) FROM a
+SELECT DISTINCT ON (k) k, id FROM a ORDER BY k, id DESC
+SELECT count(*), sum(v) FROM a WHERE id + v < 0
+SELECT count(*), min(id) FROM a
+SELECT count(*) FROM a, b
+SELECT a.id, b.id FROM b LEFT JOIN a ON a.k = b.k AND a.v > b.v
+SELECT a.id, b.id FROM a LEFT JOIN b ON a.k = b.k
+SELECT a.id, b.id FROM a FULL JOIN b ON a.k = b.k
+SELECT a.id, b.id FROM a FULL JOIN b ON a.k > b.k + 3
+SELECT a.id, b.id FROM a LEFT JOIN b ON a.k > b.k + 3
+SELECT a.id, b.id FROM b LEFT JOIN a ON a.k IS NOT DISTINCT FROM b.k
+SELECT g.k, count(*) FROM b LEFT JOIN (SELECT k, s FROM a GROUP BY k, s) g ON g.k = b.v GROUP BY g.k
+SELECT k, count(*) FROM a FULL JOIN b USING (k) GROUP BY k
+SELECT * FROM a x JOIN a y ON x.id = y.v
+SELECT a.id, e.id FROM a LEFT JOIN e USING (k)
+SELECT id FROM a WHERE k NOT IN (SELECT k FROM b)
+SELECT id FROM b WHERE k NOT IN (SELECT k FROM a WHERE k IS NOT NULL)
+SELECT id FROM a WHERE k NOT IN (SELECT k FROM e)
+SELECT id FROM a WHERE k NOT IN (SELECT k FROM b) OR id = 3
+SELECT id FROM a WHERE k NOT IN (SELECT k FROM b WHERE b.v = a.v)
+SELECT id FROM a WHERE k NOT IN (SELECT k FROM b WHERE b.v > a.v)
+SELECT id FROM b WHERE NOT EXISTS (SELECT 1 FROM a WHERE a.k = b.k AND a.v <> b.v)
+SELECT id FROM b WHERE EXISTS (SELECT 1 FROM a WHERE a.k = b.k) OR v = 1
+SELECT id FROM a WHERE k IN (SELECT k FROM b) OR v = 1
+SELECT id FROM a WHERE v > ALL (SELECT v FROM b WHERE v < 4)
+SELECT id, (SELECT count(*) FROM a WHERE a.k = b.k) FROM b
+SELECT id, (SELECT v FROM b WHERE id = 3) x, (SELECT v FROM e) y FROM a
+SELECT id FROM a WHERE v > (SELECT avg(v) FROM b)
+SELECT k FROM a UNION SELECT v FROM b UNION ALL SELECT 1
+SELECT k, sum(n) FROM (SELECT k, count(*) n FROM a GROUP BY k UNION ALL SELECT k, count(*) FROM b GROUP BY k) GROUP BY k
+SELECT 'a' t, id FROM a UNION ALL SELECT 'b', id FROM b ORDER BY t DESC, id LIMIT 40
+SELECT t, id, rank() OVER (ORDER BY t, v) FROM (SELECT 1 t, * FROM a UNION ALL SELECT 2, * FROM b)
+(SELECT id FROM a ORDER BY id LIMIT 3) UNION ALL (SELECT id FROM b ORDER BY id DESC LIMIT 2)
+SELECT k FROM b EXCEPT SELECT k FROM a
+SELECT k, s FROM a INTERSECT SELECT k, s FROM b
+SELECT id, row_number() OVER (ORDER BY v, id), sum(v) OVER (), lag(v) OVER (PARTITION BY k ORDER BY id) FROM a
+SELECT id, sum(v) OVER (ORDER BY id ROWS 2 PRECEDING) x, lag(v) OVER (ORDER BY id DESC) y FROM a
+SELECT id, lead(v) OVER (ORDER BY id) x, first_value(v) OVER (ORDER BY id DESC) y, nth_value(v, 2) OVER (ORDER BY id DESC) z FROM a
+SELECT id, lead(v) OVER (ORDER BY id DESC) x, lag(v, 2) OVER (ORDER BY id) y FROM a
+SELECT id, lag(k IGNORE NULLS) OVER (ORDER BY id), count(DISTINCT v) OVER (PARTITION BY s) FROM a
+SELECT id, sum(v) FILTER (WHERE k > 3) OVER (PARTITION BY s ORDER BY id) FROM a
+SELECT id, sum(v) OVER (PARTITION BY k ORDER BY id) FROM a WHERE k = 3
+SELECT id, count(*) OVER (PARTITION BY k ORDER BY day RANGE INTERVAL '9 days' PRECEDING) FROM a
+SELECT id FROM a QUALIFY row_number() OVER (PARTITION BY k ORDER BY id DESC) <= 2
+SELECT id, lead(id, 2) OVER (ORDER BY id) FROM a ORDER BY id LIMIT 5
+SELECT k, count(*) FROM (SELECT * FROM a ORDER BY k, id LIMIT 50) GROUP BY k ORDER BY k
+SELECT array_agg(id ORDER BY id DESC) FROM (SELECT * FROM a ORDER BY id LIMIT 9)
+SELECT x, count(*) FROM (SELECT unnest([k, v]) x FROM a) GROUP BY x
+SELECT {'k': k} x, substr(s, 2), count(*) FROM a GROUP BY 1, 2
+SELECT id, word FROM (VALUES (1, 'one'), (99, 'many')) t(n, word) LEFT JOIN a ON k = n
+SELECT n, count(id) FROM generate_series(0, 20) t(n) LEFT JOIN a ON k = n GROUP BY n
+WITH RECURSIVE r AS (SELECT id FROM a WHERE id = 1 UNION ALL SELECT a.id FROM a JOIN r ON a.id = r.id * 2) SELECT * FROM r
+SELECT count(*) FROM a WHERE v / 100.0 BETWEEN 0.06 - 0.01 AND 0.06 + 0.01
+SELECT * FROM e

@@ -1,0 +1,67 @@
+"""Queries of shapes that are easy to split wrongly give DuckDB's rows, with each way of joining."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import grid
+from benchmarks.data.tpch import same
+from grid.data.sql import plan, planner, query, tasks
+
+SHAPES = Path(__file__).with_name("shapes.sql").read_text().splitlines()
+ROWS = """SELECT i id, nullif(i * 7 % 11 + {shift}, 6) k, i * 5 % 9 v, 's' || nullif(i % 4, 3) s, DATE '2024-01-01' + i::int AS day
+FROM range({count}) t(i) ORDER BY i * 37 % 101, i"""
+
+
+@pytest.fixture(scope="module")
+def data(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Any, dict[str, Path]]]:
+    """A large table, a small and an empty one, with nulls and keys that the others lack."""
+    import duckdb
+    import pyarrow as pa
+    import pyarrow.parquet as pq
+
+    paths = {name: tmp_path_factory.mktemp("shapes") / f"{name}.parquet" for name in "abe"}
+    with duckdb.connect() as duck:
+        for name, count, shift in (("a", 120, 0), ("b", 24, 4), ("e", 0, 0)):
+            duck.sql(f"CREATE TABLE {name} AS {ROWS.format(count=count, shift=shift)}")
+            pq.write_table(pa.table(duck.table(name)), paths[name], row_group_size=1 + count // 6)
+        yield duck, paths
+
+
+@pytest.mark.parametrize("text", SHAPES)
+@pytest.mark.parametrize("joins", ["broadcast", *(pytest.param(way, marks=pytest.mark.long) for way in ("shuffled", "frugal"))])
+def test_rows_are_those_of_duckdb(here: Path, data: Any, monkeypatch: pytest.MonkeyPatch, capsys: Any, joins: str, text: str) -> None:
+    duck, paths = data
+    if joins == "shuffled":
+        monkeypatch.setattr(planner, "BROADCAST_BYTES_MAX", 0)
+    if joins == "frugal":
+        monkeypatch.setenv("GRID_SQL_PARTITIONS", "1")
+    ours, theirs = list(query._run(text, query._tables(text, paths), joins == "frugal")), duck.sql(text).fetchall()
+    if not re.search(r"ORDER BY [^)]*$", text):
+        ours, theirs = sorted(ours, key=repr), sorted(theirs, key=repr)
+    assert same(ours, theirs), (ours, theirs)
+    assert capsys.readouterr().err == ""
+
+
+def test_subquery_with_several_rows_is_no_value(here: Path, data: Any) -> None:
+    with pytest.raises(grid.SqlError, match="more than one row"):
+        grid.sql("SELECT id FROM a WHERE v = (SELECT v FROM b)", **data[1])
+
+
+def test_unknown_operator_runs_unsplit(here: Path, data: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    text = "SELECT count(DISTINCT v) FROM a"
+    assert query.explain(text, **data[1]).startswith("Stage 1: scan, up to 4 tasks")
+    monkeypatch.delitem(plan._INPUTS, plan.Kind.AGGREGATE)
+    assert query.explain(text, **data[1]).startswith("One task runs this query: AggregateExec can't be split")
+    assert list(grid.sql(text, **data[1])) == [(9,)]
+
+
+def test_stage_that_datafusion_refuses_runs_unsplit(here: Path, data: Any, monkeypatch: pytest.MonkeyPatch, capsys: Any) -> None:
+    monkeypatch.setattr(tasks, "_with_paths", lambda root, folder: b"")
+    assert list(grid.sql("SELECT count(DISTINCT v) FROM a", **data[1])) == [(9,)]
+    assert "one task runs the query" in capsys.readouterr().err
