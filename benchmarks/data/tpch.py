@@ -134,6 +134,8 @@ def main(arguments: list[str]) -> None:
     print(f"TPC-H, scale {options.scale:g}, {CORES} cores, seconds\n{'':10}" + "".join(f"{name:>12}" for name in seconds))
     for title, figures in lines.items():
         print(f"{title:10}" + "".join(f"{figure:12.2f}" for figure in figures))
-    if wrong := [f"{name} q{number}" for name in rows for number in QUERIES if not same(rows[name][number], rows["duckdb"][number])]:
+    if wrong := [
+        f"{name} q{number}" for name in rows for number in QUERIES if not same(rows[name][number], rows["duckdb"][number])
+    ]:
         raise SystemExit(f"other rows than DuckDB's: {', '.join(wrong)}")
     print("All answers equal DuckDB's.")

@@ -132,7 +132,11 @@ class Queries:
             where(self.part, "p_type", "ECONOMY ANODIZED STEEL"),
             (self.lineitem, "p_partkey", "l_partkey"),
             (during(self.orders, "o_orderdate", "1995", "1997"), "l_orderkey", "o_orderkey"),
-            (join(self.customer, (self.nations("AMERICA"), "c_nationkey", "n_nationkey"))[["c_custkey"]], "o_custkey", "c_custkey"),
+            (
+                join(self.customer, (self.nations("AMERICA"), "c_nationkey", "n_nationkey"))[["c_custkey"]],
+                "o_custkey",
+                "c_custkey",
+            ),
             (self.suppliers(self.nation), "l_suppkey", "s_suppkey"),
         ).pipe(priced)
         lines = lines.assign(year=lines.o_orderdate.dt.year, brazil=lines.value.where(lines.n_name == "BRAZIL", 0))
@@ -181,7 +185,9 @@ class Queries:
 
     def q15(self) -> Any:
         sums = total(priced(during(self.lineitem, "l_shipdate", "1996", "1996-04")), "l_suppkey")
-        named = ordered(join(self.supplier, (sums, "s_suppkey", "l_suppkey")), "s_suppkey", "s_suppkey s_name s_address s_phone value")
+        named = ordered(
+            join(self.supplier, (sums, "s_suppkey", "l_suppkey")), "s_suppkey", "s_suppkey s_name s_address s_phone value"
+        )
         return named[named.value == named.value.max()]
 
     def q16(self) -> Any:
@@ -199,8 +205,12 @@ class Queries:
 
     def q18(self) -> Any:
         sums = total(self.lineitem, "l_orderkey", "l_quantity")
-        large = join(sums[sums.l_quantity > 300], (self.orders, "l_orderkey", "o_orderkey"), (self.customer, "o_custkey", "c_custkey"))
-        return ordered(large, "-o_totalprice o_orderdate", "c_name c_custkey o_orderkey o_orderdate o_totalprice l_quantity")[:100]
+        large = join(
+            sums[sums.l_quantity > 300], (self.orders, "l_orderkey", "o_orderkey"), (self.customer, "o_custkey", "c_custkey")
+        )
+        return ordered(large, "-o_totalprice o_orderdate", "c_name c_custkey o_orderkey o_orderdate o_totalprice l_quantity")[
+            :100
+        ]
 
     def q19(self) -> Any:
         lines = where(where(self.lineitem, "l_shipmode", "AIR", "AIR REG"), "l_shipinstruct", "DELIVER IN PERSON")

@@ -8,6 +8,7 @@ otherwise in `Node.collects` and `Node.is_separable`.
 from __future__ import annotations
 
 import enum
+import re
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 from typing import Any, NamedTuple
@@ -60,6 +61,7 @@ _INPUTS: dict[Kind, tuple[int, ...]] = {
 INNER, LEFT, RIGHT, FULL, LEFT_SEMI, LEFT_ANTI, RIGHT_SEMI, RIGHT_ANTI, LEFT_MARK, RIGHT_MARK = range(10)
 JOIN_KEYS, JOIN_TYPE, JOIN_IS_PARTITIONED, JOIN_NULL_EQUALITY, JOIN_IS_NULL_AWARE = 3, 4, 6, 7, 10
 LOOP_JOIN_TYPE = 3
+WINDOW_FUNCTIONS, FUNCTION_ORDER, FUNCTION_NAME, FUNCTION_KIND, KEY_ASCENDS = 2, 6, 8, 10, 2
 PARTITIONING, HASH, HASH_KEYS, HASH_COUNT = 5, 2, 1, 2
 SCAN_CONFIG, CONFIG_GROUPS, CONFIG_SCHEMA, CONFIG_STATISTICS, CONFIG_CONSTRAINTS, GROUP_FILES = 1, 1, 2, 6, 11, 1
 VALUES_SCHEMA, STATISTICS_COLUMNS = 2, 3
@@ -168,6 +170,8 @@ def decode(data: bytes, plan: Any, source_of: Callable[[str], Any]) -> Node:
     if number not in _INPUTS:
         raise Unsplittable(f"{text.partition(':')[0]} can't be split")
     kind = Kind(number)
+    if kind == Kind.WINDOW:
+        _check_window(body)
     if kind in SCANS:
         config = get(body, SCAN_CONFIG)
         groups = tuple(
@@ -181,6 +185,17 @@ def decode(data: bytes, plan: Any, source_of: Callable[[str], Any]) -> Node:
         return Node(kind, settings, (), plan.partition_count, text, groups)
     inputs = tuple(decode(*pair, source_of) for pair in zip(every(body, *_INPUTS[kind]), plan.children(), strict=True))
     return Node(kind, without(body, *_INPUTS[kind]), inputs, plan.partition_count, text)
+
+
+def _check_window(body: bytes) -> None:
+    """Raise Unsplittable for what a window function loses in its bytes, though it looks the same afterwards."""
+    for function in every(body, WINDOW_FUNCTIONS):
+        name = get(function, FUNCTION_NAME).decode()
+        if lost := re.search(r" (FILTER|IGNORE NULLS) ", name):
+            raise Unsplittable(f"a window function with {lost[1]} can't be sent")
+        used = ["ASC" if get(key, KEY_ASCENDS) else "DESC" for key in every(function, FUNCTION_ORDER)]
+        if get(function, FUNCTION_KIND, b"") in (b"lag", b"lead", b"nth_value") and used != re.findall(r"(ASC|DESC) NULLS", name):
+            raise Unsplittable("a window function that runs backwards can't be sent")
 
 
 def encode(node: Node, path_of: Callable[[Split], str]) -> bytes:

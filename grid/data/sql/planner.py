@@ -26,6 +26,8 @@ from grid.data.sql.table import Table, plain
 
 PARTITION_BYTES = 1 << 30
 """Of all columns of a query's tables, in memory: a task that is lost took seconds at most."""
+SPLIT_BYTES_MIN = 1 << 20
+"""A smaller file is read by one task."""
 PARTITIONS_MAX = 512
 """A shuffle has the square of this many pieces, and the script holds their names."""
 FRUGAL_FACTOR = 4
@@ -78,9 +80,11 @@ def _sizes(size: int, partitions: int, frugal: bool) -> dict[str, object]:
     pool, slots = session.pool_bytes(), partitions or grid.slots()
     rounds = 1 if partitions else max(1, math.ceil(size / min(pool, PARTITION_BYTES) / slots))
     broadcast = 0 if frugal else min(BROADCAST_BYTES_MAX, pool // 16)
+    is_forced = partitions and size < SPLIT_BYTES_MIN  # DataFusion splits no file that has fewer rows than a batch
     return {
+        **({"execution.batch_size": 16} if is_forced else {}),
         "execution.target_partitions": min(PARTITIONS_MAX, slots * rounds * (FRUGAL_FACTOR if frugal else 1)),
-        "optimizer.repartition_file_min_size": 1 if partitions else 1 << 20,
+        "optimizer.repartition_file_min_size": 1 if partitions else SPLIT_BYTES_MIN,
         "optimizer.hash_join_single_partition_threshold": broadcast,
         "optimizer.hash_join_single_partition_threshold_rows": broadcast // ROW_BYTES,
     }
@@ -157,11 +161,18 @@ def _describe(context: Any, number: int, stage: Stage) -> str:
             yield f"{indent}Output of stage {node.inputs[0].stage + 1}"
             return
         yield indent + (node.text or text)
-        for pair in zip(node.inputs, loaded.children(), strict=True):
-            yield from lines(*pair, indent + "  ")
+        for below, its in zip(node.inputs, loaded.children(), strict=True):
+            is_wrapped = node.kind == Kind.UNION and _has_more_projections(below, its)  # to make its columns nullable
+            yield from lines(below, its.children()[0] if is_wrapped else its, indent + "  ")
 
     head = f"Stage {number + 1}: {stage.name}, {'1 task' if stage.tasks_max == 1 else f'up to {stage.tasks_max} tasks'}"
     return "\n".join([head, *lines(stage.root, _load(context, stage.root), "  ")])
+
+
+def _has_more_projections(node: Node, loaded: Any) -> bool:
+    if not loaded.display().startswith("ProjectionExec"):
+        return False
+    return node.kind != Kind.PROJECTION or _has_more_projections(node.inputs[0], loaded.children()[0])
 
 
 def _tidied(text: str, tables: list[str]) -> str:

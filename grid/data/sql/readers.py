@@ -26,6 +26,8 @@ BLOCK_BYTES = 2 << 20
 TRIED_ROWS = 16
 """A type is tried on these first: a cast that fails is slow."""
 DELIMITERS = ",\t;|"
+NO_MEMBER = "(empty)"
+"""Parquet can't hold an object without members."""
 _NO_NUMBER = r"^[-+]?0[0-9xX]"
 _NO_FLOAT = _NO_NUMBER + r"|^[-+]?[0-9]{19,}$"
 
@@ -176,19 +178,22 @@ def widest(schemas: Sequence[Any]) -> Any:
     kinds: dict[str, Any] = {}
     for schema in schemas:
         for each in schema:
-            kinds[each.name] = _wider(kinds.get(each.name, each.type), each.type)
+            kinds[each.name] = _wider(kinds.get(each.name, pa.null()), each.type)
     return pa.schema(kinds)
 
 
 def _wider(one: Any, other: Any) -> Any:
     import pyarrow as pa
 
-    if one == other:
-        return one
+    if pa.types.is_null(one):
+        one = other
     if pa.types.is_struct(one) and pa.types.is_struct(other):
-        return pa.struct(widest([one, other]))
+        members = [member for member in widest([one, other]) if member.name != NO_MEMBER]
+        return pa.struct(members or {NO_MEMBER: pa.null()})
     if pa.types.is_list(one) and pa.types.is_list(other):
         return pa.list_(_wider(one.value_type, other.value_type))
+    if one == other:
+        return one
     if {one, other} == {pa.date32(), pa.timestamp("us")}:
         return pa.timestamp("us")
     try:

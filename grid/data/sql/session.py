@@ -13,13 +13,14 @@ from typing import Any
 
 import grid
 from grid.api.errors import GridError
-from grid.data.sql import errors, text
+from grid.data.sql import errors, rewrites, text
 from grid.data.sql.errors import SqlError
 from grid.data.sql.table import NULL_PARTITION, Table, merged
 
 SETTINGS = {
     "sql_parser.enable_ident_normalization": False,  # see `text.prepared`
     "sql_parser.default_null_ordering": "nulls_last",
+    "sql_parser.enable_subquery_sort_elimination": False,
     "sql_parser.recursion_limit": 200,
     "sql_parser.map_string_types_to_utf8view": False,  # a few views would take their whole buffers into a shuffle
     "execution.parquet.schema_force_view_types": False,
@@ -99,7 +100,10 @@ def frame_of(session: Any, query: str, tables: Mapping[str, Table]) -> Any:
 
     columns = [name for table in tables for name in _names(session.table(text.quoted(table)).schema())]
     options = SQLOptions().with_allow_ddl(False).with_allow_dml(False).with_allow_statements(False)
-    return session.sql(text.prepared(query, [*columns, *tables]), options)
+    prepared = text.prepared(query, [*columns, *tables])
+    frame = session.sql(prepared, options)
+    corrected = rewrites.corrected(prepared, frame)
+    return frame if corrected == prepared else session.sql(corrected, options)
 
 
 def _names(fields: Any) -> Iterator[str]:

@@ -66,3 +66,22 @@ SELECT n, count(id) FROM generate_series(0, 20) t(n) LEFT JOIN a ON k = n GROUP 
 WITH RECURSIVE r AS (SELECT id FROM a WHERE id = 1 UNION ALL SELECT a.id FROM a JOIN r ON a.id = r.id * 2) SELECT * FROM r
 SELECT count(*) FROM a WHERE v / 100.0 BETWEEN 0.06 - 0.01 AND 0.06 + 0.01
 SELECT * FROM e
+SELECT * FROM (SELECT k, id FROM b) x LEFT JOIN (SELECT k, v FROM a) y USING (k)
+SELECT k FROM b LEFT JOIN a USING (k)
+SELECT k FROM a RIGHT JOIN b USING (k)
+SELECT id, lag(v, 2, -1) OVER (ORDER BY id DESC NULLS FIRST) x, lead(v) OVER (ORDER BY id) y FROM a
+SELECT id, nth_value(v, 2) OVER (ORDER BY id DESC NULLS FIRST) x, nth_value(v, 2) OVER (ORDER BY id) y FROM a
+SELECT id, first_value(v) OVER (ORDER BY id DESC NULLS FIRST) x, sum(v) OVER (ORDER BY id) y, last_value(v) OVER (ORDER BY id) z FROM a
+SELECT id, lag(v, 2, -1) OVER w, ntile(3) OVER w, nth_value(v, 3) OVER w, count(DISTINCT v) OVER w FROM a WINDOW w AS (PARTITION BY s ORDER BY id)
+SELECT id, count(DISTINCT v) OVER (PARTITION BY k) FROM a
+SELECT k, array_agg(id ORDER BY id DESC NULLS FIRST), array_agg(v ORDER BY id) FROM a GROUP BY k
+SELECT k, string_agg(s, '' ORDER BY id DESC NULLS FIRST), array_agg(v ORDER BY id) FROM a GROUP BY k
+SELECT array_agg(id ORDER BY id DESC NULLS FIRST) FROM (SELECT * FROM a ORDER BY id LIMIT 9)
+SELECT id, s ILIKE 'S1', s ~ 's[12]', try_cast(s AS int), k NOT IN (1, 2, 3, NULL), v << 2, -v, extract(dow FROM day), s || k FROM a
+SELECT id FROM a WHERE 99 NOT IN (SELECT k FROM b)
+SELECT sum(v) OVER (ORDER BY id), count(*) OVER () FROM a WHERE id + v < 0
+SELECT id FROM (SELECT id FROM a ORDER BY v, id) LIMIT 5
+SELECT k, id, v FROM (SELECT * FROM (SELECT k, id FROM b) y LEFT JOIN (SELECT k, v FROM a) x USING (k))
+SELECT * FROM (SELECT k, id FROM b) x NATURAL FULL JOIN (SELECT k, v FROM a) y ORDER BY k, id, v
+SELECT * FROM (SELECT k, id FROM b) x LEFT JOIN (SELECT k, v FROM a) y USING (k) ORDER BY x.k, id, v
+SELECT b.k, count(a.id) FROM b LEFT JOIN a USING (k) GROUP BY b.k

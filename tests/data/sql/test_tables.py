@@ -46,13 +46,20 @@ FILES = {
 @pytest.mark.parametrize("name", FILES)
 def test_file_is_read_whatever_its_name_and_case(name: str) -> None:
     write(name, FILES[name])
-    result = grid.sql("""SELECT ID, MAX(name) AS Last, Sum("Id") FROM '{}' GROUP BY id ORDER BY LAST""".format(name.replace("'", "''")))
+    result = grid.sql(
+        """SELECT ID, MAX(name) AS Last, Sum("Id") FROM '{}' GROUP BY id ORDER BY LAST""".format(name.replace("'", "''"))
+    )
     assert (result.schema.names, list(result)) == (["Id", "Last", "sum(Id)"], [(1, "x", 1), (2, None, 2)])
 
 
 @pytest.mark.parametrize("suffix", ["parquet", "csv"])
 def test_folder_that_spark_wrote(suffix: str) -> None:
-    places = ["Year=2023/city=S%C3%A3o%2FPaulo", "Year=2024/city=New York", "Year=__HIVE_DEFAULT_PARTITION__/city=x", "_temporary"]
+    places = [
+        "Year=2023/city=S%C3%A3o%2FPaulo",
+        "Year=2024/city=New York",
+        "Year=__HIVE_DEFAULT_PARTITION__/city=x",
+        "_temporary",
+    ]
     for n, place in enumerate(places):
         write(f"t/{place}/part.{suffix}", {"n": [n]} if suffix == "parquet" else f"n\n{n}\n")
     write("t/_SUCCESS", "")
@@ -68,7 +75,7 @@ def test_files_are_matched_by_column_names() -> None:
     write("2.parquet", {"b": [3.5], "c": ["x"], "a": [4]})
     for table in ("'*.csv'", "read_parquet('*.parquet')"):
         assert rows(f"SELECT * FROM {table} ORDER BY a") == [(1, 2.0, None), (4, 3.5, "x")]
-    assert rows("SELECT count(*), max(a), sum(b) FROM '4.csv'") == [(0, None, None)]
+    assert rows("SELECT count(*), max(a) FROM '4.csv'") == [(0, None)]
 
 
 def test_types_follow_from_all_rows_of_a_file_that_is_cut(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,0 +1,112 @@
+"""SQL with real processes: the command, TPC-H while peers die, and queries larger than their tasks' memory."""
+
+from __future__ import annotations
+
+import pickle
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from benchmarks.data import tpch
+from tests.e2e import survival
+from tests.e2e.gates import GATE
+from tests.e2e.grids import Grid, runs, until
+from tests.examples.harness import INSTALL_S, ThreePeers
+
+pytestmark = [pytest.mark.real, pytest.mark.long]
+FULL = pytest.mark.full
+
+TPCH = """
+import pickle
+import grid
+from grid.data.sql import progress
+
+def pausing(results, title, total, counted=progress.counted):
+    if title.startswith("stage 4 ") and number in (5, 18):  # earlier stages have left files, this one's tasks are out
+        print("amid", number, flush=True)
+        gate(number)
+    return counted(results, title, total)
+
+progress.counted = pausing
+tables = {{table: grid.files(f"data/{{table}}") for table in {tables}}}
+clock = list(grid.sql("SELECT DISTINCT now()::text FROM nation", **tables))
+print(clock)
+answers = {{}}
+for number, query in {queries}.items():
+    answers[number] = list(grid.sql(query, **tables))
+print(clock)
+grid.output("answers").write_bytes(pickle.dumps(answers))
+"""
+
+
+@pytest.fixture(scope="module")
+def three_peers(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ThreePeers]:
+    with Grid(tmp_path_factory.mktemp("sql")) as grid:
+        yield ThreePeers(grid)
+
+
+def test_command_on_a_grid(three_peers: ThreePeers) -> None:
+    peer = three_peers.whole()[0]
+    for year in (2023, 2024):
+        (peer.folder / f"my sales/year={year}").mkdir(parents=True)
+        (peer.folder / f"my sales/year={year}/a.csv").write_text(f"Item,Price\n1,{year - 2000}\n1,2\n")
+    (peer.folder / "items.json").write_text('{"id": 1, "name": "tea"}\n')
+    query = "SELECT year, name, sum(price) FROM 'my sales' JOIN items ON id = item GROUP BY ALL ORDER BY 1"
+    runs(
+        peer("sql", query, "--table", "items=items.json", within_s=INSTALL_S), "year,name,sum(Price)\n2023,tea,25\n2024,tea,26\n"
+    )
+
+
+def test_command_without_a_grid(tmp_path: Path) -> None:
+    with Grid(tmp_path) as grid:
+        machine = grid.home()
+        runs(machine("sql", "-", "-o", "n.json", stdin="SELECT 1 AS n;", within_s=INSTALL_S), "")
+        failed = machine("sql", "SELECT m FROM 'n.json'", "-o", "n.json")
+        assert (failed.status, failed.error) == (1, "error: no column is named m. There are: n")
+        assert (machine.folder / "n.json").read_text() == '{"n":1}\n'
+
+
+@pytest.mark.parametrize(
+    ("scale", "deaths"), [(0.01, True), pytest.param(1, False, marks=FULL), pytest.param(1, True, marks=FULL)]
+)
+def test_tpch_gives_the_rows_of_duckdb(three_peers: ThreePeers, tmp_path: Path, scale: float, deaths: bool) -> None:
+    peers = three_peers.whole()
+    tpch.generate(tmp_path / "data", scale)
+    peers[0].folder = tmp_path
+    script = GATE + TPCH.format(tables=tpch.TABLES, queries=tpch.QUERIES)
+    job = survival.submit(peers[0], peers, script, "--file", "data", "--alone-after", "1s")
+    for number in (5, 18) if deaths else ():
+        until(lambda number=number: f"amid {number}" in job.stdout() or job.over, "a query is under way", INSTALL_S)
+        assert not job.over, job.output()
+        leader = job.leader()
+        job.kill(leader if number == 18 else next(peer for peer in peers if peer is not leader))
+        job.gate.open(number)
+    job.gate.open()
+    run = three_peers.result(job)
+    answers, expected = pickle.loads((run.folder / "answers").read_bytes()), tpch.on_duckdb(tmp_path / "data")
+    assert [number for number in tpch.QUERIES if not tpch.same(answers[number], expected(number))] == []
+    assert run.out.splitlines()[0] == run.out.splitlines()[-1]  # the next leader got the same plan, with the same time in it
+    assert "one task runs" not in run.err
+
+
+@FULL
+@pytest.mark.parametrize(
+    "query",
+    [
+        "SELECT max(a.l_comment || b.l_comment) FROM t a JOIN t b USING (l_orderkey, l_linenumber)",
+        "SELECT max(c) FROM (SELECT lag(l_comment) OVER (PARTITION BY l_linestatus ORDER BY l_comment) c FROM t)",
+        "SELECT * FROM t ORDER BY l_comment, l_orderkey, l_linenumber OFFSET 6001210",
+        "SELECT count(DISTINCT l_comment) FROM t",
+    ],
+    ids=["join", "window", "sort", "group"],
+)
+def test_table_of_a_gigabyte_in_tasks_of_400_megabytes(tmp_path: Path, query: str) -> None:
+    import duckdb
+
+    tpch.generate(tmp_path, 1, parts=1)
+    with Grid(tmp_path) as grid, duckdb.connect() as duck:
+        options = "--table", f"t={tmp_path}/lineitem", "--memory", "400M", "-o", f"{tmp_path}/rows.parquet"
+        runs(grid.home()("sql", query, *options, within_s=INSTALL_S), "")
+        duck.read_parquet(f"{tmp_path}/lineitem/*.parquet").create_view("t")
+        assert duck.read_parquet(f"{tmp_path}/rows.parquet").fetchall() == duck.sql(query).fetchall()
