@@ -48,10 +48,16 @@ def same(ours: Rows, theirs: Rows) -> bool:
 
 
 def on_grid(folder: Path) -> Engine:
-    """The embedded grid."""
+    """The embedded grid, as `python job.py` has it. Up to a gigabyte of Parquet, the threads of one task run a query."""
     import grid
 
     return lambda number: list(grid.sql(QUERIES[number], **{table: folder / table for table in TABLES}))
+
+
+def in_stages(folder: Path) -> Engine:
+    """The embedded grid, with each query cut into stages that exchange files, as on several machines."""
+    os.environ.update(GRID_SQL_PARTITIONS=str(CORES), TOKIO_WORKER_THREADS="1")
+    return on_grid(folder)
 
 
 def on_datafusion(folder: Path) -> Engine:
@@ -95,7 +101,14 @@ def on_dask(folder: Path) -> Engine:
     return Queries(folder, TABLES).rows
 
 
-ENGINES = {"duckdb": on_duckdb, "datafusion": on_datafusion, "grid": on_grid, "dask": on_dask, "spark": on_spark}
+ENGINES = {
+    "duckdb": on_duckdb,
+    "datafusion": on_datafusion,
+    "grid": on_grid,
+    "stages": in_stages,
+    "dask": on_dask,
+    "spark": on_spark,
+}
 
 
 def measure(name: str, folder: str, rounds: int, into: str) -> None:
@@ -121,7 +134,7 @@ def main(arguments: list[str]) -> None:
     with tempfile.TemporaryDirectory() as folder:
         generate(Path(folder), options.scale)
         for name in dict.fromkeys(["duckdb", *options.engines]):
-            if importlib.util.find_spec("pyspark" if name == "spark" else name) is None:
+            if importlib.util.find_spec({"spark": "pyspark", "stages": "grid"}.get(name, name)) is None:
                 print(f"{name} is not installed: uv sync --extra bench")
                 continue
             call = f"from {__name__} import measure; measure{(name, folder, options.rounds, f'{folder}/found')}"
@@ -129,8 +142,7 @@ def main(arguments: list[str]) -> None:
             seconds[name], rows[name] = pickle.loads(Path(folder, "found").read_bytes())
     totals = {name: sum(times.values()) for name, times in seconds.items()}
     lines = {f"q{number}": [times[number] for times in seconds.values()] for number in QUERIES} | {"total": [*totals.values()]}
-    if "grid" in totals:
-        lines["grid / it"] = [totals["grid"] / total for total in totals.values()]
+    lines |= {f"{name}/it": [totals[name] / total for total in totals.values()] for name in ("grid", "stages") if name in totals}
     print(f"TPC-H, scale {options.scale:g}, {CORES} cores, seconds\n{'':10}" + "".join(f"{name:>12}" for name in seconds))
     for title, figures in lines.items():
         print(f"{title:10}" + "".join(f"{figure:12.2f}" for figure in figures))

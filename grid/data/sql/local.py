@@ -17,7 +17,7 @@ from typing import Any
 import grid
 from grid.api.extents import is_at_hand
 from grid.data.sql.errors import SqlError
-from grid.data.sql.session import tune_libraries
+from grid.data.sql.resources import prepare_worker
 
 WHOLE_BYTES_MAX = 4 << 20
 """A smaller file is fetched whole, and stays here for later queries."""
@@ -28,7 +28,7 @@ GAP_BYTES_MAX = 64 << 10
 @contextlib.contextmanager
 def scratch() -> Iterator[Path]:
     """Begin a task: yield an empty folder on the peer's disk, and remove it afterwards."""
-    tune_libraries()
+    prepare_worker()
     folder = grid.scratch().parent
     try:
         yield folder

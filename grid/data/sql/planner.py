@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any
 
 import grid
-from grid.data.sql import local, plan, session
+from grid.data.sql import local, plan, resources, session
 from grid.data.sql.plan import Kind, Node, Unsplittable
 from grid.data.sql.protobuf import field, get
 from grid.data.sql.stages import Cutter, Stage
@@ -63,7 +63,7 @@ def plan_query(query: str, tables: Mapping[str, Table], partitions: int, frugal:
         frame = session.frame_of(context, query, tables)
         _set(context, {"optimizer.enable_physical_uncorrelated_scalar_subquery": True})
         whole = functools.cache(lambda: session.frame_of(context, query, tables).execution_plan())
-        schema = _result_schema(frame.schema(), tables)
+        schema = result_schema(frame.schema(), tables)
         try:
             if not paths:
                 raise Unsplittable("it reads no files")
@@ -77,7 +77,7 @@ def plan_query(query: str, tables: Mapping[str, Table], partitions: int, frugal:
 
 
 def _sizes(size: int, partitions: int, frugal: bool) -> dict[str, object]:
-    pool, slots = session.pool_bytes(), partitions or grid.slots()
+    pool, slots = resources.pool_bytes(), partitions or grid.slots()
     rounds = 1 if partitions else max(1, math.ceil(size / min(pool, PARTITION_BYTES) / slots))
     broadcast = 0 if frugal else min(BROADCAST_BYTES_MAX, pool // 16)
     is_forced = partitions and size < SPLIT_BYTES_MIN  # DataFusion splits no file that has fewer rows than a batch
@@ -95,7 +95,7 @@ def _set(context: Any, settings: Mapping[str, object]) -> None:
         context.sql(f"SET datafusion.{key} = {str(value).lower()}")
 
 
-def _result_schema(schema: Any, tables: Mapping[str, Table]) -> bytes:
+def result_schema(schema: Any, tables: Mapping[str, Table]) -> bytes:
     """Name columns `sum(price)`, not `sum(sales/*.csv.price)`, and a second `id` `id_1`."""
     import pyarrow as pa
 
@@ -136,7 +136,7 @@ def _reader(context: Any, root: Node, stage: int) -> Node:
     import pyarrow as pa
 
     schema = _schema(context, root)
-    numbered = pa.RecordBatch.from_pylist([], pa.schema((str(index), each.type) for index, each in enumerate(schema)))
+    numbered = pa.record_batch([pa.nulls(0, kind) for kind in schema.types], list(map(str, range(len(schema)))))
     values = get(context.create_dataframe([[numbered]]).execution_plan().to_bytes(), Kind.VALUES)
     return plan.stage_reader(stage, root.partitions, get(values, plan.VALUES_SCHEMA), schema.names)
 

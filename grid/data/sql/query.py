@@ -7,6 +7,7 @@ frugally; one whose stages fail for a reason that isn't in the data runs in one 
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import importlib.metadata
 import itertools
@@ -17,6 +18,7 @@ from dataclasses import replace
 from typing import Any
 
 import grid
+from grid.api.current import current, is_embedded
 from grid.data.sql import DATAFUSION, PARTITIONS_VARIABLE, REQUIREMENTS, errors, progress, tasks
 from grid.data.sql import text as words
 from grid.data.sql.errors import SqlError
@@ -27,6 +29,9 @@ from grid.data.sql.shuffle import Piece
 from grid.data.sql.stages import Stage
 from grid.data.sql.table import Table
 from grid.data.sql.tables import resolve
+
+THREADS_BYTES_MAX = 1 << 30
+"""Of Parquet. More is cut into stages on one machine, too: joins then hold one partition at a time."""
 
 
 def sql(text: str, /, **tables: Any) -> Result:
@@ -51,7 +56,9 @@ def sql(text: str, /, **tables: Any) -> Result:
 
 def explain(text: str, /, **tables: Any) -> str:
     """Return the stages in which `sql` would run the query, for people. Raises as `sql` does."""
-    return _plan(text, _tables(text, tables), explain=True).text
+    found = _tables(text, tables)
+    note = "\nWithout a grid or a memory limit, the threads of one task run all of this." * _suits_threads(found)
+    return _plan(text, found, explain=True).text + note
 
 
 def _tables(text: str, given: Mapping[str, Any]) -> dict[str, Table]:
@@ -104,6 +111,9 @@ def _plan(text: str, tables: Mapping[str, Table], frugal: bool = False, explain:
 
 def _run(text: str, tables: Mapping[str, Table], frugal: bool) -> Result:
     try:
+        if not frugal and _suits_threads(tables):
+            with contextlib.suppress(MemoryError, grid.WorkerDied):
+                return _run_whole(text, tables, frugal, grid.slots())
         plan = _plan(text, tables, frugal)
         if plan.stages:
             files = [file for table in tables.values() for file in table.files]
@@ -111,10 +121,22 @@ def _run(text: str, tables: Mapping[str, Table], frugal: bool) -> Result:
                 return Result(plan.schema, _run_stages(text, plan.stages, files, frugal))
             except Unsplittable as error:
                 print(f"grid: a stage failed, so one task runs the query: {str(error).splitlines()[0]}", file=sys.stderr)
-        (pieces,) = progress.counted(grid.map(tasks.whole_query, [text], [tables], [frugal]), "the whole query", 1)
+        return _run_whole(text, tables, frugal)
     except SqlError as error:
         raise SqlError(str(error)) from None  # the task's traceback says nothing about the query
-    return Result(plan.schema, pieces)
+
+
+def _suits_threads(tables: Mapping[str, Table]) -> bool:
+    """Whether the grid is this machine alone and the tables are small: then threads need no files to exchange rows."""
+    size = sum(file.size for table in tables.values() for file in table.files)
+    current()  # starts an embedded grid if there is no other
+    return not _partitions() and size <= THREADS_BYTES_MAX and is_embedded() and grid.slots() > 1
+
+
+def _run_whole(text: str, tables: Mapping[str, Table], frugal: bool, cores: int = 1) -> Result:
+    results = grid.options(cpus=cores).map(tasks.whole_query, [text], [tables], [frugal], [cores])
+    (result,) = progress.counted(results, "the whole query", 1)
+    return result
 
 
 def _run_stages(text: str, stages: list[Stage], files: Sequence[grid.File], frugal: bool) -> list[Piece]:

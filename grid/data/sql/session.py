@@ -3,18 +3,15 @@
 from __future__ import annotations
 
 import contextlib
-import os
-import resource
-import sys
 import urllib.parse
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-import grid
 from grid.api.errors import GridError
 from grid.data.sql import errors, rewrites, text
 from grid.data.sql.errors import SqlError
+from grid.data.sql.resources import pool_bytes
 from grid.data.sql.table import NULL_PARTITION, Table, merged
 
 SETTINGS = {
@@ -24,7 +21,6 @@ SETTINGS = {
     "sql_parser.recursion_limit": 200,
     "sql_parser.map_string_types_to_utf8view": False,  # a few views would take their whole buffers into a shuffle
     "execution.parquet.schema_force_view_types": False,
-    "execution.parquet.pushdown_filters": True,
     "execution.enable_file_stream_work_stealing": False,  # a partition would read the files of others
     "optimizer.enable_round_robin_repartition": False,
 }
@@ -37,42 +33,21 @@ SPLIT = {
 """Without these, a plan that is cut gives wrong rows."""
 FRUGAL = {"optimizer.prefer_hash_join": False, "execution.batch_size": 2048}
 """For a query that ran out of memory: a sort-merge join spills to disk, a hash join can't."""
-OVERHEAD_BYTES = 150 << 20
-"""What Python and the libraries take of a task's memory."""
-POOL_BYTES_MIN = 16 << 20
 ROOMY_BYTES = 512 << 20
 """With such a pool, large batches are affordable; they are faster."""
 
 
-def pool_bytes() -> int:
-    """Return how much memory this task's operators may hold before they spill."""
-    limit = resource.getrlimit(resource.RLIMIT_DATA)[0]
-    if limit == resource.RLIM_INFINITY:
-        limit = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") // len(os.sched_getaffinity(0))
-    return max(POOL_BYTES_MIN, (limit - OVERHEAD_BYTES) // 3)  # DataFusion counts neither batches under way nor waste
-
-
-def tune_libraries() -> None:
-    """Tell Arrow and DataFusion, before they are loaded, that they have one core and maybe little memory."""
-    if "datafusion" in sys.modules or grid.context().task is None:
-        return
-    variables = {"TOKIO_WORKER_THREADS": "1"}
-    if resource.getrlimit(resource.RLIMIT_DATA)[0] != resource.RLIM_INFINITY:  # it counts what is only reserved, too
-        variables |= {"MIMALLOC_ARENA_RESERVE": "32MiB", "ARROW_DEFAULT_MEMORY_POOL": "system"}
-    for name, value in variables.items():
-        if name not in os.environ:
-            os.putenv(name, value)
-
-
-def open_session(folder: Path, settings: Mapping[str, object] | None = None, frugal: bool = False) -> Any:
-    """Return a `SessionContext` that spills into `folder`."""
+def open_session(
+    folder: Path, settings: Mapping[str, object] | None = None, frugal: bool = False, sorts: int = 8, cores: int = 1
+) -> Any:
+    """Return a `SessionContext` that spills into `folder`. sorts: how many of them share its memory."""
     from datafusion import RuntimeEnvBuilder, SessionConfig, SessionContext
 
-    pool = pool_bytes()
+    pool = pool_bytes() * cores
     chosen = {
         "execution.target_partitions": 1,
         "execution.batch_size": 32768 if pool >= ROOMY_BYTES else 8192,
-        "execution.sort_spill_reservation_bytes": min(10 << 20, pool // 16),
+        "execution.sort_spill_reservation_bytes": pool // (3 * max(1, sorts)),  # to merge what it holds, before it spills
         **SETTINGS,
         **(FRUGAL if frugal else {}),
         **(settings or {}),

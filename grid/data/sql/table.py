@@ -28,7 +28,7 @@ class Table:
 
 def parts_of(file: File) -> tuple[str, ...]:
     """Return the names of a file's folders and its own, without fetching it."""
-    return (file.name,) if isinstance(file, StoredFile) else file.parts
+    return tuple((file.url or file.name).removeprefix("grid://").split("/")) if isinstance(file, StoredFile) else file.parts
 
 
 def hive_partitions(files: Sequence[File]) -> dict[str, list[Any]]:

@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import itertools
 import os
+import re
 from collections.abc import Mapping
 from pathlib import Path
 
 from grid.api.errors import GridError
-from grid.data.sql import errors, local, plan, session, shuffle
+from grid.data.sql import errors, local, plan, resources, session, shuffle
 from grid.data.sql.plan import Kind, Node, Split, Unsplittable
+from grid.data.sql.planner import result_schema
+from grid.data.sql.result import Result
 from grid.data.sql.shuffle import Piece
 from grid.data.sql.table import Table, plain
 
@@ -25,7 +28,8 @@ class StageTask:
     def __call__(self, root: Node) -> list[list[Piece]]:
         """Return the pieces of each partition. Raises SqlError, MemoryError, Unsplittable."""
         with local.scratch() as folder:
-            context = session.open_session(folder, frugal=self._frugal)
+            sorts = sum(node.partitions for node in root.walk() if node.kind == Kind.SORT)
+            context = session.open_session(folder, frugal=self._frugal, sorts=sorts)
             from datafusion import ExecutionPlan
 
             data = _with_paths(root, folder)
@@ -61,15 +65,21 @@ def _with_paths(root: Node, folder: Path) -> bytes:
     return plan.encode(here, lambda split: str(split.source))
 
 
-def whole_query(query: str, tables: Mapping[str, Table], frugal: bool) -> list[Piece]:
+def whole_query(query: str, tables: Mapping[str, Table], frugal: bool, cores: int = 1) -> Result:
     """Plan and run a query in this process. Raises SqlError, MemoryError."""
+    if cores > 1 and resources.limit_bytes():
+        raise MemoryError("a task's limit is meant for one core's share of the query")
     with local.scratch() as folder, session.explaining(query):
-        partitions = 2 if frugal else 1  # with one, DataFusion plans no sort-merge joins
-        context = session.open_session(folder, {"execution.target_partitions": partitions}, frugal)
+        partitions = 2 if frugal else cores  # with one, DataFusion plans no sort-merge joins
+        context = session.open_session(folder, {"execution.target_partitions": partitions}, frugal, 4 * cores, cores)
         import pyarrow as pa
 
         session.register(context, tables, [os.path.abspath(file) for table in tables.values() for file in table.files], folder)
         frame = session.frame_of(context, query, tables)
-        schema = pa.schema((each.name, plain(each.type)) for each in frame.schema())
-        batches = (pa.record_batch(batch.to_pyarrow().columns, schema=schema) for batch in frame.execute_stream())
-        return shuffle.write([batches], folder)[0]
+        physical, schema = frame.execution_plan(), pa.schema((each.name, plain(each.type)) for each in frame.schema())
+        if physical.partition_count > 1 and re.search("Join|Repartition", physical.display_indent()):
+            streams = [frame.execute_stream()]  # its partitions may wait for each other
+        else:  # rows stay in their files' order
+            streams = [context.execute(physical, partition) for partition in range(physical.partition_count)]
+        batches = (pa.record_batch(batch.to_pyarrow().columns, schema=schema) for batch in itertools.chain(*streams))
+        return Result(result_schema(frame.schema(), tables), shuffle.write([batches], folder)[0])

@@ -84,7 +84,7 @@ def test_tpch_gives_the_rows_of_duckdb(three_peers: ThreePeers, tmp_path: Path, 
         job.gate.open(number)
     job.gate.open()
     run = three_peers.result(job)
-    answers, expected = pickle.loads((run.folder / "answers").read_bytes()), tpch.on_duckdb(tmp_path / "data")
+    answers, expected = pickle.loads((run.folder / "output/answers").read_bytes()), tpch.on_duckdb(tmp_path / "data")
     assert [number for number in tpch.QUERIES if not tpch.same(answers[number], expected(number))] == []
     assert run.out.splitlines()[0] == run.out.splitlines()[-1]  # the next leader got the same plan, with the same time in it
     assert "one task runs" not in run.err

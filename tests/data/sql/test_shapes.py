@@ -14,8 +14,8 @@ from benchmarks.data.tpch import same
 from grid.data.sql import plan, planner, query, tasks
 
 SHAPES = Path(__file__).with_name("shapes.sql").read_text().splitlines()
-ROWS = """SELECT i id, nullif(i * 7 % 11 + {shift}, 6) k, i * 5 % 9 v, 's' || nullif(i % 4, 3) s, DATE '2024-01-01' + i::int AS day
-FROM range({count}) t(i) ORDER BY i * 37 % 101, i"""
+ROWS = """SELECT i id, nullif(i * 7 % 11 + {shift}, 6) k, i * 5 % 9 v, 's' || nullif(i % 4, 3) s,
+DATE '2024-01-01' + i::int AS day FROM range({count}) t(i) ORDER BY i * 37 % 101, i"""
 
 
 @pytest.fixture(scope="module")

@@ -154,5 +154,6 @@ def test_error_points_at_the_word(query: str, word: str, said: str) -> None:
 
 def test_only_strings_in_place_of_tables_are_paths() -> None:
     query = """SELECT extract(year FROM 'no'), 'no' -- FROM 'no'
-        FROM 'a' x, (SELECT 1, 'no' FROM "b.csv") JOIN ('c' JOIN t ON v IN ('no', 'no')) ON v IS DISTINCT FROM 'no', 'd' ORDER BY 1, 'no'"""
+        FROM 'a' x, (SELECT 1, 'no' FROM "b.csv") JOIN ('c' JOIN t ON v IN ('no', 'no'))
+        ON v IS DISTINCT FROM 'no', 'd' ORDER BY 1, 'no'"""
     assert text.paths(query) == ["a", "b.csv", "c", "d"]

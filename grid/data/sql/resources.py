@@ -1,0 +1,47 @@
+"""How much memory and how many threads DataFusion gets in a task."""
+
+from __future__ import annotations
+
+import os
+import resource
+import sys
+
+from grid.api.current import current
+
+OVERHEAD_BYTES = 150 << 20
+"""What Python and the libraries take of a task's memory."""
+POOL_BYTES_MIN = 16 << 20
+RESERVED_BYTES = 1 << 44
+"""Added to the kernel's limit, which counts address space: allocators and threads reserve several times
+what they use, and Rust aborts when it is refused. The peer still holds the worker to what it really uses."""
+
+
+def limit_bytes() -> int:
+    """Return this task's memory limit; 0 if it has none."""
+    limit = resource.getrlimit(resource.RLIMIT_DATA)[0]
+    return 0 if limit == resource.RLIM_INFINITY else limit % RESERVED_BYTES
+
+
+def pool_bytes() -> int:
+    """Return how much memory a core's operators may hold before they spill."""
+    limit = limit_bytes() or os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") // len(os.sched_getaffinity(0))
+    return max(POOL_BYTES_MIN, (limit - OVERHEAD_BYTES) // 3)  # DataFusion counts neither batches under way nor waste
+
+
+def prepare_worker() -> None:
+    """Set what Arrow and DataFusion read when they are loaded. The script's own process is left alone."""
+    session, limit = current(), limit_bytes()
+    if not session.worker:
+        return
+    if limit and resource.getrlimit(resource.RLIMIT_DATA)[1] == resource.RLIM_INFINITY:
+        resource.prlimit(0, resource.RLIMIT_DATA, (limit + RESERVED_BYTES, resource.RLIM_INFINITY))
+    if "datafusion" in sys.modules:
+        return
+    variables = {"MIMALLOC_PURGE_DELAY": "10" if limit else "2000"}  # ms until freed memory goes back; fresh pages are slow
+    if limit:
+        variables["MIMALLOC_ALLOW_THP"] = "0"
+    if limit or session.setup.logged:  # on an embedded grid, a task may have all cores
+        variables["TOKIO_WORKER_THREADS"] = "1"
+    for name, value in variables.items():
+        if name not in os.environ:
+            os.putenv(name, value)
