@@ -26,6 +26,7 @@ from cli.console import console, is_terminal
 from cli.errors import DETACHED, FAILED, Failure, UsageError, status_of_outcome
 from cli.interrupts import termination_raises
 from cli.options import Debug
+from grid.api import fs
 from grid.api.client import Client, NoPeer
 from grid.api.errors import PackError
 from grid.data.sql import PARTITIONS_VARIABLE, REQUIREMENTS, errors, formats, text
@@ -114,7 +115,9 @@ def _format(form: Format | None, output: str | None) -> str:
         return form.value if form else "preview" if is_terminal(sys.stdout) else "csv"
     if os.path.isdir(output) or output.endswith("/"):
         raise UsageError(f"{output} is a folder", f"name a file: -o {os.path.join(output, 'result.parquet')}")
-    if "://" not in output:
+    if "://" in output and not fs.is_url(output):
+        raise UsageError(f"can't write to {output}", "name a file here or in grid://")
+    if not fs.is_url(output):
         Path(output).parent.mkdir(parents=True, exist_ok=True)
     return form.value if form else formats.of_path(output)
 
@@ -203,6 +206,10 @@ def _deliver(bodies: Iterable[bytes], output: str | None) -> None:
     if output is None:
         for body in bodies:
             console.raw(body)
+        return
+    if fs.is_url(output):
+        with fs.open(output, "wb") as file:
+            file.writelines(bodies)
         return
     if os.path.exists(output) and not os.path.isfile(output):  # a device or a pipe
         with open(output, "wb") as file:

@@ -42,7 +42,7 @@ def ordered(frame: Any, keys: str, columns: str = "") -> Any:
     """Compute and sort; a key that begins with "-" descends."""
     rows = (frame[columns.split()] if columns else frame).compute()
     rising = {key.lstrip("-"): key[0] != "-" for key in keys.split()}
-    return rows.round(7).sort_values([*rising], ascending=[*rising.values()])
+    return rows.round({"value": 7}).sort_values([*rising], ascending=[*rising.values()])
 
 
 class Queries:

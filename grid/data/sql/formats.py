@@ -5,6 +5,7 @@ Numbers keep all their digits. In CSV a null is nothing and an empty string is "
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import itertools
 import os
@@ -14,6 +15,9 @@ from pathlib import PurePath
 from typing import IO, Any
 
 import msgspec
+
+import grid
+from grid.api import fs
 
 SUFFIXES = {
     **dict.fromkeys((".parquet", ".parq", ".pq"), "parquet"),
@@ -44,13 +48,20 @@ def of_path(path: str | os.PathLike[str], default: str = "csv") -> str:
     return SUFFIXES.get((name.with_suffix("") if codec_of(name) else name).suffix.lower(), default)
 
 
-def created(path: str | os.PathLike[str]) -> Any:
-    """Return a new binary file that compresses if its name says so."""
+@contextlib.contextmanager
+def created(path: str | os.PathLike[str]) -> Iterator[Any]:
+    """Yield a new binary file, here or in `grid://`, that compresses if its name says so."""
     import lzma
 
     import pyarrow as pa
 
-    return lzma.open(path, "wb") if codec_of(path) == "xz" else pa.output_stream(os.fspath(path), codec_of(path))
+    name, codec = os.fspath(path), codec_of(path)
+    here = str(grid.scratch()) if fs.is_url(name) else name
+    with lzma.open(here, "wb") if codec == "xz" else pa.output_stream(here, codec) as out:
+        yield out
+    if here != name:
+        fs.put([(here, name)])
+        os.unlink(here)
 
 
 def write_parquet(reader: Any, out: Any, **options: Any) -> None:

@@ -100,6 +100,8 @@ class Node:
     """Of a scan: the files of each partition."""
     stage: int | None = None
     """Of a scan: the stage whose output it reads."""
+    first: int = 0
+    """The number that its first partition has in the whole plan."""
 
     @property
     def join_type(self) -> int:
@@ -150,7 +152,7 @@ class Node:
                 first += node.partitions
         if self.kind == Kind.UNION and len(inputs) == 1:
             return inputs[0]
-        return replace(self, inputs=tuple(inputs), partitions=hi - lo, groups=self.groups[lo:hi])
+        return replace(self, inputs=tuple(inputs), partitions=hi - lo, groups=self.groups[lo:hi], first=self.first + lo)
 
 
 def stage_reader(stage: int, partitions: int, schema: bytes, names: list[str]) -> Node:

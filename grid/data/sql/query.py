@@ -149,7 +149,8 @@ def _run_stages(text: str, stages: list[Stage], files: Sequence[grid.File], frug
     def groups(scan: Node) -> tuple[tuple[Split, ...], ...]:
         if scan.stage is None:
             return tuple(tuple(split._replace(source=files[split.source]) for split in group) for group in scan.groups)
-        return tuple(tuple(Split(piece.data, piece.size) for piece in pieces) for pieces in outputs[scan.stage])
+        partitions = outputs[scan.stage][scan.first : scan.first + scan.partitions]
+        return tuple(tuple(Split(piece.data, piece.size) for piece in pieces) for pieces in partitions)
 
     try:
         while waiting or running:

@@ -10,6 +10,7 @@ Rules this file keeps:
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from typing import TypeAlias
@@ -20,6 +21,8 @@ from grid.data.sql.protobuf import every, field, get
 
 TASK_BYTES_MIN = 256 << 10
 """Less input is computed faster than another task starts."""
+MERGED_MAX = 16
+"""Sorted partitions that one task merges: it holds a few batches of each."""
 
 Reader: TypeAlias = Callable[[Node, int], Node]
 """Given a stage's plan and number, returns a projection of a scan that reads its output."""
@@ -63,8 +66,12 @@ class Stage:
         if coalesce and not any(node.kind in JOINS for node in body.walk()):  # a join can make much of little
             spans = (split.span for node in body.walk() for group in node.groups for split in group)
             count = min(count, 1 + sum(end - start for start, end in spans) // TASK_BYTES_MIN)
-        shares = [body.restricted(body.partitions * at // count, body.partitions * (at + 1) // count) for at in range(count)]
+        shares = _shares(body, count)
         return [replace(self.root, inputs=(share,)) for share in shares] if self.shuffles else shares
+
+
+def _shares(node: Node, count: int) -> list[Node]:
+    return [node.restricted(node.partitions * at // count, node.partitions * (at + 1) // count) for at in range(count)]
 
 
 class Cutter:
@@ -87,6 +94,10 @@ class Cutter:
         if not node.collects or node.inputs[-1].partitions == 1:
             return node
         node = replace(node, inputs=(self._stored(node.inputs[0]), *node.inputs[1:]))
+        while node.kind == Kind.MERGE and (runs := node.inputs[0]).partitions > MERGED_MAX:
+            shares = _shares(runs, math.ceil(runs.partitions / MERGED_MAX))
+            merges = tuple(replace(node, inputs=(share,)) for share in shares)
+            node = replace(node, inputs=(self._end(Node(Kind.UNION, b"", merges, len(merges))),))
         if node.kind == Kind.HASH_JOIN and not node.is_separable and not get(node.settings, plan.JOIN_IS_NULL_AWARE):
             return self._partitioned(node)
         return node

@@ -11,7 +11,7 @@ import pytest
 
 import grid
 from benchmarks.data.tpch import same
-from grid.data.sql import plan, planner, query, tasks
+from grid.data.sql import plan, planner, query, stages, tasks
 
 SHAPES = Path(__file__).with_name("shapes.sql").read_text().splitlines()
 ROWS = """SELECT i id, nullif(i * 7 % 11 + {shift}, 6) k, i * 5 % 9 v, 's' || nullif(i % 4, 3) s,
@@ -33,14 +33,16 @@ def data(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Any, dict[s
         yield duck, paths
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("text", SHAPES)
-@pytest.mark.parametrize("joins", ["broadcast", *(pytest.param(way, marks=pytest.mark.long) for way in ("shuffled", "frugal"))])
+@pytest.mark.parametrize("joins", ["broadcast", "shuffled", pytest.param("frugal", marks=pytest.mark.full)])
 def test_rows_are_those_of_duckdb(
     here: Path, data: Any, monkeypatch: pytest.MonkeyPatch, capsys: Any, joins: str, text: str
 ) -> None:
     duck, paths = data
     if joins == "shuffled":
         monkeypatch.setattr(planner, "BROADCAST_BYTES_MAX", 0)
+        monkeypatch.setattr(stages, "MERGED_MAX", 2)
     if joins == "frugal":
         monkeypatch.setenv("GRID_SQL_PARTITIONS", "1")
     ours, theirs = list(query._run(text, query._tables(text, paths), joins == "frugal")), duck.sql(text).fetchall()

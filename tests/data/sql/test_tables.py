@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 
 import grid
+from cli.packing import implied
 from grid.data.sql import convert, local, readers, text
 
 pytestmark = pytest.mark.usefixtures("here")
@@ -157,3 +158,16 @@ def test_only_strings_in_place_of_tables_are_paths() -> None:
         FROM 'a' x, (SELECT 1, 'no' FROM "b.csv") JOIN ('c' JOIN t ON v IN ('no', 'no'))
         ON v IS DISTINCT FROM 'no', 'd' ORDER BY 1, 'no'"""
     assert text.paths(query) == ["a", "b.csv", "c", "d"]
+
+
+@pytest.mark.parametrize(
+    ("code", "packages"),
+    [
+        ("import grid as g\ng.sql(q).to_polars()", ["datafusion", "pyarrow", "polars"]),
+        ("from grid import map, sql", ["datafusion", "pyarrow"]),
+        ("import grid, duckdb\nduckdb.sql(q).to_pandas()", []),
+    ],
+)
+def test_script_that_uses_sql_gets_its_packages(code: str, packages: list[str]) -> None:
+    write("job.py", code)
+    assert [each.name for each in implied.requirements([Path("job.py")])] == packages
