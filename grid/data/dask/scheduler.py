@@ -9,6 +9,7 @@
 from __future__ import annotations
 
 import inspect
+import sys
 from collections.abc import Mapping
 from concurrent.futures import Future
 from typing import Any
@@ -21,6 +22,7 @@ from dask.sizeof import sizeof
 
 import grid
 from grid.data.dask.nodes import Numbers, anonymous, function_name
+from grid.data.dask.results import Results
 from grid.data.sharing import LARGE_BYTES, Parts, Sharing, Stored, each, is_collection, load
 
 AHEAD_TASKS_MAX = 16_384
@@ -49,11 +51,16 @@ def get(graph: Any, keys: Any, num_workers: int | None = None, **options: Any) -
     graph = convert_legacy_graph(dict(graph if isinstance(graph, Mapping) else graph.__dask_graph__()))
     run = _Run(graph, list(flatten([keys])), calls)
     limit = num_workers or config.get("num_workers", None) or AHEAD_TASKS_MAX
+    results = Results()
+    if config.get("cache", None) is None and "dask.cache" not in sys.modules:  # a cache keeps results for later graphs
+        options.setdefault("cache", results)
     try:
-        return _loaded(keys, get_async(run.submit, limit, graph, keys, **{**options, "chunksize": 1}))
+        found = _loaded(keys, get_async(run.submit, limit, graph, keys, **{**options, "chunksize": 1}))
     finally:
         for future in list(run.running):
             future.cancel()
+    results.close()
+    return found
 
 
 def _loaded(keys: Any, results: Any) -> Any:

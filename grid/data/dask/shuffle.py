@@ -21,8 +21,9 @@ import grid
 BLOB_BYTES_MIN = 4 << 20
 """Smaller shares of neighbouring readers lie in one blob, or there would be one for each pair of tasks."""
 
-Written = list[tuple[int, str, int]]
-"""One writer's blobs: the last reader, name and size of each. As Refs, all would be fetched for each reader."""
+
+class Written(list[tuple[int, str, int]]):
+    """One writer's blobs: the last reader, name and size of each. As Refs, all would be fetched for each reader."""
 
 
 class _Partd:
@@ -43,7 +44,7 @@ class _Partd:
         self._shares.clear()
 
     def store(self) -> Written:
-        written, blob, size = [], {}, 0
+        written, blob, size = Written(), {}, 0
         for reader in sorted(self._shares):
             blob[reader] = self._shares.pop(reader)
             size += sizeof(blob[reader])

@@ -1,0 +1,47 @@
+"""The results of one graph's nodes. A stored one frees its disk space when no key stands for it any more."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator
+from typing import Any
+
+import grid
+from grid.data.dask.shuffle import Written
+from grid.data.sharing import Parts, Stored
+
+
+class Results(dict[Any, Any]):
+    """Dask's loop sets each key once, and deletes it when all nodes that read it are done."""
+
+    def __init__(self) -> None:
+        self._keys: Counter[int] = Counter()  # by a Ref's identity: an alias has the same, an equal result another
+        self._shuffled: dict[int, Written] = {}
+
+    def __setitem__(self, key: Any, value: Any) -> None:
+        super().__setitem__(key, value)
+        self._keys.update(map(id, _refs(value)))
+        if type(value) is Written:
+            self._shuffled[id(value)] = value
+
+    def __delitem__(self, key: Any) -> None:
+        for ref in _refs(self.pop(key)):
+            self._keys[id(ref)] -= 1
+            if not self._keys[id(ref)]:
+                del self._keys[id(ref)]
+                grid.discard(ref)
+
+    def close(self) -> None:
+        """Free all that is left, once the script has loaded what it asked for."""
+        for key in list(self):
+            del self[key]
+        for written in self._shuffled.values():
+            grid.discard(*(grid.Ref(name, size) for _, name, size in written))
+
+
+def _refs(value: Any) -> Iterator[grid.Ref[Any]]:
+    if type(value) is Stored:
+        yield value.ref
+    elif type(value) is Parts:
+        for item in value.items.values() if type(value.items) is dict else value.items:
+            yield from _refs(item)
