@@ -42,6 +42,8 @@ COMMANDS = {
     "submit": Command("cli.submit", "submit", JOBS, VERBATIM, OF_THE_SCRIPT),
     "run": Command("cli.run", "run", JOBS, VERBATIM),
     "sql": Command("cli.sql", "sql", JOBS),
+    "view": Command("cli.sql_views", "view", JOBS),
+    "secret": Command("cli.secrets", "secret", JOBS),
     "jobs": Command("cli.jobs", "jobs", JOBS),
     "show": Command("cli.jobs", "show", JOBS),
     "logs": Command("cli.outcome", "logs", JOBS),

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import contextlib
 import enum
-import glob
 import json
 import os
 import shutil
@@ -26,10 +25,11 @@ from cli.console import console, is_terminal
 from cli.errors import DETACHED, FAILED, Failure, UsageError, status_of_outcome
 from cli.interrupts import termination_raises
 from cli.options import Debug
+from cli.tables import Tables
 from grid.api import fs
 from grid.api.client import Client, NoPeer
 from grid.api.errors import PackError
-from grid.data.sql import PARTITIONS_VARIABLE, REQUIREMENTS, errors, formats, text
+from grid.data.sql import PARTITIONS_VARIABLE, formats, text
 from grid.peer.home import Home, parse_size
 
 SCRIPT = """# /// script
@@ -44,7 +44,8 @@ COPY_BYTES = 1 << 20
 NAME_CHARS = 40
 """Of the query, as its job's name."""
 QUERY = "A SELECT, such as \"SELECT count(*) FROM 'sales/*.parquet'\"; a .sql file; or - for stdin."
-TABLE = "Name a file, folder or pattern (Parquet, CSV, JSON; here or in grid://). Repeatable."
+TABLE = """Name a table: a file, folder or pattern (Parquet, CSV, JSON, Delta, Iceberg; here or in grid://), FILE.db/TABLE, \
+or postgresql://USER@HOST/DATABASE/TABLE. Repeatable."""
 FORMAT = "By default what -o's suffix says; else table on a terminal, csv elsewhere."
 
 
@@ -70,19 +71,25 @@ def sql(
     debug: Debug = False,
 ) -> None:
     """Run a SQL query over files: on the grid, or on this machine if it isn't on one."""
-    query, output = _text(query), None if output == "-" else output
+    query, output = query_text(query), None if output == "-" else output
     chosen = "explain" if explain else _format(form, output)
+    with termination_raises(), contextlib.ExitStack() as stack:
+        status = run(query, Tables(query, table or [], stack), chosen, output, memory, partitions)
+    raise typer.Exit(status)
+
+
+def run(
+    query: str, tables: Tables, chosen: str, output: str | None, memory: str | None = None, partitions: int | None = None
+) -> int:
+    """Run a query and deliver its result; return the exit status. chosen: a format, "preview" or "explain"."""
     suffix = Path(output).suffix if output and formats.codec_of(output) else ""
     result = f"result.{chosen}{suffix}"
-    files: list[str] = []
-    tables = {name: [_source(place, query, files) for place in places] for name, places in _tables(query, table or []).items()}
     env = {PARTITIONS_VARIABLE: str(partitions)} if partitions else {}
-    with termination_raises(), tempfile.TemporaryDirectory(prefix="grid-sql-") as folder:
+    with tempfile.TemporaryDirectory(prefix="grid-sql-") as folder:
         script = Path(folder, "query.py").resolve()
         limit = f"memory = {parse_size(memory)}" if memory else ""
-        script.write_text(
-            SCRIPT.format(requirements=json.dumps(REQUIREMENTS), memory=limit, arguments=(query, tables, chosen, result))
-        )
+        arguments = query, tables.texts, chosen, result
+        script.write_text(SCRIPT.format(requirements=json.dumps(tables.requirements), memory=limit, arguments=arguments))
         home = Home.open()
         try:
             client = Client.open(home.path)
@@ -92,12 +99,13 @@ def sql(
             status = _run_here(script, env, result, output)
         else:
             with client:
-                options = {"files": files, "env": env, "name": " ".join(query.split())[:NAME_CHARS]}
+                options = {"files": tables.files, "env": env, "name": " ".join(query.split())[:NAME_CHARS]}
                 status = _run_on_grid(home, client, script, options, result, output)
-    raise typer.Exit(status if status in (0, DETACHED) else FAILED)
+    return status if status in (0, DETACHED) else FAILED
 
 
-def _text(query: str) -> str:
+def query_text(query: str) -> str:
+    """Return the query that an argument is or names. Raises UsageError."""
     if query == "-":
         query = sys.stdin.read()
     elif query.endswith(".sql") and (os.path.exists(query) or " " not in query):
@@ -120,40 +128,6 @@ def _format(form: Format | None, output: str | None) -> str:
     if not fs.is_url(output):
         Path(output).parent.mkdir(parents=True, exist_ok=True)
     return form.value if form else formats.of_path(output)
-
-
-def _tables(query: str, given: list[str]) -> dict[str, list[str]]:
-    """Return the places of each table that the query uses."""
-    tables: dict[str, list[str]] = {}
-    for word in given:
-        name, _, place = word.partition("=")
-        if not name or not place:
-            raise UsageError(f"--table {word} doesn't give a name and a path", "write --table NAME=PATH")
-        tables.setdefault(name, []).append(place)
-    return {name: tables.get(name, [name]) for name in text.tables(query, tables)}
-
-
-def _source(place: str, query: str, files: list[str]) -> str:
-    """Return what the job calls a place; add to `files` what has to be sent along for it."""
-    from cli.packing.inputs import expand
-
-    if "://" in place:
-        return place
-    path = os.path.abspath(os.path.expanduser(place))
-    if not os.path.exists(path):
-        path = os.path.normpath(os.path.join(glob.escape(os.getcwd()), os.path.expanduser(place)))
-    notes: list[str] = []
-    try:
-        count = sum(1 for _ in expand(path, Path(), notes)) if place else 0
-    except PackError as error:
-        raise UsageError(error.message, error.hint) from None
-    for note in notes:
-        console.say(note, "yellow")
-    if not count:
-        console.say(f"error: {errors.at_word(f'no file matches {place!r}', query, place)}")
-        raise typer.Exit(FAILED)
-    files.append(path)
-    return path
 
 
 def _run_here(script: Path, env: dict[str, str], result: str, output: str | None) -> int:

@@ -107,6 +107,8 @@ class Setup(ToChild, tag=1, frozen=True):
     logged: bool = True  # the peer keeps prints; else it only shows those of long tasks while they run
     unsent: str = ""  # file: names of what lies beside the script at home and was not sent (JSON), relative to `code`
     away: bool = False  # this is another machine than the submitter's
+    origin: str = ""  # hex: the peer that the job was submitted to
+    home: str = ""  # of this peer; "": it is an embedded one
 
 
 class Function(ToChild, tag=2, frozen=True):

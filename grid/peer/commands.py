@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from dht.core.identity import PeerId
 from grid.api.client import ControlError
+from grid.api.secrets import tags as own_tags
 from grid.peer.control import Call, Handler
 from grid.peer.follower import Follower
 from grid.protocol.errors import GridError
@@ -49,7 +50,13 @@ class Commands:
         """Return the methods by the names that `grid.api.client` uses."""
         about_jobs = (self.jobs, self.show, self.resolve, self.explain, self.cancel)
         following = (self.follow, self.logs, self.wait, self.result, self.result_file)
-        return {method.__name__: method for method in (self.submit, self.attach, *following, *about_jobs)}
+        return {method.__name__: method for method in (self.submit, self.attach, self.secrets_changed, *following, *about_jobs)}
+
+    async def secrets_changed(self, call: Call | None = None) -> Any:
+        """Let this peer take the tasks that need its machine, or one of the secrets that it has now."""
+        slots = self.services.slots
+        slots.tags = slots.given_tags | own_tags(self.services.jobs.parent, self.services.me.hex())
+        return {}
 
     # ---- submitting ----
 

@@ -330,6 +330,7 @@ class Peer:
         )
         on_jobs = Commands(queries, job_list, submissions, hosted, led, presence, services, node)
         on_files = route_files(self.files, router, home)
+        await on_jobs.secrets_changed()
         await nursery.start(replicas.run)
         router.ready.set()
         overseer.start_soon(_end_restart, store)

@@ -49,7 +49,7 @@ class Slots:
     def __init__(self, pool: WorkerPool, total: int, tags: tuple[str, ...] = (), memory_bytes: int = 0) -> None:
         """memory_bytes: what tasks may use together; 0: no bound."""
         assert total >= 0
-        self.tags = frozenset(tags)
+        self.given_tags = self.tags = frozenset(tags)
         self.pool = pool
         self.total = total
         self.threads = max(1, resources.cpus() // max(1, total))

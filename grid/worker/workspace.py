@@ -145,6 +145,8 @@ async def open_workspace(
             name=services.name,
             code=str(code),
             away=services.me != first_leader(spec),
+            origin=first_leader(spec).hex(),
+            home=str(services.jobs.parent),
         )
         limit = services.worker_bytes_max or None
         processes = await services.slots.pool.open_job(setup=setup, environment=environment, memory_bytes_max=limit)

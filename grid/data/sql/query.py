@@ -26,9 +26,9 @@ from grid.data.sql.plan import Node, Split, Unsplittable
 from grid.data.sql.planner import Plan, plan_query
 from grid.data.sql.result import Result
 from grid.data.sql.shuffle import Piece
+from grid.data.sql.sources.gather import gather
 from grid.data.sql.stages import Stage
 from grid.data.sql.table import Table
-from grid.data.sql.tables import resolve
 
 THREADS_BYTES_MAX = 1 << 30
 """Of Parquet. More is cut into stages on one machine, too: joins then hold one partition at a time."""
@@ -39,7 +39,9 @@ def sql(text: str, /, **tables: Any) -> Result:
 
     A table is a path in quotes (`FROM 'sales/*.parquet'`) or a keyword's name. A keyword's value is
     a path, folder or pattern, a `grid.File`, a list of these, a data frame of pandas or polars, an
-    Arrow table, or an earlier result. Files are Parquet, CSV, JSON or Arrow.
+    Arrow table, or an earlier result. Files are Parquet, CSV, JSON or Arrow. A path may also be that
+    of a Delta or Iceberg table, `FILE.db/TABLE`, or `postgresql://USER@HOST/DATABASE/TABLE`. Any other
+    name is that of a view (`grid view`).
 
     Raises SqlError if the query is wrong, a table can't be read, or the tasks' memory isn't enough,
     and GridError if DataFusion isn't installed.
@@ -56,23 +58,17 @@ def sql(text: str, /, **tables: Any) -> Result:
 
 def explain(text: str, /, **tables: Any) -> str:
     """Return the stages in which `sql` would run the query, for people. Raises as `sql` does."""
-    found = _tables(text, tables)
+    found = _tables(text, tables, read=False)
+    asked = [f"{name} is read from its database with: {table.asked}\n" for name, table in found.items() if table.asked]
     note = "\nWithout a grid or a memory limit, the threads of one task run all of this." * _suits_threads(found)
-    return _plan(text, found, explain=True).text + note
+    return "".join(asked) + _plan(text, found, explain=True).text + note
 
 
-def _tables(text: str, given: Mapping[str, Any]) -> dict[str, Table]:
+def _tables(text: str, given: Mapping[str, Any], read: bool = True) -> dict[str, Table]:
     """Return the tables that the query uses."""
     _check_installed()
     _check_supported(text)
-    tables = {}
-    for name in words.tables(text, given):
-        try:
-            table = resolve(name, given.get(name, name))
-        except FileNotFoundError as error:
-            raise errors.at_word(str(error), text, name) from None
-        tables[name] = replace(table, files=[file.part() for file in table.files])  # parts are fetched only when read
-    return tables
+    return gather(text, given, read)
 
 
 @functools.cache

@@ -73,6 +73,7 @@ def frame_of(session: Any, query: str, tables: Mapping[str, Table]) -> Any:
     """Return the `DataFrame` of a query over registered tables. It can't write or change anything."""
     from datafusion import SQLOptions
 
+    tables = {name: table for name, table in tables.items() if not table.hidden}
     columns = [name for table in tables for name in _names(session.table(text.quoted(table)).schema())]
     options = SQLOptions().with_allow_ddl(False).with_allow_dml(False).with_allow_statements(False)
     prepared = text.prepared(query, [*columns, *tables])
@@ -98,6 +99,8 @@ def register(session: Any, tables: Mapping[str, Table], paths: Sequence[str], fo
 
     numbered, size = enumerate(paths), 0
     for index, (name, table) in enumerate(tables.items()):
+        if table.view:
+            continue
         root = folder / f"table{index}"
         root.mkdir()
         schemas: list[Any] = []
@@ -114,7 +117,33 @@ def register(session: Any, tables: Mapping[str, Table], paths: Sequence[str], fo
             if (schema := footer.schema.to_arrow_schema()) not in schemas:
                 schemas.append(schema)
         _register(session, name, table, root, schemas)
+    register_views(session, tables)
     return size
+
+
+def register_views(session: Any, tables: Mapping[str, Table]) -> None:
+    """Make the views known, once all other tables are. Each is planned with only its own tables in sight."""
+    views = {name: table.view for name, table in tables.items() if table.view}
+    if not views:
+        return
+    frames = {name: session.table(text.quoted(name)) for name in tables if name not in views}
+    shown = list(frames)
+
+    def show(scope: Mapping[str, str]) -> None:
+        for name in shown:
+            session.deregister_table(text.quoted(name))
+        for name, key in scope.items():
+            session.register_view(text.quoted(name), frames[key])
+        shown[:] = scope
+
+    for name, (query, scope) in views.items():
+        show(scope)
+        try:
+            with explaining(query):
+                frames[name] = frame_of(session, query, dict.fromkeys(scope, Table(())))
+        except SqlError as error:
+            raise SqlError(f"in the view {name.removeprefix('view ')}: {error}") from None
+    show({name: name for name, table in tables.items() if not table.hidden})
 
 
 def _escaped(value: object) -> str:
@@ -134,4 +163,6 @@ def _register(session: Any, name: str, table: Table, root: Path, schemas: list[A
     for key, kind in types.items():
         value = functions.nullif(column(text.quoted(key)), literal(pa.scalar(NULL_PARTITION)))
         frame = frame.with_column(key, value.cast(pa.string() if pa.types.is_null(kind) else kind))
+    if types and table.schema is not None:  # partition columns have their places
+        frame = frame.select(*(column(text.quoted(key)) for key in dict.fromkeys([*table.schema.names, *types])))
     session.register_view(text.quoted(name), frame)

@@ -24,6 +24,12 @@ class Table:
     """A `pyarrow.Schema`; None: what the files have."""
     partitions: dict[str, list[Any]] = field(default_factory=dict)
     """Columns that have one value for each file."""
+    view: tuple[str, dict[str, str]] | None = None
+    """In place of files: a query, and for each of its tables the name that it has among all."""
+    hidden: bool = False
+    """Only views use it."""
+    asked: str = ""
+    """The statement that read its rows from a database."""
 
 
 def parts_of(file: File) -> tuple[str, ...]:

@@ -66,13 +66,32 @@ def quoted(name: str) -> str:
 
 def paths(text: str) -> list[str]:
     """Return the paths, patterns and URLs that stand in place of tables."""
+    return list(dict.fromkeys(token.value for token in _in_place_of_tables(text) if _is_path(token)))
+
+
+def table_names(text: str) -> list[str]:
+    """Return the names that stand in place of tables and aren't the query's own (`WITH name AS (`), in lower case."""
+    words = tokens(text)
+    threes = zip(words, words[1:], words[2:], strict=False)
+    own = {name.value.lower() for name, second, third in threes if (second.key, third.key) == ("as", "(")}
+    calls = {token.start for token, following in itertools.pairwise(words) if following.key in ("(", ".")}
+    calls |= {token.start for token in words if token.key in ("select", "with", "values", "from", "lateral")}
+    found = (token for token in _in_place_of_tables(text) if token.kind in ("word", "quoted") and token.start not in calls)
+    return [name for name in dict.fromkeys(token.value.lower() for token in found if not _is_path(token)) if name not in own]
+
+
+def _is_path(token: Token) -> bool:
+    return token.kind == "string" or (token.kind == "quoted" and bool(re.search(r"[./]", token.value)))
+
+
+def _in_place_of_tables(text: str) -> list[Token]:
     found = []
     clauses = ["select"]  # one for each open bracket: the FROM in `extract(year FROM '…')` follows no SELECT
     before, is_table = "", False
     for token in tokens(_without_readers(text)):
         key = token.key
-        if is_table and (token.kind == "string" or (token.kind == "quoted" and re.search(r"[./]", token.value))):
-            found.append(token.value)
+        if is_table:
+            found.append(token)
         if key in ("(", "[", "{"):
             clauses.append("from" if is_table else "")
         elif key in (")", "]", "}"):
@@ -84,7 +103,7 @@ def paths(text: str) -> list[str]:
         elif (key == "from" and (clauses[-1] or before == "(")) or (key == "describe" and not before):
             clauses[-1] = "from"
         before, is_table = key or token.kind, clauses[-1] == "from" and key in ("from", "describe", "join", ",", "(")
-    return list(dict.fromkeys(found))
+    return found
 
 
 def prepared(text: str, known: Iterable[str]) -> str:

@@ -1,0 +1,139 @@
+"""Finds all that a query reads, through its views, and has it turned into tables. Runs in the script."""
+
+from __future__ import annotations
+
+import glob
+import importlib.util
+import os
+from collections.abc import Callable, Mapping
+from dataclasses import replace
+from typing import Any, TypeVar
+
+import grid
+from grid.api import fs
+from grid.api.client import NoPeer
+from grid.api.current import current
+from grid.api.extents import IN_CATALOGUE
+from grid.api.files import script_folder
+from grid.data.sql import errors, text
+from grid.data.sql.errors import SqlError
+from grid.data.sql.sources import databases, delta, iceberg, places, pushdown, views
+from grid.data.sql.sources.places import Place
+from grid.data.sql.sources.postgres import Postgres
+from grid.data.sql.sources.sqlite import Sqlite
+from grid.data.sql.table import Table
+from grid.data.sql.tables import resolve
+
+T = TypeVar("T")
+
+
+def gather(query: str, given: Mapping[str, Any], read: bool = True) -> dict[str, Table]:
+    """Return the tables and views that a query uses. Without `read`, databases give no rows. Raises SqlError."""
+    try:
+        return _gather(query, given, read)
+    except SqlError as error:
+        raise SqlError(str(error)) from None  # a task's traceback says nothing about the query
+
+
+def _gather(query: str, given: Mapping[str, Any], read: bool) -> dict[str, Table]:
+    tables: dict[str, Table] = {}
+    asked: dict[str, databases.Described] = {}
+
+    def add(key: str, name: str, source: Any, within: str) -> None:
+        try:
+            found = _open(name, source, is_own=key == name)
+        except FileNotFoundError as error:
+            raise errors.at_word(str(error), within, name) from None
+        if not isinstance(found, Table):
+            asked[key] = _call(databases.describe_table, found, tags=_tags(found))
+            found = asked[key].empty
+        # Parts are fetched only when read.
+        tables[key] = replace(found, files=[file.part() for file in found.files], hidden=key != name)
+
+    for name in text.tables(query, given):
+        add(name, name, given.get(name, name), query)
+    names = views.named(query, given)
+    used = _call(read_views, names) if names else {}
+    keys = {name: name if name in names else f"view {name}" for name in used}
+    for name, view in used.items():
+        scope = {other: keys[other] for other in view.uses if other in keys}
+        for table, source in view.tables.items():
+            scope[table] = f"{table} of {name}"
+            add(scope[table], table, source[0] if len(source) == 1 else source, view.query)
+        tables[keys[name]] = Table((), view=(view.query, scope), hidden=name not in names)
+    if asked:
+        statements = _call(pushdown.plan_reads, query, tables, asked)
+        reads = {
+            key: grid.options(pure=False, tags=_tags(asked[key].database)).submit(databases.read_table, asked[key].database, each)
+            for key, each in statements.items()
+            if read
+        }
+        for key, statement in statements.items():
+            files = reads[key].result() if read else []
+            tables[key] = replace(tables[key], files=files or tables[key].files, asked=statement.text)
+    return tables
+
+
+def _call(task: Callable[..., T], *args: Any, tags: tuple[str, ...] = ()) -> T:
+    return grid.options(pure=False, tags=tags).submit(task, *args).result()
+
+
+def _tags(database: databases.Database) -> tuple[str, ...]:
+    return database.tags() if isinstance(database, Postgres) else ()
+
+
+def read_views(names: list[str]) -> dict[str, views.View]:
+    """The task that looks up these views, and all that they use."""
+    try:
+        return views.Views(current().setup.home).closure(names)
+    except NoPeer:
+        raise SqlError(f"no table is named {names[0]}, and the grid's views need this machine's peer: grid join -d") from None
+
+
+def _open(name: str, source: Any, is_own: bool) -> Table | databases.Database:
+    if isinstance(source, grid.File) or not isinstance(source, str | os.PathLike):
+        return resolve(name, source)
+    place = places.parse(os.path.expanduser(source), lambda pattern: bool(_matching(pattern)[1]))
+    if place.kind == "files":
+        return resolve(name, source)
+    module, requirement = places.PACKAGES[place.kind]
+    if importlib.util.find_spec(module) is None:
+        how = "submit with --with" if current().setup.code else "pip install"
+        raise SqlError(f"reading {name} needs a package. Try: {how} '{requirement}'")
+    if place.kind == "postgresql":
+        database = Postgres(place)
+        if is_own and not current().setup.away:
+            database.password()  # with a misspelt name, the query would wait for a machine that has it
+        return database
+    if place.kind == "sqlite":
+        file, *log = (file for suffix in ("", "-wal") for file in _matching(glob.escape(place.path + suffix))[1])
+        return Sqlite(file, next(iter(log), None), place.table, name)
+    return (delta if place.kind == "delta" else iceberg).snapshot(place, _below(place))
+
+
+def _matching(pattern: str) -> tuple[str, list[grid.File]]:
+    """Return the files that a pattern names, and from where: the working folder, else the script's."""
+    is_relative = not os.path.isabs(pattern) and not fs.is_url(pattern)
+    for base, each in ((".", os.path.relpath(pattern, script_folder()) if is_relative else pattern), (script_folder(), pattern)):
+        try:
+            return base, grid.files(each)
+        except FileNotFoundError:
+            if not is_relative:
+                break
+    return "", []
+
+
+def _below(place: Place) -> dict[str, grid.File]:
+    """Return all files of a lake table, by their paths within its folder."""
+    if fs.is_url(place.path):
+        return _call(list_table, place.path)
+    base, files = _matching(glob.escape(place.path) + "/**")
+    return {os.path.relpath(str(file), os.path.join(base, place.path)): file.part() for file in files}
+
+
+def list_table(url: str) -> dict[str, grid.File]:
+    """The task that lists a folder in grid://."""
+    return {
+        os.path.relpath(info.path, fs.normal(url)): grid.File.from_blobs(info.path, [(info.blob, info.size, IN_CATALOGUE)])
+        for info in fs.ls(url, recursive=True)
+    }

@@ -1,0 +1,144 @@
+"""What the text of a table's place means, and which packages read it. No message here repeats a password."""
+
+from __future__ import annotations
+
+import datetime
+import glob
+import ipaddress
+import re
+import urllib.parse
+from collections.abc import Callable
+from dataclasses import dataclass, field
+
+from grid.api import fs, secrets
+from grid.data.sql.errors import SqlError
+
+PACKAGES = {
+    "postgresql": ("adbc_driver_postgresql", "adbc-driver-postgresql>=1.13,<2"),
+    "sqlite": ("adbc_driver_sqlite", "adbc-driver-sqlite>=1.13,<2"),
+    "delta": ("deltalake", "deltalake>=1.7,<2"),
+    "iceberg": ("pyiceberg", "pyiceberg>=0.12,<1"),
+}
+"""For each kind of place, the module that reads it and its requirement."""
+_SQLITE = re.compile(r"(.*\.(?:sqlite3?|db3?))(?:/([^/]+))?", re.IGNORECASE)
+_TRAVEL = re.compile(r"(.*)\?(version|snapshot|as_of)=(.*)")
+_PASSWORD = re.compile(r"\w://[^/:\s']*:[^\s']*@|\w://[^\s']*[?&]\w*password=", re.IGNORECASE)
+
+
+@dataclass(frozen=True)
+class Place:
+    """kind: a key of PACKAGES, or "files". path: a file, folder or pattern, or a database's URL."""
+
+    kind: str
+    path: str
+    table: str = ""
+    options: dict[str, str] = field(default_factory=dict)
+
+    def __str__(self) -> str:
+        if self.kind == "postgresql":
+            options = urllib.parse.urlencode(self.options, quote_via=urllib.parse.quote)
+            return f"{self.path}/{urllib.parse.quote(self.table, safe='')}{'?' * bool(options)}{options}"
+        if self.kind == "sqlite":
+            return f"sqlite://{self.path}/{self.table}"
+        return "/".join(filter(None, (self.path, self.table))) + "".join(f"?{key}={value}" for key, value in self.options.items())
+
+    @property
+    def is_local(self) -> bool:
+        """Whether a database's host means another server on each machine."""
+        host = self.options.get("hostaddr") or self.options.get("host") or urllib.parse.urlsplit(self.path).hostname or "/"
+        try:
+            return ipaddress.ip_address(host).is_loopback or ipaddress.ip_address(host).is_unspecified
+        except ValueError:
+            return host == "localhost" or urllib.parse.unquote(host)[0] in "/@"
+
+    @property
+    def number(self) -> int | None:
+        """The version or snapshot of a lake table that is asked for. Raises ValueError."""
+        text = self.options.get("version", self.options.get("snapshot"))
+        return None if text is None else int(text)
+
+    @property
+    def as_of_ms(self) -> int | None:
+        """The time that is asked for; UTC unless it has a zone. Raises ValueError."""
+        if "as_of" not in self.options:
+            return None
+        time = datetime.datetime.fromisoformat(self.options["as_of"])
+        return round(time.replace(tzinfo=time.tzinfo or datetime.UTC).timestamp() * 1000)
+
+
+def requirements(kinds: set[str]) -> list[str]:
+    """Return what a job needs to read places of these kinds."""
+    return [requirement for kind, (_, requirement) in PACKAGES.items() if kind in kinds]
+
+
+def refuse_password(text: str) -> None:
+    """Raise SqlError if a URL holds a password."""
+    if _PASSWORD.search(text.replace(" ", "_").replace("'", "_")):
+        how = "Type: grid secret NAME, then write postgresql://USER@HOST/DATABASE/TABLE?secret=NAME (or set PGPASSWORD)"
+        raise SqlError(f"a password in a URL would be kept in the job's record on other machines. {how}")
+
+
+def matches_here(pattern: str) -> bool:
+    """Return whether a pattern names anything on this machine, or in grid://."""
+    return bool(fs.glob(pattern) if fs.is_url(pattern) else next(glob.iglob(pattern), None))
+
+
+def parse(text: str, matches: Callable[[str], bool] = matches_here) -> Place:
+    """Return what a place is. matches: whether a pattern names anything. Raises SqlError."""
+    refuse_password(text)
+    if text.startswith(("postgresql://", "postgres://")):
+        return _postgres(text)
+
+    def has(path: str, pattern: str = "") -> bool:
+        return bool(path) and matches(glob.escape(path) + pattern)
+
+    def is_file(path: str) -> bool:
+        return has(path) and not has(path, "/*")
+
+    if text.startswith("sqlite:"):
+        rest = text.removeprefix("sqlite:").removeprefix("//")
+        rest = rest[1:] if rest.startswith("//") else rest
+        for whole in (rest, rest.lstrip("/")):  # after three slashes, SQLAlchemy's users write a relative path
+            for path, table in (whole.rpartition("/")[::2], (whole, "")):
+                if is_file(path):
+                    return Place("sqlite", path, table)
+        raise SqlError(f"{text} names no database file. Write sqlite://FILE/TABLE")
+    if (scheme := re.match(r"([\w+]+)://", text)) and scheme[1] != "grid":
+        raise SqlError(f"tables at {scheme[0]} can't be read. Give a path, or a URL with grid://, postgresql:// or sqlite://")
+    if (found := _SQLITE.fullmatch(text)) and is_file(found[1]):
+        return Place("sqlite", found[1], found[2] or "")
+    travel = _TRAVEL.fullmatch(text)
+    path, options = (travel[1], {travel[2]: travel[3]}) if travel else (text, {})
+    path = path.rstrip("/")
+    if found := re.fullmatch(r"(.*)/(metadata/[^/*]*\.metadata\.json)", path):
+        return _lake(Place("iceberg", found[1], found[2], options))
+    for kind, marker in (("delta", "/_delta_log/*"), ("iceberg", "/metadata/*.metadata.json")):
+        if "*" not in path and has(path, marker):
+            return _lake(Place(kind, path, "", options))
+    if travel:
+        raise SqlError(f"{path} is not the folder of a Delta or Iceberg table, so it has no {travel[2]}")
+    return Place("files", text)
+
+
+def _lake(place: Place) -> Place:
+    try:
+        _ = place.number, place.as_of_ms
+    except ValueError:
+        raise SqlError(f"{place} names no snapshot. Write ?version=3, ?snapshot=ID or ?as_of=2025-01-31T12:00") from None
+    return place
+
+
+def _postgres(text: str) -> Place:
+    address, _, query = text.partition("?")
+    path, _, table = address.rpartition("/")
+    options = dict(urllib.parse.parse_qsl(query))
+    refuse_password("postgresql://?" + "".join(f"&{key}=" for key in options))
+    if address.count("/") != 4 or not table:
+        raise SqlError(f"{address} names no table. Write postgresql://USER@HOST/DATABASE/TABLE")
+    try:
+        urllib.parse.urlsplit(address)
+    except ValueError as error:
+        raise SqlError(f"{address} is no URL: {error}") from None
+    if not secrets.NAME.fullmatch(options.get("secret", "none")):
+        raise SqlError("?secret= takes the name of a secret, not the password. Type: grid secret NAME")
+    return Place("postgresql", path, urllib.parse.unquote(table), options)

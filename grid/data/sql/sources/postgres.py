@@ -1,0 +1,118 @@
+"""A table of PostgreSQL: which machine asks for it, with which password, and its types in Arrow.
+
+A password is read in the task that connects, from that machine's own home. It is in no argument,
+result or error.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import urllib.parse
+from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import Any
+
+from grid.api import secrets
+from grid.api.client import home_folder
+from grid.api.current import current
+from grid.data.sql.errors import SqlError
+from grid.data.sql.sources.databases import Column, Statement
+from grid.data.sql.sources.places import Place
+from grid.data.sql.text import quoted
+
+DEFAULTS = {"connect_timeout": "15", "application_name": "grid", "keepalives_idle": "60"}
+"""A server that is gone must end the query, not hold it."""
+DECIMAL_DIGITS_MAX = 38
+_COLUMNS = """
+SELECT attrelid::regclass::text, attname::text,
+       CASE typtype WHEN 'd' THEN format_type(typbasetype, typtypmod) ELSE format_type(atttypid, atttypmod) END
+FROM pg_attribute JOIN pg_type ON pg_type.oid = atttypid
+WHERE attrelid = to_regclass({}) AND attnum > 0 AND NOT attisdropped ORDER BY attnum"""
+
+
+@dataclass(frozen=True)
+class Postgres:
+    """See `databases.Database`."""
+
+    place: Place
+    bytewise = '"C"'
+
+    def __str__(self) -> str:
+        return f"{self.place.path}/{self.place.table}"
+
+    def tags(self) -> tuple[str, ...]:
+        """Return the tags of the peers that can ask: those with its secret, or on the machine that named it."""
+        options = self.place.options
+        tags = [f"secret:{options['secret']}"] if "secret" in options else []
+        if self.place.is_local or not tags:  # only there `localhost` and ~/.pgpass mean what the user does
+            tags.append(f"machine:{options['machine']}" if "machine" in options else f"peer:{current().setup.origin[:16]}")
+        return tuple(tags)
+
+    def password(self) -> dict[str, str]:
+        """Return the password as a connection's parameter, if a secret is named. Raises SqlError."""
+        name, home = self.place.options.get("secret"), current().setup.home
+        if name is None:
+            return {}
+        try:
+            return {"password": (secrets.folder(home_folder(home)) / name).read_text("utf-8")}
+        except FileNotFoundError:
+            if not home and name in os.environ:  # a job on peers has its variables in its record
+                return {"password": os.environ[name]}
+            raise SqlError(f"this machine has no secret {name}. Type: grid secret {name}") from None
+
+    def connect(self) -> Any:
+        from adbc_driver_postgresql import dbapi
+
+        options = DEFAULTS | self.place.options | self.password() | {"client_encoding": "UTF8"}
+        options.pop("secret", None)
+        if (machine := options.pop("machine", "")) not in ("", secrets.machine()) and self.place.is_local:
+            raise SqlError(f"{self} is on the machine {machine}. Run this with grid submit or grid sql")
+        return dbapi.connect(f"{self.place.path}?{urllib.parse.urlencode(options, quote_via=urllib.parse.quote)}")
+
+    def describe(self, cursor: Any) -> tuple[str, dict[str, Column]]:
+        for spelling in (self.place.table, self.place.table.lower()):
+            name = ".".join(quoted(part.strip('"')) for part in spelling.split(".", 1))
+            cursor.execute(_COLUMNS.format(self.string(name)))
+            if rows := cursor.fetchall():
+                return rows[0][0], {column: _column(quoted(column), kind) for _, column, kind in rows}
+        raise SqlError(f"{self.place.path} has no table {self.place.table}. In another schema, write SCHEMA.TABLE")
+
+    def string(self, value: str) -> str:
+        return "E" * ("\\" in value) + "'" + value.replace("\\", "\\\\").replace("'", "''") + "'"
+
+    def batches(self, cursor: Any, statement: Statement) -> Iterator[Any]:
+        cursor.execute(statement.text)
+        yield from cursor.fetch_record_batch()
+
+
+def _column(name: str, declared: str) -> Column:
+    import pyarrow as pa
+
+    if (found := re.fullmatch(r"numeric\((\d+),(\d+)\)", declared)) and int(found[2]) <= int(found[1]) <= DECIMAL_DIGITS_MAX:
+        return Column(pa.decimal128(int(found[1]), int(found[2])), f"{name}::text", name)
+    declared = re.sub(r"\(.*\)", "", declared).replace("character varying", "text").replace(" without time zone", "")
+    kinds = {
+        "boolean": pa.bool_(),
+        "smallint": pa.int16(),
+        "integer": pa.int32(),
+        "bigint": pa.int64(),
+        "real": pa.float32(),
+        "double precision": pa.float64(),
+        "text": pa.string(),
+        "bytea": pa.binary(),
+        "time": pa.time64("us"),
+    }
+    moments = {"date": pa.date32(), "timestamp": pa.timestamp("us"), "timestamp with time zone": pa.timestamp("us", "UTC")}
+    if declared in kinds:
+        return Column(kinds[declared], name, name)
+    if declared in moments:  # Arrow has no infinity, and the driver would turn it into a day long ago
+        ends = "WHEN 'infinity' THEN '9999-12-31 00:00Z' WHEN '-infinity' THEN '0001-01-01 00:00Z'"
+        return Column(moments[declared], f"CASE {name} {ends} ELSE {name} END", name)
+    if declared.removesuffix("[]") in kinds:
+        return Column(pa.list_(kinds[declared[:-2]]), name)
+    if declared == "money":
+        return Column(pa.decimal128(22, 3), f"{name}::numeric::text")
+    if declared == "numeric":
+        return Column(pa.float64(), f"{name}::float8", name)
+    return Column(pa.string(), f"{name}::text", f"{name}::text")

@@ -1,0 +1,82 @@
+"""Views: each has its own tables, other machines can use them, and no password leaves its machine."""
+
+from __future__ import annotations
+
+import contextlib
+import sqlite3
+from pathlib import Path
+
+import pytest
+
+import grid
+from grid.data.sql.query import explain
+from grid.data.sql.sources.views import View, Views
+from tests.data.sources.conftest import PASSWORD, Server, rows
+from tests.data.sources.test_databases import sqlite
+from tests.data.sources.test_lakes import write_delta
+from tests.e2e.grids import runs
+from tests.examples.conftest import three_peers as three_peers
+from tests.examples.harness import INSTALL_S, ThreePeers
+
+
+def test_view_sees_only_its_own_tables(here: Path) -> None:
+    sqlite("CREATE TABLE t (id int, Price int, note text); INSERT INTO t VALUES (1, 10, ''), (2, 20, ''), (3, 30, '')")
+    (here / "home").mkdir()
+    views = Views()
+    views.put("dear", View("SELECT * FROM t WHERE price > 10; -- why", {"t": ["shop.db/t"]}))
+    views.put("twice", View("SELECT id, 2 * price AS Total FROM Dear"))
+    query = "SELECT total FROM TWICE JOIN t USING (id) JOIN dear USING (id)"
+    assert rows(query, t={"id": [1, 2]}, dear={"id": [1, 2, 3]}) == [(40,)]
+    assert rows("WITH dear AS (SELECT 7 AS n) SELECT sum(n) FROM dear, twice") == [(14,)]
+    asked = explain("SELECT total FROM twice WHERE id = 3").splitlines()[0]
+    assert all(part in asked for part in ('SELECT "id", "Price" FROM', '"id" = 3', '"Price" > 10'))
+    views.put("dear", View("SELECT 1 AS id"))
+    with pytest.raises(grid.SqlError, match="in the view twice: no column is named price"):
+        rows("SELECT * FROM twice")
+    views.put("dear", View("SELECT * FROM twice"))
+    with pytest.raises(grid.SqlError, match="twice uses dear uses twice"):
+        rows("SELECT * FROM twice")
+
+
+@pytest.mark.real
+@pytest.mark.long
+def test_password_stays_on_its_machine(postgres: Server, three_peers: ThreePeers) -> None:
+    postgres.run("CREATE TABLE clients AS SELECT generate_series(1, 4) AS id")
+    first, second, third = three_peers.whole()
+    url, query = postgres.url("clients"), "SELECT sum(id) AS n FROM c"
+    refused = first("sql", query, "--table", "c=" + url.replace("ada", "ada:sesame"))
+    assert "grid secret NAME" in refused.error
+    assert "sesame" not in refused.err
+    runs(third("sql", query, "--table", f"c={url}", PGPASSWORD=PASSWORD, within_s=INSTALL_S), "n\n10\n")
+    runs(first("secret", "shop", stdin=PASSWORD + "\n"), "")
+    runs(first("view", "total", query, "--table", f"c={url}?secret=shop"), "")
+    postgres.run("INSERT INTO clients VALUES (5)")
+    runs(second("sql", "SELECT n FROM total"), "n\n15\n")
+    holding = []
+    for path in (path for peer in three_peers.peers for path in (peer.log, *peer.home.glob("**/*"))):
+        with contextlib.suppress(OSError):  # a socket, a folder, or gone
+            holding += [path] * (b"sesame" in path.read_bytes())
+    assert holding == [first.home / "secrets" / "shop"]
+    runs(second("view", "drop", "total"), "")
+
+
+@pytest.mark.real
+@pytest.mark.long
+def test_view_outlives_the_machine_that_had_its_files(three_peers: ThreePeers) -> None:
+    first, second, _ = three_peers.whole()
+    write_delta({"id": [1, 2, 2], "cents": [5, 6, 7]}, first.folder / "sales", partition_by=["id"])
+    (first.folder / "rates.csv").write_text("rate\n10\n")
+    with contextlib.closing(sqlite3.connect(first.folder / "crm.db")) as open_database:
+        open_database.executescript("PRAGMA journal_mode=WAL; CREATE TABLE c AS SELECT 2 AS id, 'Ada' AS name")
+        query = "SELECT name, cents * rate AS paid FROM 'sales' JOIN c USING (id), 'rates.csv'"
+        runs(first("view", "payments", query, "--table", "c=crm.db/c", within_s=INSTALL_S), "")
+    runs(second("view", "sums", "SELECT name, sum(paid) AS paid FROM payments GROUP BY name"), "")
+    assert "payments uses sums uses payments" in first("view", "payments", "SELECT * FROM sums").error
+    assert "used by sums" in first("view", "payments", "--drop").error
+    first.kill()
+    runs(second("sql", "SELECT * FROM sums"), "name,paid\nAda,130\n")
+    assert [view["name"] for view in second("view", "--json").json["views"]] == ["payments", "sums"]
+    assert second("view", "payments").out.startswith(query)
+    for name in ("sums", "payments"):
+        runs(second("view", name, "--drop"), "")
+    assert "views" not in second("ls").out
