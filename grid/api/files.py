@@ -279,7 +279,7 @@ def _local(folder: str, pattern: str) -> Iterator[File]:
     start, _ = split(posixpath.normpath(pattern))
     root = os.path.join(folder, start)
     if os.path.isfile(root):
-        if not os.path.basename(root).startswith("."):
+        if start == posixpath.normpath(pattern) and not os.path.basename(root).startswith("."):  # `file/*` names nothing
             yield File(_to_here(start, folder), os.stat(root).st_size)
         return
     matches = matcher(pattern)

@@ -8,6 +8,7 @@
 
 from __future__ import annotations
 
+import inspect
 import queue
 import threading
 from collections import deque
@@ -21,6 +22,7 @@ from grid.data.sharing import Sharing, load
 
 AHEAD_CALLS = 1024
 """Submitted ahead of their results, at least: peers steal from a queue, and more may join."""
+_OPTIONS = ("initializer", "initargs", *inspect.signature(grid.options).parameters)
 
 Callback = Any
 """joblib's `BatchCompletionCallBack`, to be called with the future."""
@@ -32,10 +34,15 @@ def joblib_call(calls: list[tuple[Any, Any, Any]], nested: Any, n_jobs: int | No
         return [load(function)(*load(args), **load(kwargs)) for function, args, kwargs in calls]
 
 
+def _caller(initializer: Any = None, initargs: tuple[Any, ...] = (), **options: Any) -> Any:
+    calls = grid.options(**options)
+    return calls if initializer is None else grid.Executor(None, initializer, initargs, options=calls)
+
+
 class GridBackend(joblib.ParallelBackendBase):  # type: ignore[misc]
     """Runs calls on the grid: `n_jobs` at a time, or on all slots if it is -1 or not given.
 
-    Keyword arguments of `joblib.parallel_config` that joblib doesn't know are those of `grid.options`.
+    `parallel_config` and `Parallel` also take `initializer`, `initargs` and the arguments of `grid.options`.
     """
 
     supports_retrieve_callback = True
@@ -43,7 +50,8 @@ class GridBackend(joblib.ParallelBackendBase):  # type: ignore[misc]
 
     def __init__(self, nesting_level: int | None = None, inner_max_num_threads: int | None = None, **options: Any) -> None:
         super().__init__(nesting_level=nesting_level, inner_max_num_threads=inner_max_num_threads)
-        self._calls = grid.options(**options)
+        self._options = options
+        self._calls = _caller(**options)
         self._slots = 0
 
     def effective_n_jobs(self, n_jobs: int | None) -> int:
@@ -55,13 +63,14 @@ class GridBackend(joblib.ParallelBackendBase):  # type: ignore[misc]
         self._slots = self._slots or grid.submit(grid.slots).result()  # a task's answer is on record
         return max(2, self._slots + 1 + (n_jobs or -1))  # with 1, joblib would make the calls itself
 
-    def configure(self, n_jobs: int = 1, parallel: Any = None, **_: Any) -> int:
+    def configure(self, n_jobs: int = 1, parallel: Any = None, **given: Any) -> int:
         """Give a `Parallel` a backend of its own, as several may be under way at once."""
         count = self.effective_n_jobs(n_jobs)
         if n_jobs == -1 and str(parallel.pre_dispatch).replace(" ", "") == "2*n_jobs":
             parallel.pre_dispatch = max(AHEAD_CALLS, 4 * count)
-        parallel._backend = own = _Configured(self.nesting_level)
-        own._calls, own._slots, own.limit = self._calls, self._slots, None if n_jobs == -1 else count
+        options = self._options | {name: given[name] for name in _OPTIONS if name in given}
+        parallel._backend = own = _Configured(self.nesting_level, **options)
+        own._slots, own.limit = self._slots, None if n_jobs == -1 else count
         return count
 
 

@@ -64,6 +64,8 @@ with joblib.parallel_config(backend="grid"):
     assert puts == [np.ndarray]
     assert os.getpid() not in Parallel()(delayed(os.getpid)() for _ in range(3))
     assert Parallel(n_jobs=2)(delayed(np.max)(np.full(10_000, n)) for n in range(20)) == list(range(20))
+    prepared = Parallel(initializer=exec, initargs=("import math; math.ready = True", {}))
+    assert prepared([delayed(eval)("__import__('math').ready", {})]) == [True]
     first, second = (Parallel(return_as="generator")(delayed(abs)(n) for n in range(1100)) for _ in range(2))
     assert list(first) == list(second) == list(range(1100))
     assert raises(ZeroDivisionError, lambda: Parallel()(delayed(divmod)(1, n) for n in range(5)))

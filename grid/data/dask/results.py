@@ -10,12 +10,16 @@ import grid
 from grid.data.dask.shuffle import Written
 from grid.data.sharing import Parts, Stored
 
+FREE_BYTES, FREE_BLOBS = 64 << 20, 64
+"""So much is discarded at once, since all peers are told."""
+
 
 class Results(dict[Any, Any]):
     """Dask's loop sets each key once, and deletes it when all nodes that read it are done."""
 
     def __init__(self) -> None:
         self._keys: Counter[int] = Counter()  # by a Ref's identity: an alias has the same, an equal result another
+        self._free: list[grid.Ref[Any]] = []
         self._shuffled: dict[int, Written] = {}
 
     def __setitem__(self, key: Any, value: Any) -> None:
@@ -29,14 +33,17 @@ class Results(dict[Any, Any]):
             self._keys[id(ref)] -= 1
             if not self._keys[id(ref)]:
                 del self._keys[id(ref)]
-                grid.discard(ref)
+                self._free.append(ref)
+        if sum(ref.size for ref in self._free) >= FREE_BYTES or len(self._free) >= FREE_BLOBS:
+            grid.discard(*self._free)
+            self._free.clear()
 
     def close(self) -> None:
         """Free all that is left, once the script has loaded what it asked for."""
         for key in list(self):
             del self[key]
-        for written in self._shuffled.values():
-            grid.discard(*(grid.Ref(name, size) for _, name, size in written))
+        self._free += (grid.Ref(name, size) for written in self._shuffled.values() for _, name, size in written)
+        grid.discard(*self._free)
 
 
 def _refs(value: Any) -> Iterator[grid.Ref[Any]]:

@@ -68,7 +68,7 @@ def test_only_needed_columns_and_rows_are_asked_for(table: str) -> None:
         return explain(query, t=table, other={"id": [1]}).splitlines()[0].partition(": ")[2].replace('"', "").lower()
 
     assert (
-        asked("SELECT name FROM t JOIN other USING (id) WHERE t.id > 4 AND id % 2 = 0")
+        asked("SELECT name FROM t JOIN other USING (id) WHERE t.id > 4 AND t.id % 2 = 0")
         == "select id, name from items where id > 4"
     )
     assert asked("SELECT id FROM t WHERE name = 'a'") == "select id, name from items where name = 'a'"

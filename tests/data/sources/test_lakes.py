@@ -42,7 +42,8 @@ def test_delta_partitions_new_columns_deletes_and_versions() -> None:
     write_delta({"City": ["007"], "day": [DAY], "id": [4], "new": [0.5]}, schema_mode="merge")
     DeltaTable("lake").delete("id = 1")
     DeltaTable("lake").create_checkpoint()
-    assert everything("lake") == [(None, DAY, 2, None), ("007", DAY, 3, None), ("007", DAY, 4, 0.5)]
+    latest = rows("SELECT city, day, id, new FROM 'lake' ORDER BY id")
+    assert latest == [(None, DAY, 2, None), ("007", DAY, 3, None), ("007", DAY, 4, 0.5)]
     assert everything("lake?version=0") == [("a b/%é", DAY, 1), (None, DAY, 2), ("007", DAY, 3)]
     DeltaTable("lake").delete()
     assert everything("lake/") == everything("lake?as_of=2999-01-01") == []

@@ -13,7 +13,6 @@ import grid
 from grid.api import fs
 from grid.api.client import NoPeer
 from grid.api.current import current
-from grid.api.extents import IN_CATALOGUE
 from grid.api.files import script_folder
 from grid.data.sql import errors, text
 from grid.data.sql.errors import SqlError
@@ -108,7 +107,7 @@ def _open(name: str, source: Any, is_own: bool) -> Table | databases.Database:
     if place.kind == "sqlite":
         file, *log = (file for suffix in ("", "-wal") for file in _matching(glob.escape(place.path + suffix))[1])
         return Sqlite(file, next(iter(log), None), place.table, name)
-    return (delta if place.kind == "delta" else iceberg).snapshot(place, _below(place))
+    return (delta.snapshot if place.kind == "delta" else iceberg.snapshot)(place, _below(place))
 
 
 def _matching(pattern: str) -> tuple[str, list[grid.File]]:
@@ -133,7 +132,4 @@ def _below(place: Place) -> dict[str, grid.File]:
 
 def list_table(url: str) -> dict[str, grid.File]:
     """The task that lists a folder in grid://."""
-    return {
-        os.path.relpath(info.path, fs.normal(url)): grid.File.from_blobs(info.path, [(info.blob, info.size, IN_CATALOGUE)])
-        for info in fs.ls(url, recursive=True)
-    }
+    return {os.path.relpath(fs.normal(file.url), fs.normal(url)): file for file in grid.files(url)}
