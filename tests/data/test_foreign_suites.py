@@ -21,6 +21,9 @@ pytestmark = [pytest.mark.real, pytest.mark.long, pytest.mark.timeout(SUITE_S)]
 MANAGER = "its calls talk to a multiprocessing.Manager, which admits only the script's own child processes"
 MEMMAP = "it expects the class numpy.memmap; large arrays are mapped, but are plain arrays"
 THREADS = "its tasks wait for each other as threads of one process"
+CHANGES = "it expects a task to change an object of the script"
+IDENTITY = "it expects a task to return the very object that it was given, not a copy"
+GENERATOR = "a generator would have to leave its process"
 FAILURES = {
     # Dask
     "test_complex_ordering": "it expects the order of a single thread",
@@ -28,8 +31,15 @@ FAILURES = {
     "test_contextvars": THREADS,
     "test_context_aware_warnings": THREADS,
     "test_custom_context_used_python3_posix": "it expects workers that are forked from the script",
-    "test_nested_schedulers": "it expects a task to change an object of the script",
-    "test_traverse_false": "it expects a task to return the very object that it was given, not a copy",
+    "test_nested_schedulers": CHANGES,
+    "test_to_delayed_optimize_graph": CHANGES,
+    "test_traverse_false": IDENTITY,
+    "test_bag_with_single_callable": IDENTITY,
+    "test_repartition_partition_size_complex_dtypes": IDENTITY,
+    "test_from_delayed_iterator": GENERATOR,
+    "test_reductions_are_lazy": GENERATOR,
+    "test_take_npartitions_warn": "it expects to catch a task's warning in the script's process",
+    "test_temporary_directory": "it looks for a shuffle's temporary folder, which isn't used",
     # joblib
     "test_nested_parallel_warnings[threading-loky-True]": "it expects loky's warning that it can't be used from threads",
     "test_error_capture": "it looks at loky's pool of workers",
@@ -45,7 +55,7 @@ FAILURES = {
 LEFT_OUT = {
     "test_interrupt": THREADS,
     "returns_fastest_first": "it fails when a quick call is in one bundle with a slow one, which depends on the calls before it",
-    "(nested and multiprocessing)": "a forked process can't use its parent's grid, and a worker may start a pool without a warning",
+    "(nested and multiprocessing)": "a forked process can't use its parent's grid, and a worker may start a pool unwarned",
 }
 SCHEDULERS = [f"dask.tests.test_{name}" for name in ("local", "threaded", "multiprocessing", "callbacks", "delayed")]
 JOBLIB = ["joblib.test.test_parallel"]

@@ -90,6 +90,15 @@ def join(left: str, right: str) -> str:
     return right if right.startswith((ROOTED, "/")) or left in ("", ".") else f"{left.rstrip('/')}/{right}"
 
 
+def _paths_of_table(place: str) -> list[str]:
+    """Return what a table of `grid.sql` is read from: of a SQLite file also its log, of a snapshot the whole folder."""
+    if found := re.fullmatch(r"(?:sqlite:/{0,3})?(.*\.(?:sqlite3?|db3?))(?:/[^/]+)?|sqlite:/{0,3}(.*)/[^/]+", place):
+        file = found[1] or found[2]
+        if not os.path.isdir(file):  # a warehouse has folders such as sales.db/
+            return [file, file + "-wal"]
+    return [re.sub(r"(/metadata/[^/]*\.metadata\.json)?(\?(version|snapshot|as_of)=.*)?$", "", place)]
+
+
 class _Reader:
     def __init__(self, tree: ast.Module, path: Path, finder: Finder) -> None:
         self.named = References()
@@ -299,7 +308,8 @@ class _Reader:
             given = [*call.args, *(word.value for word in call.keywords)]
             for text in (text for word in given for text in self._values(word) if text.strip(UNKNOWN)):
                 for place in re.findall("'([^']+)'", text) or [text]:
-                    self._finder.take(place, self._path.parent, is_input=True)
+                    for path in _paths_of_table(place):
+                        self._finder.take(path, self._path.parent, is_input=True)
             return [word for word in given if not isinstance(word, ast.Constant)]
         if name in DOTENV and not call.args:
             self._finder.take(".env", self._path.parent)

@@ -1,4 +1,4 @@
-"""A query over a database's table gives the rows that it gives over a copy of the whole table, and asks for no more than needed."""
+"""A query over a database's table gives the rows that it gives over a copy of the whole table, and asks for less."""
 
 from __future__ import annotations
 

@@ -14,9 +14,19 @@ from grid.data.sql.sources.views import View, Views
 from tests.data.sources.conftest import PASSWORD, Server, rows
 from tests.data.sources.test_databases import sqlite
 from tests.data.sources.test_lakes import write_delta
-from tests.e2e.grids import runs
+from tests.e2e import survival
+from tests.e2e.gates import GATE
+from tests.e2e.grids import runs, until
 from tests.examples.conftest import three_peers as three_peers
 from tests.examples.harness import INSTALL_S, ThreePeers
+
+TWICE = """
+import grid
+rows = grid.sql("SELECT n FROM total").to_arrow().to_pylist()
+print(rows, flush=True)
+gate()
+print(rows)
+"""
 
 
 def test_view_sees_only_its_own_tables(here: Path) -> None:
@@ -40,7 +50,7 @@ def test_view_sees_only_its_own_tables(here: Path) -> None:
 
 @pytest.mark.real
 @pytest.mark.long
-def test_password_stays_on_its_machine(postgres: Server, three_peers: ThreePeers) -> None:
+def test_password_stays_on_its_machine_and_rows_outlive_it(postgres: Server, three_peers: ThreePeers) -> None:
     postgres.run("CREATE TABLE clients AS SELECT generate_series(1, 4) AS id")
     first, second, third = three_peers.whole()
     url, query = postgres.url("clients"), "SELECT sum(id) AS n FROM c"
@@ -52,6 +62,13 @@ def test_password_stays_on_its_machine(postgres: Server, three_peers: ThreePeers
     runs(first("view", "total", query, "--table", f"c={url}?secret=shop"), "")
     postgres.run("INSERT INTO clients VALUES (5)")
     runs(second("sql", "SELECT n FROM total"), "n\n15\n")
+    assert "grid secret" in first.job("import grid\ngrid.sql('FROM c', c='postgresql://ada:sesame@db/shop/c')").error
+    job = survival.submit(first, three_peers.peers, GATE + TWICE)
+    until(lambda: job.stdout() or job.over, "the rows are on record")
+    postgres.run("DROP TABLE clients")
+    job.kill(first)
+    job.gate.open()
+    assert three_peers.result(job).out == "[{'n': 15}]\n" * 2
     holding = []
     for path in (path for peer in three_peers.peers for path in (peer.log, *peer.home.glob("**/*"))):
         with contextlib.suppress(OSError):  # a socket, a folder, or gone
@@ -70,6 +87,7 @@ def test_view_outlives_the_machine_that_had_its_files(three_peers: ThreePeers) -
         open_database.executescript("PRAGMA journal_mode=WAL; CREATE TABLE c AS SELECT 2 AS id, 'Ada' AS name")
         query = "SELECT name, cents * rate AS paid FROM 'sales' JOIN c USING (id), 'rates.csv'"
         runs(first("view", "payments", query, "--table", "c=crm.db/c", within_s=INSTALL_S), "")
+        runs(first.job("import grid\nprint(len(grid.sql('SELECT * FROM s, c', s='sales?version=0', c='crm.db/c')))"), "3\n")
     runs(second("view", "sums", "SELECT name, sum(paid) AS paid FROM payments GROUP BY name"), "")
     assert "payments uses sums uses payments" in first("view", "payments", "SELECT * FROM sums").error
     assert "used by sums" in first("view", "payments", "--drop").error
