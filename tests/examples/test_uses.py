@@ -5,12 +5,40 @@ from __future__ import annotations
 import datetime
 import re
 import statistics
+import sysconfig
+from collections import Counter
+from pathlib import Path
 
 import pytest
 
 from tests.examples.harness import INSTALL_S, ThreePeers
 
 pytestmark = [pytest.mark.real, pytest.mark.long, pytest.mark.timeout(3 * INSTALL_S)]
+
+
+def test_index_of_sources_and_logs_equals_a_plain_count(three_peers: ThreePeers) -> None:
+    library = Path(sysconfig.get_path("stdlib"))
+    log = three_peers.peers[0].folder.parent / "copied.log"  # the original may grow
+    log.write_bytes(next(path for path in (Path("/var/log/dpkg.log"), three_peers.peers[0].log) if path.exists()).read_bytes())
+    sources = {f"{{stdlib}}/{path.name}": path for path in library.glob("[h-z]*.py")}
+    arguments = "--sources", "{stdlib}/[h-z]*.py", "--logs", str(log)
+    run = three_peers.survives("index.py", "--file", str(log), arguments=arguments, before="index = list(")
+    wanted, hits = [], []
+    for kind, paths in ("logs", {str(log): log}), ("sources", sources):
+        total: Counter[bytes] = Counter()
+        for name, path in paths.items():
+            words = Counter(re.findall(rb"[a-z_]\w+", path.read_bytes().lower()))
+            total.update(words)
+            if words[b"socket"] and words[b"timeout"]:
+                hits.append((-words[b"socket"] - words[b"timeout"], name))
+        wanted.append(f"{kind}: {len(paths)} files, {total.total():,} words, {len(total):,} different")
+    wanted += ["files with socket and timeout:", *(f"{-times:7,}  {name}" for times, name in sorted(hits)[:5])]
+    assert run.out.splitlines() == wanted
+
+
+def test_records_are_sorted(three_peers: ThreePeers) -> None:
+    run = three_peers.survives("terasort.py", arguments=("--gb", "0.02", "--task-mb", "4"), before="names =")
+    assert run.out == "200,000 records are sorted, in 5 files\n"
 
 
 def test_digits_are_learned(three_peers: ThreePeers) -> None:

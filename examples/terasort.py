@@ -1,0 +1,126 @@
+# /// script
+# requires-python = ">=3.11"
+# dependencies = ["numpy>=2"]
+# ///
+"""TeraSort: sort more records than fit into memory. Each is a line of 100 bytes; the first 10 are its key.
+
+    grid submit examples/terasort.py --gb 5                          # make 5 GB, sort them, check the result
+    grid submit --file records examples/terasort.py --input records  # sort a folder's files into output/
+
+A shuffle in three steps: sample the keys; have each mapper store one file, ordered by reducer; give each
+reducer its part of every such file. Only those parts travel, from peer to peer.
+"""
+
+import argparse
+import itertools
+
+import numpy as np
+
+import grid
+
+RECORD_BYTES = 100
+SAMPLES, SAMPLE_RECORDS = 10, 100  # of each mapper's input
+
+
+def generate(seed, count):
+    records = np.random.default_rng(seed).integers(48, 112, (count, RECORD_BYTES), dtype=np.uint8)
+    records[:, -1] = ord("\n")
+    return records
+
+
+def read(files):
+    records = np.empty(sum(file.size for file in files), np.uint8)
+    at = 0
+    for file in files:
+        with file.open("rb") as opened:
+            at += opened.readinto(records[at : at + file.size])
+    return records.reshape(-1, RECORD_BYTES)
+
+
+def store(records):
+    path = grid.scratch("records")
+    records.tofile(path)
+    return grid.store(path, move=True)
+
+
+def prefixes(records):
+    """The first 8 bytes of each key, as numbers that order alike."""
+    return records[:, :8].view(">u8").ravel().astype(np.uint64)
+
+
+def sample(file):
+    starts = np.linspace(0, file.size // RECORD_BYTES, SAMPLES, endpoint=False, dtype=int)
+    return prefixes(read([file.part(start * RECORD_BYTES, SAMPLE_RECORDS * RECORD_BYTES) for start in starts]))
+
+
+def split(file, bounds):
+    """The mapper: returns a part for each reducer."""
+    records = read([file])
+    reducers = np.searchsorted(bounds, prefixes(records)).astype(np.min_scalar_type(len(bounds)))
+    stored = store(records.take(np.argsort(reducers, kind="stable"), axis=0))
+    sizes = np.bincount(reducers, minlength=len(bounds) + 1) * RECORD_BYTES
+    return [stored.part(end - size, size) for end, size in zip(sizes.cumsum(), sizes, strict=True)]
+
+
+def merge(parts, name):
+    """The reducer: writes the output file of this name, or returns a stored one."""
+    records = read(parts)
+    keys = prefixes(records)
+    order = np.argsort(keys)
+    same = np.flatnonzero(np.diff(keys[order]) == 0)
+    tied = np.union1d(same, same + 1)  # few: the last two bytes of their keys decide
+    rows = order[tied]
+    order[tied] = rows[np.lexsort((records[rows, 9], records[rows, 8], keys[rows]))]
+    records = records.take(order, axis=0)
+    return records.tofile(grid.output(name)) if name else store(records)
+
+
+def sort(files, to_output=False):
+    keys = np.sort(np.concatenate(list(grid.map(sample, files))))
+    bounds = keys[np.arange(1, len(files)) * len(keys) // len(files)]
+    shares = list(grid.map(split, files, [bounds] * len(files)))
+    names = [f"part-{number:05}" if to_output else None for number in range(len(files))]
+    merged = list(grid.map(merge, list(zip(*shares, strict=True)), names))
+    grid.discard(*itertools.chain(*shares))
+    return merged
+
+
+def summary(file):
+    """Records, a checksum that ignores their order, whether they are sorted, the first and last key."""
+    records = read([file])
+    hashes = records.view(np.uint32) @ np.arange(1, 50, 2, dtype=np.uint32) ** 7
+    keys = records[:, :10].view("S10").ravel()
+    return len(records), int((hashes ^ hashes >> 15).sum()), bool((keys[:-1] <= keys[1:]).all()), [*keys[:1], *keys[-1:]]
+
+
+def validate(before, after):
+    """Return the number of records if these summaries are of the same ones, the second sorted."""
+    counts, checksums, ordered, ends = zip(*after, strict=True)
+    ends = list(itertools.chain(*ends))
+    if (sum(counts), sum(checksums)) != (sum(each[0] for each in before), sum(each[1] for each in before)):
+        raise ValueError("the sorted records are not those of the input")
+    if not all(ordered) or ends != sorted(ends):
+        raise ValueError("the records are not sorted")
+    return sum(counts)
+
+
+def main():
+    parser = argparse.ArgumentParser(description="sort records of 100 bytes")
+    parser.add_argument("--gb", type=float, default=0.5, help="how much to make and sort")
+    parser.add_argument("--input", help="sort this file, folder or pattern instead, into output/")
+    parser.add_argument("--task-mb", type=float, default=100, help="a task needs three times as much memory")
+    options = parser.parse_args()
+    step = round(options.task_mb * 1e6 / RECORD_BYTES)
+    if options.input:
+        size = step * RECORD_BYTES
+        sort([file.part(at, size) for file in grid.files(options.input) for at in range(0, file.size, size)], to_output=True)
+        return
+    total = round(options.gb * 1e9 / RECORD_BYTES)
+    files = list(grid.map(lambda at: store(generate(at, min(step, total - at))), range(0, total, step)))
+    merged = sort(files)
+    count = validate(list(grid.map(summary, files)), list(grid.map(summary, merged)))
+    print(f"{count:,} records are sorted, in {len(merged)} files")
+
+
+if __name__ == "__main__":
+    main()
