@@ -179,6 +179,8 @@ def materialize(name: str, extents: Sequence[Extent]) -> str:
         if not (os.path.exists(path) and os.path.samefile(path, source)):
             _link(source, temporary)
             os.replace(temporary, path)
+            if os.path.lexists(temporary):  # another process has just made the same link
+                os.unlink(temporary)
     elif not os.path.exists(path):
         os.replace(_copy(extents, temporary), path)
     return path

@@ -198,6 +198,12 @@ class StoredFile(_ByContent, File):
         """Where its bytes are."""
         return self._extents
 
+    def exists(self, *, follow_symlinks: bool = True) -> bool:
+        """Return True, without fetching it."""
+        return True
+
+    is_file = exists
+
     def with_name(self, name: str) -> Any:
         """Return a plain path in the working folder."""
         return pathlib.PosixPath(self.name).with_name(name)

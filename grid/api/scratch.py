@@ -1,21 +1,23 @@
 """`grid.scratch`: files that are neither input nor output, on the disk that holds the peer's blobs.
 
 A task's scratch files are removed when a later task of its worker asks for one, so that tasks which
-use none pay nothing. The script's stay until the job ends.
+use none pay nothing; a new worker removes those of dead ones. The script's stay until the job
+ends.
 """
 
 from __future__ import annotations
 
 import os
 import shutil
+import tempfile
 import threading
 from pathlib import Path
 
 from grid.api.current import current
 
 _lock = threading.Lock()
-_folders: dict[tuple[int, int, int], list[str]] = {}
-"""In a worker: those of the last task that had any."""
+_task: tuple[int, int, int] | None = None
+"""In a worker: the last one that had scratch files."""
 
 
 def scratch(name: str = "scratch") -> Path:
@@ -26,13 +28,23 @@ def scratch(name: str = "scratch") -> Path:
     """
     if name in ("", ".", "..") or "/" in name:
         raise ValueError(f"{name!r} is no name for a scratch file: give one without a folder, such as 'part.parquet'")
+    global _task
     session = current()
-    folder = session.requests.spool_path()
-    os.mkdir(folder)
-    if session.worker:
-        with _lock:
-            if _folders and session.task not in _folders:
-                for old in _folders.popitem()[1]:
-                    shutil.rmtree(old, ignore_errors=True)
-            _folders.setdefault(session.task, []).append(folder)
-    return Path(folder, name)
+    root = Path(session.setup.spool, "scratch")
+    own = root / str(os.getpid())
+    with _lock:
+        if session.worker and session.task != _task:
+            ended = [folder for folder in root.glob("*") if not _lives(int(folder.name))] if _task is None else []
+            for folder in (own, *ended):
+                shutil.rmtree(folder, ignore_errors=True)
+            _task = session.task
+        own.mkdir(parents=True, exist_ok=True)
+        return Path(tempfile.mkdtemp(dir=own), name)
+
+
+def _lives(pid: int) -> bool:
+    try:
+        os.kill(pid, 0)
+    except OSError:  # or the number is another user's by now
+        return False
+    return True

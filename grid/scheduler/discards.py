@@ -15,15 +15,16 @@ if TYPE_CHECKING:
 
 
 def discard_everywhere(
-    freed: Mapping[bytes, Sequence[Task]], copies: CopyManager, helpers: Helpers | None, recorder: EventRecorder
+    copies: CopyManager | None, helpers: Helpers | None, recorder: EventRecorder | None, freed: Mapping[bytes, Sequence[Task]]
 ) -> list[bytes]:
     """Have all copies deleted, except of the job's inputs, and return of which blobs.
 
     The log is told, so that a replay doesn't take them for lost and run their tasks again.
     """
-    holders = copies.discard(freed)
+    holders = copies.discard(freed) if copies is not None else {blob: [] for blob in freed}
     if helpers is not None:
         helpers.discard(holders)
-    if stored := tuple((*task, blob) for blob in holders for task in freed[blob]):
+    stored = tuple((*task, blob) for blob in holders for task in freed[blob])
+    if stored and recorder is not None:
         recorder.again(Discarded(stored))
     return list(holders)

@@ -128,7 +128,7 @@ class Helpers:
         self._check_epoch(steal.epoch)
         if not self._may_lead():
             return Nothing()
-        self._placement.asked[thief] = steal
+        self._placement.heard(thief, steal)
         thieves = min(len(self._seeking) + (thief not in self._seeking), limits.WAITING_THIEVES_MAX)
         runner = self.scheduler.runner
         found = None
@@ -206,11 +206,10 @@ class Helpers:
                     text = f"({dropped} bytes of prints on peer {peer.hex()[:8]} were left out: too many a second)\n"
                     self.scheduler.print_from(peer, stage, index, 2, text.encode())
             case Have(blobs=blobs, sizes=sizes, tasks=tasks):
-                for blob in blobs[: limits.HAVE_MAX]:
-                    self._placement.holds(peer, blob)
                 for blob, size, task in zip(blobs[: limits.HAVE_MAX], sizes, tasks, strict=False):
                     self._data.counts.add(blob, task)
                     self.scheduler.recorder.stored(peer, task, blob, size)
+                self._holds(peer, blobs[: limits.HAVE_MAX])
             case Relay():
                 self._relays.take(peer, message)
             case RelayClosed(token=token):
@@ -241,8 +240,7 @@ class Helpers:
             self.reasons[peer] = message.blocked[: limits.TEXT_MAX]
         else:
             self.reasons.pop(peer, None)
-        for blob in message.have[: limits.HAVE_MAX]:
-            self._placement.holds(peer, blob)
+        self._holds(peer, message.have[: limits.HAVE_MAX])
         if over := tuple(self._over(message)):
             self._outgoing.post(peer, Drop(self.scheduler.job, self.epoch, over))
 
@@ -268,6 +266,12 @@ class Helpers:
         if self._speculator.late and runner.quiet and slots.free > 0 and not slots.draining:
             for work in self._speculator.copies(self.scheduler.me, slots.tags, slots.memory_bytes, slots.free):
                 self.scheduler.run_again(work)
+
+    def _holds(self, peer: PeerId, blobs: Sequence[bytes]) -> None:
+        """A peer has these blobs. The script may have discarded some since it fetched them."""
+        for blob in blobs:
+            self._placement.holds(peer, blob)
+        self.discard({blob: () for blob in blobs if blob in self._data.counts.freed})
 
     def holders(self, blob: bytes) -> list[PeerId]:
         """Return the peers that said that they have the blob."""
@@ -314,7 +318,7 @@ class Helpers:
         self._thieves.pop(peer, None)
         self._seeking.pop(peer, None)
         self._known.pop(peer, None)
-        self._placement.asked.pop(peer, None)
+        self._placement.lose(peer)
         self.installing.pop(peer, None)
         for token in sorted({*self.scheduler.close_children(peer), *self._relays.lose(peer)}):
             # The peer may not have noticed that the connection broke: its task would wait for ever.

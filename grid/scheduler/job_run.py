@@ -268,6 +268,7 @@ class JobRun:
                     if self.replica is not None:
                         self._record(self.replica, scheduler, place, nursery)
                     self.helpers = self._reach(self, place, nursery)
+                    data.discarded = partial(discard_everywhere, self.copies, self.helpers, self._recorder)
                     if self.helpers is not None:
                         self.helpers.on_blocked = self._tell_blocked
                         nursery.start_soon(self.helpers.run)
@@ -307,7 +308,6 @@ class JobRun:
             self.lost_blobs = LostBlobs(replica.job_state, scheduler.ledger, copies, restart, place.data.counts, recorder.flushed)
             nursery.start_soon(self.lost_blobs.run)
             place.data.recover = self.lost_blobs.recover
-            place.data.discarded = lambda freed: discard_everywhere(freed, copies, self.helpers, recorder)
 
     def hold(self, peer: PeerId, message: Message) -> None:
         """Keep a message until the workspace is ready."""

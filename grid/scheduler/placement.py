@@ -27,6 +27,8 @@ if TYPE_CHECKING:
 
 BLOBS_WATCHED_MAX = 1 << 16
 """Blobs whose holders are remembered: about 20 MB."""
+LOST_MAX = 1024
+"""Peers remembered as lost. To ask an earlier one for a blob only costs time."""
 
 
 class Placement:
@@ -41,6 +43,7 @@ class Placement:
         self._data = data
         self._poke = poke
         self._holders: OrderedDict[bytes, list[PeerId]] = OrderedDict()
+        self._lost: OrderedDict[PeerId, None] = OrderedDict()
         self._timer = trio.CancelScope()
 
     # ---- blobs ----
@@ -55,8 +58,24 @@ class Placement:
             self._holders.popitem(last=False)
 
     def holders(self, blob: bytes) -> list[PeerId]:
-        """Return the peers that are said to have the blob."""
-        return list(self._holders.get(blob, ()))
+        """Return the peers that are said to have the blob. Lost ones are named only if there is no
+        other, since asking them may take a timeout.
+        """
+        said = self._holders.get(blob, [])
+        left = [peer for peer in said if peer not in self._lost]
+        return left if left or not said or self._data.store.has(BlobId(blob)) else list(said)
+
+    def heard(self, peer: PeerId, steal: Steal) -> None:
+        """The peer asks for tasks."""
+        self.asked[peer] = steal
+        self._lost.pop(peer, None)
+
+    def lose(self, peer: PeerId) -> None:
+        """The connection to the peer has ended."""
+        self.asked.pop(peer, None)
+        self._lost[peer] = None
+        if len(self._lost) > LOST_MAX:
+            self._lost.popitem(last=False)
 
     def discard(self, blob: bytes) -> list[PeerId]:
         """Forget a blob. Return who had it."""
@@ -64,7 +83,7 @@ class Placement:
 
     def _all_holders(self, blob: bytes) -> list[PeerId]:
         me = self._scheduler.me
-        others = [peer for peer in self._holders.get(blob, ()) if peer != me]
+        others = [peer for peer in self.holders(blob) if peer != me]
         return [me, *others] if self._data.store.has(BlobId(blob)) else others
 
     # ---- tasks ----

@@ -76,7 +76,7 @@ class JobData:
         """Called when nobody has a blob that a task (None: the driver) wants, before that is tried
         once more."""
         self.counts = StoredBlobs()
-        self.discarded: Callable[[dict[bytes, list[Task]]], Iterable[bytes]] = list
+        self.discarded: Callable[[dict[bytes, list[Task]]], list[bytes]] = list
         """Told of blobs that the script has freed, and who stored them. Returns those that may go."""
         self.count_slots: Callable[[], Awaitable[int]] = _one
         self.files: Callable[[bytes], Awaitable[str]] | None = None
@@ -214,7 +214,11 @@ class JobData:
         """The script needs these no longer."""
         blobs = map(bytes.fromhex, message.blobs)
         if freed := {blob: tasks for blob in blobs if (tasks := self.counts.discard(blob)) is not None}:
-            self.delete(self.discarded(freed))
+            for blob in self.discarded(freed):
+                del freed[blob]
+                self.delete([blob])
+            for blob in freed:  # the job needs these for something else
+                self.counts.freed.pop(blob, None)
 
     def delete(self, blobs: Iterable[bytes]) -> None:
         """Delete blobs here, unless something else than this job needs them."""

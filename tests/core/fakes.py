@@ -17,6 +17,7 @@ from grid.protocol.job import JobId
 from grid.protocol.signed import StageOptions
 from grid.storage import payload as payloads
 from grid.storage.payload import Payload
+from grid.storage.stored_blobs import StoredBlobs
 from grid.worker.processes.channel import ChildGone
 from grid.worker.runner import TaskRunner
 from grid.worker.scheduler_link import SchedulerLink
@@ -255,6 +256,9 @@ class FakeStore:
         if blob is not None:
             self.unpinned.append(blob)
 
+    def has(self, blob: bytes) -> bool:
+        return False
+
 
 class FakeData:
     """Blobs of all peers in one dictionary, as files."""
@@ -266,6 +270,7 @@ class FakeData:
         self.owner = JOB.hex()
         self.store = FakeStore()
         self.inputs = None
+        self.counts = StoredBlobs()
         self.fetched: list[bytes] = []
         self.blobs: dict[bytes, bytes] = {} if blobs is None else blobs
         self.lost = False

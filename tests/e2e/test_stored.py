@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
+import os
 import signal
 import sys
 from collections.abc import Iterator
@@ -9,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.e2e.gates import GATE
 from tests.e2e.grids import Grid, Peer, Run, runs, until
 from tests.e2e.survival import NOTE, Watched, can_come_back, grow, revive, submit
 
@@ -88,6 +91,50 @@ def test_reading_what_was_discarded_is_an_error(one: Peer) -> None:
     done = one.job("import grid\nref = grid.submit(grid.put, 'x').result()\ngrid.discard(ref)\ngrid.submit(len, ref).result()")
     assert done.status == 1
     assert "was given to grid.discard" in done.err
+
+
+def test_scratch_files_go_with_their_task_or_worker(one: Peer) -> None:
+    script = """
+import os, grid
+
+def leave(dies):
+    path = grid.scratch("left")
+    path.touch()
+    if dies and not grid.context().attempt:
+        os._exit(1)
+    return len(list(path.parents[2].rglob("left")))
+
+print(*grid.map(leave, [False, False, True, False]))
+"""
+    runs(one.job(script), "1 1 1 1\n")
+
+
+def test_discarded_file_leaves_all_peers_that_fetched_it(three: list[Peer]) -> None:
+    script = """
+import os, grid
+path = grid.scratch()
+path.write_bytes(os.urandom(100_000))
+file = grid.store(path)
+
+def read(file):
+    os.fspath(file)
+    gate()
+
+list(grid.options(pure=False).map(read, [file] * 12))
+grid.discard(file)
+gate(2)
+"""
+    job = submit(three[0], three, GATE + script)
+    gate = job.gate
+    until(lambda: gate.seen(*(peer.id for peer in three)), "all peers have the file")
+    links = [link for peer in three for link in peer.home.glob(f"workspaces/{job.id[:16]}*/spool/*.names/scratch")]
+    assert len(links) == 3
+    with contextlib.ExitStack() as stack:
+        files = [stack.enter_context(link.open("rb")) for link in links]
+        gate.open(1)
+        until(lambda: not any(os.fstat(file.fileno()).st_nlink for file in files), "no peer has it under any name")
+    gate.open()
+    assert three[0]("wait", job.id).status == 0
 
 
 LIBRARIES = """

@@ -40,7 +40,7 @@ class Outside:
         import tempfile
 
         path = os.path.abspath(os.fsdecode(file))
-        own = (f"{folder}/" for folder in (self._setup.code, tempfile.gettempdir(), sys.prefix))
+        own = (f"{folder}/" for folder in (self._setup.code, self._setup.spool, tempfile.gettempdir(), sys.prefix))
         if "/." not in path and not path.startswith((*own, *_SYSTEM)):
             self._add(Change(os.path.dirname(path), OUTSIDE, data=self._setup.name))
 

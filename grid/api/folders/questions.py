@@ -158,6 +158,8 @@ class _Unsent:
             if real.__name__ == "rglob":
                 parts.insert(2, "**")
             pattern = self._relative(os.path.join(*(os.fsdecode(part) for part in parts if part)))
+            if not pattern:  # it leads out of the job's folders
+                return real(*arguments, **options)
             matches = patterns.matcher(pattern, whole=True)
             self._check(pattern, any(matches(name) and self._is_missed(name) for names in self._names.values() for name in names))
             return real(*arguments, **options)
