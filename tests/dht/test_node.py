@@ -337,7 +337,7 @@ async def test_with_many_gone_every_lookup_answers_in_two_seconds(autojump_clock
 
 
 @pytest.mark.real
-@pytest.mark.parametrize(("count", "gone"), [(8, 2), pytest.param(50, 15, marks=pytest.mark.long)])
+@pytest.mark.parametrize(("count", "gone"), [(8, 2), pytest.param(50, 15, marks=[pytest.mark.long, pytest.mark.full])])
 async def test_with_many_gone_every_lookup_answers_on_loopback(count: int, gone: int) -> None:
     async with trio.open_nursery() as nursery:
         grid = loopback_grid(nursery)
