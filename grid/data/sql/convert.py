@@ -12,7 +12,7 @@ from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
 
 import grid
-from grid.data.sql import formats, local, progress, readers
+from grid.data.sql import formats, local, progress, readers, text
 from grid.data.sql.errors import SqlError
 from grid.data.sql.readers import Chunk, CutInQuotes
 from grid.data.sql.table import Table
@@ -31,9 +31,12 @@ class Converted(NamedTuple):
     file: grid.File | None
 
 
-def to_table(name: str, kind: str, files: Sequence[grid.File], partitions: dict[str, list[Any]]) -> Table:
-    """Return the table of these files. Raises SqlError."""
+def to_table(name: str, kind: str, files: Sequence[grid.File], partitions: dict[str, list[Any]], query: str) -> Table:
+    """Return the table of these files, for this query. Raises SqlError."""
     whole = [Chunk(file, kind, {key: values[at] for key, values in partitions.items()}) for at, file in enumerate(files)]
+    if sum(map(_cost, whole)) > TASK_BYTES:  # a small table keeps all columns, for errors to suggest
+        columns, rows = text.columns(query), text.rows(query)
+        whole = [chunk._replace(columns=columns, rows=rows) for chunk in whole]
     try:
         try:
             return _converted(name, [chunk for each in whole for chunk in _cut(each)])
@@ -59,7 +62,7 @@ def _converted(name: str, chunks: list[Chunk]) -> Table:
 
 def _cut(chunk: Chunk) -> Iterator[Chunk]:
     file = chunk.file
-    if file.size <= TASK_BYTES or chunk.kind == "arrow" or formats.codec_of(file):
+    if file.size <= TASK_BYTES or chunk.kind == "arrow" or formats.codec_of(file) or chunk.rows is not None:
         yield chunk
         return
     with file.open("rb") as data:
@@ -75,11 +78,15 @@ def _cut(chunk: Chunk) -> Iterator[Chunk]:
             start = data.tell()
 
 
+def _cost(chunk: Chunk) -> int:
+    return max(FILE_BYTES_MIN, chunk.file.size * (COMPRESSION_RATIO if formats.codec_of(chunk.file) else 1))
+
+
 def _shares(chunks: list[Chunk]) -> Iterator[list[Chunk]]:
     share, size = [], 0
     for chunk in chunks:
         share.append(chunk)
-        size += max(FILE_BYTES_MIN, chunk.file.size * (COMPRESSION_RATIO if formats.codec_of(chunk.file) else 1))
+        size += _cost(chunk)
         if size >= TASK_BYTES:
             yield share
             share, size = [], 0

@@ -28,7 +28,7 @@ TRIED_ROWS = 16
 DELIMITERS = ",\t;|"
 NO_MEMBER = "(empty)"
 """Parquet can't hold an object without members."""
-_NO_NUMBER = r"^[-+]?0[0-9xX]"
+_NO_NUMBER = r"(?m)^[-+]?0[0-9xX]"
 _NO_FLOAT = _NO_NUMBER + r"|^[-+]?[0-9]{19,}$"
 
 
@@ -46,6 +46,10 @@ class Chunk(NamedTuple):
     first_line: bytes = b""
     """Of the whole file, if this is a part."""
     start: int = 0
+    columns: tuple[str, ...] = ()
+    """If any: others may be left out. In lower case."""
+    rows: int | None = None
+    """So many are enough."""
 
 
 @contextlib.contextmanager
@@ -76,6 +80,7 @@ def read(chunk: Chunk, schema: Any) -> Iterator[Any]:
     """Yield Arrow tables, with the types of `schema` if that isn't None. Raises SqlError, CutInQuotes."""
     import pyarrow as pa
 
+    rows = 0
     try:
         with opened(chunk.file) as data:
             for block in {"json": _json, "arrow": _arrow}.get(chunk.kind, _csv)(chunk, data, schema):
@@ -83,6 +88,9 @@ def read(chunk: Chunk, schema: Any) -> Iterator[Any]:
                     block = block.drop_columns([key] if key in block.schema.names else [])
                     block = block.append_column(key, pa.repeat(value, len(block)))
                 yield block
+                rows += len(block)
+                if chunk.rows is not None and rows >= chunk.rows:
+                    return
     except (ValueError, OSError, EOFError, lzma.LZMAError, csv.Error, pa.ArrowNotImplementedError) as error:
         raise SqlError(f"can't read {chunk.file.name}: {' '.join(str(error).split())}") from None
 
@@ -131,17 +139,18 @@ def _csv(chunk: Chunk, data: Any, schema: Any) -> Iterator[Any]:
         if not is_record(rest, "csv"):
             raise CutInQuotes
         data = io.BufferedReader(io.BytesIO(rest))
+    kept = [name for name in names if not chunk.columns or name.lower() in chunk.columns] or names[:1]
     if not data.peek(1):
-        yield pa.schema(dict.fromkeys(names, pa.null())).empty_table()
+        yield pa.schema(dict.fromkeys(kept, pa.null())).empty_table()
         return
     strings = dict.fromkeys(names, pa.string())
     for batch in pyarrow.csv.open_csv(
         data,
         pyarrow.csv.ReadOptions(use_threads=False, block_size=BLOCK_BYTES, column_names=names),
         pyarrow.csv.ParseOptions(delimiter=delimiter, newlines_in_values=True, ignore_empty_lines=len(names) > 1),
-        pyarrow.csv.ConvertOptions(column_types=strings, null_values=[""], strings_can_be_null=True),
+        pyarrow.csv.ConvertOptions(column_types=strings, include_columns=kept, null_values=[""], strings_can_be_null=True),
     ):
-        yield pa.table(list(map(_inferred, batch.columns)), names) if schema is None else conformed(pa.table(batch), schema)
+        yield pa.table(list(map(_inferred, batch.columns)), kept) if schema is None else conformed(pa.table(batch), schema)
 
 
 def _inferred(texts: Any) -> Any:
@@ -155,9 +164,18 @@ def _inferred(texts: Any) -> Any:
     for kind, unless in {pa.int64(): _NO_NUMBER, pa.float64(): _NO_FLOAT, pa.bool_(): "[01]", **dict.fromkeys(times, "")}.items():
         with contextlib.suppress(pa.ArrowInvalid):
             first.cast(kind)
-            if not unless or not pc.any(pc.match_substring_regex(texts, unless)).as_py():
+            if not unless or not pc.any(pc.match_substring_regex(_joined(texts), unless)).as_py():
                 return texts.cast(kind)
     return texts
+
+
+def _joined(texts: Any) -> Any:
+    """Return all values as the lines of one: it is searched many times faster."""
+    import pyarrow as pa
+    import pyarrow.compute as pc
+
+    values = texts.drop_null()
+    return pc.binary_join(pa.ListArray.from_arrays([0, len(values)], values), "\n")
 
 
 def conformed(block: Any, schema: Any) -> Any:

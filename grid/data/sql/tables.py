@@ -19,8 +19,11 @@ FRAME_ROWS = 65536
 """A data frame is written in slices, so that it has several row groups for tasks to share."""
 
 
-def resolve(name: str, source: Any) -> Table:
-    """Return the table for one of `grid.sql`'s sources. Raises SqlError, FileNotFoundError, TypeError."""
+def resolve(name: str, source: Any, query: str = "") -> Table:
+    """Return the table for one of `grid.sql`'s sources; given a query, perhaps only what that reads of it.
+
+    Raises SqlError, FileNotFoundError, TypeError.
+    """
     if isinstance(source, Table):
         return source
     if isinstance(source, Result):
@@ -33,7 +36,7 @@ def resolve(name: str, source: Any) -> Table:
         return _of_frame(name, {key: [row.get(key) for row in places] for key in keys})
     if not all(isinstance(place, str | os.PathLike) for place in places):
         raise TypeError(f"the table {name} is a {type(source).__name__}: give a path, files, a data frame or a query's result")
-    return _of_files(name, [file for place in places for file in _files(place)])
+    return _of_files(name, [file for place in places for file in _files(place)], query)
 
 
 def _files(place: str | os.PathLike[str]) -> list[grid.File]:
@@ -63,7 +66,7 @@ def _data_files(pattern: str, files: list[grid.File]) -> list[grid.File]:
     return data or files
 
 
-def _of_files(name: str, files: list[grid.File]) -> Table:
+def _of_files(name: str, files: list[grid.File], query: str) -> Table:
     files = [file for file in files if file.size]
     if not files:
         raise SqlError(f"{name} is empty: it doesn't even have columns")
@@ -73,7 +76,7 @@ def _of_files(name: str, files: list[grid.File]) -> Table:
         raise SqlError(f"{name} has files of several formats, such as {examples}. Choose with a pattern, such as *.parquet")
     (kind,) = kinds
     partitions = hive_partitions(files)
-    return Table(files, None, partitions) if kind == "parquet" else convert.to_table(name, kind, files, partitions)
+    return Table(files, None, partitions) if kind == "parquet" else convert.to_table(name, kind, files, partitions, query)
 
 
 def _format(file: grid.File) -> str:

@@ -125,6 +125,25 @@ def prepared(text: str, known: Iterable[str]) -> str:
     return "".join(letters)
 
 
+def columns(text: str) -> tuple[str, ...]:
+    """Return words, in lower case, among which are all columns that the query reads; none if it may read others."""
+    words = tokens(text + "\n;")
+    keys = [token.key for token in words]
+    if keys[0] not in ("select", "with") or {"natural", "information_schema", "table"} & {*keys}:
+        return ()
+    for before, key, after in zip(keys, keys[1:], keys[2:], strict=False):
+        is_count, follows_value = (before, after) == ("(", ")"), before not in ("select", "distinct", "all", ",", ".", "(")
+        if key == "*" and not is_count and (not follows_value or after in ("from", ",", "except", "exclude", "replace")):
+            return ()
+    return tuple(sorted(names(text)))
+
+
+def rows(text: str) -> int | None:
+    """Return n if the query is `SELECT * FROM table LIMIT n`."""
+    found = re.fullmatch(r"(?i)\s*(?:select\s*\*\s*)?from\s+(?:'[^']*'|\w+)\s+limit\s+(\d+)[\s;]*", text)
+    return int(found[1]) if found else None
+
+
 def _without_readers(text: str) -> str:
     words = tokens(text)
     for name, opening, path, closing in zip(words, words[1:], words[2:], words[3:], strict=False):

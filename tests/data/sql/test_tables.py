@@ -85,6 +85,9 @@ def test_types_follow_from_all_rows_of_a_file_that_is_cut(monkeypatch: pytest.Mo
     write("a.csv", "n,zip,day,late\n" + "1,12345,2024-01-02,\n" * 99 + "0.5,01234,2024-01-03 04:00:00,true\n")
     last = datetime.datetime(2024, 1, 3, 4)
     assert rows("SELECT sum(n), min(zip), max(day), bool_or(late) FROM 'a.csv'") == [(99.5, "01234", last, True)]
+    assert rows("SELECT count(*) * 2 FROM 'a.csv'") == [(200,)]
+    for query in ("SELECT DISTINCT ON (n) * FROM 'a.csv'", "SELECT t.* FROM 'a.csv' t LIMIT 2", "FROM 'a.csv' LIMIT 2"):
+        assert list(map(len, rows(query))) == [4, 4]
     write("a.json", '{"n":1,"o":{"A":1},"e":{}}\n' * 99 + '{"n":0.5,"o":{"b":"x"}}\n')
     assert rows("SELECT sum(n), sum(o.a), max(o.b) FROM 'a.json'") == [(99.5, 99, "x")]
     write("quoted.csv", "n,note\n" + ('1,"' + "2,like a row\n" * 9 + '3,end"\n') * 20)

@@ -40,7 +40,7 @@ def _gather(query: str, given: Mapping[str, Any], read: bool) -> dict[str, Table
 
     def add(key: str, name: str, source: Any, within: str) -> None:
         try:
-            found = _open(name, source, is_own=key == name)
+            found = _open(name, source, within, is_own=key == name)
         except FileNotFoundError as error:
             raise errors.at_word(str(error), within, name) from None
         if not isinstance(found, Table):
@@ -89,12 +89,12 @@ def read_views(names: list[str]) -> dict[str, views.View]:
         raise SqlError(f"no table is named {names[0]}, and the grid's views need this machine's peer: grid join -d") from None
 
 
-def _open(name: str, source: Any, is_own: bool) -> Table | databases.Database:
+def _open(name: str, source: Any, query: str, is_own: bool) -> Table | databases.Database:
     if isinstance(source, grid.File) or not isinstance(source, str | os.PathLike):
-        return resolve(name, source)
+        return resolve(name, source, query)
     place = places.parse(os.path.expanduser(source), lambda pattern: bool(_matching(pattern)[1]))
     if place.kind == "files":
-        return resolve(name, source)
+        return resolve(name, source, query)
     module, requirement = places.PACKAGES[place.kind]
     if importlib.util.find_spec(module) is None:
         how = "submit with --with" if current().setup.code else "pip install"
