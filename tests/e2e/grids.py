@@ -20,6 +20,9 @@ from grid.api.client import Client
 from tests import PATIENCE_S
 from tests.program import PROGRAM, Program, shell, until
 
+NO_PACKAGES = "import sys, cloudpickle, msgspec; sys.path[:] = [p for p in sys.path if 'site-packages' not in p]\n"
+"""What a script begins with that connects to several peers, which would else install all packages of the tests."""
+
 
 @dataclass(frozen=True)
 class Done:

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 import pytest
 
 from tests import PATIENCE_S
-from tests.e2e.grids import Done, Grid, Peer, runs, until
+from tests.e2e.grids import NO_PACKAGES, Done, Grid, Peer, runs, until
 
 pytestmark = pytest.mark.real
 BIG = random.Random(0).randbytes(2_500_000)
@@ -79,7 +79,8 @@ def test_tasks_read_and_write(peers: tuple[Peer, Peer], how: str) -> None:
     if how == "submit":
         done = desk.job(JOB, "--tag", "far")
     else:
-        done = python(desk, "import grid; grid.connect()" * (how == "connect") + JOB, GRID_IN_PROCESS=str(int(how == "in")))
+        first = f"import fsspec; {NO_PACKAGES}import grid; grid.connect()" if how == "connect" else ""
+        done = python(desk, first + JOB, GRID_IN_PROCESS=str(int(how == "in")))
     runs(done, f"('a [1].txt', 4) ('big', {len(BIG)})\n{BIG[2_000_000:2_000_004]!r}\n")
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.e2e.grids import Peer, Run, runs
+from tests.e2e.grids import NO_PACKAGES, Peer, Run, runs
 
 pytestmark = pytest.mark.real
 
@@ -190,4 +190,4 @@ with grid.connect():
     os.environ["MINE"] = "since"
     print(*grid.submit(look).result())
 """
-    runs(run(script), "before None 0.3333333 True\nsince None 0.3333333 True\n")
+    runs(run(NO_PACKAGES + script), "before None 0.3333333 True\nsince None 0.3333333 True\n")

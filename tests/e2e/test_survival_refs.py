@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.e2e.gates import GATE, Gate
-from tests.e2e.grids import Grid, Peer, until
+from tests.e2e.grids import NO_PACKAGES, Grid, Peer, until
 from tests.e2e.survival import NOTE, Watched, grow, submit
 
 pytestmark = [pytest.mark.real, pytest.mark.long]
@@ -120,7 +120,7 @@ def test_what_the_script_stored_is_there_again_with_its_next_leader(grid: Grid) 
 
 def test_connected_process_reads_what_was_stored_on_a_peer_that_died(grid: Grid, tmp_path: Path) -> None:
     peers, gate = grow(grid, 3), Gate(tmp_path / "gate")
-    process = peers[0]._command([sys.executable, peers[0].script(CONNECTED)], **gate.environment)
+    process = peers[0]._command([sys.executable, peers[0].script(NO_PACKAGES + CONNECTED)], **gate.environment)
     until(lambda: gate.seen(*(peer.id for peer in peers)), "all peers take part")
     gate.open(1)
     blobs = process.lines_until("stdout", "\n").split()

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.grids import Grid, Peer, runs
+from tests.e2e.grids import NO_PACKAGES, Grid, Peer, runs
 
 pytestmark = pytest.mark.real
 
@@ -280,7 +280,7 @@ with grid.connect() as connection:
     print(sum(grid.map(abs, range(10))), len(connection.job))
     assert set(grid.map(where, range(3)))
 """
-    peer.script(script, "notebook.py")
+    peer.script(NO_PACKAGES + script, "notebook.py")
     done = subprocess.run(
         [sys.executable, "notebook.py"],
         cwd=peer.folder,
