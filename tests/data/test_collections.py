@@ -83,6 +83,7 @@ def compute():
         made = [dask.delayed(large)(f"large{n}") for n in range(6)]
         yield dask.compute([dask.delayed(work)(f"pair{n}", made[n - 1], {"next": made[n]}) for n in range(6)])
         yield dask.compute([dask.delayed(work)("equal") for _ in range(6)])
+        yield dask.delayed(large)("wanted").compute()[:16]
         yield dask.bag.range(12, 3).map(work).groupby(min).map(lambda group: work(group[0], group)).compute()
 
 found = list(compute())
@@ -90,6 +91,23 @@ print(found, flush=True)
 gate()
 print(found)
 """
+
+AMID = """
+import dask.dataframe, pandas
+
+def held(rows):
+    gate()
+    return rows
+
+frame = dask.dataframe.from_pandas(pandas.DataFrame({"n": range(100_000)}), 6)
+shuffled = frame.shuffle("n").map_partitions(held, meta={"n": int})
+print(shuffled.merge(frame, on="n").n.sum().compute(scheduler="grid"))
+"""
+
+
+@pytest.mark.long
+def test_leader_dies_amid_a_shuffle(three_peers: ThreePeers) -> None:
+    assert three_peers.script_survives(survival.NOTE + AMID, *PACKAGES).out == f"{sum(range(100_000))}\n"
 
 
 @pytest.mark.long

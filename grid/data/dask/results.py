@@ -8,7 +8,7 @@ from typing import Any
 
 import grid
 from grid.data.dask.shuffle import Written
-from grid.data.sharing import Parts, Stored
+from grid.data.sharing import Parts, Stored, load
 
 FREE_BYTES, FREE_BLOBS = 64 << 20, 64
 """So much is discarded at once, since all peers are told."""
@@ -19,6 +19,7 @@ class Results(dict[Any, Any]):
 
     def __init__(self) -> None:
         self._keys: Counter[int] = Counter()  # by a Ref's identity: an alias has the same, an equal result another
+        self._loaded: list[grid.Ref[Any]] = []
         self._free: list[grid.Ref[Any]] = []
         self._shuffled: dict[int, Written] = {}
 
@@ -38,8 +39,14 @@ class Results(dict[Any, Any]):
             grid.discard(*self._free)
             self._free.clear()
 
+    def load(self, value: Any) -> Any:
+        """Return a result for the script. It is never freed: a script that runs again loads it again."""
+        self._loaded += _refs(value)
+        self._keys.update(map(id, _refs(value)))
+        return load(value)
+
     def close(self) -> None:
-        """Free all that is left, once the script has loaded what it asked for."""
+        """Free the rest, once the script has loaded what it asked for."""
         for key in list(self):
             del self[key]
         self._free += (grid.Ref(name, size) for written in self._shuffled.values() for _, name, size in written)

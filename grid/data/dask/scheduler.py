@@ -51,20 +51,15 @@ def get(graph: Any, keys: Any, num_workers: int | None = None, **options: Any) -
     graph = convert_legacy_graph(dict(graph if isinstance(graph, Mapping) else graph.__dask_graph__()))
     run = _Run(graph, list(flatten([keys])), calls)
     limit = num_workers or config.get("num_workers", None) or AHEAD_TASKS_MAX
-    results = Results()
     if config.get("cache", None) is None and "dask.cache" not in sys.modules:  # a cache keeps results for later graphs
-        options.setdefault("cache", results)
+        options.setdefault("cache", run.results)
     try:
-        found = _loaded(keys, get_async(run.submit, limit, graph, keys, **{**options, "chunksize": 1}))
+        found = run.loaded(keys, get_async(run.submit, limit, graph, keys, **{**options, "chunksize": 1}))
     finally:
         for future in list(run.running):
             future.cancel()
-    results.close()
+    run.results.close()
     return found
-
-
-def _loaded(keys: Any, results: Any) -> Any:
-    return tuple(map(_loaded, keys, results)) if isinstance(keys, list) else load(results)
 
 
 def _picks(node: Any) -> bool:
@@ -80,6 +75,7 @@ class _Run:
 
     def __init__(self, graph: dict[Any, Any], wanted: list[Any], calls: Any) -> None:
         self.running: dict[Future[Any], None] = {}
+        self.results = Results()
         self._calls = calls
         self._sharing = Sharing()
         self._number = Numbers()
@@ -95,6 +91,10 @@ class _Run:
                 if not _picks(node):
                     self._read_whole.update(node.dependencies)
 
+    def loaded(self, keys: Any, values: Any) -> Any:
+        """Return the results of nested lists of keys, as nested tuples."""
+        return tuple(map(self.loaded, keys, values)) if isinstance(keys, list) else self.results.load(values)
+
     def submit(self, _execute: Any, batch: list[Any]) -> _Outcome:
         """Begin one node, which comes in the form that `get_async` has for pools."""
         ((key, (node, data), *_),) = batch
@@ -104,7 +104,7 @@ class _Run:
         elif _picks(node) and all(type(value) is Parts for value in data.values()):
             future.set_result(node({name: value.items for name, value in data.items()}))
         elif key in self._wanted and function_name(node) in _JOINS:
-            future.set_result(node(each(load, data)))
+            future.set_result(node(each(self.results.load, data)))
         else:
             number = Numbers()
             sent = anonymous(node, number, self._sharing.share)

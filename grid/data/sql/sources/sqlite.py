@@ -59,8 +59,8 @@ class Sqlite:
         table = self.table or (tables[0] if len(tables) == 1 else self.alias)
         declared = dict(rows(f"SELECT name, lower(type) FROM pragma_table_xinfo({self.string(table)}) WHERE hidden != 1"))
         if not declared:
-            name = self.file.name
-            raise SqlError(f"{name} has no table {table}. Write {name}/TABLE with one of: {', '.join(tables)}")
+            name, what = self.file.name, f"no table {table}" if self.table else f"{len(tables)} tables"
+            raise SqlError(f"{name} has {what}. Write {name}/TABLE with one of: {', '.join(tables)}")
         classes = ", ".join(f"coalesce(group_concat(DISTINCT typeof({quoted(name)})), '')" for name in declared)
         (found,) = rows(f"SELECT {classes} FROM {quoted(table)}")
         is_utf8 = rows("PRAGMA encoding") == [("UTF-8",)]
