@@ -252,7 +252,7 @@ def files(pattern: str | os.PathLike[str] = "**") -> list[File]:
     if session is not None and submitted:
         for file in _listed(session, folder, text):
             # A link leads to what was fetched here, an absolute path to what lies here: not everywhere.
-            if str(file) not in found or file.is_absolute() or os.path.islink(str(file)):
+            if str(file) not in found or file.is_absolute() or os.path.islink(str(file)) or _is_copy(session, file):
                 found[str(file)] = file
     if session is not None and unsent.is_session(session.setup):  # its tasks work in another folder
         found = {text: File(text, file.size, "", os.path.abspath(file)) for text, file in found.items()}
@@ -275,6 +275,15 @@ def _in_catalogue(pattern: str) -> list[File]:
         _holders.clear()
     _holders.update((info.blob, tuple(map(sys.intern, info.holders))) for info in found)
     return [StoredFile(info.url, (info.blob, info.size, 0, info.size, IN_CATALOGUE)) for info in found]
+
+
+def _is_copy(session: Session, file: File) -> bool:
+    """Return whether what lies at an input's path is an unchanged copy of what was fetched here."""
+    try:
+        own, fetched = os.stat(str(file)), os.stat(os.path.join(session.setup.inputs, file._name or manifest_name(str(file))))
+    except OSError:
+        return False
+    return (own.st_size, own.st_mtime_ns) == (fetched.st_size, fetched.st_mtime_ns)
 
 
 def _local(folder: str, pattern: str) -> Iterator[File]:

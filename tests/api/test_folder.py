@@ -205,3 +205,11 @@ def test_two_threads_may_ask_whether_files_changed(tmp_path: Path) -> None:
     finally:
         sys.setswitchinterval(before)
     assert watched.quiet()
+
+
+def test_worker_starts_before_its_peer_has_fetched_the_inputs(tmp_path: Path) -> None:
+    (tmp_path / "picture").mkdir()
+    (tmp_path / "picture/large").symlink_to(tmp_path / "fetched")
+    changes.copy_all(str(tmp_path / "picture"), str(tmp_path / "copy"))
+    (tmp_path / "fetched").write_text("later")
+    assert (tmp_path / "copy/large").read_text() == "later"

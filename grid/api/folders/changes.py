@@ -175,7 +175,7 @@ def copy_all(picture: str, root: str) -> None:
     room = INPUT_BYTES_COPIED
     for name, state in sorted(scan(root).items()):
         path = os.path.join(root, name)
-        if state.is_link and os.path.isabs(os.readlink(path)):
+        if state.is_link and os.path.isabs(os.readlink(path)) and os.path.exists(path):  # a helper fetches inputs later
             room -= os.stat(path).st_size
             if room < 0:
                 break

@@ -88,6 +88,7 @@ def test_tpch_gives_the_rows_of_duckdb(three_peers: ThreePeers, tmp_path: Path, 
     assert [number for number in tpch.QUERIES if not tpch.same(answers[number], expected(number))] == []
     assert run.out.splitlines()[0] == run.out.splitlines()[-1]  # the next leader got the same plan, with the same time in it
     assert "one task runs" not in run.err
+    assert not any("can't run here" in peer.log.read_text() for peer in peers), job.logs()
 
 
 @FULL
