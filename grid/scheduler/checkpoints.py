@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import contextlib
 import itertools
+import math
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
@@ -162,10 +163,16 @@ class LoggedCheckpoints(Checkpoints):
             return f"the job has stored more than {BLOBS_MAX} objects"
         for blob, size in blobs.items():
             self._copies.add(blob, size, vital=True)
-        with trio.move_on_after(COPY_S + sum(blobs.values()) / COPY_BYTES_PER_S):
+        began_s = trio.current_time()
+        with trio.move_on_after(COPY_S + sum(blobs.values()) / COPY_BYTES_PER_S) as patience:
             while not await self._copies.durable(blobs, self._replica.voters, AGAIN_S):
                 for blob in blobs:
                     if not self._copies.holders(blob):
                         await self._place.data.recover(None, blob)
-            return ""
-        return "too few machines could keep a copy; grid doctor checks their disks"
+        if patience.cancelled_caught:
+            return "too few machines could keep a copy; grid doctor checks their disks"
+        # Any replica may be the only survivor, so the slower ones get as long again.
+        with trio.move_on_after(AGAIN_S + trio.current_time() - began_s):
+            for peer in filter(self._copies.is_up, self._replica.voters):
+                await self._copies.durable(blobs, [peer], math.inf)
+        return ""

@@ -336,6 +336,10 @@ class CopyManager:
 
     # ---- looking ----
 
+    def is_up(self, peer: PeerId) -> bool:
+        """Whether the peer is connected."""
+        return self._plan.is_up(peer)
+
     def holders(self, blob: bytes) -> list[PeerId]:
         """Connected peers that have it, this one included, best first."""
         return self._plan.holders(blob)
