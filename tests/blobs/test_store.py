@@ -294,3 +294,14 @@ async def test_too_large_for_the_quota_evicts_nothing(make: Callable[..., BlobSt
     with pytest.raises(StoreFull):
         await store.put(bytes_of(4 * BIG))
     assert store.has(blob)
+
+
+async def test_blob_that_was_busy_at_a_checkpoint_goes_at_the_next(make: Callable[..., BlobStore]) -> None:
+    store = make()
+    needed, busy, idle = [await store.put(data, owner="job") for data in (b"needed", b"busy", b"idle")]
+    store.pin("sync", busy)
+    store.trim("job", [needed])
+    assert [store.has(blob) for blob in (needed, busy, idle)] == [True, True, False]
+    store.unpin("sync")
+    store.trim("job", [needed])
+    assert [store.has(blob) for blob in (needed, busy)] == [True, False]

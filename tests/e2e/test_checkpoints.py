@@ -193,7 +193,7 @@ def test_record_of_many_calls_stays_small(mortal: list[Peer], calls: int, batch:
         return any(job.gate.seen(peer.id) for peer in mortal) or job.over
 
     while not through():
-        time.sleep(0.1)
+        time.sleep(0.5)
     print(f"at most {most / 1e6:.1f} MB on a peer")
     assert most < 8e6
     until(lambda: len(job.shown()["stages"]) == 1, "the leader has forgotten its stages")

@@ -44,6 +44,8 @@ from grid.storage.blobs.writer import Writer
 
 RESTART = "restart"
 """Owner of the pins on all that was found at the start."""
+UNWANTED_MAX = 1024
+"""Blobs that the next `trim` tries again to delete: a sync may pin them for a moment."""
 READ_BYTES_MAX = 16 << 20
 """One read; requests of others are 1 MiB."""
 
@@ -79,6 +81,7 @@ class BlobStore:
         self.writing: dict[BlobId, Writer] = {}
         """What is being fetched."""
         self._syncs = 0
+        self._unwanted: list[BlobId] = []
         self._layout = Layout(root)
         self._partials = Partials(self._layout, self.disk, clock())
         self._room = Room(root, quota_bytes, (self._partials.free, self._free_idle, self._free_packs))
@@ -265,7 +268,8 @@ class BlobStore:
         for blob in self._pins.of(owner):
             if blob not in needed:
                 self.unpin(owner, blob)
-                self.discard(blob)
+                self._unwanted.append(blob)
+        self._unwanted = [blob for blob in self._unwanted if not self.discard(blob)][-UNWANTED_MAX:]
 
     def pinned(self, blob: BlobId) -> bool:
         """Whether anybody pins the blob."""
