@@ -53,6 +53,7 @@ def test_program_with_a_grid_of_its_own_is_not_disturbed(tmp_path: Path) -> None
 
 
 @pytest.mark.long
+@pytest.mark.full
 def test_collections_on_this_machine(tmp_path: Path) -> None:
     (tmp_path / "job.py").write_text(COLLECTIONS.read_text())
     assert python(tmp_path, "job.py", GRID_SLOTS="1") == "all equal\n"
