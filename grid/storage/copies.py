@@ -130,6 +130,7 @@ class CopyHolder:
             scopes[scope] = blob
             try:
                 await self._have(name, size, sources, owner_of(job))
+                await trio.lowlevel.checkpoint_if_cancelled()
             except TROUBLES as error:
                 log.debug("blob %s of job %s is not kept: %s", blob.hex()[:12], job.hex()[:8], error)
             else:
@@ -140,6 +141,8 @@ class CopyHolder:
                 del scopes[scope]
                 if not scopes and self._scopes.get(job) is scopes:
                     del self._scopes[job]
+        if scope.cancel_called:  # it was let go while it was being synced, which had pinned it
+            self.store.discard(name)
         if known and not self.store.has(name):
             self.kept_bytes -= self._kept.get(job, {}).pop(blob, 0)
         return False
@@ -330,7 +333,7 @@ class CopyManager:
                     await trio.sleep(GATHER_S)
 
     async def _keep_here(self, order: core.Order) -> None:
-        for blob, size in order.blobs:
+        for blob, size in (each for each in order.blobs if each[0] in self._plan):  # some are discarded meanwhile
             kept = await self._copy_holder.keep(self.job, blob, size, order.sources)
             self.have(self._me, (blob,) if kept else (), () if kept else (blob,))
 

@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from blake3 import blake3
 
 from tests.e2e.gates import GATE
 from tests.e2e.grids import Grid, Peer, Run, runs, until
@@ -135,6 +136,29 @@ gate(2)
         until(lambda: not any(os.fstat(file.fileno()).st_nlink for file in files), "no peer has it under any name")
     gate.open()
     assert three[0]("wait", job.id).status == 0
+
+
+def test_parts_of_a_large_input_are_read_without_the_rest(three: list[Peer], tmp_path: Path) -> None:
+    path, data = tmp_path / "large.bin", os.urandom(3_000_000)
+    path.write_bytes(data)
+    script = """
+import sys, grid
+(file,) = grid.files(sys.argv[1])
+
+def read(part):
+    gate()
+    with open(part, "rb") as opened:
+        return opened.read().hex()
+
+print(*grid.map(read, [file.part(at, 4) for at in range(0, file.size, 250_000)]))
+"""
+    job = submit(three[0], three, GATE + script, "--replicas", "1", "--file", str(path), arguments=[str(path)])
+    until(lambda: job.gate.seen(*(peer.id for peer in three)), "all peers take part")
+    path.unlink()
+    job.gate.open()
+    runs(three[0]("result", job.id), " ".join(data[at : at + 4].hex() for at in range(0, len(data), 250_000)) + "\n")
+    blob = blake3(data).hexdigest()
+    assert [(peer.home / "blobs" / blob[:2] / blob[2:]).exists() for peer in three] == [True, False, False]
 
 
 LIBRARIES = """
