@@ -102,7 +102,7 @@ def rm(
     json: Json = False,
     debug: Debug = False,
 ) -> None:
-    """Remove files from the grid, for good. Their space is free within a minute."""
+    """Remove files from the grid, for good. Their space is free in about a minute."""
     found: dict[str, list[fs.Info]] = {}
     for url in urls:
         if not remote(url):

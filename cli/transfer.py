@@ -77,6 +77,8 @@ def put(
             for local, path in _walk(source, top, ()):
                 if files.setdefault(path, local) != local:
                     raise UsageError(f"{files[path]} and {local} would both be grid://{path}", "put them into different folders")
+        if not files:
+            raise UsageError(f"there is no file in {sources[0]}", "folders in grid:// need not be made")
         progress = _Progress(len(files), sum(map(os.path.getsize, files.values())))
         copies = fs.put(((local, path) for path, local in files.items()), not no_clobber, progress.add)
         where = tops[0] if len(tops) == 1 else target

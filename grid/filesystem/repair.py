@@ -30,7 +30,7 @@ T = TypeVar("T")
 ROUND_S: Final = 3.0
 IDLE_S: Final = 600.0
 """Between full rounds while nothing changes."""
-GONE_S: Final = 15.0
+GONE_S: Final = 10.0
 """Before a silent peer's copies are made anew: a restart shall move no data."""
 GARBAGE_S: Final = 20.0
 """For those who have just looked up a file to fetch it, after it was removed or replaced."""
