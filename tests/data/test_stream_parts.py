@@ -69,6 +69,7 @@ class Tail:
         self.position: Any = None
 
     def __call__(self, follow: bool = True) -> list[str]:
+        self.position = self.position or files.poll(self.source, follow, None).position
         batch = files.poll(self.source, follow, self.position)
         self.position = batch.position
         return [line.decode() for lines in batch.records.values() for line in lines]

@@ -86,7 +86,8 @@ def test_three_leaders_die_in_an_hour_of_events(three: ThreePeers, tmp_path: Pat
     done = three.result(job)
     assert done.out == serial(lines)
     assert done.err.startswith("grid: 1 event came too late")
-    assert done.err.count("\n") == 1
+    assert done.err.count("too late") == 1
+    assert state == "None" or done.err.count("\n") == 1  # without checkpoints a replay may tell of other batches
 
 
 def test_socket_keeps_its_open_windows_and_tells_of_the_gap(three: ThreePeers) -> None:

@@ -90,7 +90,9 @@ def _read_all(listed: dict[str, os.stat_result], before: Position | None, after:
     offsets = _offsets(listed, before.marks if before is not None else {})
     records: dict[Hashable, list[bytes]] = {}
     behind: list[Hashable] = []
-    room = BATCH_BYTES
+    # The first look only notes which files there are. That is small enough for the log itself, so a
+    # replay begins with the same files even if they were rotated since.
+    room = 0 if before is None else BATCH_BYTES
     for path, offset in offsets.items():
         status = listed[path]
         old = before.marks.get(status.st_ino) if before is not None else None

@@ -312,7 +312,6 @@ class Replayer:
 
     def stop(self) -> None:
         """The script makes a checkpoint, which drops the record."""
-        self.end()
         self.stopped = True
         for offer in self._replay.order.give_up():
             self._scheduler.deliver(*offer)
