@@ -1,7 +1,8 @@
 """Compresses chunks of blobs for links that are slower than compressing is.
 
-The reader asks for it, as it knows how fast the link has been. It also knows how long the chunk is:
-so an answer that is shorter is compressed, and none unpacks to more than was asked for.
+The sender decides, by how long its writes to the connection take. A reader can't: it would take a
+busy sender for a slow link, and compressing would keep it so. The reader knows how long the chunk
+is, so an answer that is shorter is compressed, and none unpacks to more than was asked for.
 """
 
 from __future__ import annotations

@@ -23,6 +23,7 @@ from grid.transport.channel import SecureChannel
 from grid.transport.errors import ChannelClosed, PeerUnreachable, RemoteError
 from grid.transport.frames import BYE, CANCEL, DIAL_ME, ERROR, MESSAGE, PING, REPLY, REQUEST, TWIN, Frame, FrameQueue
 from grid.transport.limits import CLOSE_S, DEAD_S, KEEPALIVE_S, REQUESTS_WAITING_MAX
+from grid.transport.meter import METERED_BYTES_MIN, Meter
 from grid.transport.noise import Buffer
 
 _HEADER: Final = struct.Struct(">BI")
@@ -64,6 +65,8 @@ class Link:
         self.ended = trio.Event()
         self.why = ""
         """Why it ended, or is about to."""
+        self.meter: Meter | None = None
+        """Measures how fast the connection takes what is written to it. Set by the owner."""
         self._answer = answer
         self._places = trio.Semaphore(at_once)
         self._first = first
@@ -143,7 +146,13 @@ class Link:
                 with trio.move_on_after(KEEPALIVE_S):
                     frames = await self.outbox.take()
                 headers = b"".join(_HEADER.pack(frame.kind, frame.id) for frame in frames)
+                size = sum(len(frame.payload) for frame in frames) if self.meter is not None else 0
+                meter = self.meter if size >= METERED_BYTES_MIN else None
+                if meter is not None:
+                    meter.begin()
                 await self.channel.send(headers, *(frame.payload for frame in frames))
+                if meter is not None:
+                    meter.end(size)
                 if any(frame.kind != PING for frame in frames):
                     self.last_used = trio.current_time()
             await trio.sleep(CLOSE_S)

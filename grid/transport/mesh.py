@@ -30,6 +30,7 @@ from dht.core.membership import Membership, MembershipError
 from dht.faults import Overseer, contained
 from dht.network import Address, Network
 from grid.protocol import codec
+from grid.transport import compression
 from grid.transport.channel import SecureChannel
 from grid.transport.dialling import AddressBook, Dialler, Locate, format_address
 from grid.transport.errors import BlobMissing, HandshakeError, PeerUnreachable, Refused, RemoteError
@@ -52,9 +53,10 @@ from grid.transport.limits import (
     UNTOLD_MAX,
 )
 from grid.transport.link import Link
+from grid.transport.meter import Meter
 from grid.transport.reception import Reception
 from grid.transport.remote import Dial, Remote
-from grid.transport.service import Service, check_size, read_over
+from grid.transport.service import ReadBlob, Service, check_size
 from grid.transport.twins import Twins
 
 log = logging.getLogger(__name__)
@@ -412,11 +414,13 @@ class Mesh:
             link = await self._link_for_blobs(remote)
             try:
                 with trio.fail_after(BLOB_READ_S):
-                    data = await read_over(link, remote.meter, blob, offset, length)
+                    data = await link.request(codec.encode(ReadBlob(blob, offset, length)))
             except trio.TooSlowError:
                 raise PeerUnreachable(peer, f"a piece of a blob took over {BLOB_READ_S:g} s") from None
             except RemoteError as error:
                 raise PeerUnreachable(peer, error.text) from error
+        if 0 < len(data) < length:
+            data = compression.decompress(data, length)  # a few milliseconds, on a link that took many
         if len(data) != length:
             raise BlobMissing(peer, blob)
         return data
@@ -444,6 +448,8 @@ class Mesh:
 
     def _adopt_for_blobs(self, remote: Remote, channel: SecureChannel, first: bytes | None = None) -> None:
         """Read over this connection from now on. An older one ends when it is idle."""
-        remote.blobs = Link(channel, partial(self._service.read_blob, remote.id), BLOB_SERVED_AT_ONCE, first)
+        meter = Meter()
+        remote.blobs = Link(channel, partial(self._service.read_blob, remote.id, meter), BLOB_SERVED_AT_ONCE, first)
+        remote.blobs.meter = meter
         remote.blobs.known.set()
         self.running.start_soon(self._run_link, remote, remote.blobs)

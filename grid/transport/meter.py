@@ -1,4 +1,4 @@
-"""How fast blobs arrive here, by what has arrived. Nothing is sent to find out."""
+"""How fast blobs arrive or leave, by those that have. Nothing is sent to find out."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ class Meter:
         return data
 
     def begin(self) -> None:
-        """A read is under way."""
+        """A transfer is under way."""
         self._count()
         self._under_way += 1
 

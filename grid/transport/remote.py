@@ -10,7 +10,6 @@ from dht.core.identity import PeerId
 from grid.transport.hello import Hello
 from grid.transport.limits import BLOB_READS_MAX
 from grid.transport.link import Link
-from grid.transport.meter import Meter
 
 
 class Dial:
@@ -48,7 +47,6 @@ class Remote:
         self.blobs: Link | None = None
         self.blobs_lock = trio.Lock()
         self.reads = trio.Semaphore(BLOB_READS_MAX)
-        self.meter = Meter()
 
     @property
     def forgettable(self) -> bool:

@@ -26,27 +26,11 @@ log = logging.getLogger(__name__)
 
 
 class ReadBlob(codec.Struct, frozen=True):
-    """A request on a connection for blobs. The answer is the bytes, or fewer: they aren't held."""
+    """A request on a connection for blobs. The answer is the bytes, perhaps compressed; none if they aren't held."""
 
     blob: bytes
     offset: int
     length: int
-    compress: bool = False
-    """The answer may be compressed."""
-
-
-async def read_over(link: Link, meter: Meter, blob: bytes, offset: int, length: int) -> bytes:
-    """Return the answer to a `ReadBlob`, unpacked. Raises PeerUnreachable, RemoteError.
-
-    meter: the link's. It counts unpacked bytes, so a link that has become fast is found to be so.
-    """
-    slow = meter.bytes_per_s is not None and meter.bytes_per_s < compression.SLOW_BYTES_PER_S
-
-    async def read() -> bytes:
-        data = await link.request(codec.encode(ReadBlob(blob, offset, length, slow)))
-        return await trio.to_thread.run_sync(compression.decompress, data, length) if slow and len(data) < length else data
-
-    return await meter.measure(read, length)
 
 
 class Service:
@@ -99,13 +83,14 @@ class Service:
             self.fault(peer)
             raise RemoteError("internal", f"the peer failed on this request: {type(error).__name__}") from error
 
-    async def read_blob(self, peer: PeerId, kind: int, message: bytes) -> Buffer:
-        """Return the answer to a `ReadBlob`."""
+    async def read_blob(self, peer: PeerId, meter: Meter, kind: int, message: bytes) -> Buffer:
+        """Return the answer to a `ReadBlob`. meter: that of its connection."""
         try:
             asked = codec.decode(message, ReadBlob)
             if asked.offset >= 0 and 0 < asked.length <= BLOB_CHUNK_BYTES:
                 data = await self.handler.read_blob(peer, asked.blob, asked.offset, asked.length) or b""
-                return await trio.to_thread.run_sync(compression.compress, data) if asked.compress else data
+                slow = meter.bytes_per_s is not None and meter.bytes_per_s < compression.SLOW_BYTES_PER_S
+                return await trio.to_thread.run_sync(compression.compress, data) if slow else data
         except Exception:
             self.fault(peer)
         return b""

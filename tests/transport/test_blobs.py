@@ -210,3 +210,17 @@ async def test_chunks_are_compressed_where_it_helps(
 def test_a_compressed_answer_is_never_longer_than_what_was_asked_for() -> None:
     assert compression.decompress(zlib.compress(bytes(1 << 22)), 1000) == bytes(1000)
     assert compression.decompress(b"nonsense", 1000) == b""
+
+
+async def test_a_busy_sender_is_not_taken_for_a_slow_link(
+    autojump_clock: Any, grid: Grid, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def read_slowly(peer: PeerId, blob: bytes, offset: int, length: int) -> bytes:
+        await trio.sleep(1.0)
+        return bytes(length)
+
+    monkeypatch.delattr(compression, "compress")
+    async with peers(World(memory=True, bytes_per_s=1e8), grid, 2) as (one, two):
+        two.handler.read_blob = read_slowly  # type: ignore[method-assign]
+        for _ in range(3):
+            assert await one.mesh.read_blob(two.id, NAME, 0, BLOB_CHUNK_BYTES) == bytes(BLOB_CHUNK_BYTES)
