@@ -45,8 +45,8 @@ NAME_CHARS = 40
 """Of the query, as its job's name."""
 QUERY = "A SELECT, such as \"SELECT count(*) FROM 'sales/*.parquet'\"; a .sql file; or - for stdin."
 TABLE = """Name a table: a file, folder or pattern (Parquet, CSV, JSON, Delta, Iceberg; here or in grid://), FILE.db/TABLE, \
-or postgresql://USER@HOST/DATABASE/TABLE. Repeatable."""
-FORMAT = "By default what -o's suffix says; else table on a terminal, csv elsewhere."
+or postgresql://USER@HOST/DB/TABLE. Repeatable."""
+FORMAT = "table, csv, json or parquet. By default what -o's suffix says; else table on a terminal, csv elsewhere."
 
 
 class Format(enum.StrEnum):
@@ -61,7 +61,7 @@ class Format(enum.StrEnum):
 def sql(
     query: Annotated[str, typer.Argument(metavar="QUERY", help=QUERY, show_default=False)],
     table: Annotated[list[str] | None, typer.Option("--table", "-t", metavar="NAME=PATH", help=TABLE)] = None,
-    form: Annotated[Format | None, typer.Option("--format", help=FORMAT)] = None,
+    form: Annotated[Format | None, typer.Option("--format", metavar="FORMAT", help=FORMAT)] = None,
     output: Annotated[str | None, typer.Option("--output", "-o", metavar="FILE", help="Write the result to this file.")] = None,
     explain: Annotated[bool, typer.Option("--explain", help="Show the stages instead of running them.")] = False,
     memory: Annotated[str | None, typer.Option(metavar="SIZE", help="Memory per task, e.g. 1G.")] = None,

@@ -54,8 +54,9 @@ def put(
 ) -> None:
     """Store files on the grid. Returns once three machines have them on disk, or all if there are fewer.
 
-    With a / at the end they go into that folder: grid put sales grid://data/ makes grid://data/sales. Without, one file or
-    folder gets that name.
+    With a / at the end they go into that folder: grid put sales grid://data/ makes grid://data/sales.
+
+    Without it, one file or folder gets that name.
     """
     *sources, url = paths
     if not sources or not fs.is_url(url):

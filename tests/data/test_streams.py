@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import random
 import socket
+import sys
+import textwrap
 from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
@@ -125,3 +127,19 @@ def test_kafka_topic_is_counted_once_though_the_leader_dies(three: ThreePeers) -
     send(["4000 end"])
     done = three.result(job)
     assert (done.out, done.err) == (serial(lines), "")
+
+
+def test_notebook_streams_a_file_of_its_own_folder(tmp_path: Path) -> None:
+    script = """
+        import grid
+
+        grid.connect()
+        print([each.count for each in grid.windows("log", lambda line: (int(line), "", 1), size=10, until=10)])
+        print(grid.submit(open, "/no/such/file").exception().__notes__)
+    """
+    with Grid(tmp_path) as machines:
+        peer = machines.found()
+        (peer.folder / "log").write_text("1\n2\n11\n")
+        done = peer._command([sys.executable, peer.script(textwrap.dedent(script))]).finish()
+    assert done.out.startswith("[2]\n"), done.err
+    assert "grid put" in done.out

@@ -71,6 +71,8 @@ def _note(error: BaseException, setup: wire.Setup) -> str:
     path = os.path.relpath(os.path.join(setup.workdir, text), setup.workdir)
     if os.path.isabs(text) and not os.path.abspath(text).startswith(os.path.abspath(setup.code or setup.workdir) + "/"):
         how = "use a relative path: what lies beside the script is sent, and what is written there comes home"
+        if is_session(setup):
+            how = "files stay with the session, so use grid:// (grid put PATH grid://)"
         return f"{text} is not on peer {setup.name}: {how}"
     note = f"{path} {_not_sent(path, setup)}"
     return f"{note}; if the script writes it: close it before the call" if setup.role == "worker" and "--file" in note else note

@@ -51,7 +51,9 @@ def explained(error: BaseException, text: str) -> SqlError:
         valid = [name.strip('"') for name in re.findall(rf"({_NAME})(?:, |\.$)", said.partition("Valid fields are ")[2])]
         return at_word(f"no column is named {found[1]}{_advice(word, list(dict.fromkeys(valid)))}", text, word)
     if found := re.match(r"table '(?:datafusion\.)?(?:public\.)?(.*)' not found", said):
-        how = f"Write a path in quotes, or give it with --table {found[1]}=PATH (in a script: {found[1]}=PATH)"
+        how = f"Write a path in quotes, FROM '{found[1]}'"
+        if found[1].isidentifier():
+            how += f", or give it with --table {found[1]}=PATH (in a script: {found[1]}=PATH)"
         return at_word(f"no table is named {found[1]}. {how}", text, found[1].partition(".")[0])
     if found := re.search(r"""unqualified field "?(\w+)|column "(?:[^"]*\.)?([^".]+)" must|'([^'(]+)['(]""", said):
         return at_word(said, text, found[1] or found[2] or found[3])

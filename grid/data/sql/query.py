@@ -89,6 +89,8 @@ def _check_supported(text: str) -> None:
         if token.key in ("except", "intersect") and following.key == "all":
             how = "Leave out ALL, or number equal rows with row_number() first"
             raise errors.at(f"{token.key.upper()} ALL is not supported. {how}", text, token.start, following.end)
+        if (token.key, following.key) == ("show", "tables") and not text[: token.start].strip():
+            raise SqlError("SHOW TABLES is not supported: any file is a table. Try: grid ls, or grid view")
         if token.key == "tablesample":
             raise errors.at("TABLESAMPLE is not supported. Write WHERE random() < 0.1", text, token.start, token.end)
 

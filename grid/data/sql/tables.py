@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import glob
 import os
 import sys
@@ -9,7 +10,9 @@ from typing import Any
 
 import grid
 from grid.api import patterns
-from grid.api.files import script_folder
+from grid.api.current import current
+from grid.api.files import StoredFile, script_folder
+from grid.api.folders.unsent import is_session
 from grid.data.sql import convert, formats, local, readers
 from grid.data.sql.errors import SqlError
 from grid.data.sql.result import Result
@@ -17,6 +20,8 @@ from grid.data.sql.table import Table, hive_partitions, merged, parts_of
 
 FRAME_ROWS = 65536
 """A data frame is written in slices, so that it has several row groups for tasks to share."""
+COPIES_KNOWN_MAX = 50_000
+"""Of a notebook's files, so that the next query needn't store them again: some megabytes."""
 
 
 def resolve(name: str, source: Any, query: str = "") -> Table:
@@ -37,6 +42,20 @@ def resolve(name: str, source: Any, query: str = "") -> Table:
     if not all(isinstance(place, str | os.PathLike) for place in places):
         raise TypeError(f"the table {name} is a {type(source).__name__}: give a path, files, a data frame or a query's result")
     return _of_files(name, [file for place in places for file in _files(place)], query)
+
+
+def shared(file: grid.File) -> grid.File:
+    """Return a file that all machines can read. A job of `grid.connect` has no inputs, so it stores a copy."""
+    setup = current().setup
+    if isinstance(file, StoredFile) or not is_session(setup):
+        return file
+    status = os.stat(file)
+    return _copy(setup.job, os.path.abspath(file), (status.st_ino, status.st_size, status.st_ctime_ns))
+
+
+@functools.lru_cache(COPIES_KNOWN_MAX)
+def _copy(job: str, path: str, version: tuple[int, ...]) -> grid.File:
+    return grid.store(path)
 
 
 def _files(place: str | os.PathLike[str]) -> list[grid.File]:
@@ -76,6 +95,7 @@ def _of_files(name: str, files: list[grid.File], query: str) -> Table:
         raise SqlError(f"{name} has files of several formats, such as {examples}. Choose with a pattern, such as *.parquet")
     (kind,) = kinds
     partitions = hive_partitions(files)
+    files = list(map(shared, files))
     return Table(files, None, partitions) if kind == "parquet" else convert.to_table(name, kind, files, partitions, query)
 
 

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import pickle
+import sys
+import textwrap
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -56,6 +58,29 @@ def test_command_on_a_grid(three_peers: ThreePeers) -> None:
     runs(
         peer("sql", query, "--table", "items=items.json", within_s=INSTALL_S), "year,name,sum(Price)\n2023,tea,25\n2024,tea,26\n"
     )
+
+
+def test_notebook_queries_files_that_its_tasks_cannot_see(tmp_path: Path) -> None:
+    script = """
+        import pathlib
+        import grid
+
+        file = pathlib.Path("t/year=2024/a.csv")
+        file.parent.mkdir(parents=True)
+
+        def elsewhere(*args, map=grid.map):
+            file.unlink(missing_ok=True)
+            return map(*args)
+
+        grid.connect()
+        grid.map = elsewhere
+        for n in (1, 22):
+            file.write_text(f"n\\n{n}\\n")
+            print(*grid.sql("SELECT year, n FROM 't'"))
+    """
+    with Grid(tmp_path) as grid:
+        peer = grid.found()
+        runs(peer._command([sys.executable, peer.script(textwrap.dedent(script))]).finish(), "(2024, 1)\n(2024, 22)\n")
 
 
 def test_command_without_a_grid(tmp_path: Path) -> None:

@@ -138,6 +138,8 @@ def test_formats_keep_values() -> None:
         ("SELECT summ(price) FROM 'a.csv'", "summ", "Did you mean 'sum'?"),
         ("SELECT item, sum(price) FROM 'a.csv'", "item", "GROUP BY"),
         ("SELECT 1 FROM sales", "sales", "--table sales=PATH"),
+        ("SELECT 1 FROM a.csv", "a", "FROM 'a.csv'"),
+        ("SHOW TABLES", "", "grid view"),
         ("SELECT 1 FROM 'b*.csv'", "'b*.csv'", "no file matches 'b*.csv'"),
         ("SELECT 1 EXCEPT ALL SELECT 1", "EXCEPT ALL", "not supported"),
         ("SELECT 1 / (price - 1) FROM 'a.csv'", "", "Divide by zero"),

@@ -14,6 +14,7 @@ from grid.api import fs
 from grid.api.client import NoPeer
 from grid.api.current import current
 from grid.api.files import script_folder
+from grid.api.folders.unsent import is_session
 from grid.data.sql import errors, text
 from grid.data.sql.errors import SqlError
 from grid.data.sql.sources import databases, delta, iceberg, places, pushdown, views
@@ -21,7 +22,7 @@ from grid.data.sql.sources.places import Place
 from grid.data.sql.sources.postgres import Postgres
 from grid.data.sql.sources.sqlite import Sqlite
 from grid.data.sql.table import Table
-from grid.data.sql.tables import resolve
+from grid.data.sql.tables import resolve, shared
 
 T = TypeVar("T")
 
@@ -97,7 +98,10 @@ def _open(name: str, source: Any, query: str, is_own: bool) -> Table | databases
         return resolve(name, source, query)
     module, requirement = places.PACKAGES[place.kind]
     if importlib.util.find_spec(module) is None:
-        how = "submit with --with" if current().setup.code else "pip install"
+        setup = current().setup
+        how = "submit with --with" if setup.code else "pip install"
+        if is_session(setup):  # other machines get the packages that it had when it connected
+            how = "connect anew after pip install"
         raise SqlError(f"reading {name} needs a package. Try: {how} '{requirement}'")
     if place.kind == "postgresql":
         database = Postgres(place)
@@ -105,7 +109,7 @@ def _open(name: str, source: Any, query: str, is_own: bool) -> Table | databases
             database.password()  # with a misspelt name, the query would wait for a machine that has it
         return database
     if place.kind == "sqlite":
-        file, *log = (file for suffix in ("", "-wal") for file in _matching(glob.escape(place.path + suffix))[1])
+        file, *log = (shared(file) for suffix in ("", "-wal") for file in _matching(glob.escape(place.path + suffix))[1])
         return Sqlite(file, next(iter(log), None), place.table, name)
     return (delta.snapshot if place.kind == "delta" else iceberg.snapshot)(place, _below(place))
 
@@ -127,7 +131,7 @@ def _below(place: Place) -> dict[str, grid.File]:
     if fs.is_url(place.path):
         return _call(list_table, place.path)
     base, files = _matching(glob.escape(place.path) + "/**")
-    return {os.path.relpath(str(file), os.path.join(base, place.path)): file.part() for file in files}
+    return {os.path.relpath(str(file), os.path.join(base, place.path)): shared(file).part() for file in files}
 
 
 def list_table(url: str) -> dict[str, grid.File]:
