@@ -21,6 +21,7 @@ from types import CodeType
 from typing import Any, Final, TypeVar
 
 from grid.api import prints, wire
+from grid.api.analysis.loop_state import LoopState
 from grid.api.current import current
 from grid.api.errors import GridError, warn
 from grid.api.folders import folder
@@ -57,7 +58,7 @@ def resume(state: T) -> T:
     It waits for submitted calls. Raises RuntimeError in a task, GridError if the peer is gone.
     """
     loop = Loop(state)
-    loop.public = True
+    loop.variables = LoopState(sys._getframe(1))
     state, loop.state = loop.state, None
     return state
 
@@ -67,15 +68,15 @@ def checkpoint(state: object) -> None:
 
     Call it last in the loop's body, with everything that the loop changes, its counter included.
     Refs and Files may be part of the state. It waits for submitted calls, and returns once most of
-    the job's replicas have the state on disk. Without `grid.resume`, or while a map has unread
-    results, it warns and saves nothing.
+    the job's replicas have the state on disk. Without `grid.resume`, while a map has unread
+    results, or if it notices a variable that would not be restored, it warns and saves nothing.
 
     Raises TypeError or PicklingError if the state can't be pickled, RuntimeError in a task or where
     loops with checkpoints are nested, GridError if the peer is gone.
     """
     loop = _script_session().loop
     if loop is None:
-        _left_out("nothing asks for the state; write `state = grid.resume(state)` before the loop")
+        _left_out(f"no grid.resume asks for the state; {_EXAMPLE}")
         return
     caller = sys._getframe(1)
     loop.check_caller((caller.f_code, caller.f_lineno))
@@ -90,7 +91,8 @@ class Loop:
     def __init__(self, state: Any) -> None:
         self.state = state
         """What the loop begins with."""
-        self.public = False
+        self.variables: LoopState | None = None
+        """Those of the caller of `resume`; None in a library's loop."""
         self._session = session = _script_session()
         self._first = session.loop is None
         self._caller: tuple[CodeType, int] | None = None
@@ -111,7 +113,7 @@ class Loop:
     def check_caller(self, caller: tuple[CodeType, int]) -> None:
         """Raise RuntimeError if a checkpoint in this line may be that of an outer loop."""
         self._caller = self._caller or caller
-        if not self.public or not (self._first or caller == self._caller):
+        if self.variables is None or not (self._first or caller == self._caller):
             raise RuntimeError(_NESTED)
 
     def save(self, state: object) -> None:
@@ -176,6 +178,11 @@ class Loop:
 
     def _obstacle(self) -> str:
         """Return why a script that resumed here would go on in another way, or ""."""
+        if self.variables is not None:
+            if line := self.variables.restarts:
+                return f"the loop in line {line} would start over; {_EXAMPLE}"
+            if name := self.variables.forgotten():
+                return f"the loop changes `{name}`, which doesn't come from grid.resume; make it a part of the state"
         for stage in list(self._session.maps):
             stage.flush()  # which cancels one that nobody wants any more
             if stage.unread:
@@ -207,6 +214,10 @@ class Loop:
         return self._inside[ref.name]
 
 
+_EXAMPLE: Final = (
+    "write `first, state = grid.resume((0, state))`, then `for i in range(first, n):` "
+    "with `grid.checkpoint((i + 1, state))` as its last line"
+)
 _NESTED: Final = (
     "loops with checkpoints, such as streams, can follow each other but can't be nested: "
     "keep all state in one of them, with one call of grid.checkpoint"

@@ -19,6 +19,7 @@ from functools import partial
 from typing import Any, Final
 
 from grid.api import calls
+from grid.api.analysis.loop_state import LoopState
 from grid.api.checkpoints import Loop
 from grid.api.current import attached
 from grid.api.errors import warn
@@ -109,6 +110,7 @@ def _run(source: Source, rules: Rules, state: dict[Any, Any] | None, follow: boo
     progress, loop = _Progress(), None
     if state is not None:
         loop = Loop((progress, state))
+        variables = LoopState(sys._getframe(1), state)
         progress, saved = loop.state
         if saved is not state:
             state.clear()
@@ -122,9 +124,19 @@ def _run(source: Source, rules: Rules, state: dict[Any, Any] | None, follow: boo
                 return
             _advance(progress, rules, read(progress.position), follow)
             if loop is not None:
-                loop.save((progress, state))
+                if _may_save(variables, source):
+                    loop.save((progress, state))
             elif batches == UNSAVED_BATCHES_WARN:
                 warn("the job's record keeps all of this stream: pass state={...} with what your loop remembers")
+
+
+def _may_save(variables: LoopState, source: Source) -> bool:
+    """Warn of a variable that a checkpoint would lose. A socket needs its checkpoints all the same."""
+    needed = isinstance(source, tcp.Socket)
+    if name := variables.forgotten():
+        harm = "which a takeover would reset" if needed else "so the stream makes no checkpoints"
+        warn(f"the loop changes `{name}`, {harm}: write state[{name!r}] in its place", about=f"stream {name}")
+    return needed or not name
 
 
 def _advance(progress: _Progress, rules: Rules, batch: Batch, follow: bool) -> None:
