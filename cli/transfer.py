@@ -122,6 +122,9 @@ def get(
                 local = Path(dest, fs.normal(info.path[len(posixpath.dirname(top) if into else top) :]))
                 if files.setdefault(local, info) != info:
                     raise UsageError(f"{files[local].url} and {info.url} would both be {local}", "fetch the folder above them")
+    for folder in {local.parent for local in files if local != Path(dest)}:
+        if not Path(real := os.path.realpath(folder)).is_relative_to(os.path.realpath(dest)):  # any member chooses the names
+            raise UsageError(f"a link leads from {folder} out of {dest}", f"to write to {real}, give that as the destination")
     progress = _Progress(len(files), sum(info.size for info in files.values()))
     pool = ThreadPoolExecutor(GETS_AT_ONCE)
     stopped: list[bool] = []

@@ -160,7 +160,9 @@ class Upload(io.BufferedWriter):
         if self.closed:
             return
         # Wrappers, such as that for text, close it without a word of the exception that ends their block.
-        if isinstance(raised := sys.exception(), Exception | KeyboardInterrupt) and raised is not self._handling:
+        raised = sys.exception()
+        failed = raised.code if isinstance(raised, SystemExit) else isinstance(raised, Exception | KeyboardInterrupt)
+        if failed and raised is not None and raised is not self._handling:
             self.discard()
             raise raised
         super().close()

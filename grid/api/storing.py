@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import gc
+import io
 import os
 import shutil
 import stat
@@ -13,6 +15,7 @@ from grid.api import wire
 from grid.api.current import current
 from grid.api.files import File, StoredFile
 from grid.api.folders import folder
+from grid.api.folders.local_copy import open_inodes
 from grid.api.refs import Ref
 
 DISCARDS_MAX = 256
@@ -34,6 +37,8 @@ def store(path: str | os.PathLike[str], *, move: bool = False) -> File:
     if not stat.S_ISREG(status.st_mode):
         code = errno.EISDIR if stat.S_ISDIR(status.st_mode) else errno.EINVAL
         raise OSError(code, "grid.store takes one regular file, which this is not", os.fspath(path))
+    if status.st_ino in open_inodes(os.path.realpath(source)):
+        _flush(status)
     session = current()
     move = move and not isinstance(path, File)  # other tasks read that path, too
     spooled = session.requests.spool_path()
@@ -55,6 +60,19 @@ def store(path: str | os.PathLike[str], *, move: bool = False) -> File:
     elif not move and session.worker and folder.current is not None and not source.startswith(os.path.abspath("output") + "/"):
         folder.current.stored(source)
     return File.from_blobs(os.path.basename(source), [(blob, size, ())])
+
+
+def _flush(status: os.stat_result) -> None:
+    """Write out what Python has buffered for a file: `store` is easily called inside its `with`."""
+    kinds = (io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom)
+    for stream in [thing for thing in gc.get_objects() if type(thing) in kinds]:
+        with contextlib.suppress(ValueError, AttributeError):  # it is closed, or has no descriptor
+            if _is_open_on(stream.fileno(), status):
+                stream.flush()
+
+
+def _is_open_on(descriptor: int, status: os.stat_result) -> bool:
+    return os.path.exists(descriptor) and os.path.samestat(os.fstat(descriptor), status)
 
 
 def _rename(source: str, target: str) -> bool:

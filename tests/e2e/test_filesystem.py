@@ -47,6 +47,14 @@ def test_a_folder_is_listed_and_fetched_elsewhere(peers: tuple[Peer, Peer]) -> N
     assert "--role member" in worker("rm", "-r", "grid://data").error
 
 
+def test_get_follows_no_link_out_of_its_destination(peers: tuple[Peer, Peer]) -> None:
+    folder = peers[1].folder
+    (folder / "linked").mkdir()
+    (folder / "linked/in").symlink_to(folder)
+    assert "a link leads" in peers[1]("get", "grid://data/in", "linked").error
+    assert not (folder / "deep").exists()
+
+
 def test_a_file_is_written_once_renamed_and_removed(peers: tuple[Peer, Peer]) -> None:
     desk, _ = peers
     runs(desk("put", "-n", "-", "grid://lock/x", stdin="first"), "")
@@ -114,12 +122,17 @@ for guard in (lambda: fs.open("half", "wb"), lambda: fsspec.open("grid://half", 
             raise KeyError
     except KeyError:
         print(fs.exists("half"))
+try:
+    with fs.open("half", "w"):
+        raise SystemExit("no input")
+except SystemExit:
+    print(fs.exists("half"))
 """
 
 
 @pytest.mark.long
 def test_five_libraries_read_what_each_other_wrote(peers: tuple[Peer, Peer]) -> None:
-    runs(python(peers[0], LIBRARIES), "50 50 50 50 50\n10 7\n10\nFalse\nFalse\n")
+    runs(python(peers[0], LIBRARIES), "50 50 50 50 50\n10 7\n10\nFalse\nFalse\nFalse\n")
 
 
 @pytest.mark.long

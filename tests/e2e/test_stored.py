@@ -292,3 +292,16 @@ def test_all_holders_of_a_file_die(grid: Grid) -> None:
         peer.kill()
     ends_well(job)
     assert job.diary.executions()["second1"] > 1
+
+
+UNCLOSED = """
+import grid
+
+with open(grid.scratch(), "w") as file:
+    file.write("buffered")
+    print(grid.store(file.name, move=True).read_text())
+"""
+
+
+def test_file_that_is_stored_before_it_is_closed_is_whole(one: Peer) -> None:
+    assert one.job(UNCLOSED).out == "buffered\n"
