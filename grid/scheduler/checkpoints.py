@@ -26,6 +26,7 @@ from grid.protocol.errors import NotLeadingError, in_one_line
 from grid.protocol.job import Stored
 from grid.protocol.ranges import RangeSet
 from grid.replication.state.events import Checkpointed
+from grid.scheduler.replay.files import RecordedFiles
 from grid.storage import payload as payloads
 from grid.storage.blobs.blob import BlobId, StoreFull
 from grid.storage.copy_plan import BLOBS_MAX
@@ -50,6 +51,9 @@ QUIET_LOOKS_MAX: Final = 60
 
 class Checkpoints:
     """Those of one run of a job."""
+
+    files: RecordedFiles | None = None
+    """What the script has asked of grid://, which a checkpoint drops, too."""
 
     def __init__(self, scheduler: Scheduler, place: Workspace, copies: CopyManager | None = None) -> None:
         self._scheduler = scheduler
@@ -95,6 +99,7 @@ class LoggedCheckpoints(Checkpoints):
     """Those of a job that has a replicated log."""
 
     _copies: CopyManager
+    files: RecordedFiles
 
     def __init__(
         self,
@@ -109,9 +114,11 @@ class LoggedCheckpoints(Checkpoints):
         self._replica = replica
         self._recorder = recorder
         self._output = output
+        self.files = RecordedFiles(replica.job_state, recorder, place.data)
 
     async def _resume(self, request: int) -> wire.Reply:
         await super()._resume(request)
+        self.files.loop = self._loop
         saved = self._replica.job_state.checkpoints.get(self._loop)
         if saved is None:
             return wire.Reply(request, text=wire.SAVES)
@@ -149,6 +156,7 @@ class LoggedCheckpoints(Checkpoints):
         self._output.skip_to(lengths)
         scheduler.retire(self._stages)
         await recorder.checkpoint(Checkpointed(self._loop, tuple(self._stages), lengths, body, tuple(blobs.items())))
+        self.files.forget()
         state = self._replica.job_state
         if state.provisional is None and scheduler.ledger.next_stage == next_stage:
             self._release([*message.used, *(stored.blob for stored in state.blobs())])

@@ -67,6 +67,8 @@ async def serve_driver(
         async for message, data in driver.frames:
             place.runner.direct.hear()
             match message:
+                case wire.Files() if checkpoints.files is not None:
+                    nursery.start_soon(checkpoints.files.serve, post, message, bytes(data))
                 case wire.Put() | wire.Fetch() | wire.OpenInput() | wire.ListInputs() | wire.CountSlots() | wire.Files():
                     nursery.start_soon(place.data.serve, post, message, data)
                 case wire.Discard():
@@ -85,6 +87,8 @@ async def serve_driver(
                     producer.handle(message, data)
             if place.runner.direct.bundles:
                 await place.runner.direct.stay_awake()
+        if checkpoints.files is not None:
+            checkpoints.files.forget()
     except RefusedError as error:
         driver.kill("protocol")
         return f"the driver broke the protocol: {error}"

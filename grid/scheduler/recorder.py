@@ -276,7 +276,7 @@ class EventRecorder(Recorder):
             self._blobs.setdefault(task[0], {}).setdefault(task[1], []).append(Stored(blob, size, 0, size, (peer,)))
 
     def again(self, event: JobEvent) -> None:
-        """Repeat an event of an earlier epoch, in another place."""
+        """Record an event as it is, such as one of an earlier epoch in another place."""
         self._say(event)
 
     def failed(self, stage: int, failure: wire.Failed, exception: bytes, peer: PeerId) -> None:

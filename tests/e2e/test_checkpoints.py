@@ -97,6 +97,26 @@ for step in range(first, 4):
         grid.checkpoint((step + 1, noise))
 print(*noise)
 """
+CARELESS = """
+import grid
+from grid.api import fs
+
+before = fs.glob("**")
+fs.write_bytes("lock", grid.context().peer.encode(), overwrite=False)
+fs.write_bytes("log", b"")
+if fs.glob("out"):
+    fs.remove("out", recursive=True)
+total = 0
+for step in range(grid.resume(0), 3):
+    grid.submit(fs.write_bytes, "draft", b"x").result()
+    fs.rename("draft", f"out/{step}")
+    fs.write_bytes("log", fs.read_bytes("log") + b"%d" % step)
+    total += step
+    grid.checkpoint(step + 1)
+print("published")
+gate()
+print(total, before, [info.path for info in fs.glob("**")], fs.read_bytes("log"))
+"""
 MISUSE = """
 import gzip, warnings
 import grid
@@ -170,6 +190,19 @@ def test_earlier_checkpoint_of_a_replay_drops_no_result_that_was_shown(mortal: l
     assert (len(steps), job.output()[1]) == (4, "")
 
 
+@pytest.mark.long
+def test_replay_loses_no_forgotten_variable_and_changes_no_file_twice(mortal: list[Peer]) -> None:
+    revive(mortal)
+    job = submit(mortal[0], mortal, GATE + CARELESS)
+    reaches(job, "published")
+    job.kill(job.leader())
+    job.gate.open()
+    done = job.witnesses[0]("result", job.id)
+    assert (done.status, done.out) == (0, "published\n3 [] ['lock', 'log', 'out/0', 'out/1', 'out/2'] b'012'\n"), job.output()
+    assert "`total`" in job.output()[1]
+    assert "grid: " not in job.output()[1]
+
+
 def record_bytes(peer: Peer) -> int:
     """All that is in a peer's home: logs, blobs and workspaces."""
     total = 0
@@ -217,7 +250,7 @@ def test_script_with_checkpoints_runs_without_a_log(one: Peer, tmp_path: Path, m
 
 def test_checkpoint_that_could_change_the_result_is_not_made(one: Peer) -> None:
     done = one.job(MISUSE)
-    wanted = ["grid.resume(state)", "not a task", "generator", "unread results", "1 2", "packed.gz", "later.txt", "nested"]
+    wanted = ["range(first, n)", "not a task", "generator", "unread results", "1 2", "packed.gz", "later.txt", "nested"]
     assert done.status == 0, done.err
     for line, words in zip(done.out.splitlines(), wanted, strict=True):
         assert words in line

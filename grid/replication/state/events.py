@@ -171,10 +171,24 @@ class Checkpointed(Event, tag=20, frozen=True):
     blobs: tuple[tuple[bytes, int], ...] = ()
 
 
+class FilesAnswered(Event, tag=26, frozen=True):
+    """The script listed or changed these paths of grid://, after its `loop`-th resume (-1: before any).
+
+    request: its digest. answer: compressed with zlib.
+    """
+
+    loop: int
+    request: bytes
+    paths: tuple[str, ...]
+    change: bool
+    answer: bytes
+
+
 JobEvent: TypeAlias = (
     StageOpened | SegmentsCut | StageClosed | RangeDone | TaskFailed | RangeCancelled | Redo | Output | Ended | Told | Confirmed
     | Checkpointed
     | Discarded
+    | FilesAnswered
 )
 
 _decoder: msgpack.Decoder[tuple[JobEvent, ...]] = msgpack.Decoder(tuple[JobEvent, ...])

@@ -90,6 +90,7 @@ class JobState:
         self.checkpoints: dict[int, events.Checkpointed] = {}
         """The last one of each loop."""
         self.dropped = Dropped()
+        self.answers: list[events.FilesAnswered] = []
         self._apply: dict[type, Callable[[Any], None]] = {
             events.StageOpened: self._opened,
             events.SegmentsCut: self._cut,
@@ -104,6 +105,7 @@ class JobState:
             events.Told: self._told,
             events.Confirmed: self._confirmed,
             events.Checkpointed: self._checkpointed,
+            events.FilesAnswered: self.answers.append,
         }
 
     def apply(self, event: JobEvent) -> None:
@@ -350,6 +352,7 @@ class JobState:
             dropped.failed += len(stage.failures)
             for done in stage.results.all():
                 tallies[done.peer] = tallies.get(done.peer, 0) + done.hi - done.lo
+        self.answers[:] = [answer for answer in self.answers if answer.loop < event.loop]
         dropped.tallies = tuple(sorted(tallies.items()))
         del self.names.blobs[max(self._blob_numbers(), default=-1) + 1 :]
         self.names.index()

@@ -14,7 +14,7 @@ from grid.protocol import codec, limits
 from grid.protocol.codec import CodecError
 from grid.protocol.job import Stored
 from grid.protocol.ranges import RangeSet
-from grid.replication.state.events import Checkpointed, StageOpened, TaskFailed
+from grid.replication.state.events import Checkpointed, FilesAnswered, StageOpened, TaskFailed
 from grid.replication.state.job_state import Dropped, JobState, Provisional
 from grid.replication.state.range_table import Columns
 from grid.replication.state.records import NO_TURN, NOWHERE, NUMBER_MAX, PEER, Names, Results, Segments, StageRecord
@@ -52,6 +52,7 @@ class _Snapshot(msgspec.Struct, array_like=True, frozen=True):
     provisional: Provisional | None = None
     checkpoints: tuple[Checkpointed, ...] = ()
     dropped: Dropped = msgspec.field(default_factory=Dropped)
+    answers: tuple[FilesAnswered, ...] = ()
 
 
 class _Renumbering:
@@ -98,6 +99,7 @@ def encode_state(job_state: JobState, provisional: Provisional | None = None) ->
             provisional or job_state.provisional,
             tuple(job_state.checkpoints.values()),
             job_state.dropped,
+            tuple(job_state.answers),
         )
     )
 
@@ -147,6 +149,7 @@ def _restore(snapshot: _Snapshot, job_state: JobState) -> JobState:
         job_state.output[fd] = bytearray(kept)
     job_state.checkpoints = {checkpoint.loop: checkpoint for checkpoint in snapshot.checkpoints}
     job_state.dropped, job_state.tallies = snapshot.dropped, dict(snapshot.dropped.tallies)
+    job_state.answers += snapshot.answers
     before = -1
     for packed in snapshot.stages:
         if not before < packed.opened.stage < snapshot.next_stage:
