@@ -15,7 +15,7 @@ import grid
 from grid.data.sql import formats, local, progress, readers, text
 from grid.data.sql.errors import SqlError
 from grid.data.sql.readers import Chunk, CutInQuotes
-from grid.data.sql.table import Table
+from grid.data.sql.table import Table, check_spelling
 
 TASK_BYTES = 32 << 20
 """About half a second of parsing. It doesn't depend on the grid, so a replay cuts the same way."""
@@ -49,7 +49,7 @@ def to_table(name: str, kind: str, files: Sequence[grid.File], partitions: dict[
 def _converted(name: str, chunks: list[Chunk]) -> Table:
     shares = list(_shares(chunks))
     results = list(progress.counted(grid.map(read_files, shares), "reading files", len(shares)))
-    schema = readers.widest([result.schema for result in results])
+    schema = _widest([result.schema for result in results], chunks[0].kind)
     if not len(schema):
         raise SqlError(f"{name} is empty: it doesn't even have columns")
     again = [at for at, result in enumerate(results) if result.file is None or result.schema != schema]
@@ -60,6 +60,12 @@ def _converted(name: str, chunks: list[Chunk]) -> Table:
     return Table([result.file for result in results if result.file is not None])
 
 
+def _widest(schemas: list[Any], kind: str) -> Any:
+    if kind != "json":  # whose keys may differ from row to row
+        check_spelling(schemas)
+    return readers.widest(schemas)
+
+
 def _cut(chunk: Chunk) -> Iterator[Chunk]:
     file = chunk.file
     if file.size <= TASK_BYTES or chunk.kind == "arrow" or formats.codec_of(file) or chunk.rows is not None:
@@ -67,7 +73,8 @@ def _cut(chunk: Chunk) -> Iterator[Chunk]:
         return
     with file.open("rb") as data:
         first = data.readline(readers.BLOCK_BYTES)
-        if not first.endswith(b"\n") or not first.strip() or not readers.is_record(first, chunk.kind):
+        is_header = first.endswith(b"\n") and first.strip() and not readers.DELIMITER_LINE.match(first)
+        if not is_header or not readers.is_record(first, chunk.kind):
             yield chunk
             return
         start = 0
@@ -108,7 +115,7 @@ def read_files(chunks: list[Chunk], schema: Any = None) -> Converted:
             nonlocal needed, is_whole
             for block in itertools.chain(head, blocks):
                 if block.schema != needed:
-                    needed = readers.widest([needed, block.schema])
+                    needed = _widest([needed, block.schema], chunks[0].kind)
                 is_whole = is_whole and needed == written and (schema is not None or block.schema == written)
                 if is_whole:
                     yield from readers.conformed(block, written).to_batches()

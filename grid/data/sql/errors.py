@@ -55,6 +55,13 @@ def explained(error: BaseException, text: str) -> SqlError:
         if found[1].isidentifier():
             how += f", or give it with --table {found[1]}=PATH (in a script: {found[1]}=PATH)"
         return at_word(f"no table is named {found[1]}. {how}", text, found[1].partition(".")[0])
+    if found := re.search(r"Function '(\w+)' (?:requires|expects) .*? but received String", said):
+        how = "Convert it: try_cast(x AS DOUBLE), or with decimal commas replace(x, ',', '.')::DOUBLE"
+        return at_word(f"{found[1]} can't take text. {how}", text, found[1])
+    if re.search(r"does not support logical expression (InSubquery|Exists|ScalarSubquery|SetComparison)", said):
+        return SqlError("a subquery of this form, or in this place, is not supported. Write it as a join")
+    if found := re.search(r"Unsupported JOIN operator (Semi|Anti)", said):
+        return at_word(f"this join needs a side. Write LEFT {found[1].upper()} JOIN", text, found[1])
     if found := re.search(r"""unqualified field "?(\w+)|column "(?:[^"]*\.)?([^".]+)" must|'([^'(]+)['(]""", said):
         return at_word(said, text, found[1] or found[2] or found[3])
     return SqlError(said)

@@ -170,6 +170,10 @@ def _texts(column: Any) -> Any:
     if pa.types.is_interval(kind):
         return each(lambda value: f"{value.months} months {value.days} days {value.nanoseconds / 1e9} seconds")
     texts = column.cast(pa.string())
+    if pa.types.is_decimal(kind) and pc.any(pc.match_substring(texts, "E")).as_py():  # 0E-10
+        return each("{:f}".format)
+    if pa.types.is_float64(kind) and pc.any(pc.match_substring(texts, "e+")).as_py():  # from ten billion on
+        return each(repr)
     if pa.types.is_floating(kind):  # so that it is read back as one
         return pc.replace_substring_regex(texts, r"^(-?\d+)$", r"\1.0")
     if pa.types.is_timestamp(kind) or pa.types.is_time(kind):

@@ -58,16 +58,16 @@ def plan_query(query: str, tables: Mapping[str, Table], partitions: int, frugal:
     with local.scratch() as folder, session.explaining(query):
         context = session.open_session(folder, frugal=frugal)
         paths = [local.parquet(file, folder) for table in tables.values() for file in table.files]
-        size = session.register(context, tables, paths, folder)
-        _set(context, _sizes(size, partitions, frugal) | session.SPLIT)
-        frame = session.frame_of(context, query, tables)
-        _set(context, {"optimizer.enable_physical_uncorrelated_scalar_subquery": True})
-        whole = functools.cache(lambda: session.frame_of(context, query, tables).execution_plan())
+        size, huge = session.register(context, tables, paths, folder, query)
+        session.configure(context, _sizes(size, partitions, frugal) | session.SPLIT)
+        frame = session.frame_of(context, query, tables, huge)
+        session.configure(context, {"optimizer.enable_physical_uncorrelated_scalar_subquery": True})
+        whole = functools.cache(lambda: session.frame_of(context, query, tables, huge).execution_plan())
         schema = result_schema(frame.schema(), tables)
         try:
             if not paths:
                 raise Unsplittable("it reads no files")
-            scalars = list(_scalars(whole())) if "<subquery>" in frame.logical_plan().display_indent() else []
+            scalars = list(_scalars(whole())) if _may_need_row_check(frame.logical_plan().display_indent()) else []
             stages = _stages(context, frame.execution_plan(), scalars)
             texts = [_describe(context, number, stage) for number, stage in enumerate(stages)]
         except Exception as error:
@@ -90,11 +90,6 @@ def _sizes(size: int, partitions: int, frugal: bool) -> dict[str, object]:
     }
 
 
-def _set(context: Any, settings: Mapping[str, object]) -> None:
-    for key, value in settings.items():
-        context.sql(f"SET datafusion.{key} = {str(value).lower()}")
-
-
 def result_schema(schema: Any, tables: Mapping[str, Table]) -> bytes:
     """Name columns `sum(price)`, not `sum(sales/*.csv.price)`, and a second `id` `id_1`."""
     import pyarrow as pa
@@ -107,6 +102,13 @@ def result_schema(schema: Any, tables: Mapping[str, Table]) -> bytes:
         others = (f"{name}_{count}" for count in range(1, 2 * len(schema)) if f"{name}_{count}" not in schema.names)
         columns[next(other for other in others if other not in columns) if name in columns else name] = plain(column.type)
     return bytes(pa.schema(columns).serialize())
+
+
+def _may_need_row_check(logical: str) -> bool:
+    """Whether a subquery may be a value and have several rows. Finding out takes a second plan."""
+    is_value = re.search(r"(?<!\bIN \()(?<!\bEXISTS \()<subquery>", logical)
+    totals = re.findall(r"Subquery:\n *Projection: .*\n *Aggregate: groupBy=\[\[\]\]", logical)
+    return bool(is_value) and len(totals) < logical.count("Subquery:\n")
 
 
 def _scalars(physical: Any) -> Iterator[Any]:

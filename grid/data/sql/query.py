@@ -91,6 +91,8 @@ def _check_supported(text: str) -> None:
             raise errors.at(f"{token.key.upper()} ALL is not supported. {how}", text, token.start, following.end)
         if (token.key, following.key) == ("show", "tables") and not text[: token.start].strip():
             raise SqlError("SHOW TABLES is not supported: any file is a table. Try: grid ls, or grid view")
+        if token.kind == "number" and following.start == token.end and following.key.startswith("_"):  # 1 AS _000
+            raise errors.at("a number can't have underscores", text, token.start, following.end)
         if token.key == "tablesample":
             raise errors.at("TABLESAMPLE is not supported. Write WHERE random() < 0.1", text, token.start, token.end)
 

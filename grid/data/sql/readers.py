@@ -1,7 +1,7 @@
 """Reads CSV, JSON and Arrow files block by block, each block with the narrowest types that lose nothing.
 
-CSV has a header; its delimiter is the commonest one there. An empty field is null. Numbers with
-leading zeros, and whole numbers beyond 64 bits, are text.
+CSV has a header; its delimiter is the commonest one there. An empty field is null, and so is `NA`
+among numbers or dates. Numbers with leading zeros, phone numbers and those beyond 64 bits are text.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ import io
 import json
 import lzma
 import re
+import shlex
 from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
 
@@ -25,10 +26,15 @@ BLOCK_BYTES = 2 << 20
 """Parsed at once; no row of a CSV file may be longer."""
 TRIED_ROWS = 16
 """A type is tried on these first: a cast that fails is slow."""
-DELIMITERS = ",\t;|"
+DELIMITERS = "\t;,|"
+"""Of two that are equally common the first counts: `name;price, net`."""
+DELIMITER_LINE = re.compile(rb"(?:\xef\xbb\xbf)?sep=([\t -~])\r?\n")
+"""Exports that are meant for Excel begin with it."""
+MISSING = ("", "NA", "N/A", "n/a", "#N/A", "NULL", "null", "None", "\\N")
+"""What R, Excel, Python and databases write for no value."""
 NO_MEMBER = "(empty)"
 """Parquet can't hold an object without members."""
-_NO_NUMBER = r"(?m)^[-+]?0[0-9xX]"
+_NO_NUMBER = r"(?m)^[-+]?0[0-9xX]|^\+[0-9]{8,}$"
 _NO_FLOAT = _NO_NUMBER + r"|^[-+]?[0-9]{19,}$"
 
 
@@ -92,7 +98,20 @@ def read(chunk: Chunk, schema: Any) -> Iterator[Any]:
                 if chunk.rows is not None and rows >= chunk.rows:
                     return
     except (ValueError, OSError, EOFError, lzma.LZMAError, csv.Error, pa.ArrowNotImplementedError) as error:
-        raise SqlError(f"can't read {chunk.file.name}: {' '.join(str(error).split())}") from None
+        raise SqlError(f"can't read {chunk.file.name}: {_reason(error, chunk.file)}") from None
+
+
+def _reason(error: Exception, file: grid.File) -> str:
+    said = " ".join(str(error).split())
+    if isinstance(error, UnicodeError) or "invalid UTF8" in said:
+        with opened(file) as data:
+            encoding = "UTF-16" if data.read(2) in (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE) else "WINDOWS-1252"
+        return f'it is not UTF-8. Save it as "CSV UTF-8", or try: iconv -f {encoding} -t UTF-8 {shlex.quote(file.name)} > new.csv'
+    if found := re.search(r"Expected (\d+) columns, got (\d+): (.*)", said):
+        return f"its first line, the header, has {found[1]} fields, but this row has {found[2]}: {found[3]}"
+    if "new-line character" in said:
+        return r"its header has a stray quote, or its lines end in CR alone (convert those with: tr '\r' '\n')"
+    return said
 
 
 def _arrow(chunk: Chunk, data: Any, schema: Any) -> Iterator[Any]:
@@ -125,12 +144,14 @@ def _csv(chunk: Chunk, data: Any, schema: Any) -> Iterator[Any]:
     import pyarrow as pa
     import pyarrow.csv
 
-    header = chunk.first_line if chunk.start else b""
+    header = chunk.first_line if chunk.start else data.readline()
+    if declared := DELIMITER_LINE.match(header):
+        header = b""
     while (not header.strip() or not is_record(header, "csv")) and len(header) < BLOCK_BYTES and (line := data.readline()):
         header += line
     if not (text := header.decode("utf-8-sig").strip("\r\n")):
         return
-    delimiter = "\t" if chunk.kind == "tsv" else max(DELIMITERS, key=re.sub(r'"[^"]*"', "", text).count)
+    delimiter = declared[1].decode() if declared else "\t" if chunk.kind == "tsv" else _delimiter(text)
     names: list[str] = []
     for at, name in enumerate(map(str.strip, next(csv.reader([text], delimiter=delimiter)))):
         names.append(f"{name}_{at}" if name in names else name or f"column{at}")
@@ -143,14 +164,47 @@ def _csv(chunk: Chunk, data: Any, schema: Any) -> Iterator[Any]:
     if not data.peek(1):
         yield pa.schema(dict.fromkeys(kept, pa.null())).empty_table()
         return
-    strings = dict.fromkeys(names, pa.string())
+    strings, last = dict.fromkeys(names, pa.string()), None
     for batch in pyarrow.csv.open_csv(
         data,
         pyarrow.csv.ReadOptions(use_threads=False, block_size=BLOCK_BYTES, column_names=names),
         pyarrow.csv.ParseOptions(delimiter=delimiter, newlines_in_values=True, ignore_empty_lines=len(names) > 1),
         pyarrow.csv.ConvertOptions(column_types=strings, include_columns=kept, null_values=[""], strings_can_be_null=True),
     ):
-        yield pa.table(list(map(_inferred, batch.columns)), kept) if schema is None else conformed(pa.table(batch), schema)
+        last = batch[names[-1]][-1].as_py() if len(batch) and names[-1] in kept else last
+        if schema is None:
+            yield pa.table(list(map(_inferred, batch.columns)), kept)
+        else:
+            yield conformed(pa.table({name: _cast(batch[name], schema.field(name).type) for name in kept}), schema)
+    if last and "\n" in last and not _ends_with_quote(chunk.file):  # Arrow takes all later rows for that value
+        raise ValueError(f'a quote is never closed: "{last.splitlines()[0][:50]}')
+
+
+def _delimiter(header: str) -> str:
+    bare = re.sub(r'"[^"]*"', "", header)
+    return max((each for each in DELIMITERS if each in bare), key=bare.count, default=",")
+
+
+def _ends_with_quote(file: grid.File) -> bool:
+    end = b""
+    with opened(file) as data:
+        while block := data.read(BLOCK_BYTES):
+            end = block.rstrip() or end
+    return end.endswith(b'"')
+
+
+def _bare(texts: Any) -> Any:
+    """Return values without spaces around them, and null for those that stand for none."""
+    import pyarrow as pa
+    import pyarrow.compute as pc
+
+    trimmed = pc.ascii_trim_whitespace(texts)
+    is_missing = pc.is_in(trimmed, pa.array(MISSING))
+    return pc.if_else(is_missing, None, trimmed) if is_missing.true_count else trimmed
+
+
+def _cast(texts: Any, kind: Any) -> Any:
+    return texts if kind == texts.type or texts.null_count == len(texts) else _bare(texts).cast(kind)
 
 
 def _inferred(texts: Any) -> Any:
@@ -159,13 +213,15 @@ def _inferred(texts: Any) -> Any:
 
     if texts.null_count == len(texts):
         return pa.nulls(len(texts))
-    first = texts.drop_null()[:TRIED_ROWS]
+    bare = _bare(texts)
+    if not len(first := bare.drop_null()[:TRIED_ROWS]):  # NA alone may be North America
+        return texts
     times = [pa.date32(), *(pa.timestamp(unit, zone) for unit in ("us", "ns") for zone in (None, "UTC"))]
     for kind, unless in {pa.int64(): _NO_NUMBER, pa.float64(): _NO_FLOAT, pa.bool_(): "[01]", **dict.fromkeys(times, "")}.items():
         with contextlib.suppress(pa.ArrowInvalid):
             first.cast(kind)
-            if not unless or not pc.any(pc.match_substring_regex(_joined(texts), unless)).as_py():
-                return texts.cast(kind)
+            if not unless or not pc.any(pc.match_substring_regex(_joined(bare), unless)).as_py():
+                return bare.cast(kind)
     return texts
 
 

@@ -6,7 +6,7 @@ Each has its queries in `tests/data/sql/shapes.sql`: when they pass without it, 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
+from collections.abc import Callable, Collection, Iterator
 from typing import Any, TypeAlias
 
 from grid.data.sql.errors import SqlError
@@ -14,32 +14,142 @@ from grid.data.sql.text import Token, quoted, tokens
 
 Edit: TypeAlias = tuple[int, int, str]
 """Characters `[start, end)`, and what takes their place."""
+_BEFORE_CONDITION = ("where", "having", "qualify", "on", "when", "and", "or")
+_SET_OPERATORS = ("union", "except", "intersect")
 
 
-def corrected(text: str, frame: Any) -> str:
-    """Return the query that means what this one should, given its `DataFrame`. Raises SqlError."""
+def corrected(text: str, frame: Any, frame_of: Callable[[str], Any], huge: Collection[str]) -> str:
+    """Return the query that means what this one should, given its `DataFrame`. Raises SqlError.
+
+    huge: columns whose sums may not fit 64 bits.
+    """
     words = tokens(text + "\n;")
     if not len(frame.schema()):
         if words[0].key != "from":
             raise SqlError("the query selects no columns")
         return "SELECT * " + text
-    edits = list(_not_in(words, frame))
+    edits = _set_comparisons(words, frame, lambda tried: _optimized(frame_of(_edited(text, tried))) is not None)
+    edits += [*_outer_constants(words, frame), *_wide_sums(words, frame, huge)]
     if any(token.key in ("using", "natural") for token in words):
         joins = re.findall(r"(\w+) Join: Using (.*)", frame.logical_plan().display_indent())
         pairs = [(kind, *pair.split(" = ")) for kind, keys in dict.fromkeys(joins) for pair in keys.split(", ")]
         edits += [edit for select in _selects(words) for edit in _using(select, pairs)]
+    return _edited(text, edits)
+
+
+def _edited(text: str, edits: list[Edit]) -> str:
     for start, end, new in sorted(edits, reverse=True):
         text = text[:start] + new + text[end:]
     return text
 
 
-def _not_in(words: list[Token], frame: Any) -> Iterator[Edit]:
-    """NOT IN heeds nulls only as an anti join on one key. `<> ALL` always does, but is slower."""
+def _optimized(frame: Any) -> Any:
+    """Return the optimized plan, or None: the corrected query may have one, and if not it fails later."""
+    try:
+        return frame.optimized_logical_plan()
+    except Exception:  # DataFusion raises the bare class
+        return None
+
+
+def _brackets(keys: list[str]) -> dict[int, int]:
+    """Return where each opening bracket is closed."""
+    ends, opened = {}, []
+    for at, key in enumerate(keys):
+        if key == "(":
+            opened.append(at)
+        elif key == ")" and opened:
+            ends[opened.pop()] = at
+    return ends
+
+
+def _set_comparisons(words: list[Token], frame: Any, is_valid: Callable[[list[Edit]], bool]) -> list[Edit]:
+    """IN tells null from false only as an anti join on one key. `= ANY` and `<> ALL` always do, but are slower.
+
+    These in turn take the value on their left for the subquery's own column if it has the same name,
+    so that gets another. A correlated subquery can't be planned that way, and keeps its own.
+    """
     keys = [token.key for token in words]
-    places = [at for at in range(len(keys)) if keys[at : at + 3] == ["not", "in", "("] and keys[at + 3] in ("select", "with")]
-    plan = frame.optimized_logical_plan().display_indent() if places else ""
-    if re.search(r"Mark Join|Anti Join:(.*(Filter:|, ).*| *) null_aware", plan):
-        yield from ((words[at].start, words[at + 1].end, "<> ALL") for at in places)
+    ends = _brackets(keys)
+    subqueries = {at - 1 for at in ends if next(key for key in keys[at:] if key != "(") in ("select", "with")}
+    subqueries -= {at for at in subqueries if at + 2 in ends and keys[ends[at + 2] + 1] not in _SET_OPERATORS}
+    places = [at for at in _where_null_is_not_false(keys, ends) if keys[at] == "in" and at in subqueries]
+    plan = optimized.display_indent() if places and (optimized := _optimized(frame)) else ""
+    if plan.count("Anti Join") >= len(places) and not re.search(r"Mark Join|Anti Join:(.*(Filter:|, ).*| *) null_aware", plan):
+        places = []
+    edits = []
+    for at in places:
+        is_negated = keys[at - 1] == "not"
+        edits.append((words[at - is_negated].start, words[at].end, " <> ALL" if is_negated else " = ANY"))
+    for at in (*places, *(at for at in subqueries if keys[at] in ("any", "some", "all") and keys[at - 1] in ("=", "<", ">"))):
+        opening, closing = words[at + 1], words[ends[at + 1]]
+        renamed = [(opening.start, opening.end, "(SELECT * FROM ("), (closing.start, closing.end, f') "set" ("member {at}"))')]
+        if is_valid(edits + renamed):
+            edits += renamed
+    return edits
+
+
+def _where_null_is_not_false(keys: list[str], ends: dict[int, int]) -> Iterator[int]:
+    """Yield the places that are under a NOT, or within brackets whose truth is used as a value."""
+    levels = [(False, False)]  # for each open bracket: whether that holds for all of it, and since the last AND or OR
+    for at, key in enumerate(keys):
+        if any(levels[-1]):
+            yield at
+        if key == "(":
+            is_value = keys[at - 1] not in (*_BEFORE_CONDITION, "(") or keys[ends[at] + 1] in ("is", "=", "<", "!", ":")
+            levels.append((any(levels[-1]) or is_value, False))
+        elif key == ")":
+            levels.pop()
+        elif key in (*_BEFORE_CONDITION, "select", "not"):
+            levels[-1] = levels[-1][0] and key != "select", key == "not"
+
+
+def _outer_constants(words: list[Token], frame: Any) -> Iterator[Edit]:
+    """A column with one value counts as sorted, even after an outer join has added nulls. So the value is disguised."""
+    keys = [token.key for token in words]
+    plan = _optimized(frame) if "join" in keys and {"left", "right", "full"} & {*keys} else None
+    if plan is None or not (names := {*_padded_constants(plan, set())}):
+        return
+    clause = ""
+    for at, token in enumerate(words):
+        clause = token.key if token.key in ("select", "where", "on", "having", "group", "order") else clause
+        if token.kind not in ("number", "string") and token.key not in ("true", "false"):
+            continue
+        first = at - (keys[at - 1] in ("date", "timestamp", "-"))
+        subject = words[first - 2 - (keys[first - 2] in ("<", ">"))]
+        is_compared = clause in ("where", "on", "having") and keys[first - 1] in ("=", "<", ">") and subject.value in names
+        is_named = keys[first - 1] in ("select", "distinct", ",") and words[at + 1 + (keys[at + 1] == "as")].value in names
+        if is_compared or is_named:
+            yield words[first].start, words[first].start, " CASE WHEN random() >= 0 THEN "
+            yield token.end, token.end, " END "
+
+
+def _padded_constants(plan: Any, keys: set[str], padded: frozenset[str] = frozenset()) -> Iterator[str]:
+    """Yield the columns that may be constant below an outer join, and that rows are sorted or grouped by above it.
+
+    keys: the words in all sorts, windows and groups above this operator. padded: those with such a join in between.
+    A range makes a constant too, if the files' statistics leave one value in it.
+    """
+    line = plan.display()
+    for column, alias in re.findall(r"(\w+) AS (\w+)", line):
+        keys, padded = keys | ({column} if alias in keys else set()), padded | ({column} if alias in padded else set())
+    yield from padded & {compared or named for compared, named in re.findall(r"(\w+) [<=>]=? [A-Z]\w+\(|\) AS (\w+)", line)}
+    if line.startswith(("Sort", "WindowAggr", "Aggregate")):
+        keys = keys | {*re.findall(r"\w+", line.partition(", aggr=")[0])}
+    for index, below in enumerate(plan.inputs()):
+        is_padded = line.startswith(("Full Join", "Left Join" if index else "Right Join"))
+        yield from _padded_constants(below, keys, frozenset(keys) if is_padded else padded)
+
+
+def _wide_sums(words: list[Token], frame: Any, huge: Collection[str]) -> Iterator[Edit]:
+    """A sum of whole numbers wraps around beyond 64 bits. Where a column's may, it is one of decimals."""
+    keys = [token.key for token in words]
+    for start, end in _brackets(keys).items():
+        column, first = words[end - 1], start + 1 + (keys[start + 1] == "distinct")
+        is_alone = end - first == 1 or (end - first == 3 and keys[end - 2] == ".")
+        if keys[start - 1] == "sum" and is_alone and column.value in huge:
+            kinds = re.findall(rf"[\[ ]{re.escape(column.value)}:(\w+)", frame.logical_plan().display_indent_schema())
+            if all("Int" in kind for kind in kinds):  # another column may have its name
+                yield column.end, column.end, "::DECIMAL(38, 0)"
 
 
 def _selects(words: list[Token]) -> list[list[Token]]:

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import contextlib
 import urllib.parse
-from collections.abc import Iterator, Mapping, Sequence
+from collections import Counter
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from grid.api.errors import GridError
-from grid.data.sql import errors, rewrites, text
+from grid.data.sql import errors, footers, rewrites, text
 from grid.data.sql.errors import SqlError
 from grid.data.sql.resources import pool_bytes
 from grid.data.sql.table import NULL_PARTITION, Table, merged
@@ -37,6 +38,15 @@ ROOMY_BYTES = 512 << 20
 """With such a pool, large batches are affordable; they are faster."""
 
 
+class Registered(NamedTuple):
+    """What the footers of a query's files say."""
+
+    size: int
+    """About how many bytes the tables are in memory."""
+    huge: set[str]
+    """Columns whose sums may not fit 64 bits."""
+
+
 def open_session(
     folder: Path, settings: Mapping[str, object] | None = None, frugal: bool = False, sorts: int = 8, cores: int = 1
 ) -> Any:
@@ -58,6 +68,12 @@ def open_session(
     return SessionContext(config.with_information_schema(True), runtime)
 
 
+def configure(session: Any, settings: Mapping[str, object]) -> None:
+    """Change settings for the queries that are planned from now on."""
+    for key, value in settings.items():
+        session.sql(f"SET datafusion.{key} = {str(value).lower()}")
+
+
 @contextlib.contextmanager
 def explaining(query: str) -> Iterator[None]:
     """Turn what DataFusion raises into SqlError or MemoryError."""
@@ -69,7 +85,7 @@ def explaining(query: str) -> Iterator[None]:
         raise MemoryError(str(error)) if errors.is_out_of_memory(error) else errors.explained(error, query) from None
 
 
-def frame_of(session: Any, query: str, tables: Mapping[str, Table]) -> Any:
+def frame_of(session: Any, query: str, tables: Mapping[str, Table], huge: Collection[str] = ()) -> Any:
     """Return the `DataFrame` of a query over registered tables. It can't write or change anything."""
     from datafusion import SQLOptions
 
@@ -78,7 +94,7 @@ def frame_of(session: Any, query: str, tables: Mapping[str, Table]) -> Any:
     options = SQLOptions().with_allow_ddl(False).with_allow_dml(False).with_allow_statements(False)
     prepared = text.prepared(query, [*columns, *tables])
     frame = session.sql(prepared, options)
-    corrected = rewrites.corrected(prepared, frame)
+    corrected = rewrites.corrected(prepared, frame, lambda other: session.sql(other, options), huge)
     return frame if corrected == prepared else session.sql(corrected, options)
 
 
@@ -88,8 +104,8 @@ def _names(fields: Any) -> Iterator[str]:
         yield from _names(map(field.type.field, range(field.type.num_fields)))
 
 
-def register(session: Any, tables: Mapping[str, Table], paths: Sequence[str], folder: Path) -> int:
-    """Make the tables known; return about how many bytes they are in memory. Raises SqlError.
+def register(session: Any, tables: Mapping[str, Table], paths: Sequence[str], folder: Path, query: str = "") -> Registered:
+    """Make the tables known. Raises SqlError.
 
     paths: where their files are, in order. DataFusion sees links in `folder` whose names are the
     files' numbers, since it would take odd characters for patterns or escapes.
@@ -98,6 +114,10 @@ def register(session: Any, tables: Mapping[str, Table], paths: Sequence[str], fo
     import pyarrow.parquet as pq
 
     numbered, size = enumerate(paths), 0
+    queries = "\n".join([query, *(table.view[0] for table in tables.values() if table.view)])
+    summed, read = text.summed(queries), text.columns(queries)
+    bounds: Counter[str] = Counter()
+    may_hide_nan = False
     for index, (name, table) in enumerate(tables.items()):
         if table.view:
             continue
@@ -112,16 +132,20 @@ def register(session: Any, tables: Mapping[str, Table], paths: Sequence[str], fo
                 footer = pq.read_metadata(place / f"{number:08}.parquet")
             except (OSError, pa.ArrowException):
                 raise SqlError(f"{file.name} of {name} is not a Parquet file, or it is damaged") from None
-            encoded = sum(footer.row_group(group).total_byte_size for group in range(footer.num_row_groups))
-            size += max(encoded, 8 * footer.num_rows * footer.num_columns)
+            size += footers.memory_bytes(footer)
+            bounds.update(footers.sum_bounds(footer, summed))
+            may_hide_nan = may_hide_nan or footers.has_constant_floats(footer, read)
             if (schema := footer.schema.to_arrow_schema()) not in schemas:
                 schemas.append(schema)
         _register(session, name, table, root, schemas)
-    register_views(session, tables)
-    return size
+    if may_hide_nan:  # DataFusion wouldn't read the column, but repeat that value
+        configure(session, {"execution.collect_statistics": False})
+    huge = {name for name, bound in bounds.items() if bound >= 1 << 63}
+    register_views(session, tables, huge)
+    return Registered(size, huge)
 
 
-def register_views(session: Any, tables: Mapping[str, Table]) -> None:
+def register_views(session: Any, tables: Mapping[str, Table], huge: Collection[str] = ()) -> None:
     """Make the views known, once all other tables are. Each is planned with only its own tables in sight."""
     views = {name: table.view for name, table in tables.items() if table.view}
     if not views:
@@ -140,7 +164,7 @@ def register_views(session: Any, tables: Mapping[str, Table]) -> None:
         show(scope)
         try:
             with explaining(query):
-                frames[name] = frame_of(session, query, dict.fromkeys(scope, Table(())))
+                frames[name] = frame_of(session, query, dict.fromkeys(scope, Table(())), huge)
         except SqlError as error:
             raise SqlError(f"in the view {name.removeprefix('view ')}: {error}") from None
     show({name: name for name, table in tables.items() if not table.hidden})

@@ -70,10 +70,20 @@ def plain(kind: Any) -> Any:
     return pa.string() if pa.types.is_string_view(kind) else pa.binary() if pa.types.is_binary_view(kind) else kind
 
 
+def check_spelling(schemas: Sequence[Any]) -> None:
+    """Raise SqlError if one file has `id` where another has `ID`: a query would see only some of the values."""
+    spellings: dict[str, str] = {}
+    for name in (name for schema in schemas for name in schema.names):
+        other = spellings.setdefault(name.lower(), name)
+        if other != name and not any({name, other} <= {*schema.names} for schema in schemas):
+            raise SqlError(f"a column is {other} in some files and {name} in others. Rename it, or combine them with UNION ALL")
+
+
 def merged(name: str, schemas: Sequence[Any]) -> Any:
     """Return the schema that holds the rows of all these, matched by name. Raises SqlError."""
     import pyarrow as pa
 
+    check_spelling(schemas)
     several = len(schemas) > 1
     plains = [pa.schema(pa.field(each.name, plain(each.type), each.nullable or several) for each in schema) for schema in schemas]
     try:

@@ -104,6 +104,8 @@ def _format(file: grid.File) -> str:
         return kind
     with readers.opened(file) as data:
         head = data.read(6)
+    if head[:4] in (b"PK\x03\x04", b"\xd0\xcf\x11\xe0"):
+        raise SqlError(f"{file.name} is a spreadsheet or a ZIP archive. Save it as CSV, or unpack it")
     return "parquet" if head[:4] == b"PAR1" else "arrow" if head == b"ARROW1" else "json" if head[:1] in b"[{" else "csv"
 
 

@@ -74,8 +74,9 @@ def whole_query(query: str, tables: Mapping[str, Table], frugal: bool, cores: in
         context = session.open_session(folder, {"execution.target_partitions": partitions}, frugal, 4 * cores, cores)
         import pyarrow as pa
 
-        session.register(context, tables, [os.path.abspath(file) for table in tables.values() for file in table.files], folder)
-        frame = session.frame_of(context, query, tables)
+        paths = [os.path.abspath(file) for table in tables.values() for file in table.files]
+        huge = session.register(context, tables, paths, folder, query).huge
+        frame = session.frame_of(context, query, tables, huge)
         physical, schema = frame.execution_plan(), pa.schema((each.name, plain(each.type)) for each in frame.schema())
         if physical.partition_count > 1 and re.search("Join|Repartition", physical.display_indent()):
             streams = [frame.execute_stream()]  # its partitions may wait for each other

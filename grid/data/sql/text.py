@@ -5,6 +5,7 @@ Every rewrite keeps each word at its place, so that DataFusion's positions fit w
 
 from __future__ import annotations
 
+import functools
 import itertools
 import re
 from collections.abc import Iterable
@@ -36,8 +37,9 @@ class Token(NamedTuple):
         return self.value.lower() if self.kind in ("word", "sign") else ""
 
 
+@functools.lru_cache(maxsize=8)  # a query is looked at a dozen times
 def tokens(text: str) -> list[Token]:
-    """Return the query's tokens, without comments."""
+    """Return the query's tokens, without comments. Don't change the list."""
     found = []
     for match in _TOKEN.finditer(text):
         kind, value = match.lastgroup, match[0]
@@ -51,6 +53,12 @@ def tokens(text: str) -> list[Token]:
 def names(text: str) -> set[str]:
     """Return all words that may name a table or a column, in lower case."""
     return {token.value.lower() for token in tokens(text) if token.kind in ("word", "quoted")}
+
+
+def summed(text: str) -> set[str]:
+    """Return words, in lower case, among which are all columns that are the argument of `sum`."""
+    words = tokens(text)
+    return {token.value.lower() for at, word in enumerate(words) if word.key == "sum" for token in words[at + 2 : at + 6]}
 
 
 def tables(text: str, given: Iterable[str]) -> list[str]:

@@ -85,3 +85,11 @@ SELECT k, id, v FROM (SELECT * FROM (SELECT k, id FROM b) y LEFT JOIN (SELECT k,
 SELECT * FROM (SELECT k, id FROM b) x NATURAL FULL JOIN (SELECT k, v FROM a) y ORDER BY k, id, v
 SELECT * FROM (SELECT k, id FROM b) x LEFT JOIN (SELECT k, v FROM a) y USING (k) ORDER BY x.k, id, v
 SELECT b.k, count(a.id) FROM b LEFT JOIN a USING (k) GROUP BY b.k
+SELECT id FROM a WHERE NOT (k IN (SELECT k FROM b) AND id > 3)
+SELECT id FROM a WHERE NOT (k IN (SELECT k FROM b WHERE b.v = a.v))
+SELECT id FROM a WHERE (k IN (SELECT k FROM b)) IS NULL
+SELECT id FROM a WHERE k NOT IN (SELECT k FROM a WHERE k < 5) OR id = 3
+SELECT z FROM (SELECT k + 1 z FROM a) WHERE z > ALL (SELECT k z FROM b WHERE k < 9)
+SELECT a.id, b.v AS w FROM a LEFT JOIN b ON a.k = b.k AND b.v = 1 ORDER BY w, a.id
+SELECT a.id, count(*) OVER (PARTITION BY c) FROM a LEFT JOIN (SELECT k, 'x' c FROM b) x ON a.k = x.k
+SELECT a.id, b.v FROM a LEFT JOIN b ON a.k=b.k AND b.v>7 ORDER BY 2,1

@@ -35,6 +35,8 @@ def rows(query: str, **tables: Any) -> list[tuple[Any, ...]]:
 
 FILES = {
     "a.csv": b"\xef\xbb\xbfId;Name\r\n1;x\r\n2;\r\n",
+    "excel.csv": b"sep=;\r\nId;Name\r\n1;x\r\n2;\r\n",
+    "tie.csv": b"Id;Name;a,b,c\n1;x;1,5\n2;;\n",
     "a.tsv.gz": gzip.compress(b"Id\tName\n1\tx\n") + gzip.compress(b"2\t"),
     "a.csv.xz": lzma.compress(b'"Id","Name"\n1,"x"\n2,\n'),
     "a.jsonl.bz2": bz2.compress(b'{"Id":1,"Name":"x"}\n{"Id":2}\n'),
@@ -94,6 +96,42 @@ def test_types_follow_from_all_rows_of_a_file_that_is_cut(monkeypatch: pytest.Mo
     assert rows("SELECT sum(n), count(DISTINCT note) FROM 'quoted.csv'") == [(20, 1)]
 
 
+def test_numbers_among_spaces_and_words_for_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(readers, "BLOCK_BYTES", 100)
+    write("a.csv", "n,region,phone\n" + " 9,NA,+4917612345\nNA,NA,\n" * 9 + "10.5,NA,\n")
+    assert rows("SELECT max(n), count(n), max(region), max(phone) FROM 'a.csv'") == [(10.5, 10, "NA", "+4917612345")]
+
+
+def test_nan_beside_one_other_value_stays_nan() -> None:
+    write("a.parquet", {"x": [1.0, float("nan")]})
+    assert str(rows("SELECT x FROM 'a.parquet' ORDER BY x")) == "[(1.0,), (nan,)]"
+
+
+def test_sum_of_a_column_goes_beyond_64_bits() -> None:
+    for name in "ab":
+        write(f"{name}.parquet", {"Ns": [1 << 62, 1], "n": [1, 2]})
+    result = grid.sql("SELECT sum(t.ns), sum(n) / 4 FROM '*.parquet' t")
+    assert list(result) == [((1 << 63) + 2, 1)]
+
+
+@pytest.mark.parametrize(
+    ("contents", "said"),
+    [
+        (['a,b\n1,"x\n2,y\n'], 'never closed: "x'),
+        (["a\nü\n".encode("cp1252")], "iconv -f WINDOWS-1252"),
+        (["a\nü\n".encode("utf-16")], "iconv -f UTF-16"),
+        ([b"PK\x03\x04"], "Save it as CSV"),
+        (["id\n1\n", "ID\n2\n"], "id in some files and ID in others"),
+        ([{"id": [1]}, {"ID": [2]}], "id in some files and ID in others"),
+    ],
+)
+def test_files_that_would_be_misread_are_refused(contents: list[Any], said: str) -> None:
+    for number, content in enumerate(contents):
+        write(f"t/{number}", content)
+    with pytest.raises(grid.SqlError, match=said):
+        grid.sql("FROM 't'")
+
+
 def test_of_a_distant_file_only_what_is_read_is_fetched(monkeypatch: pytest.MonkeyPatch, here: Path) -> None:
     for name, value in {"WHOLE_BYTES_MAX": 99, "GAP_BYTES_MAX": 0, "is_at_hand": lambda extent: False}.items():
         monkeypatch.setattr(local, name, value)
@@ -126,6 +164,7 @@ def test_formats_keep_values() -> None:
     assert gzip.decompress(Path("r.json.gz").read_bytes()) == line
     assert rows("FROM 'r.parquet'") == list(result)
     assert rows("DESCRIBE 'r.parquet'")[0][:2] == ("s", "Utf8")
+    assert "12345678901.0  0.00000000\n" in grid.sql("SELECT 12345678901.0 f, 0::decimal(9, 8) d").preview()
     shown = grid.sql("SELECT * FROM (VALUES ('日本', 1), (chr(27), 20), ('', 0)) t(s, n)").preview(2)
     assert shown == "s      n\n────  ──\n日本   1\n\\x1b  20\n(the first 2 of 3 rows)"
 
@@ -141,6 +180,8 @@ def test_formats_keep_values() -> None:
         ("SELECT 1 FROM a.csv", "a", "FROM 'a.csv'"),
         ("SHOW TABLES", "", "grid view"),
         ("SELECT 1 FROM 'b*.csv'", "'b*.csv'", "no file matches 'b*.csv'"),
+        ("SELECT sum(item) FROM 'a.csv'", "sum", "can't take text"),
+        ("SELECT 1_000", "1_000", "underscores"),
         ("SELECT 1 EXCEPT ALL SELECT 1", "EXCEPT ALL", "not supported"),
         ("SELECT 1 / (price - 1) FROM 'a.csv'", "", "Divide by zero"),
         ("SELECT * FROM 'ragged.csv'", "", "can't read ragged.csv"),
