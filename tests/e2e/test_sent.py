@@ -227,3 +227,10 @@ def test_file_that_stays_on_another_machine_is_told_of(peer: Peer, tmp_path: Pat
     told = [line for line in done.err.splitlines() if "stays on" in line]
     assert len(told) == 1
     assert told[0].startswith(f"grid: what tasks wrote to {tmp_path}/outside stays on ")
+
+
+def test_folder_whose_name_is_that_of_a_module_stops_no_worker(one: Peer) -> None:
+    (one.folder / "notes.py").mkdir()
+    (one.folder / "notes.py" / "a.txt").write_text("noted")
+    done = one.job("import grid, pathlib\nprint(grid.submit(pathlib.Path('notes.py/a.txt').read_text).result())")
+    assert (done.status, done.out) == (0, "noted\n"), done.err

@@ -279,7 +279,7 @@ def begin(root: str, picture: str, worker: bool) -> None:
     if not worker:
         os.truncate = _truncate
     else:
-        names = [name for name in changes.scan(picture) if name.endswith(".py")]
+        names = [name for name in changes.scan(picture) if name.endswith(".py") and os.path.isfile(f"{picture}/{name}")]
         sources = [bytes(memoryview(changes.read(os.path.join(picture, name)))) for name in names]
         if any(map(watch.depends_on_modes, sources)):
             watch.note_modes()
