@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import os
 import shutil
-import tempfile
 import threading
 from pathlib import Path
 
@@ -38,8 +37,9 @@ def scratch(name: str = "scratch") -> Path:
             for folder in (own, *ended):
                 shutil.rmtree(folder, ignore_errors=True)
             _task = session.task
-        own.mkdir(parents=True, exist_ok=True)
-        return Path(tempfile.mkdtemp(dir=own), name)
+        folder = own / os.urandom(8).hex()  # tempfile would import random, which each task must then seed
+        folder.mkdir(parents=True)
+        return folder / name
 
 
 def _lives(pid: int) -> bool:
