@@ -44,8 +44,9 @@ from grid.replication.store import ReplicaStore
 if TYPE_CHECKING:
     from grid.storage.blobs.disk import Disk
 
-FOUND_S: Final = 8.0
-"""For a majority to have the founding on disk. Then it is tried once more, and at last alone."""
+FOUND_S: Final = 6.0
+"""For a majority to have the founding on disk. Then it is tried once more, and at last alone. No
+longer than RECOVERY_S, or a member would open a branch of a group that is about to be given up."""
 REPLICAS_HELD_MAX: Final = 512
 """On one peer: each costs a file and some memory."""
 LOAD_RETRY_S: Final = 5.0
