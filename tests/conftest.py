@@ -5,6 +5,7 @@ from __future__ import annotations
 import gc
 import inspect
 import os
+import random
 import signal
 import sys
 
@@ -21,6 +22,15 @@ sys.dont_write_bytecode = False
 # How long an example takes says how busy the machine is.
 hypothesis.settings.register_profile("grid", deadline=None)
 hypothesis.settings.load_profile("grid")
+
+
+@pytest.fixture(autouse=True)
+def same_order_of_tasks(request: pytest.FixtureRequest) -> None:
+    """In virtual time a test's name seeds the order in which trio runs tasks, so a failure can be replayed."""
+    if "autojump_clock" in request.fixturenames:
+        patch = request.getfixturevalue("monkeypatch")
+        patch.setattr("trio._core._run._ALLOW_DETERMINISTIC_SCHEDULING", True)
+        patch.setattr("trio._core._run._r", random.Random(request.node.name))
 
 
 def pytest_xdist_auto_num_workers(config: pytest.Config) -> int | None:

@@ -14,7 +14,7 @@ import trio
 from grid.api import wire
 from grid.protocol.ranges import TaskRange
 from grid.scheduler.driver import serve_driver
-from grid.scheduler.job_run import JobRun
+from grid.scheduler.driver_output import DriverOutput
 from grid.scheduler.producer import Producer
 from tests.core.fakes import FUNCTION, FakeChild, result_bytes, settle
 from tests.core.test_scheduler import World
@@ -225,12 +225,10 @@ async def test_output_is_recorded_after_what_it_is_written_because_of(world: Wor
     async def record(*what: object) -> None:
         ears.hear(*what)
 
-    replica = SimpleNamespace(job_state=SimpleNamespace(told={}))
-    job = SimpleNamespace(
-        _recorder=SimpleNamespace(length={1: 0}, output=record), replica=replica, output=SimpleNamespace(log=lambda fd: log)
-    )
+    recorder = SimpleNamespace(length={1: 0, 2: 0}, output=record)
+    parts: Any = recorder, SimpleNamespace(told={}), SimpleNamespace(log=lambda fd: log)
     read, write = os.pipe()
     os.write(write, b"0 was drawn\n")
     os.close(write)
-    await JobRun._copy_output(cast(Any, job), 1, read, cast(Any, world.place))
+    await DriverOutput([read], *parts, world.place.runner.direct.hear, pytest.fail).copy(1)
     assert ears.heard == [[(0, 1)]]

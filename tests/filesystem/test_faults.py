@@ -28,9 +28,6 @@ async def world(
     monkeypatch.setattr(time, "clock_gettime", lambda which: autojump_clock.current_time())
     monkeypatch.setattr(time, "time", autojump_clock.current_time)
     monkeypatch.setattr("grid.replication.raft.leader.HEARTBEAT_S", 0.6)  # most of what these tests cost
-    # trio's own switches for a reproducible order of tasks, which its Hypothesis plugin uses.
-    monkeypatch.setattr("trio._core._run._ALLOW_DETERMINISTIC_SCHEDULING", True)
-    monkeypatch.setattr("trio._core._run._r", random.Random(0))
     yield World(tmp_path, nursery)
     assert "Traceback" not in caplog.text
 

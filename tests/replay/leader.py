@@ -331,9 +331,10 @@ class Run:
             first = next(first for first, count, _ in stage.segments if first <= lo < first + count)
             run = wire.Run(self._tickets, self._all.index(stage), sent[stage.function], first, lo, hi)
             child.post(run, data)
-            await self._until_final(child, stage, nursery)
+            await self._until_final(child, stage, run, data, nursery)
 
-    async def _until_final(self, child: Child, stage: Stage, nursery: trio.Nursery) -> None:
+    async def _until_final(self, child: Child, stage: Stage, run: wire.Run, segment: bytes, nursery: trio.Nursery) -> None:
+        at = run.lo
         async for message, body in child.frames:
             if isinstance(message, wire.Waiting) and message.blocked:
                 nursery.start_soon(self._serve_worker, nursery)
@@ -342,9 +343,16 @@ class Run:
             if isinstance(message, wire.Done):
                 data = Path(message.path).read_bytes() if message.path else body
                 self._settle(stage, Settled(message.lo, message.hi, message.lo, data))
+                at = message.hi
             elif isinstance(message, wire.Failed):
                 kind = wire.Failure(-1, message.index, message.kind, message.type_name, message.message, message.traceback)
                 self._settle(stage, Settled(message.index, message.index + 1, message.index, body, kind))
+                at = message.index + 1
+            elif isinstance(message, wire.Returned):  # on a busy machine, a worker gives back what it has not begun
+                self._work.append((stage, message.lo, run.hi, segment))
+                self._bell.set()
+                if at == message.lo:
+                    return
             if getattr(message, "final", False):
                 return
         raise AssertionError("a worker ended")
