@@ -103,6 +103,7 @@ class Speculator:
                             self._stalled.add(peer)
         self._since_s = since_s
         late = [each for each in sorted(late) if not self._runner.queue.count(each[2].stage)]
+        late = [each for each in late if each[2].lo < stages[each[2].stage].declared]  # a replay may not be so far yet
         self._slow = self._slower_than_here([each for each in arrivals if each.work.stage in late_s])
         never = self._never([table for _, table in holdings]) if late else {}
         for index, lo, hi in (each.work for each in arrivals if late):

@@ -87,6 +87,13 @@ async def test_long_tasks_have_twice_their_median(autojump_clock: object, watche
     assert long.late(a=[(0, 1)]) == [(0, 1)]
 
 
+async def test_tasks_that_a_replay_has_not_declared_yet_are_not_late(autojump_clock: object, watched: Start) -> None:
+    job = watched(tasks=38)
+    job.late(a=[(36, 40), (42, 44)])
+    await trio.sleep(5.0)
+    assert job.late(a=[(36, 40), (42, 44)]) == [(36, 38)]
+
+
 async def test_nothing_is_late_while_the_pace_is_unknown(autojump_clock: object, watched: Start) -> None:
     new = watched(each_s=0)
     new.late(a=[(0, 1)])
