@@ -16,7 +16,6 @@ import argparse
 import importlib
 import json
 import os
-import sys
 import tempfile
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -27,6 +26,7 @@ UNIT_S = 0.02
 BLOB_BYTES = 100_000_000
 READS = 10_000
 JOB_S = 300.0
+RUN = "import sys; script(sys.argv[1], int(sys.argv[2]))\n"
 
 
 def nap(seconds: float) -> float:
@@ -145,15 +145,17 @@ def loopback_bytes() -> int:
 
 def measured(peers: int, slots: int, names: Sequence[str]) -> Iterator[tuple[str, dict[str, Any]]]:
     """Each shape on one grid, one after the other."""
-    grids: Any = importlib.import_module("tests.e2e.grids")  # not by its name: that module is none of the job's
+    grids: Any = importlib.import_module("tests.e2e.grids")
     with tempfile.TemporaryDirectory() as folder, grids.Grid(Path(folder)) as grid:
         first = grid.found(slots=slots)
         for _ in range(peers - 1):
             grid.join(first, slots=slots)
         grids.until(lambda: len(first.status()["peers"]) == peers, "all peers know each other")
+        # Without this part, which would take all tests along.
+        job = first.script(Path(__file__).read_text().partition("\n# ---- the program")[0] + RUN, "shapes.py")
         for name in names:
             before = loopback_bytes()
-            done = first("submit", __file__, name, str(peers * slots), within_s=JOB_S)
+            done = first("submit", job, name, str(peers * slots), within_s=JOB_S)
             if done.status:
                 raise SystemExit(f"{name} failed: {done.err[-2000:]}")
             values: dict[str, Any] = json.loads(done.out)
@@ -180,7 +182,3 @@ def main(arguments: Sequence[str] | None = None) -> None:
         print(f"{name:12}{figures}   {' '.join(map(str, values['peers'].values()))}", flush=True)
     if options.json is not None:
         options.json.write_text(json.dumps({"schema": 1, "peers": options.peers, "slots": options.slots, "shapes": found}) + "\n")
-
-
-if __name__ == "__main__":
-    script(sys.argv[1], int(sys.argv[2]))

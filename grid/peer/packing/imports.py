@@ -127,6 +127,7 @@ class _Walk:
         self._taken: set[str] = set()
         self._queue: list[tuple[Path, ast.Module, str]] = []
         self._later: list[Path] = []  # modules that may be imported, but need not be valid
+        self._groups = 0  # how many of the collector's were looked through for such modules
 
     def run(self, tree: ast.Module) -> Imports:
         """Return what is reachable from the script."""
@@ -194,7 +195,8 @@ class _Walk:
             if match and (match[2] or named.imports_by_name) and match[1] in self._beside - sys.stdlib_module_names:
                 with contextlib.suppress(PackError):
                     self._local(match[1])
-        for group in self._collector.groups.values():
+        for group in [*self._collector.groups.values()][self._groups :]:
+            self._groups += 1
             self._later += [Path(file) for file in group.files or () if file.endswith(".py")][:FOLLOWED_MAX]
 
     def _package(self, path: Path) -> str:
