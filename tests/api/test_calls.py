@@ -446,6 +446,7 @@ def test_submit_cancel_tells_the_grid(peer: FakePeer) -> None:
     assert not futures[0].cancel()
 
 
+@pytest.mark.long
 @settings(max_examples=20, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(count=st.integers(1, 60), cancelled=st.sets(st.integers(0, 59)))
 def test_submit_any_mix_of_cancels_settles_every_future(peer: FakePeer, count: int, cancelled: set[int]) -> None:

@@ -177,6 +177,7 @@ def submitted(tmp_path: Path) -> Any:
         yield fake
 
 
+@pytest.mark.long
 def test_files_of_a_submitted_job(submitted: FakePeer, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(files_module, "_script_folder", lambda session: str(tmp_path))

@@ -126,6 +126,7 @@ print(list(grid.options(tags=["big"]).map(flaky, range(3))), grid.context().job_
 """
 
 
+@pytest.mark.long
 @pytest.mark.real
 def test_header_options_hold_and_tags_dont_choose(tmp_path: Path) -> None:
     once, twice = run(tmp_path, HEADER), run(tmp_path, HEADER)
@@ -160,6 +161,7 @@ def test_header_that_is_wrong_is_said(tmp_path: Path) -> None:
     assert "GridError: the embedded grid did not start (exit status 2): stderr says why" in done.stderr
 
 
+@pytest.mark.long
 @pytest.mark.real
 def test_connect_after_the_first_map_says_what_to_do(tmp_path: Path) -> None:
     done = run(tmp_path, "import grid\nprint(*grid.map(abs, [-1]))\ngrid.connect()\n")

@@ -150,6 +150,7 @@ def test_reader_of_the_first_line_goes_away(grid: Grid) -> None:
         assert process.wait(PATIENCE_S) == 0
 
 
+@pytest.mark.long
 def test_leave_returns_when_the_home_is_free(grid: Grid) -> None:
     for _ in range(3):
         assert grid("join", "-d", *LISTEN).returncode == 0

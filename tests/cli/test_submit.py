@@ -301,6 +301,7 @@ def test_local_grid_is_put_away_on_errors(grid: Grid) -> None:
     assert nothing_is_left(grid)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGHUP, signal.SIGKILL])
 def test_local_grid_ends_with_its_command(grid: Grid, number: signal.Signals) -> None:
     with grid.start("submit", "--local", "2", grid.script(["hang"])) as process:

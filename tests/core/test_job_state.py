@@ -449,6 +449,7 @@ wild = st.one_of(
 )
 
 
+@pytest.mark.long
 @given(st.lists(wild, max_size=20))
 @settings(deadline=None)
 def test_no_fact_raises_whatever_its_numbers(stream: list[JobEvent]) -> None:

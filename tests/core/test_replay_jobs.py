@@ -277,6 +277,7 @@ def test_call_without_a_result_takes_the_turn_of_an_equal_one_that_was_lost() ->
     assert len(leaders.history) == 5
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(60))
 def test_many_leaders_in_a_row(seed: int) -> None:
     """Longer jobs than Hypothesis comes to."""

@@ -477,6 +477,7 @@ async def test_paused_half_dead_and_slow_peers_do_not_hold_a_stage_up(
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.long
 async def test_without_copies_a_half_dead_peer_holds_the_stage_up(
     tmp_path: Path, autojump_clock: trio.testing.MockClock
 ) -> None:

@@ -343,6 +343,7 @@ def check(lead: Leadership) -> None:
     assert all(value == index * 10 for index, value in values.items())
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("ordered", [True, False])
 @pytest.mark.parametrize("seed", seeds(2, 6))
 async def test_no_result_is_lost_when_leaders_die(

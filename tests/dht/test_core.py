@@ -281,6 +281,7 @@ def test_a_changed_invite_is_never_accepted(data: st.DataObject) -> None:
             Invite.decode(changed)
 
 
+@pytest.mark.long
 @given(st.text(max_size=200) | st.text("grid1234567abcdef", max_size=200).map(lambda t: "grid1" + t))
 def test_any_text_is_an_invite_error(text: str) -> None:
     with pytest.raises(InviteError):

@@ -456,6 +456,7 @@ async def test_bootstrap_is_tried_until_somebody_is_there(autojump_clock: MockCl
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(3))
 async def test_bootstrap_survives_heavy_loss(autojump_clock: MockClock, seed: int) -> None:
     async with trio.open_nursery() as nursery:
@@ -623,6 +624,7 @@ async def test_saved_contacts_are_data_and_a_damaged_file_is_an_empty_one(autoju
 # "time.monotonic called inside routing and storage"
 
 
+@pytest.mark.long
 async def test_no_clock_but_the_injected_ones_is_read(autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch) -> None:
     class NoTime:
         def __getattr__(self, name: str) -> None:

@@ -63,6 +63,7 @@ async def test_what_can_not_be_sent_is_lost_and_the_socket_lives() -> None:
     other.close()
 
 
+@pytest.mark.long
 @pytest.mark.real
 async def test_a_process_that_was_stopped_does_not_blame_the_others() -> None:
     """As by SIGSTOP or a long garbage collection: all its waits end late, with the answers already there."""

@@ -512,6 +512,7 @@ async def test_records_outlive_their_issuer_and_churn(autojump_clock: MockClock)
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.long
 async def test_an_issuer_renews_its_record_until_the_end_of_its_life(autojump_clock: MockClock) -> None:
     async with trio.open_nursery() as nursery:
         grid = memory_grid(nursery)

@@ -198,7 +198,7 @@ def outcome(command: list[str], peer: Peer, folder: Path, text: str) -> tuple[ob
     return done.stdout, found
 
 
-@pytest.mark.parametrize("name", SCRIPTS)
+@pytest.mark.parametrize("name", [pytest.param(name, marks=[pytest.mark.long] * (name != "of every kind")) for name in SCRIPTS])
 def test_a_job_leaves_the_files_that_python_does(three: list[Peer], tmp_path: Path, name: str) -> None:
     here = outcome([sys.executable], three[0], tmp_path / "python", SCRIPTS[name])
     assert outcome([*PROGRAM, "submit"], three[0], tmp_path / "submit", SCRIPTS[name]) == here
@@ -265,6 +265,7 @@ os.remove("large")
         ("sum.txt", "total = int(open('sum.txt').read()); open('sum.txt', 'w').write(str(total + i))"),
     ],
 )
+@pytest.mark.long
 def test_tasks_that_change_one_file_in_place_side_by_side_are_told(three: list[Peer], name: str, add: str) -> None:
     script = f"""
 import os, shelve, sqlite3

@@ -307,6 +307,7 @@ def test_changes_by_less_direct_ways_are_errors_too(run: Run) -> None:
     assert done.out == TOLD_ELSEWHERE, done.err
 
 
+@pytest.mark.long
 def test_a_script_whose_own_module_makes_the_calls_is_told_as_well(run: Run, three: list[Peer]) -> None:
     (three[0].folder / "survey.py").write_text("""
 import grid

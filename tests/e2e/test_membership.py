@@ -68,6 +68,7 @@ def test_founder_leaves_and_a_newcomer_still_finds_everybody(grid: Grid) -> None
     until(lambda: alive(fifth) >= survivors, "the invite outlives who made it")
 
 
+@pytest.mark.long
 def test_others_say_that_a_machine_left(grid: Grid) -> None:
     first = grid.found()
     second = grid.join(first)

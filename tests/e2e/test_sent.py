@@ -177,6 +177,7 @@ print(grid.submit(names, folder).result())
 """
 
 
+@pytest.mark.long
 def test_what_is_too_large_to_go_along_is_asked_for(peer: Peer) -> None:
     (peer.folder / "large").mkdir()
     for number in (1, 2):

@@ -26,6 +26,7 @@ with open(os.environ["JOURNAL"], "ab") as journal:
 """
 
 
+@pytest.mark.long
 def test_service_is_installed_and_removed(grid: Grid, tmp_path: Path) -> None:
     programs, journal = tmp_path / "programs", tmp_path / "journal"
     programs.mkdir()

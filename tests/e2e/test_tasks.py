@@ -293,6 +293,7 @@ with grid.connect() as connection:
     assert (done.returncode, done.stdout, done.stderr) == (0, "45 64\n", "")
 
 
+@pytest.mark.long
 def test_throwaway_grid_where_there_is_none(grid: Grid) -> None:
     alone = grid.home()
     done = alone.job("import grid\nprint(sum(grid.map(abs, range(10))))")

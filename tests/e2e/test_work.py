@@ -161,6 +161,7 @@ def write_corpus(folder: Path, files: int, words: int) -> str:
     return "".join(f"{word} {number}\n" for word, number in best)
 
 
+@pytest.mark.long
 def test_word_count_over_shipped_files(three: list[Peer], gate: Gate) -> None:
     expected = write_corpus(three[0].folder, files=120, words=5_000)
     job = three[0].detached(WORDS, "--file", "corpus", *gate.options)

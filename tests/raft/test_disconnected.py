@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from grid.replication.raft import effects as fx
 from grid.replication.raft.base import Role
 from grid.replication.raft.limits import DOUBT_S, ELECTION_S
@@ -87,6 +89,7 @@ class Nervous(World):
             self.handle(self.rng.choice(alive), fx.Disconnected(node(self.rng.randrange(1, 6))))
 
 
+@pytest.mark.long
 def test_safety_holds_when_connections_break_at_random() -> None:
     terms = 0
     for seed in range(20):

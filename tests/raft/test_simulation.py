@@ -61,8 +61,9 @@ def test_random_groups_keep_every_property(profile: str, count: int) -> None:
     assert len(killed) > 15
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("point", list(Point))
-@pytest.mark.parametrize("count", [5, pytest.param(15, marks=pytest.mark.long)])
+@pytest.mark.parametrize("count", [15])
 def test_kill_at_each_point(point: Point, count: int) -> None:
     """Nothing acknowledged is lost, nobody votes twice, whoever dies wherever: the checker sees to it."""
     hit = 0

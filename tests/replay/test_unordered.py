@@ -110,6 +110,7 @@ with ThreadPoolExecutor(5) as pool:
 }
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", ONE_THREAD)
 async def test_recorded_order_repeats_the_run(play: Play, name: str) -> None:
     first = await play(JITTER + ONE_THREAD[name], workers=3)

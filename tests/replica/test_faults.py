@@ -135,6 +135,7 @@ def _length(host: Host, job: JobId) -> int:
     return replica.job_state.output_length[1] if replica is not None else -1
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("power", [False, True], ids=["process", "power"])
 @pytest.mark.parametrize("point", POINTS)
 async def test_a_death_at_each_point_loses_nothing(tmp_path: Path, autojump_clock: MockClock, point: str, power: bool) -> None:

@@ -86,6 +86,7 @@ async def test_process_stopped() -> None:
         assert await mesh.request(peer, b"back", 10) == b"back"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(4))
 async def test_mesh_under_random_faults(autojump_clock: Any, grid: Grid, seed: int) -> None:
     """After cuts, one-way cuts and deaths heal, every kept pair has one connection that both ends agree on."""

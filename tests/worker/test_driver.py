@@ -111,6 +111,7 @@ async def test_stdin(run: Run) -> None:
         ("\ufeffprint('with a mark')", 0),
     ],
 )
+@pytest.mark.long
 async def test_ends_as_under_python(run: Run, setup: wire.Setup, source: str, status: int) -> None:
     """Status, stdout and stderr are those of `python job.py`."""
     outcome = await run(source)

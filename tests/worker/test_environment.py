@@ -107,6 +107,7 @@ async def test_two_at_once_build_one_after_the_other(lock: str, cache: Path) -> 
     assert found[0] == found[1]
 
 
+@pytest.mark.long
 async def test_another_minor_version_has_what_workers_need(pool: WorkerPool, setup: wire.Setup, lock: str, cache: Path) -> None:
     other = next((minor for minor in ("3.12", "3.13", "3.14", "3.11") if minor != python_minor() and _has(minor)), None)
     if other is None:
