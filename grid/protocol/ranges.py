@@ -57,6 +57,14 @@ def joined(works: list[TaskRange]) -> list[TaskRange]:
     return out
 
 
+def size_of(ranges: Iterable[Range]) -> int:
+    """Return how many integers ranges hold that don't overlap."""
+    size = 0
+    for lo, hi in ranges:
+        size += hi - lo
+    return size
+
+
 class RangeSet:
     """A mutable set of integers, given as half-open ranges. A reversed range is a ValueError."""
 
@@ -93,7 +101,7 @@ class RangeSet:
             hi = max(hi, self._highs[last - 1])
         self._lows[first:last] = [lo]
         self._highs[first:last] = [hi]
-        self._count += sum(high - low for low, high in added)
+        self._count += size_of(added)
         return added
 
     def remove(self, lo: int, hi: int) -> list[Range]:
@@ -111,7 +119,7 @@ class RangeSet:
             highs.append(self._highs[last - 1])
         self._lows[first:last] = lows
         self._highs[first:last] = highs
-        self._count -= sum(high - low for low, high in removed)
+        self._count -= size_of(removed)
         return removed
 
     def take_first(self, count: int) -> Range:

@@ -10,10 +10,12 @@ Rules:
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
+import msgspec
 import trio
 
 from dht.core.identity import PeerId
@@ -21,7 +23,7 @@ from grid.api import wire
 from grid.protocol import limits
 from grid.protocol.errors import RefusedError
 from grid.protocol.job import JobId
-from grid.protocol.ranges import RangeSet, TaskRange
+from grid.protocol.ranges import RangeSet, TaskRange, size_of
 from grid.protocol.signed import StageOptions, segment_name
 from grid.scheduler.claims import ClaimTable
 from grid.scheduler.ledger import Ledger, StageState
@@ -47,8 +49,7 @@ class PeerTally:
     stolen: int = 0
 
 
-@dataclass(slots=True)
-class Item:
+class Item(msgspec.Struct):
     """A settled range: its result without the first `skip` values, a failure, or neither."""
 
     body: Payload | None = None
@@ -116,7 +117,7 @@ class Dispatcher:
         self.spool = spool
         self.ledger = Ledger(next_stage)
         self.claims = ClaimTable()
-        self.tallies: dict[PeerId, PeerTally] = {me: PeerTally()}
+        self.tallies = defaultdict(PeerTally, {me: PeerTally()})
         self.argument_bytes = 0
         self.progress = trio.lowlevel.ParkingLot()
         self._argument_memory = 0
@@ -266,7 +267,7 @@ class Dispatcher:
         if peer != self.me:
             self.runner.direct.hear()  # the driver may act on it already: then it counts
         new = self.ledger.complete(index, function, lo, hi)
-        tally = self.tallies.setdefault(peer, PeerTally())
+        tally = self.tallies[peer]
         tally.executed += hi - lo
         if self.speculator is not None:
             self.speculator.finished(peer, index, hi - lo, elapsed_us)
@@ -287,7 +288,7 @@ class Dispatcher:
             if peer != self.me:
                 self.runner.direct.contest(index, a, b)
             self._settled(stage, a, b, peer)
-        count = sum(b - a for a, b in new)
+        count = size_of(new)
         tally.done += count
         self.changed()
         return count
@@ -306,7 +307,7 @@ class Dispatcher:
         if isinstance(body, FileSlice):
             body.file.owners += len(new) - 1
         for a, b in new:
-            self.tallies.setdefault(PeerId(peer), PeerTally()).done += b - a
+            self.tallies[PeerId(peer)].done += b - a
             self._owners[stage.index].settle(stage, a, b, Item(body, skip + a - lo))
             self._settled(stage, a, b)
         self.changed()
@@ -341,7 +342,7 @@ class Dispatcher:
         stage = self.ledger.stage(index)
         if peer != self.me:
             self.runner.direct.hear()  # as in `complete`
-        self.tallies.setdefault(peer, PeerTally()).executed += 1
+        self.tallies[peer].executed += 1
         again = self.ledger.fail(index, function, failure.index, failure.kind)
         if again is None:
             return

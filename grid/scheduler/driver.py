@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 import signal
+from functools import partial
 from typing import TYPE_CHECKING
 
 import msgspec
@@ -16,7 +17,6 @@ from grid.protocol.errors import NotLeadingError, RefusedError
 from grid.scheduler.checkpoints import Checkpoints
 from grid.scheduler.producer import Producer, post_body
 from grid.storage import payload as payloads
-from grid.storage.payload import Payload
 from grid.worker.processes import resources
 
 if TYPE_CHECKING:
@@ -52,21 +52,24 @@ async def serve_driver(
     """Serve the script's process until it closes its channel. Return what went wrong, or ""."""
 
     def post(message: wire.ToChild, body: bytes = b"") -> None:
-        with contextlib.suppress(Exception):  # a driver that is gone is told by its frames' end
+        try:
             driver.post(message, body)
+        except Exception:
+            return  # a driver that is gone is told by its frames' end
 
     def release(path: str, reusable: bool) -> None:
         post(wire.Released(path, reusable))
 
-    def post_frame(message: wire.ToChild, body: Payload) -> None:
-        post_body(place.spool, post, message, body)
-
     checkpoints = checkpoints or Checkpoints(scheduler, place)
-    producer = Producer(scheduler, post_frame, nested=False, replayer=scheduler.replayer)
+    producer = Producer(scheduler, partial(post_body, place.spool, post), nested=False, replayer=scheduler.replayer)
     try:
         async for message, data in driver.frames:
             place.runner.direct.hear()
             match message:
+                case wire.Page() if not message.path:
+                    producer.handle(message, data)
+                case wire.Page(path=path, shared=shared):
+                    producer.handle(message, place.spool.share(path, release) if shared else payloads.whole_file(path))
                 case wire.Files() if checkpoints.files is not None:
                     nursery.start_soon(checkpoints.files.serve, post, message, bytes(data))
                 case wire.Put() | wire.Fetch() | wire.OpenInput() | wire.ListInputs() | wire.CountSlots() | wire.Files():
@@ -75,10 +78,6 @@ async def serve_driver(
                     place.data.discard(message)
                 case wire.Ready() | wire.Print():
                     pass
-                case wire.Page(path=path, shared=True):
-                    producer.handle(message, place.spool.share(path, release))
-                case wire.Page(path=path) if path:
-                    producer.handle(message, payloads.whole_file(path))
                 case wire.Resume() | wire.Checkpoint():
                     if isinstance(message, wire.Checkpoint):
                         producer.checkpointed()

@@ -48,7 +48,6 @@ from grid.protocol.signed import (
     sign,
 )
 from grid.scheduler.completions import Completions
-from grid.scheduler.dispatcher import PeerTally
 from grid.scheduler.placement import Placement
 from grid.scheduler.reclaim import Reclaimer, Request
 from grid.scheduler.referrals import Referrals
@@ -191,7 +190,7 @@ class Helpers:
                 works = self.granter.taken(peer, number)
                 self.scheduler.claims.grant(peer, works, trio.current_time())
                 self._referrals.heard(peer)
-                self.scheduler.tallies.setdefault(peer, PeerTally()).stolen += sum(work.hi - work.lo for work in works)
+                self.scheduler.tallies[peer].stolen += sum(work.hi - work.lo for work in works)
             case Claims():
                 self._claims(peer, message)
             case Completed(signed=signed):

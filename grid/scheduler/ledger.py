@@ -16,7 +16,7 @@ from dataclasses import dataclass, field
 from grid.api import wire
 from grid.protocol import limits
 from grid.protocol.errors import RefusedError
-from grid.protocol.ranges import RangeSet
+from grid.protocol.ranges import RangeSet, size_of
 from grid.protocol.signed import StageOptions
 
 
@@ -73,7 +73,10 @@ class Ledger:
     @property
     def unsettled(self) -> int:
         """How many declared tasks are not settled."""
-        return sum(stage.unsettled for stage in self.live)
+        count = 0
+        for stage in self.live if len(self._live) > 1 else self._live.values():
+            count += stage.unsettled
+        return count
 
     @property
     def stages(self) -> Collection[StageState]:
@@ -126,11 +129,14 @@ class Ledger:
             raise RefusedError(f"stage {index} is closed")
         if first != stage.declared:
             raise RefusedError(f"stage {index} goes on at task {stage.declared}, not {first}")
-        if any(count <= 0 or size < 0 for count, size, _ in pieces):
-            raise RefusedError("a segment without tasks")
-        if first + sum(count for count, _, _ in pieces) > limits.TASKS_MAX:
+        end = first
+        for count, size, _ in pieces:
+            if count <= 0 or size < 0:
+                raise RefusedError("a segment without tasks")
+            end += count
+        if end > limits.TASKS_MAX:
             raise RefusedError("too many tasks in one stage")
-        stage.declared += sum(count for count, _, _ in pieces)
+        stage.declared = end
         if stage.cancelled:
             stage.settled.add(first, stage.declared)
         return first, stage.declared
@@ -150,7 +156,7 @@ class Ledger:
         if not 0 <= lo < hi <= stage.declared:
             raise RefusedError(f"stage {index} has {stage.declared} tasks, not [{lo}, {hi})")
         new = stage.settled.add(lo, hi)
-        stage.done += sum(b - a for a, b in new)
+        stage.done += size_of(new)
         _forget_failures(stage, lo, hi)
         return new
 

@@ -61,6 +61,10 @@ class Producer:
         if self._replayer is not None and not self._nested:
             self._replayer.frames += 1
         match message:
+            case wire.Page() | wire.Cancel() | wire.Consumed() if message.stage <= self._removed and self._lacks(message.stage):
+                payloads.release(body)
+            case wire.Page():
+                self._page(message, body)
             case wire.Define(fn, name, same):
                 if payloads.size_of(body) > limits.FUNCTION_BYTES_MAX:
                     raise RefusedError(f"the function {name} is over {limits.FUNCTION_BYTES_MAX >> 20} MiB with what it captured")
@@ -68,10 +72,6 @@ class Producer:
                 self._functions[fn] = Function(same or digest, digest, body, name)
             case wire.Stage():
                 self._open(message)
-            case wire.Page(stage) | wire.Cancel(stage) | wire.Consumed(stage) if stage <= self._removed and self._lacks(stage):
-                payloads.release(body)
-            case wire.Page():
-                self._page(message, body)
             case wire.Cancel(stage, lo, hi):
                 index = self._stage(stage).index
                 if hi < 0:
@@ -154,13 +154,10 @@ class Producer:
     def _page(self, message: wire.Page, body: Payload) -> None:
         if len(message.counts) != len(message.lengths) or sum(message.lengths) != payloads.size_of(body):
             raise RefusedError("a page whose table doesn't match its bytes")
-        refs = message.refs or ((),) * len(message.counts)
+        refs = [tuple(map(bytes.fromhex, names)) for names in message.refs] if message.refs else [()] * len(message.counts)
         if len(refs) != len(message.counts):
             raise RefusedError("a page whose table doesn't match its bytes")
-        pieces = [
-            (count, length, tuple(bytes.fromhex(ref) for ref in names))
-            for count, length, names in zip(message.counts, message.lengths, refs, strict=True)
-        ]
+        pieces = list(zip(message.counts, message.lengths, refs, strict=True))
         digests = self._digests(message.lengths, body)
         stage = self._stage(message.stage, (pieces[0][0], digests[0]) if digests else None)
         made_as = message.stage if message.stage in self._submitted else -1

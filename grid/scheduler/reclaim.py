@@ -19,7 +19,7 @@ from grid.protocol.codec import CodecError
 from grid.protocol.errors import GridError
 from grid.protocol.messages import Give, GrantTaken, Message, Steal
 from grid.protocol.signed import check_grant
-from grid.scheduler.dispatcher import Dispatcher, PeerTally
+from grid.scheduler.dispatcher import Dispatcher
 from grid.transport.errors import TransportError
 
 if TYPE_CHECKING:
@@ -96,6 +96,6 @@ class Reclaimer:
         taken = 0
         for work in works:
             taken += scheduler.take_back(work)
-        scheduler.tallies.setdefault(scheduler.me, PeerTally()).stolen += taken
+        scheduler.tallies[scheduler.me].stolen += taken
         self._outgoing.post(victim, GrantTaken(scheduler.job, grant.number))
         return taken > 0

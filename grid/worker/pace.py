@@ -65,7 +65,7 @@ class Pace:
         per_task_s = self.per_task_s
         known = per_task_s is not None
         per_task_s = per_task_s or self._expected_s
-        if per_task_s is None:
+        if per_task_s is None or remaining == 1:
             return 1
         wanted = min(limits.GRAIN_S / per_task_s, self.largest * GROWTH) if known else EXPECTED_S / per_task_s
         fair = max(ceil(remaining / (2 * max(workers, 1))), SHARE_S_MIN / per_task_s)

@@ -179,13 +179,13 @@ class TaskRunner:
         """Use up to `free` slots and return how many were taken. Called by `Slots` alone."""
         if self.closed or not self.queue:
             return 0
-        idle = next((worker for worker in self.workers if worker.idle), None)
-        if idle is None:
-            while self.starting < min(free, self.queue.total) and self.blocked < limits.WORKERS_BLOCKED_MAX:
-                self.start_worker()
-            return 0
-        self._assign(idle, free)
-        return idle.slots
+        for worker in self.workers:
+            if worker.idle:
+                self._assign(worker, free)
+                return worker.slots
+        while self.starting < min(free, self.queue.total) and self.blocked < limits.WORKERS_BLOCKED_MAX:
+            self.start_worker()
+        return 0
 
     def feed_ahead(self) -> None:
         """Give workers with short tasks a second bundle. Called by `Slots` when none is free."""
@@ -220,10 +220,10 @@ class TaskRunner:
             if work is None:
                 return
             stage = self.store.stages[work.stage]
-            for segment, part in self.pieces(work):
-                at = part.lo
-                while at < part.hi:
-                    same = TaskRange(work.stage, at, stage.same_attempt(at, part.hi))
+            for segment in stage.segments.overlapping(work.lo, work.hi):
+                at, end = max(work.lo, segment.first), min(work.hi, segment.end)
+                while at < end:
+                    same = TaskRange(work.stage, at, stage.same_attempt(at, end))
                     given += self._give(worker, same, stage, stage.held[segment.first])
                     at = same.hi
 

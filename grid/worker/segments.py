@@ -7,11 +7,11 @@ inside one.
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
-from dataclasses import dataclass
+
+import msgspec
 
 
-@dataclass(frozen=True, slots=True)
-class Segment:
+class Segment(msgspec.Struct, frozen=True):
     """Tasks [first, first + count): one piece of pickled arguments of `size` bytes."""
 
     first: int
@@ -47,7 +47,7 @@ class SegmentTable:
 
     def add(self, segment: Segment) -> None:
         """Add a segment, which may be here already. It must not overlap another one."""
-        if not len(self):
+        if self._gone == len(self._segments):
             self._compact()
         if not self._firsts or segment.first > self._firsts[-1]:
             assert not self._segments or self._segments[-1].end <= segment.first
@@ -89,4 +89,6 @@ class SegmentTable:
         """The segments that hold some task of [lo, hi), in order."""
         start = max(self._gone, bisect_right(self._firsts, lo, self._gone) - 1)
         end = bisect_left(self._firsts, hi, self._gone)
-        return [segment for segment in self._segments[start:end] if segment.end > lo]
+        if start < end and self._segments[start].end <= lo:
+            start += 1
+        return self._segments[start:end]

@@ -9,6 +9,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from operator import attrgetter
 from typing import TYPE_CHECKING, ParamSpec, Protocol
 
 import trio
@@ -25,6 +26,7 @@ TIMEOUT_CHECK_S = 0.05
 """How late a task's time limit may be noticed."""
 REST_CHECK_S = 5.0
 """How often idle workers are looked for."""
+_BUSY: Callable[[Runner], int] = attrgetter("busy")
 
 
 class Runner(Protocol):
@@ -69,7 +71,7 @@ class Slots:
     @property
     def busy(self) -> int:
         """How many slots are in use."""
-        return sum(runner.busy for runner in self.runners)
+        return sum(map(_BUSY, self.runners))
 
     @property
     def free(self) -> int:
@@ -98,21 +100,21 @@ class Slots:
             tell()
 
     def _share(self) -> None:
-        waiting = [runner for runner in self.runners if runner.queue]
+        waiting = [runner for runner in self.runners if runner.queue.total]
         if self.draining or not waiting:
             return
         free = self.free
         while free > 0 and waiting:
-            runner = min(waiting, key=lambda each: each.busy) if len(waiting) > 1 else waiting[0]
+            runner = min(waiting, key=_BUSY) if len(waiting) > 1 else waiting[0]
             used = _guarded(runner, runner.feed, free)
             if used > 0:
                 self.runners.remove(runner)
                 self.runners.append(runner)
-            else:
+            if used <= 0 or not runner.queue.total:
                 waiting.remove(runner)
             free -= used
-        waiting = [runner for runner in self.runners if runner.queue]
-        least = min((runner.busy for runner in waiting), default=0)
+        waiting = [runner for runner in self.runners if runner.queue.total]
+        least = min(map(_BUSY, waiting)) if waiting else 0
         for runner in waiting:
             if runner.busy <= least:  # else its slots would never come free for a job that has fewer
                 _guarded(runner, runner.feed_ahead)

@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Callable, Iterable
 
-from grid.protocol.ranges import Range, RangeSet, TaskRange, joined
+from grid.protocol.ranges import Range, RangeSet, TaskRange, joined, size_of
 
 STEAL_RANGES_MAX = 64
 """Ranges in one answer to a thief: a signed message of about a kilobyte."""
@@ -37,7 +37,7 @@ class TaskQueue:
         """Add tasks. first: if nothing of their stage is here, it goes to the head."""
         known = self._stages.get(work.stage)
         ranges = RangeSet() if known is None else known
-        self.total += sum(hi - lo for lo, hi in ranges.add(work.lo, work.hi))
+        self.total += size_of(ranges.add(work.lo, work.hi))
         if ranges and (known is None or not first):
             self._stages[work.stage] = ranges
             self._stages.move_to_end(work.stage, last=not first)
@@ -96,7 +96,7 @@ class TaskQueue:
         """Forget tasks that are taken, done elsewhere or cancelled."""
         ranges = self._stages.get(stage)
         if ranges is not None:
-            self.total -= sum(b - a for a, b in ranges.remove(lo, hi))
+            self.total -= size_of(ranges.remove(lo, hi))
             if not ranges:
                 del self._stages[stage]
 

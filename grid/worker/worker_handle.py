@@ -7,9 +7,9 @@ waits for calls of its own, uses no slot, and what it has not begun is asked bac
 
 from __future__ import annotations
 
-import contextlib
-from dataclasses import dataclass
 from typing import TYPE_CHECKING
+
+import msgspec
 
 from grid.api import wire
 from grid.protocol.ranges import RangeSet
@@ -22,8 +22,7 @@ if TYPE_CHECKING:
     from grid.worker.processes.pool import Child
 
 
-@dataclass(slots=True)
-class Bundle:
+class Bundle(msgspec.Struct):
     """Tasks [lo, hi) given to a worker; [lo, at) are reported."""
 
     number: int
@@ -75,8 +74,10 @@ class WorkerHandle:
 
     def post(self, message: wire.ToChild, body: bytes = b"") -> None:
         """Send without waiting. Its credit and its few bundles bound what is under way."""
-        with contextlib.suppress(ChildGone):  # the end of its frames tells
+        try:
             self.child.post(message, body)
+        except ChildGone:
+            return  # the end of its frames tells
 
     def end(self, why: str) -> None:
         """Kill it. What it had is dealt with when its frames have ended."""

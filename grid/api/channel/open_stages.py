@@ -91,7 +91,10 @@ class OpenStages:
         stage = self.by_number.get(number)
         if stage is None or len(self.by_number) > DIRECT_STAGES_MAX:
             return None
-        return stage if all(other is stage or other.idle for other in list(self.by_number.values())) else None
+        for other in list(self.by_number.values()):
+            if other is not stage and not other.idle:
+                return None
+        return stage
 
     def remove(self, stage: Stage) -> None:
         """Forget a stage of which nothing more will be heard."""

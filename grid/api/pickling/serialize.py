@@ -210,7 +210,7 @@ def _read_tables(view: memoryview) -> tuple[int, int, list[tuple[int, int, int]]
         tables = HEAD.size + CHUNK.size * chunks
         start = tables + BUFFER.size * buffers
         rows = list(CHUNK.iter_unpack(view[HEAD.size : tables]))
-        areas = [view[offset : offset + length] for offset, length in BUFFER.iter_unpack(view[tables:start])]
+        areas = [view[offset : offset + length] for offset, length in BUFFER.iter_unpack(view[tables:start])] if buffers else []
     except struct.error as error:
         raise SegmentError("these bytes are no segment") from error
     return kind, flags, rows, areas, start, classes_length

@@ -160,7 +160,7 @@ class SubmitStage(Stage):
             self._notify_idle()
 
     def _notify_idle(self) -> None:
-        with self.changed:
+        with self._lock:
             if self._futures or self._telling:
                 return
             if self.total is not None and not self.over:

@@ -188,28 +188,33 @@ class Reporter:
                 return
             if printed and not self._prints.noted:  # in one of these tasks or in the one that runs
                 self.take_prints(self._lo)
-            lo, self._lo = self._lo, self._lo + count
-            writer, self._writer = self._writer, serialize.ResultWriter()
-            elapsed_us = (now_ns - self._since_ns) // 1000
-            self._since_ns = now_ns
-            files = self._attached(self._lo) if self._files else {}
-            for index, left in files.items():
-                writer.attach(index - lo, left)
-            parts, size = writer.finish()
-            path = ""
-            if size > INLINE_BYTES_MAX:
-                try:
-                    path, parts = self._session.requests.spool(parts), []
-                except GridError as error:
-                    for index in range(lo, lo + count):
-                        self._send_failure(index, "failed", "GridError", str(error), "", b"", elapsed_us // count)
-                    return
-            run, final = self._run, lo + count == self._hi
-            direct = run.direct >= 0 and final and size <= wire.DIRECT_BYTES_MAX and now_ns - run.given_ns < wire.DIRECT_NS
-            direct = direct and not files
-            self._session.channel.send(wire.Done(run.bundle, lo, lo + count, elapsed_us, final, path, direct), *parts)
-            if direct:
-                self._send_direct(run, parts)
+            try:
+                self._send(count, now_ns)
+            finally:
+                self._writer = serialize.ResultWriter()
+
+    def _send(self, count: int, now_ns: int) -> None:
+        lo, self._lo = self._lo, self._lo + count
+        elapsed_us = (now_ns - self._since_ns) // 1000
+        self._since_ns = now_ns
+        files = self._attached(self._lo) if self._files else {}
+        for index, left in files.items():
+            self._writer.attach(index - lo, left)
+        parts, size = self._writer.finish()
+        path = ""
+        if size > INLINE_BYTES_MAX:
+            try:
+                path, parts = self._session.requests.spool(parts), []
+            except GridError as error:
+                for index in range(lo, lo + count):
+                    self._send_failure(index, "failed", "GridError", str(error), "", b"", elapsed_us // count)
+                return
+        run, final = self._run, lo + count == self._hi
+        direct = run.direct >= 0 and final and size <= wire.DIRECT_BYTES_MAX and now_ns - run.given_ns < wire.DIRECT_NS
+        direct = direct and not files
+        self._session.channel.send(wire.Done(run.bundle, lo, lo + count, elapsed_us, final, path, direct), *parts)
+        if direct:
+            self._send_direct(run, parts)
 
     def _send_direct(self, run: wire.Run, parts: list[wire.Buffer]) -> None:
         """Send it to the driver, which waits for it. If this fails, it comes from the peer."""

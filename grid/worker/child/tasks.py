@@ -120,7 +120,9 @@ class TaskLoop:
                 step, careful = 1, True  # most likely the next tasks leave files, too: each one's go with its own result
             if count and reporter.take_prints(reporter.last - count + 1):
                 step, careful = 1, True
-            if count and reporter.last + 1 < run.hi and self._tidy.due:  # after the last one, its result goes first
+            if reporter.last + 1 == run.hi:  # the last result goes before the process is put right
+                return
+            if count and self._tidy.due:
                 self._put_right()
                 step = 1  # where one task did that, the next may, too
             if self._spent:

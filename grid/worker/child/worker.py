@@ -51,7 +51,8 @@ class Worker:
     def __init__(self, channel: Channel, setup: wire.Setup, cell: memoryview, direct: socket.socket | None = None) -> None:
         self._channel = channel
         self._queue: deque[tuple[wire.Run, Any]] = deque()
-        self._arrived = threading.Condition()
+        self._lock = threading.RLock()
+        self._arrived = threading.Condition(self._lock)
         self._busy = False
         self._tasks = TaskLoop(channel, setup, cell, direct, self._take)
         self._session = self._tasks.session
@@ -87,7 +88,7 @@ class Worker:
         if kind is wire.Forget:
             self._tasks.loader.forget(message.fn)
             return
-        with self._arrived:
+        with self._lock:
             if kind is wire.Run:
                 self._queue.append((message, body))
             elif kind is wire.Revoke:
@@ -104,10 +105,10 @@ class Worker:
         if self._queue:
             reading.pump(_never, 0.0)  # a Revoke may stand behind the Run that it revokes
         while True:
-            with self._arrived:
+            with self._lock:
                 if self._queue:
                     return self._queue.popleft()
-            if reading.pump(lambda: self._queue):
+            if reading.pump(self._queue.__len__):
                 continue
             with self._arrived:  # the session's reader has taken over
                 while not self._queue and self._session.error is None:

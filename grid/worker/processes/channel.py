@@ -143,13 +143,15 @@ class ChildChannel:
 
     async def _read(self) -> None:
         """Take in what the socket has, waiting for it if it was empty. One checkpoint, always."""
-        if self._drained:
-            self._drained = False
-            with contextlib.suppress(trio.ClosedResourceError):
+        try:
+            if self._drained:
                 await trio.lowlevel.wait_readable(self._socket)
+            else:
+                await trio.lowlevel.checkpoint()
+        except trio.ClosedResourceError:
+            self._ended = True
         else:
-            await trio.lowlevel.checkpoint()
-        self._receive()
+            self._receive()
 
     def _receive(self) -> None:
         try:
