@@ -136,7 +136,9 @@ def corrupt(homes: list[Path], hashes: set[str]) -> list[Path]:
 def whole(damaged: list[Path]) -> bool:
     """Return whether these copies are right again or gone, and each file has as many as it should."""
     with contextlib.suppress(FileNotFoundError):
-        damaged[:] = [path for path in damaged if path.exists() and blake3(path.read_bytes()).hexdigest() != path.name]
+        # Up to the first that is still wrong: hashing all at each look would take the cores from the peers.
+        while damaged and (not damaged[-1].exists() or blake3(damaged[-1].read_bytes()).hexdigest() == damaged[-1].name):
+            damaged.pop()
     report = fs_link.ask(fs_link.Check())
     return not (damaged or report["under_replicated"] or report["unavailable"])
 

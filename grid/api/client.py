@@ -50,6 +50,11 @@ class NoPeer(ControlError):
 
     def __init__(self, message: str, hint: str) -> None:
         super().__init__("no-peer", message, hint)
+        self.args = message, hint  # so that it can be pickled
+
+    def __str__(self) -> str:
+        """With the hint, for a traceback is all that the user of a library such as pandas sees."""
+        return f"{self.message}: {self.hint}"
 
 
 DISPLACED = "displaced"

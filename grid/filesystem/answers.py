@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from collections import Counter
 from collections.abc import Mapping
 from typing import Final
 
@@ -49,14 +50,13 @@ def _rows(state: Catalogue, path: str, depth: int) -> list[Row]:
 def health(state: Catalogue, statuses: Mapping[PeerId, Status], asker: PeerId, stale: bool) -> Health:
     """Count the files by how many of their holders answer."""
     wanted = min(COPIES, sum(status.stores for status in statuses.values()))
-    size = few = only_here = 0
-    unavailable = []
-    for path, file in state.files.items():
-        content = state.contents[file.blob]
-        holders = [peer for peer in content.holders if peer in statuses]
-        size += content.size
-        few += 0 < len(holders) < wanted
-        only_here += asker in holders and all(peer == asker or statuses[peer].leaving for peer in holders)
+    contents = [state.contents[file.blob] for file in state.files.values()]
+    size, few, only_here, lost = sum(content.size for content in contents), 0, 0, set()
+    for known, count in Counter(content.holders for content in contents).items():
+        holders = [peer for peer in known if peer in statuses]
+        few += count * (0 < len(holders) < wanted)
+        only_here += count * (asker in holders and all(peer == asker or statuses[peer].leaving for peer in holders))
         if not holders:
-            unavailable.append(path)
+            lost.add(known)
+    unavailable = [path for path, content in zip(state.files, contents, strict=True) if lost and content.holders in lost]
     return Health(len(state.files), size, wanted, few, len(unavailable), only_here, tuple(unavailable[:EXAMPLES_MAX]), stale)

@@ -17,7 +17,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 import trio
 
@@ -39,7 +39,11 @@ LEASE_S: Final = 16.0
 TRUST_S: Final = 600.0
 """For so long a copy that was right, and that nobody has written to, is not hashed again for a reader."""
 FETCHES_AT_ONCE: Final = 8
-"""Hides the round trips and fsyncs of small files."""
+"""Hides the round trips of small files."""
+SYNCS_MAX: Final = 64
+"""Fetched files that wait for the disk, which then takes them together."""
+BULK_BYTES: Final = 32 << 20
+"""Copies that come in larger lots leave the page cache: they would push out what this machine works on."""
 INVENTORY_MAX: Final = 20_000
 """Names in one answer: 700 kB."""
 log = logging.getLogger(__name__)
@@ -53,6 +57,15 @@ class Copy:
     wanted_s: float
     checked_s: float = 0.0
     stamp: int = 0
+
+
+class _Fetched(NamedTuple):
+    """A blob that is in the store, but perhaps not on disk. cold: nobody is about to read it."""
+
+    blob: BlobId
+    path: Path
+    size: int
+    cold: bool
 
 
 class Holdings:
@@ -81,7 +94,7 @@ class Holdings:
 
     def path(self, blob: BlobId, kind: str = "held") -> Path:
         """Return the file of a copy, or of its "sums"."""
-        return self.folder / kind / blob.hex()
+        return self.folder.joinpath(kind, blob.hex())
 
     def temp(self) -> Path:
         """Return a new name for a file on its way."""
@@ -95,48 +108,77 @@ class Holdings:
         """Fetch and keep those that there is room for; return those that are on disk. Raises OSError."""
         held: list[BlobId] = []
         pins = f"hold:{self._rng.getrandbits(64)}"
+        bulk = sum(content.size for content in contents) > BULK_BYTES
+        reserved: dict[BlobId, int] = {}
+        arrivals, arrived = trio.open_memory_channel[_Fetched](SYNCS_MAX)
 
-        async def keep(content: Content) -> None:
-            if (copy := self.copies.get(content.blob)) is not None:
+        async def fetch(content: Content) -> None:
+            blob = content.blob
+            if (copy := self.copies.get(blob)) is not None:
                 copy.wanted_s = boot_time_s()
-            if await self.check(content.blob) or await self._fetch(content, pins):
-                held.append(content.blob)
+            if await self.check(blob):
+                held.append(blob)
+                return
+            room = 0 if blob in self.copies else allocated(content.size)
+            if blob in reserved or (room and self.used_bytes + self._coming_bytes + room > self.quota_bytes):
+                return
+            reserved[blob] = room
+            self._coming_bytes += room
+            cold, sources = bulk and not self.store.has(blob), [peer for peer in content.holders if peer != self._me]
+            self._rng.shuffle(sources)
+            try:
+                path = await self._fetcher.fetch(blob, content.size, sources, owner=pins)
+                await arrivals.send(_Fetched(blob, path, content.size, cold))
+            except (*BLOB_ERRORS, OSError) as error:
+                log.debug("no copy of %s was made: %s", blob.hex()[:12], error)
+                self._coming_bytes -= reserved.pop(blob)
+
+        async def secure() -> None:
+            async for first in arrived:
+                batch = [first, *(arrived.receive_nowait() for _ in range(arrived.statistics().current_buffer_used))]
+                for blob, status in await self.store.disk.run(self._secure, batch, self.temp()):
+                    self._coming_bytes -= reserved.pop(blob)
+                    self._add(blob, Copy(status.st_size, boot_time_s(), boot_time_s(), status.st_ctime_ns))
+                    held.append(blob)
 
         try:
-            await each(contents, keep, FETCHES_AT_ONCE)
+            async with trio.open_nursery() as nursery, arrivals:
+                nursery.start_soon(secure)
+                await each(contents, fetch, FETCHES_AT_ONCE)
         finally:
+            self._coming_bytes -= sum(reserved.values())
             self.store.unpin(pins)
         await self.store.disk.run(files.sync_folder, self.store.disk, self.folder / "held")
         return held
 
-    async def _fetch(self, content: Content, pins: str) -> bool:
-        blob = content.blob
-        room = 0 if blob in self.copies else allocated(content.size)
-        if room and self.used_bytes + self._coming_bytes + room > self.quota_bytes:
-            return False
-        self._coming_bytes += room
-        try:
-            sources = [peer for peer in content.holders if peer != self._me]
-            self._rng.shuffle(sources)
-            path = await self._fetcher.fetch(blob, content.size, sources, owner=pins)
-            status = await self.store.disk.run(self._secure, blob, path, self.temp())
-        except (*BLOB_ERRORS, OSError) as error:
-            log.debug("no copy of %s was made: %s", blob.hex()[:12], error)
-            return False
-        finally:
-            self._coming_bytes -= room
-        self._add(blob, Copy(status.st_size, boot_time_s(), boot_time_s(), status.st_ctime_ns))
-        return True
+    def _secure(self, batch: list[_Fetched], temp: Path) -> list[tuple[BlobId, os.stat_result]]:
+        """Sync files and link them into `held/`; return those for which that worked. Runs in a thread."""
+        disk, secured = self.store.disk, []
+        for _, path, size, _ in batch:
+            if size <= CHUNK_BYTES:  # all are on their way before the first is waited for; unwritten pages stay cached
+                files.uncache(path)
+        for blob, path, size, cold in batch:
+            try:
+                if size > CHUNK_BYTES:
+                    self.path(blob, "sums").write_bytes(files.hash_chunks(disk, path, size, 0, chunk_count(size)))
+                files.sync_file(disk, path)
+                if cold:
+                    files.uncache(path)
+                self._link(blob, path, temp)
+                secured.append((blob, path.stat()))
+            except OSError as error:
+                log.debug("no copy of %s was made: %s", blob.hex()[:12], error)
+        return secured
 
-    def _secure(self, blob: BlobId, path: Path, temp: Path) -> os.stat_result:
-        disk, size = self.store.disk, path.stat().st_size
-        if size > CHUNK_BYTES:
-            self.path(blob, "sums").write_bytes(files.hash_chunks(disk, path, size, 0, chunk_count(size)))
-        files.sync_file(disk, path)
-        os.link(path, temp)
-        disk.replace(temp, self.path(blob))
-        temp.unlink(missing_ok=True)  # renaming one link of a file to another leaves both
-        return path.stat()
+    def _link(self, blob: BlobId, path: Path, temp: Path) -> None:
+        try:
+            os.link(path, self.path(blob))
+        except FileExistsError:  # a damaged copy
+            os.link(path, temp)
+            try:
+                self.store.disk.replace(temp, self.path(blob))
+            finally:
+                temp.unlink(missing_ok=True)  # renaming one link of a file to another leaves both
 
     def _add(self, blob: BlobId, copy: Copy) -> None:
         self._account(blob, copy.size)

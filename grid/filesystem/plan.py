@@ -2,6 +2,7 @@
 
 Rules:
 - each content has three copies, or one on each peer that stores; the rarest are copied first;
+- peers that have only just gone are waited for, unless a single copy is left;
 - a new copy goes to the peer that has used the least share of its quota;
 - a copy is moved by making one too many. Only what three others that answer have is dropped.
 """
@@ -35,6 +36,7 @@ class Plan:
         self._statuses = statuses
         self._used = {peer: status.used_bytes for peer, status in statuses.items() if status.stores}
         self._fetched: Counter[PeerId] = Counter()
+        self._kept: dict[tuple[PeerId, ...], tuple[PeerId, ...]] = {}
 
     def fill(self, peer: PeerId, more: int = 0) -> float:
         """Return the share of its quota that a peer will have used."""
@@ -52,13 +54,17 @@ class Plan:
         self._used[peer] += allocated(content.size)
         self._fetched[peer] += content.size
 
-    def kept(self, content: Content) -> list[PeerId]:
+    def kept(self, content: Content) -> tuple[PeerId, ...]:
         """Return the holders that answer and stay."""
-        return [peer for peer in content.holders if peer in self._used]
+        if (kept := self._kept.get(content.holders)) is None:  # many contents have the same
+            kept = self._kept[content.holders] = tuple(peer for peer in content.holders if peer in self._used)
+        return kept
 
     def repair(self, content: Content, expected: Container[PeerId]) -> None:
         """Bring a content to its number of copies. expected: peers that have only just gone."""
         kept = self.kept(content)
+        if len(kept) == len(content.holders) == COPIES:
+            return
         if len(kept) >= COPIES:
             for peer in sorted(kept, key=self.fill)[COPIES:] if len(kept) > COPIES else ():
                 self.drop[peer].append(content.blob)
@@ -68,7 +74,7 @@ class Plan:
                     self.drop[peer].append(content.blob)
         elif len(kept) < len(self._used):
             lacking = COPIES - len(kept) - sum(peer in expected for peer in content.holders)
-            for peer in self.targets(content)[: max(lacking, 0 if kept else 1)]:
+            for peer in self.targets(content)[: max(lacking, int(len(kept) <= 1))]:
                 self._copy(peer, content)
 
     def balance(self, content: Content) -> None:
@@ -87,8 +93,9 @@ class Plan:
         return len(fills) > COPIES and max(fills) > min(1, IMBALANCE * min(fills))
 
     def _copy(self, peer: PeerId, content: Content) -> bool:
-        sources = tuple(holder for holder in content.holders if holder in self._statuses)
-        if not sources or self._fetched[peer] >= ROUND_BYTES or len(self.fetch[peer]) >= BLOBS_MAX:
+        if self._fetched[peer] >= ROUND_BYTES or len(self.fetch.get(peer, ())) >= BLOBS_MAX:
+            return False
+        if not (sources := tuple(holder for holder in content.holders if holder in self._statuses)):
             return False
         self.add(peer, Content(content.blob, content.size, sources))
         return True

@@ -243,6 +243,17 @@ def sync_file(disk: Disk, path: Path) -> None:
         disk.close(fd)
 
 
+def uncache(path: Path) -> None:
+    """Have the kernel begin to write a file out, and free the memory of what is written. Only a hint."""
+    if hasattr(os, "posix_fadvise"):
+        with suppress(OSError):
+            fd = os.open(path, os.O_RDONLY)
+            try:
+                os.posix_fadvise(fd, 0, 0, os.POSIX_FADV_DONTNEED)
+            finally:
+                os.close(fd)
+
+
 def sync_folder(disk: Disk, folder: Path) -> None:
     """Make renames in a folder survive a power cut."""
     fd = disk.open(folder, os.O_RDONLY | os.O_DIRECTORY)

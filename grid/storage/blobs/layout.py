@@ -13,6 +13,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from grid.storage.blobs.blob import BlobId, blob_id_from_hex
+from grid.storage.blobs.disk import Disk
 
 SHARDS = tuple(f"{number:02x}" for number in range(256))
 """One folder for each first byte: a million blobs are 4,000 files a folder. Each is made when it is
@@ -39,7 +40,19 @@ class Layout:
     def path(self, blob: BlobId) -> Path:
         """The file of a blob."""
         name = blob.hex()
-        return self.root / name[:2] / name[2:]
+        return self.root.joinpath(name[:2], name[2:])
+
+    def name(self, blob: BlobId) -> str:
+        """The same as text: making a `Path` costs more than a stat."""
+        name = blob.hex()
+        return f"{self.root}/{name[:2]}/{name[2:]}"
+
+    def move_in(self, disk: Disk, temp: Path, blob: BlobId) -> None:
+        """Give a file its blob's name. Raises OSError."""
+        path = self.path(blob)
+        if not os.path.isdir(os.path.dirname(path)):  # mkdir would wait for the root's lock each time
+            path.parent.mkdir(mode=0o700)
+        disk.replace(temp, path)
 
     def partial(self, blob: BlobId) -> Path:
         """The file of a fetch that isn't finished."""

@@ -94,15 +94,15 @@ class BlobStore:
 
     # ---- in ----
 
-    async def put(self, *buffers: Buffer, durable: bool = False, owner: str = "") -> BlobId:
+    async def put(self, *buffers: Buffer, durable: bool = False, owner: str = "", blob: BlobId | None = None) -> BlobId:
         """Store the concatenation of `buffers`, pinned for `owner` if given; return its name.
 
-        durable: it survives a power cut once this returns. Raises StoreFull, OSError.
+        durable: it survives a power cut once this returns. blob: its hash, if known. Raises StoreFull, OSError.
         """
         size = total_bytes(buffers)
         if size <= SMALL_BYTES_MAX and not durable:
             return self.put_now(buffers, owner)
-        blob = await self.disk.run(blob_id, *buffers) if size > CHUNK_BYTES else blob_id(*buffers)
+        blob = blob or (await self.disk.run(blob_id, *buffers) if size > CHUNK_BYTES else blob_id(*buffers))
         synced = False
         if not await self.intact(blob):
             temp = self._layout.temp()
@@ -330,9 +330,7 @@ class BlobStore:
             return False
         try:
             stamp = os.stat(temp).st_mtime_ns
-            path = self._layout.path(blob)
-            path.parent.mkdir(mode=0o700, exist_ok=True)
-            self.disk.replace(temp, path)
+            self._layout.move_in(self.disk, temp, blob)
         except OSError:
             unlink_quietly(self.disk, temp)
             self._room.release(allocated(size))
@@ -394,7 +392,7 @@ class BlobStore:
 
     def _unchanged(self, blob: BlobId, entry: _Entry) -> bool:
         try:
-            status = os.stat(self._layout.path(blob), follow_symlinks=False)
+            status = os.stat(self._layout.name(blob), follow_symlinks=False)
         except OSError:
             return False
         return entry.stamp == status.st_mtime_ns and entry.size == status.st_size

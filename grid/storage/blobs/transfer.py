@@ -178,7 +178,7 @@ class Transfer:
                 data = await self.ask(holder, self.blob, 0, self.size) if self.size else b""
                 if data is not None:
                     if blob_id(data) == self.blob:
-                        await self._store.put(data, owner=self._owner)
+                        await self._store.put(data, owner=self._owner, blob=self.blob)
                         return
                     holder.gone = "sent other bytes than those of the blob"
 
