@@ -29,6 +29,8 @@ from grid.api.units import parse_size
 GRID = [sys.executable, "-m", "cli"]
 REPAIR_S = 120
 CHUNK_BYTES = 1 << 20
+FRAME_FILES = 100
+"""That pandas reads into one frame: all would not fit in memory."""
 
 
 def require(holds: object, what: str) -> None:
@@ -84,8 +86,10 @@ def readers() -> dict[str, Callable[[], Any]]:
 
     system = fsspec.filesystem("grid")
     duckdb.register_filesystem(system)
+    names = system.find("data")
+    lots = [names[at : at + FRAME_FILES] for at in range(0, len(names), FRAME_FILES)]
     return {
-        "pandas": lambda: sum(pd.read_parquet(f"grid://{name}").x.sum() for name in system.find("data")),
+        "pandas": lambda: sum(pd.read_parquet(lot, filesystem=system).x.sum() for lot in lots),
         "pyarrow": lambda: sum(batch["x"].to_numpy().sum() for batch in ds.dataset("data", filesystem=system).to_batches()),
         "polars": lambda: sum(pl.read_parquet(system.cat_file(name))["x"].sum() for name in system.find("data")),
         "DuckDB": lambda: duckdb.sql("SELECT sum(x) FROM 'grid://data/*.parquet'").fetchall()[0][0],

@@ -54,7 +54,7 @@ class NoPeer(ControlError):
 
     def __str__(self) -> str:
         """With the hint, for a traceback is all that the user of a library such as pandas sees."""
-        return f"{self.message}: {self.hint}"
+        return f"{self.message} ({self.hint})"
 
 
 DISPLACED = "displaced"

@@ -9,6 +9,7 @@ import contextlib
 import errno
 import os
 import shutil
+import sys
 from datetime import UTC, datetime
 from typing import Any
 
@@ -17,6 +18,7 @@ from fsspec.utils import stringify_path
 
 from grid.api import fs
 from grid.api.patterns import has_magic
+from grid.data.shared_reader import SharedReader
 
 
 class GridFileSystem(AbstractFileSystem):  # type: ignore[misc]
@@ -74,8 +76,11 @@ class GridFileSystem(AbstractFileSystem):  # type: ignore[misc]
         if mode in ("wb", "xb"):
             return fs.Upload(path, mode == "wb", autocommit)
         file: Any = fs.open(path, mode)
-        file.size = file.seek(0, os.SEEK_END)
+        size = file.seek(0, os.SEEK_END)
         file.seek(0)
+        if "duckdb" in sys.modules:
+            file = SharedReader(file.detach())
+        file.size = size
         return file
 
     def pipe_file(self, path: Any, value: bytes, mode: str = "overwrite", **kwargs: Any) -> None:

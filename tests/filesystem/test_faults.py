@@ -16,6 +16,7 @@ from grid.api.client import ControlError
 from grid.filesystem.catalogue import Catalogue
 from grid.filesystem.holdings import TRUST_S, Holdings
 from grid.filesystem.peers import each
+from grid.filesystem.repair import ROUND_S
 from tests.filesystem.world import Host, World, succeeds, until
 
 SOME = {f"d/{number}": b"%d" % number * 99 for number in range(20)}
@@ -134,6 +135,29 @@ async def test_copies_spread_as_the_grid_grows_and_are_made_anew_as_it_shrinks(w
     hosts.pop().kill()
     hosts.pop().kill()
     assert await hosts[0].files() == SOME
+
+
+async def test_a_last_copy_does_not_wait_for_the_others_to_come_back(world: World, autojump_clock) -> None:
+    hosts = await world.add(5)
+    await hosts[0].put({"x": b"precious"})
+    for host in [host for host in hosts if host.held and not host.node.group.replica.leads()][:2]:
+        host.kill()
+    await trio.sleep(ROUND_S + 1)
+    assert sum(host.held for host in hosts if host.running) == 2
+
+
+async def test_a_copy_that_cannot_be_synced_is_not_promised_and_takes_no_room(world: World, autojump_clock, monkeypatch) -> None:
+    (a,) = await world.add(1, quota_bytes=20 * 4096)
+
+    def sync(disk: object, path: Path) -> None:
+        if path.read_bytes() == SOME["d/7"]:
+            raise OSError("a bad sector")
+
+    with monkeypatch.context() as patch:
+        patch.setattr("grid.storage.blobs.disk.sync_file", sync)
+        assert not await succeeds(a.put(SOME))
+    assert a.held == len(SOME) - 1
+    await a.put({"last": b"fits"})
 
 
 async def test_a_full_grid_refuses_until_a_removal_has_freed_space(world: World, autojump_clock) -> None:

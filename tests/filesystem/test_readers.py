@@ -1,0 +1,32 @@
+"""What libraries meet when they open a file through fsspec."""
+
+from __future__ import annotations
+
+import io
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+
+from grid.api import fs
+from grid.api.client import NoPeer
+
+
+def test_duckdbs_threads_seek_and_read_in_one_file_without_a_lock(monkeypatch: pytest.MonkeyPatch) -> None:
+    from grid.data.filesystem import GridFileSystem
+
+    monkeypatch.setitem(sys.modules, "duckdb", sys)
+    monkeypatch.setattr(fs, "open", lambda path, mode: io.BufferedReader(io.BytesIO(b"0123456789")))
+    with GridFileSystem().open("x") as file, ThreadPoolExecutor(1) as other:
+        file.seek(2)
+        other.submit(file.seek, 6).result()
+        assert file.read(2) == b"23"
+        assert other.submit(file.read, 2).result() == b"67"
+        assert file.read() == b"89"
+
+
+def test_without_a_grid_the_error_says_how_to_get_one(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("GRID_HOME", str(tmp_path))
+    with pytest.raises(NoPeer, match="grid join"):
+        fs.stat("x")
