@@ -47,10 +47,11 @@ def timed(what: str, size: int = 0) -> Iterator[None]:
 
 
 def repaired(holds: Callable[[], object], what: str) -> None:
-    deadline_s = time.monotonic() + REPAIR_S
+    """Wait for a repair, also for one that is late: its time is worth knowing."""
+    deadline_s = time.monotonic() + 3 * REPAIR_S
     with timed(what):
         while not holds():
-            require(time.monotonic() < deadline_s, f"not within {REPAIR_S} s: {what}")
+            require(time.monotonic() < deadline_s, f"not within {3 * REPAIR_S} s: {what}")
             time.sleep(1)
 
 
@@ -169,7 +170,9 @@ def run(root: Path, options: argparse.Namespace, stack: contextlib.ExitStack) ->
     with timed("write and rename 100 times under a reader"):
         rename_under_a_reader(100)
     damaged = corrupt([home for home, _ in peers.values()], set(hashes.values()))
+    corrupted_s = time.monotonic()
     repaired(lambda: whole(damaged), f"{len(damaged)} corrupted chunks found and mended")
+    killed_s = time.monotonic()
     for peer in sorted(fs.stat("data/000000.parquet").holders)[:2]:
         process = peers.pop(peer)[1]
         process.kill()
@@ -178,8 +181,10 @@ def run(root: Path, options: argparse.Namespace, stack: contextlib.ExitStack) ->
     with timed("two of three holders killed: read their file"):
         require(blake3(fs.read_bytes("data/000000.parquet")).hexdigest() == hashes["data/000000.parquet"], "its bytes")
     repaired(lambda: whole([]), f"all files have {min(3, len(peers))} of 3 copies again")
+    longest_s = max(killed_s - corrupted_s, time.monotonic() - killed_s)
     with timed("read and compare every byte", size):
         verify(hashes)
+    require(longest_s <= REPAIR_S, f"a repair took over {REPAIR_S} s")
 
 
 def main(words: list[str]) -> None:
