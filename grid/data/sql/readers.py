@@ -109,6 +109,8 @@ def _reason(error: Exception, file: grid.File) -> str:
         return f'it is not UTF-8. Save it as "CSV UTF-8", or try: iconv -f {encoding} -t UTF-8 {shlex.quote(file.name)} > new.csv'
     if found := re.search(r"Expected (\d+) columns, got (\d+): (.*)", said):
         return f"its first line, the header, has {found[1]} fields, but this row has {found[2]}: {found[3]}"
+    if "straddl" in said:
+        return f"a quote is never closed, or a row is longer than {BLOCK_BYTES >> 20} MB"
     if "new-line character" in said:
         return r"its header has a stray quote, or its lines end in CR alone (convert those with: tr '\r' '\n')"
     return said
@@ -164,20 +166,20 @@ def _csv(chunk: Chunk, data: Any, schema: Any) -> Iterator[Any]:
     if not data.peek(1):
         yield pa.schema(dict.fromkeys(kept, pa.null())).empty_table()
         return
-    strings, last = dict.fromkeys(names, pa.string()), None
+    types, last = {names[-1]: pa.binary()} | dict.fromkeys(kept, pa.string()), None  # an open quote shows in the last column
     for batch in pyarrow.csv.open_csv(
         data,
         pyarrow.csv.ReadOptions(use_threads=False, block_size=BLOCK_BYTES, column_names=names),
         pyarrow.csv.ParseOptions(delimiter=delimiter, newlines_in_values=True, ignore_empty_lines=len(names) > 1),
-        pyarrow.csv.ConvertOptions(column_types=strings, include_columns=kept, null_values=[""], strings_can_be_null=True),
+        pyarrow.csv.ConvertOptions(column_types=types, include_columns=[*types], null_values=[""], strings_can_be_null=True),
     ):
-        last = batch[names[-1]][-1].as_py() if len(batch) and names[-1] in kept else last
+        last = batch[names[-1]][-1].cast(pa.binary()).as_py() if len(batch) else last
         if schema is None:
-            yield pa.table(list(map(_inferred, batch.columns)), kept)
+            yield pa.table([_inferred(batch[name]) for name in kept], kept)
         else:
             yield conformed(pa.table({name: _cast(batch[name], schema.field(name).type) for name in kept}), schema)
-    if last and "\n" in last and not _ends_with_quote(chunk.file):  # Arrow takes all later rows for that value
-        raise ValueError(f'a quote is never closed: "{last.splitlines()[0][:50]}')
+    if last and b"\n" in last and not _ends_with_quote(chunk.file):  # Arrow takes all later rows for that value
+        raise ValueError(f'a quote is never closed: "{last.splitlines()[0].decode(errors="replace")[:50]}')
 
 
 def _delimiter(header: str) -> str:

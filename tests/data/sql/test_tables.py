@@ -132,6 +132,15 @@ def test_files_that_would_be_misread_are_refused(contents: list[Any], said: str)
         grid.sql("FROM 't'")
 
 
+@pytest.mark.parametrize("later_rows", [5, 2000])
+def test_open_quote_in_an_unread_column_of_a_large_file_is_refused(monkeypatch: pytest.MonkeyPatch, later_rows: int) -> None:
+    monkeypatch.setattr("grid.data.sql.convert.TASK_BYTES", 2000)
+    monkeypatch.setattr("grid.data.sql.readers.BLOCK_BYTES", 1000)
+    write("t.csv", "a,b\n" + "1,x\n" * 900 + '2,"y\n' + "3,z\n" * later_rows)
+    with pytest.raises(grid.SqlError, match="never closed"):
+        grid.sql("SELECT sum(a) FROM 't.csv'")
+
+
 def test_of_a_distant_file_only_what_is_read_is_fetched(monkeypatch: pytest.MonkeyPatch, here: Path) -> None:
     for name, value in {"WHOLE_BYTES_MAX": 99, "GAP_BYTES_MAX": 0, "is_at_hand": lambda extent: False}.items():
         monkeypatch.setattr(local, name, value)
