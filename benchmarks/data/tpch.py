@@ -56,7 +56,10 @@ def on_grid(folder: Path) -> Engine:
 
 def in_stages(folder: Path) -> Engine:
     """The embedded grid, with each query cut into stages that exchange files, as on several machines."""
-    os.environ.update(GRID_SQL_PARTITIONS=str(CORES), TOKIO_WORKER_THREADS="1")
+    from grid.data.sql import query
+
+    query.THREADS_BYTES_MAX = 0
+    os.environ["TOKIO_WORKER_THREADS"] = "1"
     return on_grid(folder)
 
 
