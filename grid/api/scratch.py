@@ -34,7 +34,7 @@ def scratch(name: str = "scratch") -> Path:
     with _lock:
         if session.worker and session.task != _task:
             ended = [folder for folder in root.glob("*") if not _lives(int(folder.name))] if _task is None else []
-            for folder in (own, *ended):
+            for folder in (*own.glob("*"), *ended):
                 shutil.rmtree(folder, ignore_errors=True)
             _task = session.task
         folder = own / os.urandom(8).hex()  # tempfile would import random, which each task must then seed

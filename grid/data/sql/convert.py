@@ -47,13 +47,13 @@ def to_table(name: str, kind: str, files: Sequence[grid.File], partitions: dict[
 
 
 def _converted(name: str, chunks: list[Chunk]) -> Table:
-    shares = list(_shares(chunks))
-    results = list(progress.counted(grid.map(read_files, shares), "reading files", len(shares)))
+    shares, read = list(_shares(chunks)), progress.Named("read", read_files)
+    results = list(progress.counted(grid.map(read, shares), "reading files", len(shares)))
     schema = _widest([result.schema for result in results], chunks[0].kind)
     if not len(schema):
         raise SqlError(f"{name} is empty: it doesn't even have columns")
     again = [at for at, result in enumerate(results) if result.file is None or result.schema != schema]
-    for at, result in zip(again, grid.map(read_files, [shares[at] for at in again], [schema] * len(again)), strict=True):
+    for at, result in zip(again, grid.map(read, [shares[at] for at in again], [schema] * len(again)), strict=True):
         if result.file is None:
             raise SqlError(f"the columns of {shares[at][0].file.name} don't fit those of the other files of {name}")
         results[at] = result

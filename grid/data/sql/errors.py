@@ -62,6 +62,8 @@ def explained(error: BaseException, text: str) -> SqlError:
         return SqlError("a subquery of this form, or in this place, is not supported. Write it as a join")
     if found := re.search(r"Unsupported JOIN operator (Semi|Anti)", said):
         return at_word(f"this join needs a side. Write LEFT {found[1].upper()} JOIN", text, found[1])
+    if found := re.match(r"Ambiguous reference to unqualified field (\S+)$", said):
+        return at_word(f"{found[1]} is ambiguous. Name its table: TABLE.{found[1]}", text, found[1].strip('"'))
     if found := re.search(r"""unqualified field "?(\w+)|column "(?:[^"]*\.)?([^".]+)" must|'([^'(]+)['(]""", said):
         return at_word(said, text, found[1] or found[2] or found[3])
     return SqlError(said)

@@ -60,7 +60,9 @@ _INPUTS: dict[Kind, tuple[int, ...]] = {
 
 INNER, LEFT, RIGHT, FULL, LEFT_SEMI, LEFT_ANTI, RIGHT_SEMI, RIGHT_ANTI, LEFT_MARK, RIGHT_MARK = range(10)
 JOIN_KEYS, JOIN_TYPE, JOIN_IS_PARTITIONED, JOIN_NULL_EQUALITY, JOIN_IS_NULL_AWARE = 3, 4, 6, 7, 10
-LOOP_JOIN_TYPE = 3
+LOOP_JOIN_TYPE, KEPT_COLUMNS = 3, 9
+AGGREGATE_KEYS, AGGREGATE_MODE, AGGREGATE_NAMES, AGGREGATE_SCHEMA, AGGREGATE_SETS, SINGLE = 1, 3, 5, 7, 9, 3
+SCHEMA_FIELDS, FIELD_TYPE = 1, 2
 WINDOW_FUNCTIONS, FUNCTION_ORDER, FUNCTION_NAME, FUNCTION_KIND, KEY_ASCENDS = 2, 6, 8, 10, 2
 PARTITIONING, HASH, HASH_KEYS, HASH_COUNT = 5, 2, 1, 2
 SCAN_CONFIG, CONFIG_GROUPS, CONFIG_SCHEMA, CONFIG_STATISTICS, CONFIG_CONSTRAINTS, GROUP_FILES = 1, 1, 2, 6, 11, 1
@@ -102,6 +104,19 @@ class Node:
     """Of a scan: the stage whose output it reads."""
     first: int = 0
     """The number that its first partition has in the whole plan."""
+    is_runtime_filter: bool = False
+    """Of a semi join: the query has the same rows without it."""
+
+    @property
+    def input_bytes(self) -> int:
+        """The size of the files, or their ranges, that it and all below it read."""
+        spans = (split.span for node in self.walk() for group in node.groups for split in group)
+        return sum(end - start for start, end in spans)
+
+    @property
+    def kinds(self) -> set[Kind]:
+        """Of this operator and all below it, except runtime filters."""
+        return self.inputs[1].kinds if self.is_runtime_filter else {self.kind}.union(*(node.kinds for node in self.inputs))
 
     @property
     def join_type(self) -> int:
@@ -155,13 +170,18 @@ class Node:
         return replace(self, inputs=tuple(inputs), partitions=hi - lo, groups=self.groups[lo:hi], first=self.first + lo)
 
 
+def column(index: int, name: str) -> bytes:
+    """Return the expression for a column of an operator's input."""
+    return field(COLUMN, field(COLUMN_NAME, name) + field(COLUMN_INDEX, index))
+
+
 def stage_reader(stage: int, partitions: int, schema: bytes, names: list[str]) -> Node:
     """Return a scan of a stage's output below a projection that gives these names to its columns "0", "1" and so on."""
     unknown = field(STATISTICS_COLUMNS, b"") * len(names)
     config = field(CONFIG_SCHEMA, schema) + field(CONFIG_STATISTICS, unknown) + field(CONFIG_CONSTRAINTS, b"")
     scan = Node(Kind.ARROW_SCAN, field(SCAN_CONFIG, config), (), partitions, "", ((),) * partitions, stage)
-    columns = (field(COLUMN, field(COLUMN_NAME, str(index)) + field(COLUMN_INDEX, index)) for index in range(len(names)))
-    settings = [*(field(PROJECTION_VALUES, column) for column in columns), *(field(PROJECTION_NAMES, name) for name in names)]
+    columns = (column(index, str(index)) for index in range(len(names)))
+    settings = [*(field(PROJECTION_VALUES, each) for each in columns), *(field(PROJECTION_NAMES, name) for name in names)]
     return Node(Kind.PROJECTION, b"".join(settings), (scan,), partitions)
 
 

@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any
 
 import grid
-from grid.data.sql import local, plan, resources, session
+from grid.data.sql import local, plan, resources, runtime_filters, session
 from grid.data.sql.plan import Kind, Node, Unsplittable
 from grid.data.sql.protobuf import field, get
 from grid.data.sql.stages import Cutter, Stage
@@ -124,7 +124,7 @@ def _stages(context: Any, physical: Any, scalars: list[Any]) -> list[Stage]:
     cutter = Cutter(functools.partial(_reader, context))
     for each in (*scalars, physical):
         cutter.add(plan.decode(each.to_bytes(), each, lambda path: int(Path(path).stem)), is_scalar=each is not physical)
-    return cutter.stages
+    return runtime_filters.added(cutter.stages)
 
 
 def _load(context: Any, node: Node) -> Any:
@@ -162,7 +162,7 @@ def _describe(context: Any, number: int, stage: Stage) -> str:
         if node.inputs and node.inputs[0].stage is not None:
             yield f"{indent}Output of stage {node.inputs[0].stage + 1}"
             return
-        yield indent + (node.text or text)
+        yield indent + "Runtime filter, if there are few keys: " * node.is_runtime_filter + (node.text or text)
         for below, its in zip(node.inputs, loaded.children(), strict=True):
             is_wrapped = node.kind == Kind.UNION and _has_more_projections(below, its)  # to make its columns nullable
             yield from lines(below, its.children()[0] if is_wrapped else its, indent + "  ")

@@ -6,13 +6,25 @@ A submitted script has no terminal: there the command that follows the job shows
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterator
-from typing import TypeVar
+from collections.abc import Callable, Iterator
+from typing import Any, Generic, TypeVar
 
 T = TypeVar("T")
 
 BAR_CHARS = 24
 _ERASE = "\r\x1b[K"
+
+
+class Named(Generic[T]):
+    """A task's function, under the name that a job's progress shows."""
+
+    def __init__(self, name: str, function: Callable[..., T]) -> None:
+        self.__name__ = self.__qualname__ = name
+        self._function = function
+
+    def __call__(self, *arguments: Any) -> T:
+        """Call the function."""
+        return self._function(*arguments)
 
 
 def counted(results: Iterator[T], title: str, total: int) -> Iterator[T]:

@@ -42,6 +42,15 @@ def get(message: bytes, number: int, default: Any = 0) -> Any:
     return [default, *every(message, number)][-1]
 
 
+def packed(message: bytes, number: int) -> list[int]:
+    """Return the values of a repeated field of integers."""
+    data, at, values = b"".join(every(message, number)), 0, []
+    while at < len(data):
+        value, at = _read_varint(data, at)
+        values.append(value)
+    return values
+
+
 def without(message: bytes, *numbers: int) -> bytes:
     """Return the message without the fields with these numbers."""
     return b"".join(message[place] for number, _, place in fields(message) if number not in numbers)

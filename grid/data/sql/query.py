@@ -19,7 +19,7 @@ from typing import Any
 
 import grid
 from grid.api.current import current, is_embedded
-from grid.data.sql import DATAFUSION, PARTITIONS_VARIABLE, REQUIREMENTS, errors, progress, tasks
+from grid.data.sql import DATAFUSION, PARTITIONS_VARIABLE, REQUIREMENTS, errors, progress, runtime_filters, tasks
 from grid.data.sql import text as words
 from grid.data.sql.errors import SqlError
 from grid.data.sql.plan import Node, Split, Unsplittable
@@ -105,7 +105,9 @@ def _partitions() -> int:
 
 
 def _plan(text: str, tables: Mapping[str, Table], frugal: bool = False, explain: bool = False) -> Plan:
-    (plan,) = grid.options(pure=False).map(plan_query, [text], [tables], [_partitions()], [frugal], [explain])
+    (plan,) = grid.options(pure=False).map(
+        progress.Named("plan", plan_query), [text], [tables], [_partitions()], [frugal], [explain]
+    )
     return plan
 
 
@@ -134,7 +136,7 @@ def _suits_threads(tables: Mapping[str, Table]) -> bool:
 
 
 def _run_whole(text: str, tables: Mapping[str, Table], frugal: bool, cores: int = 1) -> Result:
-    results = grid.options(cpus=cores).map(tasks.whole_query, [text], [tables], [frugal], [cores])
+    results = grid.options(cpus=cores).map(progress.Named("query", tasks.whole_query), [text], [tables], [frugal], [cores])
     (result,) = progress.counted(results, "the whole query", 1)
     return result
 
@@ -156,7 +158,7 @@ def _run_stages(text: str, stages: list[Stage], files: Sequence[grid.File], frug
         while waiting or running:
             for number in [number for number, needs in waiting.items() if all(need in outputs for need in needs)]:
                 del waiting[number]
-                stage = replace(stages[number], root=stages[number].root.with_files(groups))
+                stage = replace(stages[number], root=runtime_filters.pruned(stages[number].root.with_files(groups)))
                 plans = stage.tasks(coalesce=not _partitions())
                 running[number] = grid.map(tasks.StageTask(stage.name, text, frugal), plans)
                 titles[number] = f"stage {number + 1} of {len(stages)}: {stage.name}", len(plans)

@@ -37,6 +37,33 @@ def corrected(text: str, frame: Any, frame_of: Callable[[str], Any], huge: Colle
     return _edited(text, edits)
 
 
+def bracketed(text: str) -> str:
+    """Return the query with `(a IS DISTINCT FROM b) AND c`: without brackets, DataFusion compares a with `b AND c`."""
+    words = tokens(text + "\n;")
+    keys = [token.key for token in words]
+    edits: list[Edit] = []
+    starts, comparing, between = [0], set(), set()  # where the condition began in each open bracket, and what these have
+    for at, key in enumerate(keys):
+        if keys[at - 1] in (".", "as") and key != "(":  # a name
+            continue
+        if key in ("(", "[", "{", "case"):
+            starts.append(at + 1)
+        elif key in (")", "]", "}", "end"):
+            starts = starts[:-1] or starts
+        elif keys[at : at + 2] == ["distinct", "from"]:
+            comparing.add(starts[-1])
+        elif key == "between":
+            between.add(starts[-1])
+        elif key == "and" and starts[-1] in between:
+            between.remove(starts[-1])
+        elif key in (*_BEFORE_CONDITION, "select", "distinct", "then", "else", "by", ","):
+            if key in ("and", "or") and starts[-1] in comparing:
+                start, end = words[starts[-1]].start, words[at - 1].end
+                edits += [(start, start, "("), (end, end, ")")]
+            starts[-1] = at + 1
+    return _edited(text, edits)
+
+
 def _edited(text: str, edits: list[Edit]) -> str:
     for start, end, new in sorted(edits, reverse=True):
         text = text[:start] + new + text[end:]

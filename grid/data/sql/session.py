@@ -36,6 +36,8 @@ FRUGAL = {"optimizer.prefer_hash_join": False, "execution.batch_size": 2048}
 """For a query that ran out of memory: a sort-merge join spills to disk, a hash join can't."""
 ROOMY_BYTES = 512 << 20
 """With such a pool, large batches are affordable; they are faster."""
+DIRECT_KEYS_MAX = 1 << 20
+"""A join on integers within such a range looks them up in an array, of four bytes each, instead of hashing them."""
 
 
 class Registered(NamedTuple):
@@ -56,8 +58,9 @@ def open_session(
     pool = pool_bytes() * cores
     chosen = {
         "execution.target_partitions": 1,
-        "execution.batch_size": 32768 if pool >= ROOMY_BYTES else 8192,
+        "execution.batch_size": 16384 if pool >= ROOMY_BYTES else 8192,
         "execution.sort_spill_reservation_bytes": pool // (3 * max(1, sorts)),  # to merge what it holds, before it spills
+        "execution.perfect_hash_join_small_build_threshold": min(DIRECT_KEYS_MAX, pool >> 10),
         **SETTINGS,
         **(FRUGAL if frugal else {}),
         **(settings or {}),
@@ -92,7 +95,7 @@ def frame_of(session: Any, query: str, tables: Mapping[str, Table], huge: Collec
     tables = {name: table for name, table in tables.items() if not table.hidden}
     columns = [name for table in tables for name in _names(session.table(text.quoted(table)).schema())]
     options = SQLOptions().with_allow_ddl(False).with_allow_dml(False).with_allow_statements(False)
-    prepared = text.prepared(query, [*columns, *tables])
+    prepared = rewrites.bracketed(text.prepared(query, [*columns, *tables]))
     frame = session.sql(prepared, options)
     corrected = rewrites.corrected(prepared, frame, lambda other: session.sql(other, options), huge)
     return frame if corrected == prepared else session.sql(corrected, options)

@@ -31,14 +31,12 @@ class Piece(NamedTuple):
 def write(partitions: Iterable[Iterable[Any]], folder: Path) -> list[list[Piece]]:
     """Store each partition's record batches; return its pieces."""
     written = [list(_files(batches, folder / f"out{index}")) for index, batches in enumerate(partitions)]
-    offsets = {}
-    with (folder / "pack").open("wb") as out:
-        for path, size, _ in itertools.chain(*written):
-            if size <= PACKED_BYTES_MAX:
-                offsets[path] = out.tell()
-                out.write(path.read_bytes())
-        packed = out.tell()
-    pack = grid.store(folder / "pack", move=True) if packed > INLINE_BYTES_MAX else None
+    small = {path: size for path, size, _ in itertools.chain(*written) if size <= PACKED_BYTES_MAX}
+    offsets, pack = dict(zip(small, itertools.accumulate(small.values(), initial=0), strict=False)), None
+    if sum(small.values()) > INLINE_BYTES_MAX:
+        with (folder / "pack").open("wb") as out:
+            out.writelines(path.read_bytes() for path in small)
+        pack = grid.store(folder / "pack", move=True)
 
     def data(path: Path, size: int) -> grid.File | bytes:
         if path not in offsets:

@@ -11,6 +11,7 @@ Rules this file keeps:
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from typing import TypeAlias
@@ -23,6 +24,7 @@ TASK_BYTES_MIN = 256 << 10
 """Less input is computed faster than another task starts."""
 MERGED_MAX = 16
 """Sorted partitions that one task merges: it holds a few batches of each."""
+_VOLATILE = re.compile(r"\b(rand|random|uuid)\(")
 
 Reader: TypeAlias = Callable[[Node, int], Node]
 """Given a stage's plan and number, returns a projection of a scan that reads its output."""
@@ -56,16 +58,15 @@ class Stage:
     @property
     def name(self) -> str:
         """What it does, in a word."""
-        kinds = {node.kind for node in self.root.walk()}
+        kinds = self.root.kinds
         words = {**dict.fromkeys(JOINS, "join"), Kind.PARQUET_SCAN: "scan", Kind.WINDOW: "window", Kind.AGGREGATE: "group"}
         return next((word for kind, word in words.items() if kind in kinds), "sort" if Kind.SORT in kinds else "merge")
 
     def tasks(self, coalesce: bool) -> list[Node]:
         """Return the plan of each task. coalesce: partitions with little input share a task."""
         body, count = self.body, self.tasks_max
-        if coalesce and not any(node.kind in JOINS for node in body.walk()):  # a join can make much of little
-            spans = (split.span for node in body.walk() for group in node.groups for split in group)
-            count = min(count, 1 + sum(end - start for start, end in spans) // TASK_BYTES_MIN)
+        if coalesce and not body.kinds & {*JOINS}:  # a join can make much of little
+            count = min(count, 1 + body.input_bytes // TASK_BYTES_MIN)
         shares = _shares(body, count)
         return [replace(self.root, inputs=(share,)) for share in shares] if self.shuffles else shares
 
@@ -126,5 +127,8 @@ class Cutter:
         return node if below.inputs and below.inputs[0].stage is not None else self._end(node)
 
     def _end(self, root: Node, shuffles: bool = False) -> Node:
-        self.stages.append(Stage(root, shuffles))
+        stage = Stage(root, shuffles)
+        if shuffles and stage in self.stages and not any(_VOLATILE.search(node.text) for node in root.walk()):
+            return self._reader(root, self.stages.index(stage))  # a WITH query that is used twice
+        self.stages.append(stage)
         return self._reader(root, len(self.stages) - 1)

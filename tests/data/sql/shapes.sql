@@ -93,3 +93,13 @@ SELECT z FROM (SELECT k + 1 z FROM a) WHERE z > ALL (SELECT k z FROM b WHERE k <
 SELECT a.id, b.v AS w FROM a LEFT JOIN b ON a.k = b.k AND b.v = 1 ORDER BY w, a.id
 SELECT a.id, count(*) OVER (PARTITION BY c) FROM a LEFT JOIN (SELECT k, 'x' c FROM b) x ON a.k = x.k
 SELECT a.id, b.v FROM a LEFT JOIN b ON a.k=b.k AND b.v>7 ORDER BY 2,1
+SELECT x.id, n FROM (SELECT * FROM b WHERE v < 3) x JOIN (SELECT k, count(*) n FROM a GROUP BY k) g ON x.k IS NOT DISTINCT FROM g.k
+SELECT x.id, n FROM (SELECT * FROM b WHERE v < 3) x JOIN (SELECT k, count(*) n FROM a GROUP BY ROLLUP (k)) g ON x.k IS NOT DISTINCT FROM g.k
+SELECT x.id, n FROM (SELECT * FROM b WHERE v < 3) x RIGHT JOIN (SELECT k, count(*) n FROM a GROUP BY k) g ON x.k = g.k
+SELECT x.id, g.k FROM (SELECT * FROM b WHERE v < 3) x LEFT JOIN (SELECT k, count(*) n FROM a GROUP BY k) g ON x.id = g.n
+SELECT x.id, g.v FROM (SELECT * FROM b WHERE v < 3) x JOIN (SELECT id, v FROM a ORDER BY v DESC, id LIMIT 90) g ON x.id = g.id
+SELECT x.id, n FROM (SELECT * FROM b WHERE v < 3) x JOIN (SELECT id, count(*) OVER (PARTITION BY v) n FROM a) g ON x.id = g.id
+SELECT x.id, n FROM (SELECT * FROM b WHERE v < 3) x JOIN (SELECT b.s, a.v, count(*) n FROM b JOIN a USING (k) GROUP BY 1, 2) g ON x.s = g.s AND x.v = g.v
+WITH g AS (SELECT id, sum(v) n FROM a GROUP BY id) SELECT g.id, n FROM (SELECT * FROM b WHERE v < 3) x JOIN g ON x.id = g.id UNION ALL SELECT * FROM g
+SELECT id FROM a WHERE v BETWEEN 1 AND 7 AND NOT k IS DISTINCT FROM v + 1 AND id > 3 OR s IS NOT DISTINCT FROM NULL AND v = 2
+SELECT id, (k > 2) IS DISTINCT FROM CASE WHEN k IS DISTINCT FROM 1 OR v = 1 THEN true END AND v > 4 AS x FROM a

@@ -11,7 +11,7 @@ import pytest
 
 import grid
 from benchmarks.data.tpch import same
-from grid.data.sql import plan, planner, query, stages, tasks
+from grid.data.sql import plan, planner, query, runtime_filters, stages, tasks
 
 SHAPES = Path(__file__).with_name("shapes.sql").read_text().splitlines()
 ROWS = """SELECT i id, nullif(i * 7 % 11 + {shift}, 6) k, i * 5 % 9 v, 's' || nullif(i % 4, 3) s,
@@ -55,6 +55,22 @@ def test_rows_are_those_of_duckdb(
 def test_subquery_with_several_rows_is_no_value(here: Path, data: Any) -> None:
     with pytest.raises(grid.SqlError, match="more than one row"):
         grid.sql("SELECT id FROM a WHERE v = (SELECT v FROM b)", **data[1])
+
+
+def test_rows_that_a_join_would_drop_are_not_shuffled(here: Path, data: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    text = "SELECT b.id, n FROM b JOIN (SELECT id, count(*) n FROM a GROUP BY id) g ON b.id = g.id WHERE b.v = 1"
+    output, rows = query._output, []
+
+    def counting(*arguments: Any) -> Any:
+        partitions = output(*arguments)
+        rows.append(sum(piece.rows for pieces in partitions for piece in pieces))
+        return partitions
+
+    monkeypatch.setattr(query, "_output", counting)
+    for bytes_max, moved in ((1 << 20, 3), (0, 120)):
+        monkeypatch.setattr(runtime_filters, "BYTES_MAX", bytes_max)
+        assert sorted(grid.sql(text, **data[1])) == [(2, 1), (11, 1), (20, 1)]
+        assert max(rows) == moved
 
 
 def test_unknown_operator_runs_unsplit(here: Path, data: Any, monkeypatch: pytest.MonkeyPatch) -> None:
