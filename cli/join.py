@@ -69,6 +69,9 @@ def join(
     discovery: Annotated[
         bool | None, typer.Option("--discovery/--no-discovery", help="Find the grid's machines on the local network by mDNS.")
     ] = None,
+    allow_network: Annotated[
+        bool | None, typer.Option("--allow-network/--no-network", help="Also run jobs that ask for the network.")
+    ] = None,
     new_identity: Annotated[
         bool, typer.Option("--new-identity", help="Be a machine of its own: this one's disk was copied from another machine.")
     ] = False,
@@ -96,6 +99,7 @@ def join(
         name=_checked_name(name),
         no_work=no_work,
         discovery=discovery,
+        allow_network=allow_network,
         throwaway=throwaway,
     )
     place = Home.open(home, create=True)
@@ -187,6 +191,8 @@ def _as_arguments(options: JoinOptions) -> list[str]:
         words.append("--no-work" if options.no_work else "--work")
     if options.discovery is not None:
         words.append("--discovery" if options.discovery else "--no-discovery")
+    if options.allow_network is not None:
+        words.append("--allow-network" if options.allow_network else "--no-network")
     return [*words, "-"] if options.invite else words
 
 

@@ -77,7 +77,7 @@ class LocalGrid:
         return self._root / f"{index}.log"
 
     def _start(self, index: int, invite: str = "") -> None:
-        arguments = ["--throwaway", "--home", str(self._root / str(index)), "--listen", "127.0.0.1:0"]
+        arguments = ["--throwaway", "--allow-network", "--home", str(self._root / str(index)), "--listen", "127.0.0.1:0"]
         arguments += ["--slots", str(self._slots), "--name", f"local-{index}", *(["-"] if invite else [])]
         with self._log(index).open("wb") as log, interrupted_later():  # a peer that nobody has noted yet would be left
             process = start_peer(arguments, log)

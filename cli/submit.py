@@ -59,6 +59,9 @@ def submit(
     stdin: Annotated[
         str | None, typer.Option(metavar="FILE|-", help="What the script reads as stdin.", rich_help_panel=ENVIRONMENT)
     ] = None,
+    network: Annotated[
+        bool, typer.Option("--network", help="Use the network, on machines that allow it.", rich_help_panel=ENVIRONMENT)
+    ] = False,
     timeout: Annotated[
         str | None, typer.Option(metavar="TIME", help="Stop the job after this long, e.g. 2h.", rich_help_panel=LIMITS)
     ] = None,
@@ -122,6 +125,7 @@ def submit(
         "files": file or None,
         "with": requirement or None,
         "env": _environment(env or []),
+        "network": network or None,
         "timeout": parse_duration(timeout) if timeout else None,
         "task-timeout": parse_duration(task_timeout) if task_timeout else None,
         "retries": retries,

@@ -42,6 +42,7 @@ class Tables:
             kinds = {place.kind for each in self.places.values() for place in each} | views.kinds(query, self.places)
         except errors.SqlError as error:
             raise UsageError(str(error)) from None
+        self.network = "postgresql" in kinds
         self.requirements = [*REQUIREMENTS, *places.requirements(kinds)]
         for name, each in self.places.items():
             if len(each) > 1 and any(place.kind != "files" for place in each):

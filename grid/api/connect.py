@@ -25,8 +25,9 @@ _connection: Connection | None = None
 class Connection:
     """This process drives a job on the running peer until `close` or its end."""
 
-    def __init__(self, session: Session, home: str | os.PathLike[str] | None) -> None:
+    def __init__(self, session: Session, home: str | os.PathLike[str] | None, network: bool) -> None:
         self._session = session
+        self._network = network
         self._home = home
 
     @property
@@ -55,21 +56,22 @@ class Connection:
         return f"<grid.Connection, job {self.job[:12]}>"
 
 
-def connect(home: str | os.PathLike[str] | None = None, *, name: str = "") -> Connection:
+def connect(home: str | os.PathLike[str] | None = None, *, name: str = "", network: bool = False) -> Connection:
     """Connect this process to the running peer, so that its calls use the whole grid.
 
     For notebooks and the REPL. Returns a Connection; a second call, as when a cell runs again,
     returns the same one. `home` is the peer's folder (default: this machine's peer), `name` is shown
-    for the job. The job ends 60 s after this process. Raises GridError if no peer runs here, or if
-    this process uses another grid already.
+    for the job. With `network`, tasks can use the network, and run only on machines that joined with
+    `--allow-network`. The job ends 60 s after this process. Raises GridError if no peer runs here, if no
+    machine may run the tasks, or if this process uses another grid already.
     """
     global _connection
     with current.starting:
         session = current.attached()
         if session is not None and session.error is None:
-            return _connected(session, home, name)
+            return _connected(session, home, name, network)
         if current.wants_in_process():
-            _connection = Connection(current.start(), home)
+            _connection = Connection(current.start(), home, network)
             return _connection
         here = origin()
         try:
@@ -81,6 +83,7 @@ def connect(home: str | os.PathLike[str] | None = None, *, name: str = "") -> Co
                 prefix=sys.prefix,
                 path=here["path"],
                 cwd=here["cwd"],
+                network=network,
             )
         except ControlError as error:
             raise GridError(f"{error.message}: {error.hint}" if error.hint else error.message) from None
@@ -95,7 +98,7 @@ def connect(home: str | os.PathLike[str] | None = None, *, name: str = "") -> Co
         prints.shown_live = True
         folder.begin_at_home(setup.workdir, setup.picture)
         modules.MODULES.told = _send_whole
-        _connection = Connection(session, home)
+        _connection = Connection(session, home, network)
         for note in notes:
             print(f"grid: {note}", file=sys.stderr)
         return _connection
@@ -110,12 +113,12 @@ def _send_whole(module: types.ModuleType) -> None:
         cloudpickle.register_pickle_by_value(module)
 
 
-def _connected(session: Session, home: str | os.PathLike[str] | None, name: str) -> Connection:
+def _connected(session: Session, home: str | os.PathLike[str] | None, name: str, network: bool) -> Connection:
     """Return the existing connection if it is the one asked for. Raises GridError."""
     if current.is_embedded():
         raise GridError("this process runs on an embedded grid already: call grid.connect() before the first map or submit")
     if _connection is None or _connection._session is not session:
         raise GridError("this process is a job's on a grid already: leave grid.connect() out of jobs")
-    if home not in (None, _connection._home) or name not in ("", session.setup.job_name):
+    if home not in (None, _connection._home) or name not in ("", session.setup.job_name) or network > _connection._network:
         raise GridError("this process is connected already: close that connection first")
     return _connection

@@ -35,6 +35,7 @@ OPTIONS: dict[str, Any] = {
     "with": _TEXTS,
     "env": dict[str, str] | str | list[str],
     "stdin": str,
+    "network": bool,
     "name": str,
     "replicas": Annotated[int, msgspec.Meta(ge=1, le=99)],
     "strict": bool,

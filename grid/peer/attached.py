@@ -91,6 +91,7 @@ async def run_attached(call: Call, submissions: Submissions, led: LedJobs, servi
             "python": minor,
             "lock": lock,
             "cwd": process.FOLDER,
+            "options": {"network": params.get("network")},
         }
         spec, signed, _ = await submissions.accept(submission, pins)
     stream = await call.takeover({"notes": notes})

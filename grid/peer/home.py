@@ -93,10 +93,11 @@ class JoinOptions:
     name: str | None = None
     no_work: bool | None = None
     discovery: bool | None = None  # whether to find members on the local network
+    allow_network: bool | None = None  # whether to run jobs that ask for the network
     throwaway: bool = False  # lives as long as the command that started it; nothing of it is kept
 
 
-SAVED = ("listen", "advertise", "slots", "memory_bytes", "storage_bytes", "tags", "name", "no_work", "discovery")
+SAVED = ("listen", "advertise", "slots", "memory_bytes", "storage_bytes", "tags", "name", "no_work", "discovery", "allow_network")
 """What a home remembers from its joins, so that a plain `grid join` starts the same peer again."""
 
 

@@ -147,4 +147,5 @@ def job_options(options: dict[str, Any]) -> JobOptions:
         replicas=int(options.get("replicas") or 5),
         strict=bool(options.get("strict")),
         alone_after_s=float(options.get("alone-after", JobOptions().alone_after_s)),
+        network=bool(options.get("network")),
     )

@@ -65,6 +65,7 @@ class JobOptions(msgspec.Struct, array_like=True, frozen=True):
     """When a majority of the replicas can't be reached, output waits so long for them: they may be
     going on with the job, and show something else. A laptop that wakes has its network back by then.
     """
+    network: bool = False
 
 
 class JobSpec(msgspec.Struct, array_like=True, frozen=True):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-PROTOCOL_VERSION: Final = 1
+PROTOCOL_VERSION: Final = 2
 """In the clear preamble and the handshake's prologue; other versions get a clear error."""
 
 CONNECT_S: Final = 5.0
