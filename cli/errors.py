@@ -44,7 +44,7 @@ def status_of(error: ControlError, command: str) -> int:
         return WRONG_USE
     if command in JOB_COMMANDS:
         return GRID_FAILED
-    return NO_PEER if error.code in ("no-peer", "peer-lost", "twin") else FAILED
+    return NO_PEER if error.code in ("no-peer", "peer-lost", "twin", "not-a-member") else FAILED
 
 
 def status_of_outcome(outcome: Mapping[str, Any]) -> int:

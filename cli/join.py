@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import getpass
 import logging
 import resource
 import shutil
@@ -40,7 +41,7 @@ def join(
         str | None,
         typer.Argument(
             metavar="INVITE",
-            help="Printed by another machine; - reads it from stdin.",
+            help="Printed by another machine; - reads it from stdin, out of sight of other users.",
             show_default=False,
         ),
     ] = None,
@@ -85,9 +86,11 @@ def join(
 ) -> None:
     """Add this machine to a grid. Without an INVITE: rejoin its grid, or start a new one."""
     if invite == "-":
-        invite = sys.stdin.readline().strip()
+        invite = (getpass.getpass("Paste the invite: ") if sys.stdin.isatty() else sys.stdin.readline()).strip()
         if not invite:
             raise UsageError("stdin held no invite", "pipe one in: grid invite | ssh HOST grid join -")
+    elif invite and is_terminal(sys.stderr):
+        console.say("Other users of this machine can see that invite. Next time: grid join - <<<INVITE", "dim")
     options = JoinOptions(
         invite=_checked_invite(invite),
         listen=_checked_address(listen),
@@ -103,6 +106,11 @@ def join(
         throwaway=throwaway,
     )
     place = Home.open(home, create=True)
+    if invite and place.joined:
+        from grid.peer.membership import forget_if_out
+
+        with place.lock():
+            forget_if_out(place)
     if new_identity:
         from grid.peer.membership import take_new_identity
 
@@ -160,6 +168,7 @@ def _detach(home: Home, options: JoinOptions) -> dict[str, Any]:
         if home.log.stat().st_size > LOG_BYTES_MAX:
             home.log.replace(home.log.with_suffix(".log.1"))
     with home.log.open("ab") as log:
+        home.log.chmod(0o600)
         process = start_peer(["--home", str(home.path), *_as_arguments(options)], log)
     assert process.stdin is not None
     with contextlib.suppress(BrokenPipeError):
@@ -204,7 +213,7 @@ def _announce(ready: Mapping[str, Any], how: str = "") -> None:
     console.say(f"Serving at {ready.get('address', '')}{how}")
     if ready.get("invite"):
         console.say("On the next machine, paste:", "dim")
-        console.data(f"grid join {ready['invite']}")
+        console.data(f"grid join - <<<{ready['invite']}")
 
 
 class LogHandler(logging.Handler):
@@ -245,7 +254,7 @@ class Report:
                 _announce(event)
         elif event.get("event") == "invite" and not console.json:
             console.say("That invite was used. On the next machine, paste:", "dim")
-            console.data(f"grid join {event['invite']}")
+            console.data(f"grid join - <<<{event['invite']}")
         elif event.get("text"):
             first, *others = str(event["text"]).splitlines()
             console.say_line(news_line(time.time(), first))
@@ -270,10 +279,11 @@ class Report:
                 console.live([[], *overview(found, width - 1, max(height - LOG_LINES_LEAST, 8), news=False, footer=FOOTER)])
             await trio.sleep(POLL_INTERVAL_S)
 
-    def close(self) -> None:
+    def close(self, may_continue: bool) -> None:
         """Take the view away."""
         if self._live:
             console.live([])
+        if self._live and may_continue:
             console.say("This machine has stopped helping. To continue: grid join")
 
 
@@ -307,7 +317,7 @@ def _serve(home: Home, options: JoinOptions, *, invites: bool) -> None:
         raise leaf from None
     finally:
         logger.removeHandler(handler)
-        report.close()
+        report.close(may_continue=not home.out.exists())
         if options.throwaway:
             shutil.rmtree(home.path, ignore_errors=True)
 

@@ -39,6 +39,8 @@ COMMANDS = {
     "invite": Command("cli.peers", "invite", GRID),
     "status": Command("cli.status", "status", GRID),
     "leave": Command("cli.peers", "leave", GRID),
+    "revoke": Command("cli.peers", "revoke", GRID),
+    "keys": Command("cli.keys", "keys", GRID),
     "submit": Command("cli.submit", "submit", JOBS, VERBATIM, OF_THE_SCRIPT),
     "run": Command("cli.run", "run", JOBS, VERBATIM),
     "sql": Command("cli.sql", "sql", JOBS),

@@ -67,7 +67,7 @@ def install(home: Home, options: JoinOptions) -> dict[str, Any]:
 
     _systemctl("show-environment")  # it fails where there are no user services, before anything is changed
     with home.lock():
-        trio.run(enrol, home, options.invite, identity_of(home), RealNetwork())
+        trio.run(enrol, home, options.invite, identity_of(home), RealNetwork(), home.settle(options, save=False).name or "")
         home.settle(options)
     unit = unit_path(home)
     unit.parent.mkdir(parents=True, exist_ok=True)
@@ -95,7 +95,9 @@ def _ready(home: Home, unit: Path) -> dict[str, Any]:
     while time.monotonic() < deadline:
         with contextlib.suppress(NoPeer), Client.open(home.path) as client:
             own = client.call("status")["peers"][0]
-            invite = client.call("invite")["invite"]
+            invite = ""
+            with contextlib.suppress(ControlError):  # not every member may invite
+                invite = client.call("invite")["invite"]
             return {"schema": 1, "event": "ready", "peer": own["id"], "address": own["address"], "invite": invite}
         time.sleep(POLL_S)
     raise ControlError("peer-failed", "the service doesn't start", f"see: journalctl --user -u {unit.name}")

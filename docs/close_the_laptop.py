@@ -191,7 +191,7 @@ def join(folder: str, name: str, invite: str = "") -> tuple[subprocess.Popen[str
     assert peer.stdout is not None
     for line in peer.stdout:
         if line.startswith("grid join "):
-            return peer, line.split()[2]
+            return peer, line.partition("<<<")[2].strip()
     sys.exit(f"{name} did not start")
 
 

@@ -65,6 +65,7 @@ class DirectoryNode:
         self.membership = membership
         self.ready = trio.Event()
         self.polite = True
+        self.known: list[Address] = []
         self.clock = clock
         self.address = address
         self.host = network.name

@@ -5,6 +5,8 @@ grant, published in the DHT under the id of that key, says what the holder of th
 so any member can admit it when the inviter is gone. Rules this file keeps:
 
 - the word is the secret; nothing that is published reveals it;
+- half of the seed is random, half is the digest of the grant's terms: nobody can put another grant
+  behind an invite;
 - a word cut short, mistyped or of a newer version is told apart, and each message says what to do;
 - every text that decodes encodes to itself again (but for case and white space), so no altered word
   passes.
@@ -17,18 +19,18 @@ import binascii
 import hashlib
 import random
 import re
-from collections.abc import Container
 from typing import Annotated
 
 import msgspec
 
 from dht.core.codec import Bytes32, Bytes64, CodecError, Seconds, Struct, decode, encode
 from dht.core.identity import BadSignature, Identity, verify
-from dht.core.membership import Chain, Membership, MembershipError, Role, check_roles, verify_chain
+from dht.core.membership import Amendments, Chain, Membership, MembershipError, Role, check_roles, verify_chain
 
 GRANT_DOMAIN = "grid/grant/1"
 CHECKSUM_DOMAIN = b"grid/invite/1"
 CHECKSUM_BYTES = 4
+DIGEST_BYTES = 16
 ADDRESSES_MAX = 4
 """Addresses in an invite: some may be dead, and the text must stay easy to paste."""
 ADDRESS_CHARS_MAX = 270
@@ -36,7 +38,7 @@ ADDRESS_CHARS_MAX = 270
 INVITE_CHARS_MAX = 4_096
 """Longer text is not looked at: the longest real invite has 2,000 characters."""
 USES_MAX = 256
-"""Uses of one invite: a lab's machines, and what the records that count them can hold."""
+"""Uses of one invite: a lab's machines."""
 
 _TEXT = re.compile(r"grid(\d)([a-z2-7]*)")
 _SHORT = "this invite is cut short: copy the whole line"
@@ -89,10 +91,23 @@ class Invite(Struct, frozen=True):
         """The invite's own key."""
         return Identity.from_seed(self.seed)
 
+    @property
+    def terms(self) -> bytes:
+        """What `Grant.terms` must be. This half of the seed is no secret."""
+        return self.seed[-DIGEST_BYTES:]
+
+    def __repr__(self) -> str:  # never the seed: reprs end in logs
+        return f"Invite({self.key.id.hex()[:8]})"
+
     def check(self, now_s: float) -> None:
         """Raises `InviteError` when the invite has expired."""
         if self.expires_s <= now_s:
             raise InviteError("this invite has expired: ask for a new one (`grid invite` prints it)")
+
+
+def digest(value: object) -> bytes:
+    """Return a short hash of a value's encoding."""
+    return hashlib.blake2b(encode(value), digest_size=DIGEST_BYTES).digest()
 
 
 def _checksum(payload: bytes) -> bytes:
@@ -135,6 +150,11 @@ class Grant(Struct, frozen=True):
     chain: Chain
     signature: Bytes64
 
+    @property
+    def terms(self) -> bytes:
+        """The digest of who invites, and to what."""
+        return digest((self.chain[-1].key, self.roles, self.owner, self.uses, self.expires_s))
+
 
 def _signed(grid: bytes, key: bytes, roles: int, owner: bytes, uses: int, expires_s: int) -> bytes:
     return encode((grid, key, roles, owner, uses, expires_s))
@@ -157,26 +177,24 @@ def make_invite(
     """
     if not 1 <= uses <= USES_MAX:
         raise InviteError(f"uses must be between 1 and {USES_MAX}")
-    seed = rng.randbytes(32)
+    expires_s = int(now_s) + lifetime_s
+    seed = rng.randbytes(32 - DIGEST_BYTES) + digest((membership.identity.public, int(roles), owner, uses, expires_s))
     key = Identity.from_seed(seed).public
     check_roles(int(roles), membership.roles, owner or membership.owner, key, membership.owner)
-    expires_s = int(now_s) + lifetime_s
     payload = _signed(membership.grid, key, int(roles), owner, uses, expires_s)
     signature = membership.identity.sign(GRANT_DOMAIN, payload)
     grant = Grant(key, int(roles), owner, uses, expires_s, membership.chain, signature)
     return Invite(membership.grid, seed, expires_s, tuple(addresses[:ADDRESSES_MAX])), grant
 
 
-def check_grant(grid: bytes, grant: Grant, now_s: float, revoked: Container[bytes] = ()) -> None:
+def check_grant(grid: bytes, grant: Grant, now_s: float, amendments: Amendments | None = None) -> None:
     """Raises `MembershipError` unless an entitled member made this grant and it still holds."""
-    inviter = verify_chain(grid, grant.chain, now_s, revoked)
+    inviter = verify_chain(grid, grant.chain, now_s, amendments)
     if grant.expires_s <= now_s:
         raise MembershipError("the invite expired: ask for a new one")
     if grant.owner and len(grant.owner) != 20:
         raise MembershipError("the invite names no valid owner")
     check_roles(grant.roles, Role(inviter.roles), grant.owner or inviter.owner, grant.key, inviter.owner)
-    if grant.key in revoked:
-        raise MembershipError("the invite was revoked")
     payload = _signed(grid, grant.key, grant.roles, grant.owner, grant.uses, grant.expires_s)
     try:
         verify(inviter.key, GRANT_DOMAIN, payload, grant.signature)

@@ -10,16 +10,19 @@ Rules this file keeps:
 - nobody makes others a machine of a person it isn't: a certificate's owner is the new key itself or
   its signer's owner, unless the signer is an admin. Owners decide whose jobs run unsandboxed, so
   this is a matter of safety;
-- revocation beats admission: one revoked key anywhere in a chain breaks it;
-- whatever was verified once is kept in a bounded table, never trusted beyond its first expiry.
+- revocation beats admission: a revoked key breaks every chain that it is in, unless an admin has
+  kept a certificate below it. So does an expired certificate, unless one below it was extended;
+- signatures are verified once and remembered in a bounded table; expiry and revocation each time.
 """
 
 from __future__ import annotations
 
 import enum
 import hashlib
+import math
 from collections import OrderedDict
-from collections.abc import Container, Iterable
+from collections.abc import Iterable
+from dataclasses import dataclass, field
 
 from dht.core.codec import Bytes20, Bytes32, Bytes64, Seconds, Struct, encode
 from dht.core.identity import BadSignature, Identity, PeerId, peer_id, verify
@@ -31,6 +34,8 @@ CERTIFICATE_LIFETIME_S = 365 * 86_400
 """A certificate's lifetime when the caller has no other wish."""
 CHAINS_CACHED_MAX = 1_024
 """Verified chains a peer remembers, one per peer it talks to, about 200 B each."""
+ANY_TIME = -1.0
+"""As the present time: nothing has expired."""
 
 
 class Role(enum.IntFlag):
@@ -56,6 +61,10 @@ class MembershipError(Exception):
     """The chain does not make its last key a member. The message says why, for people."""
 
 
+Subject = tuple[Bytes32, int, Bytes20]
+"""What a certificate says, whoever signed it: key, roles, owner."""
+
+
 class Certificate(Struct, frozen=True):
     """`issuer` lets `key` into the grid. `owner`: the id of a person's first machine."""
 
@@ -66,9 +75,51 @@ class Certificate(Struct, frozen=True):
     expires_s: Seconds
     signature: Bytes64
 
+    @property
+    def subject(self) -> Subject:
+        return self.key, self.roles, self.owner
+
 
 Chain = tuple[Certificate, ...]
 """The root's certificate first, the member's own last."""
+
+
+@dataclass
+class Amendments:
+    """What has become of certificates since they were signed. `roster.py` works it out."""
+
+    revoked: set[bytes] = field(default_factory=set)
+    """Public keys."""
+    void: set[bytes] = field(default_factory=set)
+    """Signatures of certificates that should not have been given."""
+    kept: set[Subject] = field(default_factory=set)
+    """Members whatever becomes of those who let them in."""
+    extended: dict[Subject, int] = field(default_factory=dict)
+    """Until which unix time."""
+
+    def is_revoked(self, chain: Chain) -> bool:
+        """Return whether a revocation has broken this chain."""
+        broken = False
+        for each in chain if self.revoked or self.void else ():
+            broken = broken or each.issuer in self.revoked or each.signature in self.void
+            broken = each.key in self.revoked or (broken and each.subject not in self.kept)
+        return broken
+
+    def expiry_s(self, chain: Chain) -> float:
+        """Return the unix time at which a chain ends."""
+        end_s = math.inf
+        for each in chain:
+            end_s = max(min(end_s, each.expires_s), self.extended.get(each.subject, 0))
+        return end_s
+
+    def holds(self, chain: Chain, now_s: float) -> bool:
+        """Return whether a chain is neither revoked nor expired. Signatures are not looked at."""
+        return now_s < self.expiry_s(chain) and not self.is_revoked(chain)
+
+    def check(self, chain: Chain, now_s: float) -> None:
+        """Raise `MembershipError` unless the chain `holds`."""
+        if not self.holds(chain, now_s):
+            raise MembershipError("revoked" if self.is_revoked(chain) else "the certificate expired")
 
 
 def _signed(grid: bytes, key: bytes, issuer: bytes, roles: int, owner: bytes, expires_s: int) -> bytes:
@@ -96,19 +147,13 @@ def check_roles(given: int, held: Role, owner: bytes, key: bytes, issuer_owner: 
         raise MembershipError("names an owner its signer does not speak for")
 
 
-def verify_link(
-    grid: bytes, above: Certificate | None, certificate: Certificate, now_s: float, revoked: Container[bytes] = ()
-) -> None:
-    """Check a certificate under the one `above` it (None: the root). Raises `MembershipError`."""
+def verify_link(grid: bytes, above: Certificate | None, certificate: Certificate) -> None:
+    """Check signature and roles under the certificate `above` (None: the root). Raises `MembershipError`."""
     issuer, held, owner = (
         (grid, ALL_ROLES, bytes(certificate.owner)) if above is None else (above.key, Role(above.roles), above.owner)
     )
     if certificate.issuer != issuer:
         raise MembershipError("of another grid" if above is None else "a certificate in the chain is missing")
-    if certificate.key in revoked or issuer in revoked:
-        raise MembershipError("revoked")
-    if certificate.expires_s <= now_s:
-        raise MembershipError("the certificate expired")
     check_roles(certificate.roles, held, certificate.owner, certificate.key, owner)
     payload = _signed(grid, certificate.key, issuer, certificate.roles, certificate.owner, certificate.expires_s)
     try:
@@ -117,11 +162,11 @@ def verify_link(
         raise MembershipError("a certificate is forged or damaged") from None
 
 
-def verify_chain(grid: bytes, chain: Chain, now_s: float, revoked: Container[bytes] = ()) -> Certificate:
+def verify_chain(grid: bytes, chain: Chain, now_s: float, amendments: Amendments | None = None) -> Certificate:
     """The member's own certificate, the last of `chain`. Raises `MembershipError` when any link
     does not hold.
 
-    `now_s` is unix time; `revoked` holds public keys.
+    `now_s` is unix time.
     """
     if not chain:
         raise MembershipError("no certificate")
@@ -129,8 +174,9 @@ def verify_chain(grid: bytes, chain: Chain, now_s: float, revoked: Container[byt
         raise MembershipError(f"a chain of over {CHAIN_LENGTH_MAX} certificates")
     above = None
     for certificate in chain:
-        verify_link(grid, above, certificate, now_s, revoked)
+        verify_link(grid, above, certificate)
         above = certificate
+    (amendments or Amendments()).check(chain, now_s)
     return chain[-1]
 
 
@@ -138,37 +184,34 @@ class ChainCache:
     """Chains verified before, by content; the least recently used go first."""
 
     def __init__(self, size_max: int = CHAINS_CACHED_MAX) -> None:
-        self._expiries: OrderedDict[bytes, int] = OrderedDict()
+        self._verified: OrderedDict[bytes, None] = OrderedDict()
         self._size_max = size_max
 
     def __len__(self) -> int:
-        return len(self._expiries)
+        return len(self._verified)
 
-    def clear(self) -> None:
-        self._expiries.clear()
-
-    def check(self, grid: bytes, chain: Chain, now_s: float, revoked: Container[bytes]) -> Certificate:
+    def check(self, grid: bytes, chain: Chain, now_s: float, amendments: Amendments) -> Certificate:
         """`verify_chain`, at the price of one hash when this chain was seen before."""
         name = hashlib.blake2b(encode(chain), digest_size=32).digest()
-        expires_s = self._expiries.get(name)
-        if expires_s is not None and now_s < expires_s:
-            self._expiries.move_to_end(name)
+        if name in self._verified:
+            amendments.check(chain, now_s)
+            self._verified.move_to_end(name)
             return chain[-1]
-        leaf = verify_chain(grid, chain, now_s, revoked)
-        self._expiries[name] = min(certificate.expires_s for certificate in chain)
-        while len(self._expiries) > self._size_max:
-            self._expiries.popitem(last=False)
+        leaf = verify_chain(grid, chain, now_s, amendments)
+        self._verified[name] = None
+        while len(self._verified) > self._size_max:
+            self._verified.popitem(last=False)
         return leaf
 
 
 class Membership:
-    """This peer's own view: its grid, its key, its chain, and the keys it knows to be revoked.
+    """This peer's own view: its grid, its key, its chain, and what it knows of revocations.
 
     The chain's shape is checked here, its validity (which needs the time) by `check(self.chain,
     now_s)`.
     """
 
-    def __init__(self, grid: bytes, identity: Identity, chain: Chain, revoked: Iterable[bytes] = ()) -> None:
+    def __init__(self, grid: bytes, identity: Identity, chain: Chain, amendments: Amendments | None = None) -> None:
         if not chain or chain[-1].key != identity.public:
             raise MembershipError("the certificate is of another key")
         if chain[0].issuer != grid:
@@ -176,7 +219,7 @@ class Membership:
         self.grid = grid
         self.identity = identity
         self.chain = chain
-        self.revoked: set[bytes] = set(revoked)
+        self.amendments = amendments or Amendments()
         self._cache = ChainCache()
 
     @classmethod
@@ -202,12 +245,11 @@ class Membership:
 
     def revoke(self, keys: Iterable[bytes]) -> None:
         """Learn of revoked public keys; there is no way back."""
-        self.revoked.update(keys)
-        self._cache.clear()
+        self.amendments.revoked.update(keys)
 
     def check(self, chain: Chain, now_s: float) -> Certificate:
         """The leaf of another peer's verified chain. Raises `MembershipError`."""
-        return self._cache.check(self.grid, chain, now_s, self.revoked)
+        return self._cache.check(self.grid, chain, now_s, self.amendments)
 
     def admit(self, key: bytes, roles: Role, owner: bytes, now_s: float, lifetime_s: int = CERTIFICATE_LIFETIME_S) -> Chain:
         """The chain of a joiner: this peer's own and a new certificate for `key`.
@@ -221,7 +263,7 @@ class Membership:
         check_roles(int(roles), self.roles, owner, key, self.owner)
         if len(self.chain) >= CHAIN_LENGTH_MAX:
             raise MembershipError("this peer is too many invitations from the root: ask one that joined earlier")
-        if key in self.revoked:
+        if key in self.amendments.revoked:
             raise MembershipError("revoked")
         certificate = issue(self.grid, self.identity, key, roles, owner, int(now_s) + lifetime_s)
         return (*self.chain, certificate)

@@ -16,6 +16,8 @@ from dht.core.membership import CHAIN_LENGTH_MAX, Certificate, Chain, Membership
 
 KEYS_MAX = 4_096
 """Keys whose chains are kept: 200 B each, as chains share their beginnings."""
+FORMER_MAX = 256
+"""Chains of revoked and expired keys, kept apart: members' chains may lead through them."""
 
 
 class Trust:
@@ -24,6 +26,7 @@ class Trust:
     def __init__(self, membership: Membership, keys_max: int = KEYS_MAX) -> None:
         self._membership = membership
         self._chains: OrderedDict[bytes, Chain] = OrderedDict()
+        self._former: OrderedDict[bytes, Chain] = OrderedDict()
         self._keys_max = keys_max
 
     def __len__(self) -> int:
@@ -36,8 +39,7 @@ class Trust:
         chain = self._chains.get(key)
         if chain is None:
             return None
-        revoked = self._membership.revoked
-        if any(c.expires_s <= now_s or c.key in revoked for c in chain):
+        if not self._membership.amendments.holds(chain, now_s):
             del self._chains[key]
             return None
         self._chains.move_to_end(key)
@@ -52,34 +54,35 @@ class Trust:
         """Take in certificates, each signed by the root or by a key known already (root-first
         within the call).
 
-        Raises `MembershipError` at the first that doesn't hold; those before it stay.
+        Raises `MembershipError` at the first that isn't properly signed; those before it stay.
         """
         for certificate in certificates:
-            held = self._chains.get(certificate.key)
+            held = self.chain(certificate.key, now_s)
             if held is not None and held[-1] == certificate:
                 continue
             above: Chain = ()
             if certificate.issuer != self._membership.grid:
-                found = self.chain(certificate.issuer, now_s)
+                found = self.chain(certificate.issuer, now_s) or self._former.get(certificate.issuer)
                 if found is None:
                     raise MembershipError("a certificate in the chain is missing")
                 above = found
             if len(above) >= CHAIN_LENGTH_MAX:
                 raise MembershipError(f"a chain of over {CHAIN_LENGTH_MAX} certificates")
             parent = above[-1] if above else None
-            verify_link(self._membership.grid, parent, certificate, now_s, self._membership.revoked)
+            verify_link(self._membership.grid, parent, certificate)
             self._keep((*above, certificate), now_s)
 
     def _keep(self, chain: Chain, now_s: float) -> None:
-        key = chain[-1].key
+        key, amendments = chain[-1].key, self._membership.amendments
         held = self.chain(key, now_s)
-        if held is not None and _lasts_s(held) >= _lasts_s(chain):
+        if held is not None and self._worth(held) >= self._worth(chain):
             return
-        self._chains[key] = chain
-        self._chains.move_to_end(key)
-        while len(self._chains) > self._keys_max:
-            self._chains.popitem(last=False)
+        table, size_max = (self._chains, self._keys_max) if amendments.holds(chain, now_s) else (self._former, FORMER_MAX)
+        table[key] = chain
+        table.move_to_end(key)
+        while len(table) > size_max:
+            table.popitem(last=False)
 
-
-def _lasts_s(chain: Chain) -> int:
-    return min(certificate.expires_s for certificate in chain)
+    def _worth(self, chain: Chain) -> tuple[int, float, int]:
+        """Roles come first: anybody who may invite can sign a lesser certificate for another's key."""
+        return chain[-1].roles, self._membership.amendments.expiry_s(chain), -len(chain)

@@ -57,6 +57,9 @@ class NoPeer(ControlError):
         return f"{self.message} ({self.hint})"
 
 
+OUT = "out"
+"""A file in the home of a peer that is no member any more. It says why."""
+OUT_HINT = "to come back, ask for a new invite and paste it here. To forget the grid: grid leave --forget"
 DISPLACED = "displaced"
 """A file in the home of a peer that stopped because another machine has its identity."""
 DISPLACED_TEXT = (
@@ -153,10 +156,13 @@ class Client:
             connection.close()
             known = os.path.exists(os.path.join(os.fspath(home), "membership"))
             if known:
+                if os.path.exists(out := os.path.join(home, OUT)):
+                    with open(out, encoding="utf-8") as why:
+                        raise NoPeer(why.read(), OUT_HINT) from None
                 if os.path.exists(os.path.join(home, DISPLACED)):
                     raise NoPeer(*DISPLACED_TEXT) from None
                 raise NoPeer("this machine's peer isn't running", "start it: grid join -d") from None
-            raise NoPeer("this machine isn't on a grid", "start one: grid join. Join one: grid join INVITE") from None
+            raise NoPeer("this machine isn't on a grid", "start one: grid join. Join one: grid join - <<<INVITE") from None
         connection.settimeout(None)
         return cls(connection)
 

@@ -8,6 +8,7 @@ It imports every other package; none of them imports it. Start with `peer.py`, w
 - `jobs.py` has all known jobs. `job_answers.py` answers questions about those that are kept here, and
   `queries.py` finds the peer that can answer for any other.
 - Messages of other peers come in through `router.py`, news of their jobs through `gossip.py`.
-- `membership.py` joins a grid. `embedded.py` runs one job without a daemon, `attached.py` serves a
+- `membership.py` joins a grid; `members/` invites, renews and revokes.
+- `embedded.py` runs one job without a daemon, `attached.py` serves a
   notebook that has called `grid.connect()`.
 """

@@ -13,13 +13,14 @@ import random
 from collections import OrderedDict
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 import msgspec
 import trio
 
 from dht.core.identity import PeerId
-from dht.core.membership import Certificate, Chain
+from dht.core.membership import ANY_TIME, Certificate, Chain, verify_chain
 from grid.protocol import limits
 from grid.protocol.announcements import check_announcement
 from grid.protocol.branches import wins
@@ -75,7 +76,9 @@ class Gossip:
         before = self.board.get(job)
         end = before.announcement if before is not None and before.announcement.state in FINAL else None
         if spec is None:
-            job, spec = open_spec(announcement.spec, self.check, self.grid)
+            ending = by is None or announcement.state in FINAL  # a revoked member's job must be able to end
+            check = partial(verify_chain, self.grid, now_s=ANY_TIME) if ending else self.check
+            job, spec = open_spec(announcement.spec, check, self.grid)
         if by is not None and (self.board.is_newer(job, announcement) or self.board.is_conflict(job, announcement)):
             known = self.board.get(job)
             check_announcement(announcement, spec, known.voters if known else (), known.announcement if known else None)

@@ -1,4 +1,4 @@
-"""The other commands that this machine's user can give the peer: status, invite, leave, doctor."""
+"""The other commands that this machine's user can give the peer: status, leave, doctor."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from dht.node import Node
     from grid.peer.job_list import JobList
     from grid.peer.jobs import JobRegistry
-    from grid.peer.membership import Admission
+    from grid.peer.members.members import Members
     from grid.peer.presence import Presence
     from grid.peer.profile import Profile
     from grid.transport.mesh import Mesh
@@ -44,7 +44,7 @@ class GridCommands:
     presence: Presence
     jobs: JobRegistry
     job_list: JobList
-    admission: Admission
+    members: Members
     wall_s: Callable[[], float]
     hand_over_files: Callable[[Note, bool], Awaitable[None]]
     """True: raises ControlError if files would be lost."""
@@ -54,7 +54,7 @@ class GridCommands:
 
     def table(self) -> dict[str, Handler]:
         """Return the methods by the names that `grid.api.client` uses."""
-        return {method.__name__: method for method in (self.status, self.invite, self.leave, self.doctor)}
+        return {method.__name__: method for method in (self.status, self.leave, self.doctor)}
 
     async def status(self, call: Call) -> Any:
         """Return all peers, the latest jobs, and what has become of them lately."""
@@ -85,6 +85,7 @@ class GridCommands:
         for peer, gone_s in presence.gone().items():
             if rows[peer]["state"] == "silent" if peer in rows else presence.name(peer) not in names:  # it may be back as another
                 rows[peer] = _unanswered(peer, "gone", presence) | {"gone_s": gone_s, "left": self.node.has_left(peer)}
+        rows = {peer: found for peer, found in rows.items() if peer not in self.members.out or found["state"] == "alive"}
         own = {"id": me.hex(), "address": self.profile.address} | read_info(self.profile.info())
         for peer, address in presence.copies().items():
             (own if peer == me else rows.get(peer, {}))["copy"] = address
@@ -98,17 +99,6 @@ class GridCommands:
             "jobs_known": len(known),
             "news": [{"at_s": wall_s - (now_s - at_s), "text": text} for at_s, text in presence.news],
         }
-
-    async def invite(self, call: Call) -> Any:
-        """Return {"invite": text}."""
-        params = call.params
-        text = await self.admission.invite(
-            str(params.get("role", "member")),
-            int(params.get("uses", 1)),
-            float(params.get("expires_s", 86_400.0)),
-            bool(params.get("same_owner", False)),
-        )
-        return {"invite": text}
 
     async def leave(self, call: Call) -> Any:
         """Hand over what is running, answer, stop. Raises ControlError if jobs would be lost."""
@@ -139,7 +129,7 @@ class GridCommands:
         connected = len(self.mesh.connected())
         text, hint = f"other machines: {others} known, {connected} connected", ""
         if not others:
-            text, hint = "no other member found", "start them; if they run, paste one's invite here: grid join INVITE"
+            text, hint = "no other member found", "start them; if they run, paste one's invite here: grid join - <<<INVITE"
         return {"checks": [{"name": "reach", "ok": connected > 0 if others else None, "text": text, "hint": hint}]}
 
 

@@ -18,12 +18,12 @@ import re
 import socket
 import stat
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
 from grid.api import units
-from grid.api.client import SOCKET_NAME, ControlError, home_folder, machine_id
+from grid.api.client import OUT, SOCKET_NAME, ControlError, home_folder, machine_id
 from grid.storage.disk import write_file
 from grid.worker.processes import resources
 
@@ -83,7 +83,7 @@ class JoinOptions:
     """The options of `grid join`. None: not given (see `Home.settle`)."""
 
     home: Path | None = None
-    invite: str | None = None
+    invite: str | None = field(default=None, repr=False)
     listen: str | None = None  # HOST:PORT
     advertise: str | None = None  # HOST:PORT
     slots: int | None = None
@@ -111,6 +111,10 @@ class Home:
         self.path = path
         self.identity = path / "identity"  # the ed25519 seed, mode 0600
         self.membership = path / "membership"  # its certificate chain; exists once the peer has joined a grid
+        self.roster = path / "roster"  # signed admissions, extensions and revocations
+        self.invites = path / "invites"  # what this peer's invites allow; not the invites themselves
+        self.machines = path / "machines"  # those that this peer has met
+        self.out = path / OUT
         self.contacts = path / "contacts"
         self.settings = path / "settings.json"
         self.blobs = path / "blobs"

@@ -38,7 +38,8 @@ from grid.peer.job_list import JobList
 from grid.peer.jobs import JobRegistry
 from grid.peer.led_jobs import LedJobs
 from grid.peer.machine import Machine
-from grid.peer.membership import Admission, Renewal, check_cancel, enrol, identity_of, save
+from grid.peer.members.members import Members
+from grid.peer.membership import check_cancel, check_still_member, enrol, forget_grid, identity_of
 from grid.peer.presence import Presence
 from grid.peer.profile import Profile, count_slots
 from grid.peer.queries import JobQueries
@@ -112,12 +113,12 @@ class Peer:
     _profile: Profile
     _helper: Helper
     _hosted: HostedJobs
-    _admission: Admission
+    members: Members
 
     async def run(self) -> None:
         """Serve until cancelled or `stop` is. Raises ControlError: it can't join, or has no place."""
         home, options, machine = self._home, self._options, self._machine
-        membership, bootstrap = await enrol(home, options.invite, self.identity, self._network)
+        membership, bootstrap = await enrol(home, options.invite, self.identity, self._network, options.name or "")
         quota = max(STORE_BYTES_MIN, int(shutil.disk_usage(home.blobs).free * STORE_SHARE))
         store = BlobStore(home.blobs, quota)
         total = 0 if options.no_work else (options.slots or 1)
@@ -157,6 +158,8 @@ class Peer:
         if self.mesh.twins.displaced.is_set():
             (home.path / DISPLACED).touch()
             raise ControlError("twin", *DISPLACED_TEXT)
+        if membership.amendments.is_revoked(membership.chain):
+            check_still_member(home, membership)
 
     async def _stop_if_displaced(self, node: Node) -> None:
         await self.mesh.twins.displaced.wait()
@@ -270,12 +273,13 @@ class Peer:
             at=machine.at,
         )
         jobs.why_leaderless = replicas.waiting
-        renewal = Renewal(membership, mesh, home.path / "root", lambda: save(home, membership, bootstrap), rng)
-        admission = self._admission = Admission(
-            membership, node, lambda: self._profile.address, lambda: overseer.start_soon(self._tell_invite)
-        )
+        members = self.members = Members(
+            home, membership, bootstrap, self._profile, node, mesh, jobs, presence, overseer, rng,
+            lambda: overseer.start_soon(self._tell_invite), helper.over, self.stop.cancel,
+        )  # fmt: skip
 
         def up(peer: PeerId, hello: Hello) -> None:
+            members.up(peer, hello)
             gossip.up(peer)
             helper.up(peer)
             presence.met(peer, hello.name)
@@ -283,6 +287,7 @@ class Peer:
             self.files.node.group.up()
 
         def down(peer: PeerId) -> None:
+            members.sync.down(peer)
             helper.down(peer)
             self.files.node.group.down(peer)
             lost(peer)
@@ -293,11 +298,12 @@ class Peer:
 
         about_jobs = JobMessages(jobs, helper, outgoing)
         router = self.router
-        router.admission, router.up, router.down = admission, up, down
+        router.admission, router.up, router.down = members.admission, up, down
         router.messages = {
             messages.Announcement: lambda peer, message: gossip.hear(message, peer),
             messages.JobsWanted: lambda peer, message: gossip.wanted(peer),
             messages.Discard: discard,
+            **members.messages,
             messages.Poke: lambda peer, message: helper.poked(message.job, peer),
             messages.Keep: hosted.keep,
             messages.Release: hosted.release,
@@ -309,7 +315,7 @@ class Peer:
             messages.FindBlob: about_jobs.find_blob,
             messages.Fetching: router.blobs.fetching,
             messages.Ask: answers.reply,
-            messages.Renew: lambda peer, message: renewal.answer(peer),
+            **members.requests,
             **dict.fromkeys((messages.Enlist, messages.Survey, messages.Endorse), replicas.request),
         }
         job_list = JobList(jobs, node, mesh, presence)
@@ -322,7 +328,7 @@ class Peer:
             presence,
             jobs,
             job_list,
-            admission,
+            members,
             machine.wall_s,
             self.files.leave,
             self._leave,
@@ -333,18 +339,20 @@ class Peer:
         await on_jobs.secrets_changed()
         await nursery.start(replicas.run)
         router.ready.set()
+        members.start()
         overseer.start_soon(_end_restart, store)
-        for run in (helper.run, gossip.run, renewal.run, presence.run, self._announce):
+        for run in (helper.run, gossip.run, presence.run, self._announce):
             overseer.keep(run)
         if self._options.discovery and not is_loopback(self._profile.listening[0]):
             overseer.keep(Discovery(membership.grid, self._profile.listening, node, self.mesh.look_for_twin).run)
-        await nursery.start(machine.control(home).serve, on_grid.table() | on_jobs.table() | on_files)
+        await nursery.start(machine.control(home).serve, on_grid.table() | on_jobs.table() | on_files | members.commands)
 
     # ---- while it runs ----
 
     async def _tell_ready(self, node: Node, membership: Membership) -> None:
         with trio.move_on_after(BOOTSTRAP_S):
             await node.ready.wait()
+        await self.members.knock()
         invite = ""
         with trio.move_on_after(limits.CONTROL_TIMEOUT_S):
             invite = await self._new_invite()
@@ -366,7 +374,7 @@ class Peer:
 
     async def _new_invite(self) -> str:
         try:
-            return await self._admission.invite("member", 1, 86_400, False)
+            return await self.members.admission.invite("member", 1, 86_400, False)
         except ControlError as error:
             log.debug("no invite: %s", error)
             return ""
@@ -401,9 +409,7 @@ class Peer:
         for job_id in list(self._helper.jobs):
             self._helper.over(job_id)
         if forget:
-            for path in (self._home.membership, self._home.contacts, self._home.path / "root"):
-                path.unlink(missing_ok=True)
-            shutil.rmtree(self._home.files, ignore_errors=True)
+            forget_grid(self._home)
 
 
 async def _end_restart(store: BlobStore) -> None:

@@ -91,7 +91,7 @@ class Presence:
         while self._mesh.twins.found:
             peer, address = self._mesh.twins.found.popitem()
             if self.copies().get(peer) != address:
-                self._tell(f"a copy of {self.name(peer)} at {address} was turned away. There, type: grid join --new-identity")
+                self.tell(f"a copy of {self.name(peer)} at {address} was turned away. There, type: grid join --new-identity")
             self._copies[peer] = address, trio.current_time()
         connected = set(self._mesh.connected())
         reached = connected | {contact.id for contact in self._node.contacts()}
@@ -99,20 +99,20 @@ class Presence:
         for peer in sorted(reached.intersection(gone)):
             if peer in connected or gone[peer] > DHT_MISSES_S:
                 del self._gone_s[peer]
-                self._tell(f"{self.name(peer)} is back")
+                self.tell(f"{self.name(peer)} is back")
         moved = self._moved()
         lost = {*(self._reached - reached), *(set(moved) - connected - {self._jobs.me})} - set(gone)
         self._reached = reached
         self._gone_s |= dict.fromkeys(sorted(lost), trio.current_time())
         left = {peer for peer in lost if self._node.has_left(peer)}
         for peer in sorted(left - set(moved)):
-            self._tell(f"{self.name(peer)} has left")
+            self.tell(f"{self.name(peer)} has left")
         if quiet := sorted(lost - left - set(moved)):
             are_gone = f"{self.names(quiet)} {'is' if len(quiet) == 1 else 'are'} gone"
-            self._tell(are_gone if reached else f"lost contact with {self.names(quiet)}")
+            self.tell(are_gone if reached else f"lost contact with {self.names(quiet)}")
         for peer, jobs in moved.items():
             what = "has left" if peer in left else "is gone"
-            self._tell("; ".join([f"{self.name(peer)} {what}", *jobs] if peer in lost else jobs))
+            self.tell("; ".join([f"{self.name(peer)} {what}", *jobs] if peer in lost else jobs))
 
     def _moved(self) -> dict[PeerId, list[str]]:
         """Return what to say of jobs that moved, by earlier leader; tell of new and ended ones."""
@@ -125,14 +125,14 @@ class Presence:
         for job, entry in changed[:CHANGES_TOLD_MAX]:
             old, new = before.get(job), self._leaders[job]
             if new is None:
-                self._tell(self._ended(job, entry))
+                self.tell(self._ended(job, entry))
             elif old is None:
-                self._tell(f"{entry.spec.name} was submitted on {self.name(first_leader(entry.spec))}")
+                self.tell(f"{entry.spec.name} was submitted on {self.name(first_leader(entry.spec))}")
             else:
                 where = "here" if new == self._jobs.me else f"on {self.name(new)}"
                 moved.setdefault(old, []).append(f"{entry.spec.name}{self._progress(job)} continues {where}")
         if len(changed) > CHANGES_TOLD_MAX:
-            self._tell(f"{len(changed) - CHANGES_TOLD_MAX} more jobs began or ended")
+            self.tell(f"{len(changed) - CHANGES_TOLD_MAX} more jobs began or ended")
         return moved
 
     def _ended(self, job: JobId, entry: Entry) -> str:
@@ -147,6 +147,7 @@ class Presence:
         done, total = self._jobs.counted(job)
         return f" ({done}/{total})" if total else ""
 
-    def _tell(self, text: str) -> None:
+    def tell(self, text: str) -> None:
+        """Add a line to the news."""
         self.news.append((trio.current_time(), text))
         self._tell_user(text)

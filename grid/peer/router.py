@@ -48,7 +48,7 @@ from grid.transport.hello import Hello
 
 if TYPE_CHECKING:
     from grid.peer.jobs import JobRegistry
-    from grid.peer.membership import Admission
+    from grid.peer.members.admission import Admission
     from grid.storage.blobs.store import BlobStore
     from grid.transport.outgoing import OutgoingQueue
     from grid.worker.helper import Helper
@@ -93,7 +93,7 @@ class MessageRouter:
     async def admit(self, invite: bytes, key: bytes, hello: Hello) -> Chain:
         """See MeshHandler."""
         await self.ready.wait()
-        return await self.admission.admit(invite, key)
+        return await self.admission.admit(hello)
 
     async def read_blob(self, peer: PeerId, blob: bytes, offset: int, length: int) -> bytes | None:
         """See MeshHandler."""

@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from dht.core.identity import PeerId, peer_id
+from dht.core.membership import Chain
 from grid.protocol import limits
 from grid.protocol.branches import Standing, wins
 from grid.protocol.job import FINAL, JobId, JobSpec, first_leader
@@ -55,6 +56,11 @@ class Entry:
     conflicts: tuple[Conflict, ...] = ()
     over: bool = False
     """A peer that has the outcome said so; nobody may be left to sign an announcement of it."""
+    chain: Chain = ()
+    """The submitter's, as verified with the first announcement. That of later ones is not."""
+
+    def __post_init__(self) -> None:
+        self.chain = self.announcement.spec.chain
 
     @property
     def leader(self) -> PeerId:

@@ -11,6 +11,8 @@ from typing import Annotated, TypeAlias
 
 import msgspec
 
+from dht.core.membership import Chain
+from dht.core.statements import Claim
 from grid import msgpack
 from grid.protocol import codec
 from grid.protocol.branches import Branch, Endorsement, LeaderProof
@@ -272,13 +274,34 @@ class Holders(Message, tag=47, frozen=True):
 
 
 class Renew(Message, tag=44, frozen=True):
-    """Request: a fresh certificate chain for the asker (its old one runs out, or is long)."""
+    """Request: a shorter certificate chain than this one, the asker's."""
+
+    chain: Chain
+    claim: Claim
 
 
 class Renewed(Message, tag=45, frozen=True):
     """Reply to Renew: the encoded chain."""
 
     chain: bytes
+
+
+class RosterDigest(Message, tag=86, frozen=True):
+    """The digest of the sender's statements about members (`dht.core.roster`)."""
+
+    digest: Annotated[bytes, msgspec.Meta(max_length=32)]
+
+
+class RosterWanted(Message, tag=87, frozen=True):
+    """Request: statements other than those with these names."""
+
+    held: tuple[bytes, ...]
+
+
+class RosterPage(Message, tag=88, frozen=True):
+    """Reply to RosterWanted."""
+
+    statements: bytes
 
 
 # ---- replicas ----
@@ -425,6 +448,9 @@ AnyMessage: TypeAlias = (
     | Answer
     | Renew
     | Renewed
+    | RosterDigest
+    | RosterWanted
+    | RosterPage
     | FindBlob
     | Holders
     | Discard

@@ -191,6 +191,8 @@ async def initiate(
             channel = SecureChannel(stream, source, noise.split(), hello, initiator=True)
             verdict = codec.decode(await channel.receive(), Verdict)
             if verdict.code != Code.OK:
+                if verdict.statements:
+                    credentials.refused_with(verdict.statements)
                 raise Refused(verdict.code, verdict.text)
             return channel, verdict
 

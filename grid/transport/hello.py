@@ -14,10 +14,11 @@ from typing import Final
 
 from dht.core.identity import BadSignature, Identity, PeerId, peer_id, verify
 from dht.core.membership import Certificate, Chain, MembershipError
+from dht.core.statements import Claim
 from grid.protocol import codec
 from grid.transport import noise
 from grid.transport.errors import HandshakeError, NotAMember
-from grid.transport.limits import HELLO_BYTES_MAX, REVOCATIONS_MAX
+from grid.transport.limits import HELLO_BYTES_MAX
 
 STATIC_DOMAIN: Final = "grid/noise-static/1"
 JOIN_DOMAIN: Final = "grid/join/1"
@@ -28,6 +29,8 @@ BLOBS: Final = "blobs"
 """Purpose: both ends read each other's blobs."""
 JOIN: Final = "join"
 """Purpose: who dials holds an invite and wants a certificate."""
+KNOCK: Final = "knock"
+"""Purpose: none but to hear the verdict, which tells a revoked peer that it is."""
 
 
 class Hello(codec.Struct, frozen=True):
@@ -41,7 +44,7 @@ class Hello(codec.Struct, frozen=True):
     name: str = ""
     version: str = ""  # of the program, for people
     info: bytes = b""  # opaque here
-    revocations: tuple[bytes, ...] = ()  # opaque here; see Mesh.on_up
+    claim: Claim | None = None  # joiner: proves to other members that it used the invite
     invite: bytes = b""  # joiner: the invite's public key
     invite_signature: bytes = b""  # joiner: by the invite's key, over its own key and Noise static key
     started_s: float = 0.0  # unix time at which this process began
@@ -58,6 +61,7 @@ class Verdict(codec.Struct, frozen=True):
     text: str = ""
     chain: Chain = ()  # to a joiner
     addresses: tuple[str, ...] = ()  # to a joiner: "host:port" of members it can dial
+    statements: bytes = b""  # a page of the roster: to a joiner, and as evidence to who was revoked
 
 
 class Code:
@@ -78,7 +82,6 @@ class HelloInfo:
     name: str = ""
     version: str = ""
     info: bytes = b""
-    revocations: tuple[bytes, ...] = ()
 
 
 @dataclass
@@ -96,6 +99,11 @@ class Credentials:
     describe: Callable[[], HelloInfo] = HelloInfo
     entropy: Callable[[int], bytes] = os.urandom
     started_s: float = 0.0
+    claim: Claim | None = None
+    statements_for: Callable[[Chain], bytes] = field(default=lambda chain: b"")
+    """Returns `Verdict.statements` for the holder of a chain."""
+    refused_with: Callable[[bytes], object] = field(default=lambda statements: None)
+    """Is given the statements that come with a refusal."""
     static: bytes = field(init=False, repr=False)
     static_public: bytes = field(init=False)
     signature: bytes = field(init=False, repr=False)
@@ -109,8 +117,10 @@ class Credentials:
     def hello(self, purpose: str, invite: Identity | None = None) -> bytes:
         """Return our own hello, encoded; a joiner's, with an invite, tells nothing else."""
         if invite is not None:
-            signature = invite.sign(JOIN_DOMAIN, self.identity.public + self.static_public)
-            hello = Hello(self.identity.public, self.signature, (), purpose, invite=invite.public, invite_signature=signature)
+            proof = invite.sign(JOIN_DOMAIN, self.identity.public + self.static_public)
+            hello = Hello(
+                self.identity.public, self.signature, (), purpose, claim=self.claim, invite=invite.public, invite_signature=proof
+            )
         else:
             mine = self.describe()
             hello = Hello(
@@ -122,7 +132,6 @@ class Credentials:
                 mine.name,
                 mine.version,
                 mine.info,
-                mine.revocations[:REVOCATIONS_MAX],
                 started_s=self.started_s,
             )
         data = codec.encode(hello)

@@ -1,8 +1,8 @@
 """Getting into a grid with an invite: its addresses in turn, until one member admits us.
 
 The joiner checks each member's chain against the grid named by the invite before it shows anything;
-it shows its key and a proof that it holds the invite's, nothing else, and believes the chain it
-gets only after checking it.
+it shows its key, its name and a proof that it holds the invite's key, and believes the chain it gets
+only after checking it. Expiry is judged last: the extensions come with the answer.
 """
 
 from __future__ import annotations
@@ -10,9 +10,12 @@ from __future__ import annotations
 import os
 from collections.abc import Callable
 
+from dht.core.codec import CodecError
 from dht.core.identity import Identity
 from dht.core.invite import Invite
-from dht.core.membership import Membership, MembershipError, verify_chain
+from dht.core.membership import ANY_TIME, Membership, MembershipError, verify_chain
+from dht.core.roster import Roster
+from dht.core.statements import make_claim
 from dht.network import Address, Network
 from grid.transport.channel import initiate
 from grid.transport.dialling import UNSPECIFIED, format_address, open_stream, parse_address
@@ -20,7 +23,7 @@ from grid.transport.errors import HandshakeError, JoinError, Refused, VersionMis
 from grid.transport.hello import JOIN, Code, Credentials, Verdict
 from grid.transport.limits import ADMIT_S
 
-FINAL_CODES = ("expired", "used")
+FINAL_CODES = ("expired", "used", "withdrawn")
 """Refusals that hold for every member. `unknown` does not: another may hold the invite's grant."""
 
 
@@ -30,11 +33,14 @@ async def join(
     identity: Identity,
     now_s: float,
     *,
+    name: str = "",
+    keep: Callable[[Roster], None] = lambda roster: None,
     entropy: Callable[[int], bytes] = os.urandom,
 ) -> tuple[Membership, list[Address]]:
     """Our membership and addresses of members, that which admitted us first. Raises JoinError.
 
     now_s: unix time. Each address may take CONNECT_S to open and ADMIT_S to answer.
+    name: this machine's. keep: is given what the admitting member has told of the others.
     """
     if invite.expires_s <= now_s:
         raise JoinError("expired", "this invite has expired: ask for a new one (`grid invite` prints it)")
@@ -45,20 +51,25 @@ async def join(
         invite.grid,
         identity,
         chain=lambda: (),
-        check=lambda chain: verify_chain(invite.grid, chain, now_s),
+        check=lambda chain: verify_chain(invite.grid, chain, ANY_TIME),
+        claim=make_claim(identity, name, invite),
         entropy=entropy,
     )
     errors: list[tuple[Address, Exception]] = []
     for address in addresses:
         try:
             verdict = await _ask(network, address, credentials, invite)
-            return _accept(verdict, invite, identity, now_s, address)
+            roster = Roster(invite.grid, identity.public)
+            joined = _accept(verdict, invite, identity, roster, now_s, address)
         except Refused as error:
             if error.code in FINAL_CODES:
                 raise JoinError(error.code, error.text) from error
             errors.append((address, error))
         except (OSError, HandshakeError) as error:
             errors.append((address, error))
+        else:
+            keep(roster)
+            return joined
     raise _explain(errors)
 
 
@@ -70,12 +81,14 @@ async def _ask(network: Network, address: Address, credentials: Credentials, inv
 
 
 def _accept(
-    verdict: Verdict, invite: Invite, identity: Identity, now_s: float, address: Address
+    verdict: Verdict, invite: Invite, identity: Identity, roster: Roster, now_s: float, address: Address
 ) -> tuple[Membership, list[Address]]:
     try:
-        verify_chain(invite.grid, verdict.chain, now_s)
-        membership = Membership(invite.grid, identity, verdict.chain)
-    except MembershipError as error:
+        if verdict.statements:
+            roster.take(verdict.statements, now_s, vouched=True)
+        verify_chain(invite.grid, verdict.chain, now_s, roster.amendments)
+        membership = Membership(invite.grid, identity, verdict.chain, roster.amendments)
+    except (MembershipError, CodecError) as error:
         raise Refused(Code.REFUSED, f"it gave a certificate that does not hold: {error}") from error
     told = [found for found in map(parse_address, verdict.addresses) if found and found[0] not in UNSPECIFIED]
     return membership, list(dict.fromkeys([address, *told]))

@@ -15,11 +15,9 @@ DRAIN_S: Final = 1.0
 DRAIN_READS_MAX: Final = 4
 """How long we read from a peer of another version, so that ours reaches it before a reset."""
 ADMIT_S: Final = 15.0
-"""How long a joiner waits for its chain: the member may ask the DHT who else used the invite."""
+"""How long a joiner waits for its chain: the member may look the invite up in the DHT."""
 HELLO_BYTES_MAX: Final = 32 << 10
-"""A chain of 32 certificates takes about 6 KB, the rest is for revocations."""
-REVOCATIONS_MAX: Final = 64
-"""Newest ones that ride on a handshake; gossip carries the others."""
+"""A chain of 32 certificates takes about 6 KB."""
 
 MESSAGE_BYTES_MAX: Final = (1 << 20) + (64 << 10)
 """An inline page is at most 1 MiB; the rest is its envelope. Larger things are blobs."""

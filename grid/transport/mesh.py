@@ -36,7 +36,7 @@ from grid.transport.dialling import AddressBook, Dialler, Locate, format_address
 from grid.transport.errors import BlobMissing, HandshakeError, PeerUnreachable, Refused, RemoteError
 from grid.transport.frames import DIAL_ME, MESSAGE, TWIN, Frame
 from grid.transport.handler import MeshHandler as MeshHandler
-from grid.transport.hello import BLOBS, PEER, Code, Credentials, Hello, HelloInfo, Verdict
+from grid.transport.hello import BLOBS, KNOCK, PEER, Code, Credentials, Hello, HelloInfo, Verdict
 from grid.transport.limits import (
     BLOB_READ_S,
     BLOB_SERVED_AT_ONCE,
@@ -96,7 +96,7 @@ class Mesh:
         self._service = Service(handler, self.counters, self._lose)
         self._clock = clock
         self._rng = rng if rng is not None else random.Random()
-        self._credentials = Credentials(
+        self.credentials = Credentials(
             membership.grid,
             membership.identity,
             chain=lambda: membership.chain,
@@ -105,10 +105,10 @@ class Mesh:
             entropy=entropy,
             started_s=clock(),
         )
-        self.twins = Twins(self._credentials)
+        self.twins = Twins(self.credentials)
         self._remotes: dict[PeerId, Remote] = {}
         self._book = AddressBook(self._remotes.__contains__)
-        self._dialler = Dialler(network, self._credentials, locate, self._book)
+        self._dialler = Dialler(network, self.credentials, locate, self._book)
         self._nursery: Overseer | None = None
         self._links: dict[Link, None] = {}
         """All that run, those for blobs included."""
@@ -119,7 +119,7 @@ class Mesh:
         """Listen and serve until cancelled; started(the actual address). Raises OSError."""
         listener = await self._network.listen_stream(listen)
         reception = Reception(
-            self._credentials, self._service, self._take_in_one, self._addresses_to_tell, self.counters
+            self.credentials, self._service, self._take_in_one, self._addresses_to_tell, self.counters
         )
         try:
             async with trio.open_nursery() as nursery:
@@ -163,12 +163,11 @@ class Mesh:
 
     def recheck(self) -> None:
         """Close connections of peers that are no longer members. Call it after a revocation."""
-        for remote in list(self._remotes.values()):
-            if remote.link is not None:
-                try:
-                    self._credentials.check(remote.link.channel.hello.chain)
-                except MembershipError as error:
-                    self._lose(remote, remote.link, f"no member any more: {error}")
+        for link in [*self._links, *(remote.link for remote in self._remotes.values() if remote.link is not None)]:
+            try:
+                self._membership.amendments.check(link.channel.hello.chain, self._clock())
+            except MembershipError as error:
+                self._lose(self._remote(link.channel.peer), link, f"no member any more: {error}")
 
     # ---- connections ----
 
@@ -192,7 +191,7 @@ class Mesh:
     def _addresses_to_tell(self) -> list[str]:
         """Ours and some members', for a joiner."""
         known = [self._book.get(peer)[:1] for peer in self.connected()]
-        told = [self._credentials.describe().address, *(format_address(a) for found in known for a in found)]
+        told = [self.credentials.describe().address, *(format_address(a) for found in known for a in found)]
         return [address for address in dict.fromkeys(told) if address][:ADDRESSES_TOLD_MAX]
 
     async def connect(self, peer: PeerId, addresses: Sequence[Address] = ()) -> None:
@@ -333,6 +332,11 @@ class Mesh:
         """Find out whether a copy of this machine is at this address."""
         with suppress(OSError, HandshakeError):
             await (await self._dialler.open(address, PEER, self.id, self.twins.face)).aclose()
+
+    async def knock(self, address: Address) -> None:
+        """Let the member at this address show that this peer was revoked, if it was."""
+        with suppress(OSError, HandshakeError):
+            await (await self._dialler.open(address, KNOCK)).aclose()
 
     # ---- dialling ----
 

@@ -103,7 +103,9 @@ class Reception:
         try:
             self._credentials.check_member(channel.hello)
         except NotAMember as error:
-            await self._say(channel, Verdict(Code.REFUSED, str(error)))
+            chain = channel.hello.chain
+            evidence = self._credentials.statements_for(chain) if chain and chain[-1].key == channel.hello.public else b""
+            await self._say(channel, Verdict(Code.REFUSED, str(error), statements=evidence))
             raise
         verdict = Verdict(Code.REFUSED, "the peer has no use for this connection")
         if purpose in (PEER, BLOBS):
@@ -136,7 +138,7 @@ class Reception:
         except Exception as error:
             self._service.fault(channel.peer)
             return Verdict(Code.REFUSED, f"the peer failed on this invite: {type(error).__name__}")
-        return Verdict(Code.OK, "", chain, tuple(self._addresses_to_tell()))
+        return Verdict(Code.OK, "", chain, tuple(self._addresses_to_tell()), self._credentials.statements_for(chain))
 
     async def _say(self, channel: SecureChannel, verdict: Verdict) -> None:
         """Send it, close."""

@@ -25,7 +25,7 @@ def test_foreground_prints_the_line_to_paste(grid: Grid) -> None:
     with grid.start("join", *LISTEN) as process:
         assert process.stdout is not None
         assert process.stderr is not None
-        assert process.stdout.readline() == "grid join grid1fakeinvite\n"
+        assert process.stdout.readline() == "grid join - <<<grid1fakeinvite\n"
         assert process.stderr.readline() == "Serving at 127.0.0.1:4743\n"
         assert grid("status").returncode == 0
         process.send_signal(signal.SIGINT)

@@ -9,6 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from dht.core.statements import Claim
 from grid.protocol import messages
 from grid.protocol.branches import Branch, Endorsement, LeaderProof
 from grid.protocol.codec import CodecError
@@ -46,6 +47,9 @@ from grid.protocol.messages import (
     Release,
     Renew,
     Renewed,
+    RosterDigest,
+    RosterPage,
+    RosterWanted,
     Steal,
     Survey,
     Surveyed,
@@ -77,7 +81,10 @@ EXAMPLES: list[Message] = [
     RelayClosed(J, 1, "why"),
     Ask("show", b"{}"),
     Answer(b"{}", b"body"),
-    Renew(),
+    Renew((), Claim(bytes(32), "desk", b"terms", b"")),
+    RosterDigest(bytes(16)),
+    RosterWanted((bytes(16),)),
+    RosterPage(b"page"),
     Renewed(b"chain"),
     Discard(bytes(32), (bytes(32),)),
     FindBlob(J, b"b", (0, 1)),

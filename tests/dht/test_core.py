@@ -16,6 +16,7 @@ from dht.core.membership import (
     ALL_ROLES,
     CHAIN_LENGTH_MAX,
     ROLES,
+    Amendments,
     Certificate,
     Membership,
     MembershipError,
@@ -319,7 +320,7 @@ def test_a_grant_is_checked_against_its_inviter() -> None:
     with pytest.raises(MembershipError, match="expired"):
         check_grant(GRID, GRANT, NOW_S + 61)
     with pytest.raises(MembershipError, match="revoked"):
-        check_grant(GRID, GRANT, NOW_S, {FOUNDER.identity.public})
+        check_grant(GRID, GRANT, NOW_S, Amendments(revoked={FOUNDER.identity.public}))
     with pytest.raises(MembershipError, match="another grid"):
         check_grant(identity(9).public, GRANT, NOW_S)
 

@@ -15,7 +15,7 @@ from dht.core.identity import peer_id
 from dht.core.invite import make_invite
 from dht.core.membership import ROLES, Membership, MembershipError
 from dht.core.records import RecordError, make_record
-from dht.grants import find_grant, publish_grant, register, spend, spent
+from dht.grants import find_grant, publish_grant, register
 from dht.node import Node, Unanswered
 from dht.protocol import Protocol
 from dht.storage import (
@@ -637,18 +637,14 @@ async def test_any_member_can_admit_after_the_inviter_left(autojump_clock: MockC
         assert await publish_grant(grid.nodes[1], grant) == 3
         grid.stop(1)
         admitter = grid.nodes[2]
-        found = await find_grant(admitter, invite.key.public)
+        found = await find_grant(admitter, invite.key.public, invite.terms)
         assert found == grant
-        assert await find_grant(admitter, identity(77).public) is None
-        for joiner in (50, 51, 50):
-            await spend(admitter if joiner == 50 else grid.nodes[3], grant, identity(joiner).public)
-        assert sorted(await spent(grid.nodes[0], grant.key)) == sorted(identity(n).id for n in (50, 51))
-        with pytest.raises(MembershipError, match="used already"):
-            await spend(grid.nodes[0], grant, identity(52).public)
+        assert await find_grant(admitter, identity(77).public, invite.terms) is None
+        assert await find_grant(admitter, invite.key.public, b"other terms") is None
         with pytest.raises(MembershipError, match="only the inviter"):
             await publish_grant(admitter, grant)
         await trio.sleep(210)
-        assert await find_grant(admitter, invite.key.public) is None
+        assert await find_grant(admitter, invite.key.public, invite.terms) is None
         nursery.cancel_scope.cancel()
 
 
@@ -662,5 +658,5 @@ async def test_a_forged_grant_is_not_found(autojump_clock: MockClock) -> None:
         honest = make_invite(grid.membership(0), (), ROLES["worker"], b"", 1, wall_clock(), 600, random.Random(5))[1]
         forged = type(honest)(*(getattr(honest, f) for f in honest.__struct_fields__[:5]), grid.members[1].chain, bytes(64))
         await publish_grant(grid.nodes[1], forged)
-        assert await find_grant(grid.nodes[0], honest.key) is None
+        assert await find_grant(grid.nodes[0], honest.key, forged.terms) is None
         nursery.cancel_scope.cancel()

@@ -250,7 +250,7 @@ def test_detached_peer_serves_until_told_to_leave(grid: Grid) -> None:
     assert done.status == 0, done.err
     pid = int((home.home / "lock").read_text())
     try:
-        assert done.out.startswith("grid join grid1")
+        assert done.out.startswith("grid join - <<<grid1")
         assert home.status()["peers"][0]["state"] == "alive"
         assert home.job("print('hello')").out == "hello\n"
         assert home("leave", "--forget").status == 0
@@ -264,11 +264,11 @@ def test_detached_peer_serves_until_told_to_leave(grid: Grid) -> None:
 def test_foreground_peer_prints_what_to_paste(grid: Grid) -> None:
     home = grid.home()
     command = home.begin("join", "--listen", "127.0.0.1:0", "--slots", "1")
-    line = command.lines_until("stdout", "grid join grid1")
-    other = grid.home().start(line.split()[2])
-    fresh = command.lines_until("stdout", "grid join grid1")
+    line = command.lines_until("stdout", "grid join - <<<grid1")
+    other = grid.home().start(line.partition("<<<")[2].strip())
+    fresh = command.lines_until("stdout", "grid join - <<<grid1")
     assert fresh != line
-    grid.home().start(fresh.split()[2])
+    grid.home().start(fresh.partition("<<<")[2].strip())
     until(lambda: len(alive(other)) == 3, "all see all")
     command.interrupt()
     assert command.finish().status in (0, 130)

@@ -44,11 +44,11 @@ def test_service_is_installed_and_removed(grid: Grid, tmp_path: Path) -> None:
     pid = int((home.home / "lock").read_text())
     try:
         assert done.status == 0, done.err
-        assert done.out.startswith("grid join grid1")
+        assert done.out.startswith("grid join - <<<grid1")
         assert "sudo loginctl enable-linger" in done.err
         (unit,) = (tmp_path / "config/systemd/user").iterdir()
         until(lambda: len(first.status()["peers"]) == 2, "it has joined")
-        grid.home().start(done.out.split()[2])  # its service makes no new invite: it would be in the journal
+        grid.home().start(done.out.partition("<<<")[2].strip())  # its service makes no new invite: it would be in the journal
         assert "grid1" not in unit.read_text() + journal.read_text()
         if shutil.which("systemd-analyze"):
             subprocess.run(["systemd-analyze", "verify", unit], check=True, env=os.environ | {"SYSTEMD_LOG_LEVEL": "err"})

@@ -1,0 +1,139 @@
+"""What members sign about membership besides certificates. `roster.py` collects and judges it.
+
+Here only signatures and roles are checked: whether a signer is still a member depends on the time
+and on other statements. An admission needs the newcomer's own signature, and that of the invite's
+key: nobody can use up an invite that it doesn't hold.
+"""
+
+from __future__ import annotations
+
+from typing import Annotated, TypeAlias, TypeVar
+
+import msgspec
+from msgspec.structs import replace
+
+from dht.core.codec import Bytes32, Seconds, Struct, encode
+from dht.core.identity import BadSignature, Identity, verify
+from dht.core.invite import USES_MAX, Grant, Invite, check_grant, digest
+from dht.core.membership import ANY_TIME, Chain, MembershipError, Role, Subject, verify_chain
+
+STATEMENT_DOMAIN = "grid/statement/1"
+CLAIM_DOMAIN = "grid/claim/1"
+INVITE_USE_DOMAIN = "grid/invite-use/1"
+NAME_CHARS_MAX = 64
+KEYS_MAX = 4_096
+"""In each list of a revocation, which then takes under 400 KB."""
+
+
+class Claim(Struct, frozen=True):
+    """`key` asks for a certificate. `terms`: those of its invite, or the digest of the chain it has."""
+
+    key: Bytes32
+    name: Annotated[str, msgspec.Meta(max_length=NAME_CHARS_MAX)]
+    terms: bytes
+    invite_signature: Annotated[bytes, msgspec.Meta(max_length=64)]
+    signature: bytes = b""
+
+
+class Admitted(Struct, frozen=True, tag=1):
+    """The issuer of the last certificate of `chain` says why it signed that.
+
+    `sponsor` is the chain that entitled the claimant: its inviter's, or without a `grant` its own
+    earlier one. The grant comes without its chain.
+    """
+
+    chain: Chain
+    claim: Claim
+    sponsor: Chain
+    grant: Grant | None
+    at_s: Seconds
+    signature: bytes = b""
+
+
+class Revocation(Struct, frozen=True, tag=2):
+    """An admin throws `keys` out, and with them whoever came in through them, except for `kept`."""
+
+    chain: Chain
+    keys: Annotated[tuple[Bytes32, ...], msgspec.Meta(min_length=1, max_length=KEYS_MAX)]
+    kept: Annotated[tuple[Subject, ...], msgspec.Meta(max_length=KEYS_MAX)]
+    signature: bytes = b""
+
+
+class Withdrawal(Struct, frozen=True, tag=3):
+    """Its inviter or an admin ends an invite: it lets in nobody but those who have `joined`."""
+
+    chain: Chain
+    invite: Bytes32
+    joined: Annotated[tuple[Bytes32, ...], msgspec.Meta(max_length=USES_MAX)]
+    signature: bytes = b""
+
+
+class Extension(Struct, frozen=True, tag=4):
+    """A member is still there: its certificate holds until then, whatever expires above it."""
+
+    chain: Chain
+    until_s: Seconds
+    signature: bytes = b""
+
+
+Statement: TypeAlias = Admitted | Revocation | Withdrawal | Extension
+S = TypeVar("S", Admitted, Revocation, Withdrawal, Extension)
+
+
+def _payload(value: Statement | Claim) -> bytes:
+    return encode(replace(value, signature=b""))
+
+
+def signed(statement: S, identity: Identity) -> S:
+    """Return the statement with its signature. Its chain ties it to one grid."""
+    return replace(statement, signature=identity.sign(STATEMENT_DOMAIN, _payload(statement)))
+
+
+def signer(statement: Statement) -> bytes:
+    """Return the key that has to sign a statement."""
+    return statement.chain[-1].issuer if isinstance(statement, Admitted) else statement.chain[-1].key
+
+
+def make_claim(identity: Identity, name: str, title: Invite | Chain) -> Claim:
+    """Return the request for a certificate by the holder of an invite, or of another chain."""
+    if isinstance(title, Invite):
+        terms, proof = title.terms, title.key.sign(INVITE_USE_DOMAIN, identity.public)
+    else:
+        terms, proof = digest(title), b""
+    claim = Claim(identity.public, name.encode(errors="replace").decode()[:NAME_CHARS_MAX], terms, proof)
+    return replace(claim, signature=identity.sign(CLAIM_DOMAIN, _payload(claim)))
+
+
+def self_admitted(chain: Chain, member: Identity, name: str, issuer: Identity, now_s: float) -> Admitted:
+    """Return the statement that gives a name to a member that nobody invited: a founder, a recovery key."""
+    return signed(Admitted(chain, make_claim(member, name, chain), chain, None, int(now_s)), issuer)
+
+
+def verify_statement(grid: bytes, statement: Statement) -> None:
+    """Raise `MembershipError` unless somebody signed this who was entitled to at some time."""
+    leaf = verify_chain(grid, statement.chain, ANY_TIME)
+    if isinstance(statement, Revocation) and not leaf.roles & Role.ADMIN:
+        raise MembershipError("only an admin may revoke")
+    if isinstance(statement, Withdrawal) and not leaf.roles & Role.INVITE:
+        raise MembershipError("signed by a member that may not invite")
+    try:
+        verify(signer(statement), STATEMENT_DOMAIN, _payload(statement), statement.signature)
+        if isinstance(statement, Admitted):
+            _verify_admission(grid, statement)
+    except BadSignature:
+        raise MembershipError("a signature is forged or damaged") from None
+
+
+def _verify_admission(grid: bytes, admitted: Admitted) -> None:
+    claim, leaf = admitted.claim, admitted.chain[-1]
+    verify(leaf.key, CLAIM_DOMAIN, _payload(claim), claim.signature)
+    if admitted.grant is None:
+        earlier = verify_chain(grid, admitted.sponsor, ANY_TIME)
+        fits = earlier.subject == leaf.subject and claim.terms == digest(admitted.sponsor)
+    else:
+        grant = replace(admitted.grant, chain=admitted.sponsor)
+        check_grant(grid, grant, ANY_TIME)
+        verify(grant.key, INVITE_USE_DOMAIN, leaf.key, claim.invite_signature)
+        fits = claim.terms == grant.terms and leaf.roles == grant.roles and not admitted.grant.chain
+    if not fits or claim.key != leaf.key:
+        raise MembershipError("the newcomer asked for something else")

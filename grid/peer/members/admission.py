@@ -1,0 +1,204 @@
+"""Makes, lists and withdraws invites, and admits their holders.
+
+- An invite's grant is on its inviter's disk and in the DHT, so that any member who may invite can
+  admit its holder. The invite itself, the secret, is kept nowhere.
+- All look-ups come first. Counting the uses and recording one more is then a single step without
+  a wait, so it needs no lock.
+"""
+
+from __future__ import annotations
+
+import logging
+import random
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final
+
+import trio
+from msgspec.structs import replace
+
+from dht import grants
+from dht.core.codec import CodecError, decode, encode
+from dht.core.identity import peer_id
+from dht.core.invite import USES_MAX, Grant, InviteError, check_grant, make_invite
+from dht.core.membership import ROLES, Chain, Membership, MembershipError, Role
+from dht.core.records import RecordError
+from dht.core.statements import Admitted, Claim, Withdrawal, signed
+from grid.api.client import ControlError
+from grid.peer.home import format_address
+from grid.storage.disk import write_file
+from grid.transport.errors import RemoteError
+
+if TYPE_CHECKING:
+    from dht.node import Node
+    from grid.peer.members.sync import RosterSync
+    from grid.transport.hello import Hello
+
+INVITE_LIFETIME_S_MAX: Final = 30 * 86_400
+INVITE_ADDRESSES: Final = 3
+"""In one invite: this peer's and two others', as any of them may be gone when it is used."""
+INVITES_MAX: Final = 256
+"""Open invites of one peer: half of what it may publish in the DHT."""
+LOOKUP_S: Final = 3.0
+LOOKUPS_MAX: Final = 4
+"""Unknown invites looked up at once: made-up ones leave half of the transport's JOINS_MAX to others."""
+ASK_AGAIN: Final = "ask for a new one (`grid invite` prints it)"
+log = logging.getLogger(__name__)
+
+
+@dataclass
+class Admission:
+    """The invites of one peer."""
+
+    membership: Membership
+    node: Node
+    sync: RosterSync
+    path: Path
+    address: Callable[[], str]
+    """Returns where this peer can be reached."""
+    used: Callable[[], None]
+    """Called when an invite was used here."""
+    _grants: list[Grant] = field(default_factory=list, init=False)
+    _lookups: int = field(default=0, init=False)
+
+    def __post_init__(self) -> None:
+        with suppress(FileNotFoundError, CodecError):
+            saved = decode(self.path.read_bytes(), list[Grant])
+            self._grants = [grant for grant in saved if grant.chain[-1].key == self.membership.identity.public]
+
+    # ---- inviting ----
+
+    async def invite(self, role: str, uses: int, expires_s: float, same_owner: bool) -> str:
+        """Return a new invite, one word long. Raises ControlError when this member may not make it."""
+        member = self.membership
+        if role not in ROLES:
+            raise ControlError("usage", f"{role!r} is no role", f"one of: {', '.join(ROLES)}")
+        if not member.roles & Role.INVITE:
+            raise ControlError("refused", "this machine may not invite", "type it on one that joined as a member or an admin")
+        if len(still_open := self._open()) >= INVITES_MAX:
+            raise ControlError("refused", f"this machine has {INVITES_MAX} open invites", "end some: grid invite --list")
+        lifetime_s = int(min(max(expires_s, 1.0), INVITE_LIFETIME_S_MAX))
+        owner = bytes(member.owner) if same_owner else b""
+        others = [format_address(contact.address) for contact in self.node.contacts() if contact.id != member.identity.id]
+        addresses = (self.address(), *others[: INVITE_ADDRESSES - 1])
+        try:
+            invite, grant = make_invite(
+                member, addresses, ROLES[role], owner, uses, self.sync.wall_s(), lifetime_s, random.SystemRandom()
+            )
+            closed = [each for each in self._grants if each not in still_open]  # their holders are told why
+            self._grants = [*closed[-INVITES_MAX:], *still_open, grant]
+            write_file(self.path, encode(self._grants))
+        except (MembershipError, InviteError, OSError) as error:
+            raise ControlError("refused", f"this peer can't make that invite: {error}") from None
+        await self._publish(grant)
+        return invite.encode()
+
+    async def republish(self) -> None:
+        """Publish the invites of an earlier run."""
+        for grant in self._open():
+            await self._publish(grant)
+
+    async def _publish(self, grant: Grant) -> None:
+        with trio.move_on_after(LOOKUP_S):
+            try:
+                await grants.publish_grant(self.node, grant)
+            except RecordError as error:  # too many are published: only this peer can admit with it
+                log.debug("the invite is known to this peer alone: %s", error)
+
+    def _open(self) -> list[Grant]:
+        return [grant for grant in self._grants if self.is_open(grant)]
+
+    def is_open(self, grant: Grant) -> bool:
+        """Return whether somebody could still join with this invite."""
+        roster = self.sync.roster
+        if grant.expires_s <= self.sync.wall_s() or roster.withdrawals(grant.key, grant.chain[-1].key):
+            return False
+        return len(roster.uses(grant.key, grant.terms)) < grant.uses
+
+    def rows(self) -> list[dict[str, Any]]:
+        """Return this peer's open invites as `grid invite --list --json` shows them."""
+        return [
+            {
+                "id": peer_id(grant.key).hex(),
+                "role": next(name for name, roles in ROLES.items() if roles == grant.roles),
+                "same_owner": bool(grant.owner),
+                "uses": grant.uses,
+                "used_by": [each.claim.name for each in self.sync.roster.uses(grant.key, grant.terms)],
+                "expires_at_s": grant.expires_s,
+            }
+            for grant in self._open()
+        ]
+
+    async def find(self, prefix: str, key: bytes, terms: bytes) -> Grant:
+        """Return the invite that this peer's user wants to withdraw. Raises ControlError.
+
+        prefix: of its id. key, terms: empty unless the user has the invite itself.
+        """
+        found = [grant for grant in self._grants if prefix and peer_id(grant.key).hex().startswith(prefix)]
+        if not found and key:
+            if not self.membership.roles & Role.ADMIN:
+                raise ControlError("refused", "another machine made that invite", "type this there, or on an admin's machine")
+            found = [grant] if (grant := await self._look_up(key, terms)) else []
+        if len(found) != 1:
+            what = "several invites" if found else "no invite"
+            raise ControlError("unknown-invite", f"this machine knows {what} {prefix[:8]!r}", "see: grid invite --list")
+        return found[0]
+
+    def withdraw(self, grant: Grant) -> list[str]:
+        """End an invite; return the names of those who have used it. Raises MembershipError, OSError."""
+        claims = [each.claim for each in self.sync.roster.uses(grant.key, grant.terms)][:USES_MAX]
+        withdrawal = Withdrawal(self.membership.chain, grant.key, tuple(claim.key for claim in claims))
+        self.sync.add(signed(withdrawal, self.membership.identity))
+        return [claim.name for claim in claims]
+
+    # ---- admitting ----
+
+    async def admit(self, hello: Hello) -> Chain:
+        """Return the chain for a joiner that has proven to hold `hello.invite`. Raises RemoteError."""
+        if not self.membership.roles & Role.INVITE:
+            raise RemoteError("unknown", "the peer at that address may not admit others")
+        if hello.claim is None or hello.claim.key != hello.public:
+            raise RemoteError("refused", "the joiner has not signed for this invite")
+        grant = next((replace(each, chain=self.membership.chain) for each in self._grants if each.key == hello.invite), None)
+        if grant is None and self._lookups >= LOOKUPS_MAX:
+            raise RemoteError("full", "the peer looks up too many other invites just now: try again")
+        grant = grant or await self._look_up(hello.invite, hello.claim.terms)
+        if grant is None:
+            raise RemoteError("unknown", f"no peer here knows this invite: {ASK_AGAIN}")
+        if self.is_open(grant):
+            await self.sync.catch_up()
+        try:
+            return self._admit(grant, hello.claim)
+        except (MembershipError, OSError) as error:
+            raise RemoteError("refused", f"the peer at that address can't admit with this invite: {error}") from None
+
+    async def _look_up(self, invite: bytes, terms: bytes) -> Grant | None:
+        self._lookups += 1
+        try:
+            with trio.move_on_after(LOOKUP_S):
+                return await grants.find_grant(self.node, invite, terms)
+        finally:
+            self._lookups -= 1
+        return None
+
+    def _admit(self, grant: Grant, claim: Claim) -> Chain:
+        member, roster, now_s = self.membership, self.sync.roster, self.sync.wall_s()
+        if grant.expires_s <= now_s:
+            raise RemoteError("expired", f"this invite has expired: {ASK_AGAIN}")
+        if roster.withdrawals(grant.key, grant.chain[-1].key):
+            raise RemoteError("withdrawn", f"this invite was revoked: {ASK_AGAIN}")
+        if claim.key in member.amendments.revoked:
+            raise RemoteError("refused", "this machine's key was revoked: add --new-identity to join with another one")
+        check_grant(member.grid, grant, now_s, member.amendments)
+        uses = roster.uses(grant.key, grant.terms)
+        for earlier in uses:
+            if earlier.claim.key == claim.key and member.amendments.holds(earlier.chain, now_s):
+                return earlier.chain  # the answer didn't reach it
+        if len(uses) >= grant.uses:
+            raise RemoteError("used", f"this invite has been used: {ASK_AGAIN}")
+        chain = member.admit(claim.key, Role(grant.roles), grant.owner, now_s)
+        self.sync.add(signed(Admitted(chain, claim, grant.chain, replace(grant, chain=()), int(now_s)), member.identity))
+        self.used()
+        return chain

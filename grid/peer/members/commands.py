@@ -1,0 +1,124 @@
+"""What this machine's user can ask the peer about members: invite, revoke, export a recovery key.
+
+Refusals here are for the user's sake. What counts is that other peers check every statement.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+from msgspec.structs import replace
+
+from dht.core import lineage
+from dht.core.identity import peer_id
+from dht.core.membership import Membership, MembershipError, Role
+from dht.core.statements import KEYS_MAX, Admitted, Revocation, signed
+from grid.api.client import ControlError
+from grid.peer.control import Call, Handler
+from grid.peer.home import parse_address
+from grid.peer.members import recovery
+
+if TYPE_CHECKING:
+    from dht.node import Node
+    from grid.peer.members.admission import Admission
+    from grid.peer.members.directory import Directory
+    from grid.peer.members.sync import RosterSync
+
+
+@dataclass
+class MemberCommands:
+    """The commands. "told" in an answer is the number of other peers that have confirmed the news."""
+
+    membership: Membership
+    node: Node
+    sync: RosterSync
+    admission: Admission
+    directory: Directory
+
+    def table(self) -> dict[str, Handler]:
+        """Return the methods by the names that the command line uses."""
+        return {each.__name__: each for each in (self.invite, self.invites, self.revoke_invite, self.revoke, self.export_key)}
+
+    async def invite(self, call: Call) -> Any:
+        """Return {"invite": text}."""
+        params = call.params
+        text = await self.admission.invite(
+            str(params.get("role", "member")),
+            int(params.get("uses", 1)),
+            float(params.get("expires_s", 86_400.0)),
+            bool(params.get("same_owner", False)),
+        )
+        return {"invite": text}
+
+    async def invites(self, call: Call) -> Any:
+        """Return this peer's open invites."""
+        await self.sync.catch_up()
+        return {"invites": self.admission.rows()}
+
+    async def revoke_invite(self, call: Call) -> Any:
+        """End an invite."""
+        key, terms = (bytes.fromhex(call.params.get(name, "")) for name in ("key", "terms"))
+        grant = await self.admission.find(str(call.params["id"]), key, terms)
+        await self.sync.catch_up()
+        with _recording():
+            used_by = self.admission.withdraw(grant)
+        return {"id": peer_id(grant.key).hex(), "used_by": used_by, "told": await self.sync.spread()}
+
+    async def revoke(self, call: Call) -> Any:
+        """Throw a machine out. With "ask", only say who would go, if that is more than this one."""
+        member, params, directory = self.membership, call.params, self.directory
+        self._need_admin("revoke")
+        await directory.meet_all(self.node, self.sync.mesh)
+        await self.sync.catch_up()
+        known = directory.machines()
+        target = directory.resolve(known, str(params["peer"]))
+        spared = [directory.resolve(known, str(text)) for text in params.get("keep", ())]
+        if target == member.identity.public:
+            raise ControlError("refused", "that is this machine", "to take it out for good: grid leave --forget")
+        if target in spared:
+            raise ControlError("usage", "a machine can't be both revoked and kept")
+        plan = lineage.plan(self.sync.roster, known, target, [member.identity.public, *spared], bool(params.get("with_invited")))
+        answer = {
+            title: [{"id": peer_id(key).hex(), "name": known[key].name, "admin": known[key].is_admin} for key in keys]
+            for title, keys in (("revoked", [target, *plan.going]), ("kept", plan.staying))
+        }
+        if plan.going and params.get("ask"):
+            return answer
+        root = [member.grid] if target == member.chain[0].key else []  # an older founder's home has that key, too
+        keys = (target, *root, *plan.going)[:KEYS_MAX]  # any further ones go for not being kept
+        with _recording():
+            self.sync.add(signed(Revocation(member.chain, keys, tuple(plan.kept[:KEYS_MAX])), member.identity))
+            self._withdraw_invites_held_by(set(keys))
+        return answer | {"told": await self.sync.spread()}
+
+    def _withdraw_invites_held_by(self, keys: set[bytes]) -> None:
+        """Who joined with an invite for several machines could come back with it under a new key."""
+        for each in self.sync.roster.all(Admitted):
+            if each.grant is not None and each.claim.key in keys and not self.membership.amendments.is_revoked(each.sponsor):
+                grant = replace(each.grant, chain=each.sponsor)
+                if self.admission.is_open(grant):
+                    self.admission.withdraw(grant)
+
+    async def export_key(self, call: Call) -> Any:
+        """Return a new recovery key."""
+        self._need_admin("export a recovery key")
+        addresses = [parse_address(self.admission.address()), *(contact.address for contact in self.node.contacts())]
+        with _recording():
+            key, text = recovery.export_key(self.membership, self.sync, addresses)
+        return {"id": key.hex(), "key": text, "told": await self.sync.spread()}
+
+    def _need_admin(self, verb: str) -> None:
+        if not self.membership.roles & Role.ADMIN:
+            hint = "type it on the machine that started the grid, or make this one an admin: grid keys import FILE"
+            raise ControlError("refused", f"only an admin may {verb}, and this machine is none", hint)
+
+
+@contextmanager
+def _recording() -> Iterator[None]:
+    try:
+        yield
+    except (MembershipError, OSError) as error:
+        raise ControlError("refused", f"this peer can't record that: {error}") from None

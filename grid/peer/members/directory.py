@@ -1,0 +1,113 @@
+"""The machines that this peer knows by name, also while they are off: a stolen laptop is.
+
+The roster has those that joined with an invite. A peer also keeps on its disk those it has met, for
+the others and for names that have changed: any machine may be made an admin later.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final
+
+import trio
+
+from dht.core import lineage
+from dht.core.identity import PeerId, peer_id
+from dht.core.membership import Chain, Membership
+from dht.core.roster import Roster
+from dht.core.statements import NAME_CHARS_MAX
+from grid.api.client import ControlError
+from grid.peer.home import Home
+from grid.protocol import codec
+from grid.storage.disk import write_file
+from grid.transport.errors import TransportError
+
+if TYPE_CHECKING:
+    from dht.node import Contact, Node
+    from grid.transport.hello import Hello
+    from grid.transport.mesh import Mesh
+
+MET_MAX: Final = 2_048
+"""Machines remembered, about 500 B each; the one not seen for longest goes first."""
+SAVE_S: Final = 10.0
+"""Between two writes: a leader meets hundreds of machines at once."""
+MEET_S: Final = 5.0
+"""To find and greet the machines that run; a person waits."""
+
+
+class Directory:
+    """Names and chains of machines."""
+
+    def __init__(self, home: Home, name: str, membership: Membership, roster: Roster) -> None:
+        self._home = home
+        self._unsaved = trio.Event()
+        self._name = name
+        self._membership = membership
+        self._roster = roster
+        self._met: dict[bytes, tuple[str, Chain]] = {}
+        with suppress(FileNotFoundError, codec.CodecError):
+            saved = codec.decode(home.machines.read_bytes(), list[tuple[str, Chain]])
+            self._met = {chain[-1].key: (name, chain) for name, chain in saved}
+
+    def met(self, hello: Hello) -> None:
+        """Note who is at the other end of a connection."""
+        before = self._met.pop(hello.public, None)
+        self._met[hello.public] = hello.name[:NAME_CHARS_MAX], hello.chain
+        if len(self._met) > MET_MAX:
+            del self._met[next(iter(self._met))]
+        if self._met[hello.public] != before:
+            self._unsaved.set()
+
+    async def run(self) -> None:
+        """Save who was met, until cancelled."""
+        while True:
+            await self._unsaved.wait()
+            try:
+                await trio.sleep(SAVE_S)
+            finally:
+                self._unsaved = trio.Event()
+                with suppress(OSError):
+                    if self._home.joined:
+                        write_file(self._home.machines, codec.encode(list(self._met.values())))
+
+    async def meet_all(self, node: Node, mesh: Mesh) -> None:
+        """Connect to the running machines that this one has never met."""
+
+        async def meet(contact: Contact) -> None:
+            with suppress(TransportError):
+                await mesh.connect(PeerId(contact.id), [contact.address])
+            if (hello := mesh.hello(PeerId(contact.id))) is not None:
+                self.met(hello)
+
+        with trio.move_on_after(MEET_S):
+            async with trio.open_nursery() as nursery:
+                for contact in (await node.crawl())[:MET_MAX]:
+                    if contact.key not in self._met:
+                        nursery.start_soon(meet, contact)
+
+    def machines(self) -> dict[bytes, lineage.Machine]:
+        """Return all known machines by key, this one and revoked ones included."""
+        return lineage.machines(self._roster, [*self._met.values(), (self._name, self._membership.chain)])
+
+    def is_out(self, machine: lineage.Machine) -> bool:
+        """Return whether all of a machine's chains are revoked."""
+        return all(map(self._roster.amendments.is_revoked, machine.chains))
+
+    def resolve(self, known: Mapping[bytes, lineage.Machine], text: str) -> bytes:
+        """Return the key of the machine with this name or beginning of an id. Raises ControlError.
+
+        Machines choose their names, so one may call itself by another's id: a whole id beats names,
+        and whatever else fits two machines is refused.
+        """
+        ids = {key: peer_id(key).hex() for key in known}
+        found = [key for key in known if ids[key] == text]
+        found = found or [key for key in known if known[key].name == text or (len(text) >= 4 and ids[key].startswith(text))]
+        found = [key for key in found if not self.is_out(known[key])] or found[-1:]
+        if not found:
+            hint = "give its name, or at least four digits of its id; see: grid status"
+            raise ControlError("unknown-peer", f"no machine {text!r} is known here", hint)
+        if len(found) > 1:
+            hint = f"give one of their ids: {', '.join(ids[key] for key in found[:8])}"
+            raise ControlError("ambiguous", f"{len(found)} machines are called {text!r}", hint)
+        return found[0]

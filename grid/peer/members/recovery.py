@@ -1,0 +1,71 @@
+"""Recovery keys: `grid keys export` makes one, `grid keys import` makes a machine an admin with it.
+
+A recovery key is an admin like any other, but one that exists only as a file. So it can be revoked,
+and it survives the revocation of the machine that made it. No home keeps a copy.
+"""
+
+from __future__ import annotations
+
+import base64
+import time
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Final
+
+from dht.core.codec import Bytes32, decode, encode
+from dht.core.identity import Identity, PeerId
+from dht.core.membership import ALL_ROLES, CERTIFICATE_LIFETIME_S, Chain, Membership, MembershipError
+from dht.core.statements import Extension, self_admitted, signed
+from dht.network import Address
+from grid.api.client import ControlError
+from grid.peer.home import Home, JoinOptions
+from grid.peer.membership import forget_if_out, identity_of, load, load_roster, save
+from grid.storage.disk import write_file
+
+if TYPE_CHECKING:
+    from grid.peer.members.sync import RosterSync
+
+PREFIX: Final = "gridkey1"
+NAME: Final = "recovery-key"
+LIFETIME_S: Final = 10 * CERTIFICATE_LIFETIME_S
+ADDRESSES_MAX: Final = 32
+"""In the file: many may have changed when it is needed."""
+
+
+def export_key(membership: Membership, sync: RosterSync, addresses: Sequence[Address]) -> tuple[PeerId, str]:
+    """Return the id and the text of a new recovery key. Raises MembershipError, OSError."""
+    key, now_s = Identity.generate(), sync.wall_s()
+    chain = membership.admit(key.public, ALL_ROLES, membership.owner, now_s, LIFETIME_S)
+    sync.add(self_admitted(chain, key, NAME, membership.identity, now_s))
+    sync.add(signed(Extension(chain, chain[-1].expires_s), key))
+    content = membership.grid, key.seed, chain, addresses[:ADDRESSES_MAX], sync.roster.page()
+    return key.id, f"{PREFIX}\n{base64.encodebytes(encode(content)).decode()}"
+
+
+def import_key(home: Home, text: str) -> Membership:
+    """Make this home, which nobody may run, an admin of the key's grid. Raises ControlError, OSError."""
+    try:
+        content = base64.b64decode(text.strip().removeprefix(PREFIX))
+        grid, seed, chain, addresses, page = decode(content, tuple[Bytes32, Bytes32, Chain, list[Address], bytes])
+        key = Membership(grid, Identity.from_seed(seed), chain)
+    except (ValueError, MembershipError):
+        raise ControlError("usage", "this is no recovery key, or a damaged one", "one is made by: grid keys export") from None
+    forget_if_out(home)
+    identity, now_s = identity_of(home), time.time()
+    if (saved := load(home, identity)) is not None:
+        if saved[0].grid != grid:
+            message = f"this home belongs to grid {saved[0].grid.hex()[:8]}, the key to grid {grid.hex()[:8]}"
+            raise ControlError("other-grid", message, "set GRID_HOME to another folder")
+        addresses = list(dict.fromkeys([*saved[1], *addresses]))
+    roster = load_roster(home, key)
+    try:
+        roster.take(page, now_s, vouched=True)
+        key.check(chain, now_s)
+        admin = Membership(grid, identity, key.admit(identity.public, ALL_ROLES, key.owner, now_s))
+        name = home.settle(JoinOptions(), save=False).name or ""
+        roster.add(self_admitted(admin.chain, identity, name, key.identity, now_s), now_s)
+    except (ValueError, MembershipError) as error:
+        hint = "ask an admin for: grid invite --role admin"
+        raise ControlError("refused", f"this recovery key can't be used: {error}", hint) from None
+    write_file(home.roster, roster.dump())
+    save(home, admin, addresses)
+    return admin

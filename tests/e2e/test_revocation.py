@@ -1,0 +1,74 @@
+"""Throwing real machines out while jobs run, the ways back in, and where secrets must not be."""
+
+from __future__ import annotations
+
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from dht.core.invite import Invite
+from tests import PATIENCE_S
+from tests.e2e.gates import GATE, Gate
+from tests.e2e.grids import PROGRAM, Grid, runs, tree, until
+
+pytestmark = [pytest.mark.real, pytest.mark.long]
+JOB = GATE + "import grid\nprint(sum(grid.map(abs, range(50))), flush=True)\ngate()\nprint(sum(grid.map(abs, range(10))))"
+
+
+def test_revoked_leader_loses_its_own_job_and_others_finish(grid: Grid, tmp_path: Path) -> None:
+    founder = grid.found()
+    admins = [grid.home().start(founder("invite", "--role", "admin").out.strip()) for _ in range(2)]
+    until(lambda: all(len(peer.status()["peers"]) == 3 for peer in grid.peers), "all see all")
+    gate = Gate(tmp_path / "gate")
+    job = founder.detached(JOB, *gate.options)
+    until(lambda: gate.seen(founder.id), "the job runs")
+    founder.end(lambda process: founder("leave"))
+    until(lambda: any(gate.seen(peer.id) for peer in admins), "another one leads")
+    good, bad = sorted(admins, key=lambda peer: gate.seen(peer.id))
+    founder.start()
+    until(lambda: [row["state"] for row in bad.status()["peers"]] == ["alive"] * 3, "the founder is back")
+    own = bad.detached(JOB, *Gate(tmp_path / "never").options)
+
+    bad.end(lambda process: good("revoke", "--json", bad.home.name).json)
+    for done in (bad("status"), bad("join")):
+        assert done.status == 3
+        assert "an admin has revoked it" in done.error
+    gate.open()
+    assert good("wait", job).status == 0
+    runs(good("result", job), "1225\n45\n")
+    cancelled = good("wait", own)
+    assert cancelled.status == 130
+    assert "revoked" in cancelled.err
+
+    revoked_id = bad.id
+    assert bad.start(good.invite).id != revoked_id
+
+
+def test_secrets_are_in_no_arguments_log_or_readable_file(grid: Grid) -> None:
+    founder, other = grid.home(), grid.home()
+    line = founder.begin("join", "--listen", "127.0.0.1:0").lines_until("stdout", "grid join").strip()
+    word = line.partition("<<<")[2]
+    typed = f'program=("$@"); grid() {{ "${{program[@]}}" "$@"; }}; {line} -d --listen 127.0.0.1:0'
+    shell = ["bash", "-s", "--", *PROGRAM]
+    pasted = subprocess.run(shell, input=typed, env=other.environment(), text=True, capture_output=True, timeout=PATIENCE_S)
+    assert pasted.returncode == 0, pasted.stderr
+    grid.orphans += (processes := tree(int((other.home / "lock").read_text())))
+    for name in ("cmdline", "environ"):
+        assert word.encode() not in Path(f"/proc/{processes[0].number}/{name}").read_bytes()
+
+    assert "only an admin" in other("keys", "export", "key").error
+    assert not (other.folder / "key").exists()
+    assert founder("keys", "export", "key").status == 0
+    key = founder.folder / "key"
+    assert other("leave").status == 0
+    assert other("keys", "import", str(key)).status == 0
+    assert other.start("--debug")("invite", "--role", "admin").status == 0
+
+    words = [word, pasted.stdout.partition("<<<")[2].strip(), other.ready["invite"]]
+    seeds = [*(Invite.decode(each).seed[:16] for each in words), *((peer.home / "identity").read_bytes() for peer in grid.peers)]
+    secrets = [*seeds, *(text.encode() for text in (*words, *map(bytes.hex, seeds), *map(repr, seeds)))]
+    files = [path for peer in grid.peers for path in peer.home.glob("[!.]*") if path.is_file() and "contacts" not in path.name]
+    assert [path for path in (key, *files) if path.stat().st_mode & 0o077] == []
+    leaks = [path.name for path in (*files, other.log) if any(secret in path.read_bytes() for secret in secrets)]
+    assert leaks == ["identity"] * 2
