@@ -1,4 +1,4 @@
-"""`python -m benchmarks rivals|limits|scale|shapes|networks|data`; the other programs have modules of their own (README.md)."""
+"""`python -m benchmarks rivals|limits|scale|shapes|networks|sandbox|data`; others have modules of their own (README.md)."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ PROGRAMS = {
     "scale": "benchmarks.scale",
     "shapes": "benchmarks.shapes",
     "networks": "benchmarks.networks",
+    "sandbox": "benchmarks.sandbox",
     "data": "benchmarks.data.program",
 }
 

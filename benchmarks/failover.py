@@ -180,6 +180,7 @@ def main() -> None:
     wanted = options.only or SCENARIOS
     print(f"seed {options.seed}", file=sys.stderr)
     with tempfile.TemporaryDirectory() as folder, Grid(Path(folder)) as grid:
+        grid.options = ["--share", f"{folder}:rw"]  # tasks keep their diary there
         program = Program(options, grid)
         if "deaths" in wanted:
             for first in range(0, options.kills, IN_A_ROW):

@@ -61,6 +61,10 @@ def join(
     tag: Annotated[
         list[str] | None, typer.Option(metavar="T", help="Mark this machine for jobs that ask for it with --tag. Repeatable.")
     ] = None,
+    share: Annotated[
+        list[str] | None,
+        typer.Option(metavar="PATH[:rw]", help='Show this folder to jobs, read-only unless :rw. Repeatable; "" for none.'),
+    ] = None,
     name: Annotated[str | None, typer.Option(metavar="NAME", help="What to call this machine (default: its host name).")] = None,
     home: Annotated[Path | None, typer.Option(metavar="DIR", help="Folder for this peer's data (default: $GRID_HOME).")] = None,
     detach: Annotated[bool, typer.Option("--detach", "-d", help="Run in the background.")] = False,
@@ -99,6 +103,7 @@ def join(
         storage_bytes=0 if storage == "0" else parse_size(storage) if storage else None,
         memory_bytes=parse_size(memory) if memory else None,
         tags=tuple(tag) if tag else None,
+        shares=_checked_shares(share) if share else None,
         name=_checked_name(name),
         no_work=no_work,
         discovery=discovery,
@@ -150,6 +155,12 @@ def _checked_address(text: str | None) -> str | None:
     return text
 
 
+def _checked_shares(texts: list[str]) -> tuple[str, ...]:
+    from grid.peer.shares import parse_shares
+
+    return parse_shares(texts)
+
+
 def _checked_name(text: str | None) -> str | None:
     if text is not None and (not text.isprintable() or not 0 < len(text) <= 64):
         raise UsageError("a name has 1 to 64 printable characters", "")
@@ -196,6 +207,8 @@ def _as_arguments(options: JoinOptions) -> list[str]:
     values |= {"--memory": options.memory_bytes, "--storage": options.storage_bytes}
     words = [word for option, value in values.items() if value is not None for word in (option, str(value))]
     words += [word for tag in options.tags or () for word in ("--tag", tag)]
+    if options.shares is not None:
+        words += [word for share in options.shares or ("",) for word in ("--share", share)]
     if options.no_work is not None:
         words.append("--no-work" if options.no_work else "--work")
     if options.discovery is not None:

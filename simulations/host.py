@@ -31,6 +31,7 @@ from grid.peer.machine import Machine
 from grid.peer.peer import Peer
 from grid.storage.blobs.disk import Disk
 from grid.storage.disk import write_file
+from grid.worker.sandbox.probe import Probe
 from simulations.children import MAINS
 from simulations.directory import DirectoryNode
 from simulations.disk import LifeDisk, MemoryDisk, Pace
@@ -134,6 +135,9 @@ class Host(Machine):
 
     def entropy(self, count: int) -> bytes:
         return self.rng.randbytes(count)
+
+    def probe(self) -> Probe:
+        return Probe("")  # there are no processes, so no sandbox is missing
 
     def pool(self, spare_zygotes: int) -> Any:
         self._pool = SimPool(

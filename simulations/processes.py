@@ -300,6 +300,8 @@ class SimPool:
         setup: wire.Setup,
         environment: Any = None,
         memory_bytes_max: int | None = None,
+        enclosure: None = None,
+        spare: None = None,
     ) -> SimProcesses:
         """See `WorkerPool.open_job`."""
         if self._nursery is None:

@@ -24,6 +24,12 @@ hypothesis.settings.register_profile("grid", deadline=None)
 hypothesis.settings.load_profile("grid")
 
 
+@pytest.fixture(scope="session", autouse=True)
+def shared_folder(tmp_path_factory: pytest.TempPathFactory) -> None:
+    """Jobs run in the sandbox, and see the tests' folders: gates and notes lie there."""
+    os.environ["GRID_SHARE"] = f"{tmp_path_factory.getbasetemp()}:rw"
+
+
 @pytest.fixture(autouse=True)
 def same_order_of_tasks(request: pytest.FixtureRequest) -> None:
     """In virtual time a test's name seeds the order in which trio runs tasks, so a failure can be replayed."""

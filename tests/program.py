@@ -36,7 +36,7 @@ PROGRAM = [sys.executable, "-P", "-c", "import sys; from cli.main import main; s
 ROOT = Path(__file__).resolve().parents[1]
 DROPPED_PREFIXES = ("GRID_", "PYTEST_", "PYTHON", "NO_COLOR", "FORCE_COLOR", "COV_")
 """Variables of the tests' own environment that a user's shell would not have."""
-OWN = dict.fromkeys(("GRID_HOME", "TERM", "TMPDIR"), "")
+OWN = dict.fromkeys(("GRID_HOME", "GRID_SHARE", "GRID_SANDBOX", "TERM", "TMPDIR"), "")
 """Variables that a fork may have otherwise than the process it comes from: they are read when they are needed."""
 REQUEST_BYTES_MAX = 1 << 17
 """Words and environment of a command; half of what a socket takes at once."""
@@ -173,7 +173,7 @@ def _template(path: str) -> socket.socket:
 def shell(path: str = str(ROOT), **more: str) -> dict[str, str]:
     """What a user's shell exports, of what this process has: nothing that only concerns the tests. And this PYTHONPATH."""
     kept = {name: value for name, value in os.environ.items() if not name.startswith(DROPPED_PREFIXES)}
-    return {**kept, "PYTHONPATH": path, **more}
+    return {**kept, "GRID_SHARE": os.environ.get("GRID_SHARE", ""), "PYTHONPATH": path, **more}
 
 
 # ---- the process that forks --------------------------------------------------------------------------------------------

@@ -6,6 +6,7 @@ the peer keeps none of it. A file appears under its path whole and read-only, or
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import hashlib
 import io
@@ -15,6 +16,7 @@ from typing import Any, NamedTuple
 
 from grid.api import fs_link, wire
 from grid.api.current import current
+from grid.api.errors import GridError
 from grid.api.scratch import scratch
 
 AHEAD_BYTES_MIN = 64 << 10
@@ -170,6 +172,12 @@ def materialize(name: str, extents: Sequence[Extent]) -> str:
         return os.path.abspath(extents[0].source)
     if not whole:
         return _copy(extents, str(scratch(name)))
+    if len(blobs) == 1 and current().setup.lent:  # only the peer can make a link there
+        path = os.path.join(_fetch(extents[0]) + wire.NAMES_SUFFIX, name)
+        with contextlib.suppress(GridError):
+            if not os.path.exists(path):
+                current().requests.ask(lambda number: wire.Fetch(number, blobs[0], 0, name=name))
+            return path
     key = blobs[0] if len(blobs) == 1 else hashlib.sha256("".join(blobs).encode()).hexdigest()
     path = os.path.join(current().setup.spool, key + wire.NAMES_SUFFIX, name)
     os.makedirs(os.path.dirname(path), exist_ok=True)

@@ -30,10 +30,10 @@ def scratch(name: str = "scratch") -> Path:
     global _task
     session = current()
     root = Path(session.setup.spool, "scratch")
-    own = root / str(os.getpid())
+    own = root / (str(os.getpid()) if session.worker else "script")  # which workers in a sandbox may not see
     with _lock:
         if session.worker and session.task != _task:
-            ended = [folder for folder in root.glob("*") if not _lives(int(folder.name))] if _task is None else []
+            ended = [folder for folder in root.glob("[0-9]*") if not _lives(int(folder.name))] if _task is None else []
             for folder in (*own.glob("*"), *ended):
                 shutil.rmtree(folder, ignore_errors=True)
             _task = session.task

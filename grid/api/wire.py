@@ -78,6 +78,14 @@ class Options(Message, frozen=True):
     pure: bool = True
 
 
+class Walls(Message, frozen=True):
+    """What a process knows of its sandbox, to explain errors."""
+
+    facades: tuple[str, ...]  # folders that hold only the way to what is shown
+    private: tuple[str, ...]  # the job's own, in place of the machine's: /tmp, the home
+    network: bool
+
+
 # ---- peer → child --------------------------------------------------------------------------------
 
 
@@ -109,6 +117,8 @@ class Setup(ToChild, tag=1, frozen=True):
     away: bool = False  # this is another machine than the submitter's
     origin: str = ""  # hex: the peer that the job was submitted to
     home: str = ""  # of this peer; "": it is an embedded one
+    walls: Walls | None = None  # None: this process is in no sandbox
+    lent: str = ""  # the read-only folder with the job's blobs; "": they are read in the store
 
 
 class Function(ToChild, tag=2, frozen=True):
@@ -370,6 +380,7 @@ class Fetch(FromChild, tag=32, frozen=True):
     offset: int = 0
     length: int = 0
     into: str = ""
+    name: str = ""  # the blob is lent already (`Setup.lent`), and wanted under this name, too
 
 
 class Discard(FromChild, tag=47, frozen=True):

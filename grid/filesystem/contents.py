@@ -119,6 +119,14 @@ class Contents:
             return await self._store.path(blob) or await self._fetch(blob, size, offset, length, into, everybody)
         raise OSError(errno.EIO, UNAVAILABLE)
 
+    def relinked(self, name: bytes, before_ns: int, after_ns: int) -> None:
+        """A blob's file has a new ctime only because the peer has added or removed a link: it needs no check."""
+        blob = BlobId(name)
+        if (copy := self._node.holdings.copies.get(blob)) is not None and copy.stamp == before_ns:
+            copy.stamp = after_ns
+        if (stamp := self._cached.get(blob)) is not None and stamp[0] == before_ns:
+            self._cached[blob] = after_ns, stamp[1]
+
     async def _here(self, blob: BlobId) -> Path | None:
         path = await self._store.path(blob)
         if path is None or blob in self._node.holdings.copies:

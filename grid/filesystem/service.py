@@ -43,6 +43,7 @@ class FileService:
         self.node = node
         self._name = name
         self._contents = Contents(node)
+        self.relinked = self._contents.relinked
 
     async def answer(self, job: bytes, staging: Path, request: bytes) -> str:
         """Return JSON: the "result", or an OSError's arguments as "error". job: b"" for this machine's user."""

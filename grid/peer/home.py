@@ -90,6 +90,7 @@ class JoinOptions:
     memory_bytes: int | None = None
     storage_bytes: int | None = None  # for grid://
     tags: tuple[str, ...] | None = None
+    shares: tuple[str, ...] | None = None  # PATH or PATH:rw
     name: str | None = None
     no_work: bool | None = None
     discovery: bool | None = None  # whether to find members on the local network
@@ -97,7 +98,10 @@ class JoinOptions:
     throwaway: bool = False  # lives as long as the command that started it; nothing of it is kept
 
 
-SAVED = ("listen", "advertise", "slots", "memory_bytes", "storage_bytes", "tags", "name", "no_work", "discovery", "allow_network")
+SAVED = (
+    *("listen", "advertise", "slots", "memory_bytes", "storage_bytes", "tags", "name", "no_work", "discovery"),
+    *("allow_network", "shares"),
+)
 """What a home remembers from its joins, so that a plain `grid join` starts the same peer again."""
 
 

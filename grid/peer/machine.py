@@ -15,6 +15,7 @@ from grid.peer.control import Control
 from grid.peer.home import Home
 from grid.storage.blobs.disk import Disk, RealDisk
 from grid.worker.processes.pool import WorkerPool
+from grid.worker.sandbox.probe import Probe, probe
 
 
 class Machine:
@@ -31,6 +32,10 @@ class Machine:
     def pool(self, spare_zygotes: int) -> WorkerPool:
         """Return the pool that the peer's child processes come from."""
         return WorkerPool(spare_zygotes=spare_zygotes)
+
+    def probe(self) -> Probe:
+        """Return whether jobs can be sandboxed here."""
+        return probe()
 
     def control(self, home: Home) -> Control:
         """Return the server for this machine's commands."""

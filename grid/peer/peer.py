@@ -44,6 +44,7 @@ from grid.peer.presence import Presence
 from grid.peer.profile import Profile, count_slots
 from grid.peer.queries import JobQueries
 from grid.peer.router import ABOUT_JOBS, JobMessages, MessageRouter
+from grid.peer.shares import sandbox_of
 from grid.peer.submission import Submissions
 from grid.protocol import limits, messages
 from grid.protocol.job import FINAL, open_spec
@@ -148,7 +149,12 @@ class Peer:
                     (options.memory_bytes or 0) // max(1, total),
                     functools.partial(count_slots, node, self.identity.id, slots),
                     self.files.answer,
+                    sandbox=sandbox_of(machine.probe(), home, options),
+                    no_sandbox=machine.probe().why,
+                    relinked=self.files.relinked,
                 )
+                shutil.rmtree(home.workspaces, ignore_errors=True)  # an earlier peer was killed
+                pool.enclose_spare = self.services.enclosure
                 nursery.start_soon(self._stop_if_displaced, node)
                 await nursery.start(pool.run)
                 overseer.keep(slots.watch)
@@ -229,7 +235,6 @@ class Peer:
         """Build and start the parts that talk to other peers, and at last serve the user."""
         home, machine, services, mesh, jobs = self._home, self._machine, self.services, self.mesh, self.jobs
         store, rng = services.store, self._rng
-        shutil.rmtree(home.workspaces, ignore_errors=True)  # an earlier peer was killed
         jobs.load()
         for archived in jobs.archived.values():
             for file in archived.output.outcome.files if archived.output.outcome else ():

@@ -60,6 +60,7 @@ async def serve_driver(
     def release(path: str, reusable: bool) -> None:
         post(wire.Released(path, reusable))
 
+    pid = driver.pid if place.setup.lent else None
     checkpoints = checkpoints or Checkpoints(scheduler, place)
     producer = Producer(scheduler, partial(post_body, place.spool, post), nested=False, replayer=scheduler.replayer)
     try:
@@ -69,7 +70,7 @@ async def serve_driver(
                 case wire.Page() if not message.path:
                     producer.handle(message, data)
                 case wire.Page(path=path, shared=shared):
-                    producer.handle(message, place.spool.share(path, release) if shared else payloads.whole_file(path))
+                    producer.handle(message, place.spool.share(path, release, pid) if shared else payloads.whole_file(path))
                 case wire.Files() if checkpoints.files is not None:
                     nursery.start_soon(checkpoints.files.serve, post, message, bytes(data))
                 case wire.Put() | wire.Fetch() | wire.OpenInput() | wire.ListInputs() | wire.CountSlots() | wire.Files():

@@ -33,6 +33,7 @@ if TYPE_CHECKING:
     from grid.storage.blobs.fetch import Fetcher
     from grid.storage.blobs.inputs import InputTree
     from grid.storage.blobs.store import BlobStore
+    from grid.storage.loans import Loans
 
 BLOB_ERRORS = (BlobUnavailable, BlobMissing, BadBlob, StoreFull, ValueError)
 FindHolders = Callable[[bytes], Awaitable[Sequence[PeerId]]]
@@ -75,6 +76,8 @@ class JobData:
         self.recover: Callable[[Task | None, bytes], Awaitable[None]] = _give_up
         """Called when nobody has a blob that a task (None: the driver) wants, before that is tried
         once more."""
+        self.loans: Loans | None = None
+        """None: the job is in no sandbox, and reads the store's own files."""
         self.counts = StoredBlobs()
         self.discarded: Callable[[dict[bytes, list[Task]]], list[bytes]] = list
         """Told of blobs that the script has freed, and who stored them. Returns those that may go."""
@@ -106,6 +109,10 @@ class JobData:
         self.fetched.append(blob)
         return path
 
+    async def lend(self, path: Path) -> Path:
+        """Return where the job's processes can read a file that `path` has returned. Raises OSError."""
+        return path if self.loans is None else await self.loans.lend(path)
+
     async def read(self, ref: BlobRef, holders: Sequence[PeerId] = ()) -> bytes:
         """All bytes of a blob."""
         return await trio.Path(await self.path(ref.id, ref.size, holders)).read_bytes()
@@ -133,12 +140,14 @@ class JobData:
                     if task is not None:
                         self.stored(task, blob, self.store.size(BlobId(blob)) or 0)
                     reply = wire.Reply(id_, text=blob.hex())
+                case wire.Fetch(id_, ref, name=name) if name and self.loans is not None:
+                    reply = wire.Reply(id_, path=str(self.loans.name(bytes.fromhex(ref), name)))
                 case wire.Fetch(id_):
-                    reply = wire.Reply(id_, path=str(await self._stored_path(message, task)))
+                    reply = wire.Reply(id_, path=str(await self.lend(await self._stored_path(message, task))))
                 case wire.OpenInput(id_, name):
                     reply = wire.Reply(id_, path=str(await self._input(name)))
                 case wire.ListInputs(id_):
-                    reply = wire.Reply(id_, path=str(self.manifest) if self.manifest else "")
+                    reply = wire.Reply(id_, path=str(await self.lend(self.manifest)) if self.manifest else "")
                 case wire.Files(id_) if self.files is not None:
                     reply = wire.Reply(id_, text=await self.files(data))
                 case wire.CountSlots(id_):
@@ -205,6 +214,7 @@ class JobData:
     def release(self, needed: Container[bytes]) -> None:
         """The job needs no other blobs any more."""
         self.store.trim(self.owner, needed)
+        self.delete(self.loans.release(needed) if self.loans is not None else ())
         self.fetched = [blob for blob in self.fetched if blob in needed]
         self.counts.trim(needed)
         named = self.spool.glob("*" + wire.NAMES_SUFFIX) if self.spool is not None else ()
@@ -227,6 +237,8 @@ class JobData:
                 shutil.rmtree(self.spool / (blob.hex() + wire.NAMES_SUFFIX), ignore_errors=True)
             self.store.unpin(self.owner, blob)
             self.store.discard(blob)
+            if self.loans is not None:
+                self.loans.end(blob)
 
     def close(self) -> None:
         """The job is over here: its blobs may be evicted."""

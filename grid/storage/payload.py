@@ -9,14 +9,17 @@ from __future__ import annotations
 
 import errno
 import os
+import re
 import shutil
-import stat
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TypeAlias
 
 from blake3 import blake3
+
+from grid.api.channel.shared_memory import BLOCKS_MAX
+from grid.protocol.limits import SHARED_BYTES_MAX
 
 
 class SpoolFile:
@@ -44,16 +47,14 @@ class SharedFile(SpoolFile):
     whether none of those still maps it. Made by a spool, which closes it at the job's end.
     """
 
-    __slots__ = ("_fd", "_released", "clean", "lent", "size")
+    __slots__ = ("_fd", "_released", "clean", "lent", "name", "size")
 
-    def __init__(self, path: str, released: Callable[[bool], None]) -> None:
-        self._fd = os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
-        status = os.fstat(self._fd)
-        if not stat.S_ISREG(status.st_mode):
-            os.close(self._fd)
-            raise OSError(errno.EINVAL, f"{path} is no memory")
+    def __init__(self, path: str, released: Callable[[bool], None], pid: int | None = None) -> None:
+        self._fd = _open_memory(path, pid)
         super().__init__(f"/proc/{os.getpid()}/fd/{self._fd}", owned=False)
-        self.size = status.st_size
+        self.name = self.path if pid is None else path
+        """For workers, which can't see the peer from a sandbox."""
+        self.size = os.fstat(self._fd).st_size
         self._released = released
         self.lent = 0
         self.clean = True
@@ -78,6 +79,19 @@ class SharedFile(SpoolFile):
         if self._fd >= 0:
             os.close(self._fd)
             self._fd, self.path = -1, ""  # the number may be another file's next
+
+
+def _open_memory(path: str, pid: int | None) -> int:
+    """Open a memfd by its name in /proc. Anything else is only looked at, for it could be a device."""
+    named = re.fullmatch(r"/proc/[0-9]+/fd/([0-9]+)", path)
+    if named is not None:
+        handle = os.open(path if pid is None else f"/proc/{pid}/fd/{named[1]}", os.O_PATH)
+        try:
+            if os.readlink(f"/proc/self/fd/{handle}").startswith("/memfd:") and os.fstat(handle).st_size <= SHARED_BYTES_MAX:
+                return os.open(f"/proc/self/fd/{handle}", os.O_RDONLY | os.O_NONBLOCK)
+        finally:
+            os.close(handle)
+    raise OSError(errno.EINVAL, f"{path} is no memory")
 
 
 @dataclass(frozen=True, slots=True)
@@ -149,14 +163,19 @@ class Spool:
         self._number = 0
         self._shared: dict[str, SharedFile] = {}
 
-    def share(self, path: str, released: Callable[[str, bool], None]) -> FileSlice:
-        """Return a child's shared memory as a payload; `released` is called at its end."""
+    def share(self, path: str, released: Callable[[str, bool], None], pid: int | None = None) -> FileSlice:
+        """Return a child's shared memory as a payload; `released` is called at its end.
+
+        pid: our number for the child, if it is in a sandbox. Raises OSError.
+        """
+        if path in self._shared or len(self._shared) >= BLOCKS_MAX:
+            raise OSError(errno.EMFILE, "the script shares too many blocks of memory")
 
         def end(reusable: bool) -> None:
             del self._shared[path]
             released(path, reusable)
 
-        file = self._shared[path] = SharedFile(path, end)
+        file = self._shared[path] = SharedFile(path, end, pid)
         file.owners = 1
         return FileSlice(file, 0, file.size)
 

@@ -122,7 +122,7 @@ class WorkerHandle:
         body.file.lent += 1
         self.lent[bundle.number] = body.file
         self.child.shared_bytes += body.length
-        return body.file.path, b"", True
+        return body.file.name, b"", True
 
     def forget(self, function: int) -> None:
         """No stage has the function of this number any more."""

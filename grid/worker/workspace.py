@@ -25,12 +25,16 @@ import trio
 
 from dht.core.identity import PeerId
 from dht.faults import Nursery
-from grid.api import patterns, wire
+from grid.api import patterns, secrets, wire
 from grid.protocol.errors import RefusedError
 from grid.protocol.job import JobId, JobSpec, first_leader
 from grid.storage import payload as payloads
 from grid.storage.job_blobs import JobData
+from grid.storage.loans import Loans
+from grid.worker.processes.enclosure import Enclosure
 from grid.worker.runner import TaskRunner
+from grid.worker.sandbox import visible
+from grid.worker.sandbox.sandbox import Sandbox
 from grid.worker.scheduler_link import SchedulerLink
 from grid.worker.segment_store import HeldSegment
 from grid.worker.segments import Segment
@@ -40,6 +44,7 @@ if TYPE_CHECKING:
     from grid.storage.blobs.fetch import Fetcher
     from grid.storage.blobs.store import BlobStore
     from grid.worker.processes.environment import Environment
+    from grid.worker.processes.fork_server import ForkServer
     from grid.worker.processes.pool import JobProcesses
 
 
@@ -69,11 +74,20 @@ class Services:
     """Answers a job's requests about grid://, given its spool folder."""
     installing: dict[JobId, str] = field(default_factory=dict)
     """The names of the jobs whose packages are being installed here."""
+    sandbox: Sandbox | None = None
+    no_sandbox: str = ""
+    """Why this machine has none; a simulated one needs none."""
+    relinked: Callable[[bytes, int, int], None] = lambda blob, before_ns, after_ns: None
+    """See `Loans`."""
     _numbers: Iterator[int] = field(default_factory=itertools.count)
 
-    def new_folder(self, job: JobId) -> Path:
+    def new_folder(self) -> Path:
         """Return a name for a workspace's folder that no other one has."""
-        return self.workspaces / f"{job.hex()[:16]}-{next(self._numbers)}"
+        return self.workspaces / str(next(self._numbers))
+
+    def enclosure(self, network: bool = False, readable: tuple[str, ...] = ()) -> Enclosure | None:
+        """Return the sandbox for a new workspace, if this machine has one."""
+        return None if self.sandbox is None else Enclosure(self.sandbox, self.new_folder(), network, readable)
 
 
 @dataclass
@@ -116,17 +130,26 @@ async def open_workspace(
     leads: its driver runs here, too, so all its inputs lie at their places.
     Raises EnvironmentFailed, WorkerStartError, GridError (a blob is not to be had), OSError.
     """
-    folder = services.new_folder(job)
+    enclosure, spare = _enclose(spec, services, caller)
+    folder = services.new_folder() if enclosure is None else enclosure.folder
     spool = payloads.Spool(folder / "spool")
-    spool.folder.mkdir(parents=True)
+    spool.folder.mkdir(parents=True, exist_ok=True)
     data.spool = spool.folder
     processes: JobProcesses | None = None
     runner: TaskRunner | None = None
+    loans: Loans | None = None
     try:
         environment = caller.environment if caller is not None else await _environment(spec, services, data)
+        loans = data.loans = None if enclosure is None else Loans(folder / "lent", services.relinked)
+        # Modules that lie in the home itself are imported as on other machines: from the archive.
+        if enclosure is not None and any(map(visible.is_personal, environment.path)):
+            caller = None
         code = folder / "code"
         await trio.to_thread.run_sync(_unpack, await data.path(spec.code.id, spec.code.size), code)
         await _inputs(spec, services, data, folder, leads)
+        variables = environment.variables()
+        if enclosure is not None:
+            variables = enclosure.sandbox.variables(variables, environment.python)
         setup = wire.Setup(
             role="worker",
             job=job.hex(),
@@ -139,20 +162,25 @@ async def open_workspace(
             spool=str(spool.folder),
             inputs=str(folder / "inputs") if spec.inputs else "",
             left=spec.left,
-            unsent=str(await data.path(spec.unsent.id, spec.unsent.size)) if spec.unsent else "",
-            env=environment.variables() | dict(spec.env),
+            unsent=str(await data.lend(await data.path(spec.unsent.id, spec.unsent.size))) if spec.unsent else "",
+            env=variables | dict(spec.env),
             epoch=epoch,
             name=services.name,
             code=str(code),
             away=services.me != first_leader(spec),
             origin=first_leader(spec).hex(),
             home=str(services.jobs.parent),
+            lent=str(loans.folder) if loans else "",
         )
         limit = services.worker_bytes_max or None
-        processes = await services.slots.pool.open_job(setup=setup, environment=environment, memory_bytes_max=limit)
+        processes = await services.slots.pool.open_job(
+            setup=setup, environment=environment, memory_bytes_max=limit, enclosure=enclosure, spare=spare
+        )
 
         if services.files is not None:
             data.files = partial(services.files, job, spool.folder)
+            if loans is not None:
+                data.files = partial(loans.answer, data.files)
         if services.count_slots is not None:
             data.count_slots = services.count_slots
         runner = TaskRunner(services.slots, processes, spool, scheduler, nursery, partial(fetch_segment, data), data.serve)
@@ -165,6 +193,10 @@ async def open_workspace(
         with trio.CancelScope(shield=True):
             if processes is not None:
                 await processes.aclose()
+            elif spare is not None:
+                spare.close()
+            if loans is not None:
+                await loans.aclose()
             data.close()
             spool.close()
             await trio.to_thread.run_sync(partial(shutil.rmtree, folder, ignore_errors=True))
@@ -176,12 +208,28 @@ async def fetch_segment(data: JobData, held: HeldSegment) -> None:
     try:
         if held.body is None:
             path = await data.path(held.blob, held.segment.size, held.holders)
-            held.body = payloads.whole_file(str(path), owned=False)
+            held.body = payloads.whole_file(str(await data.lend(path)), owned=False)
         if data.inputs is not None:
             for ref in held.segment.refs:
                 await data.inputs.prefetch(ref)
     except Exception as error:  # the ranges go back to the leader
         log.debug("job %s: a segment can't be fetched: %s", data.job.hex()[:8], error)
+
+
+def _enclose(spec: JobSpec, services: Services, caller: Caller | None) -> tuple[Enclosure | None, ForkServer | None]:
+    """Return the job's sandbox, and the fork server that waits in it if there is one."""
+    from grid.worker.processes.environment import Environment, python_minor
+
+    if services.sandbox is None:
+        return None, None
+    readable = [] if caller is None else [caller.workdir]
+    if spec.options.network:  # without it, a database's password is of no honest use
+        kept = secrets.folder(services.jobs.parent)
+        kept.mkdir(mode=0o700, exist_ok=True)  # so that the job sees those that are added while it waits
+        readable.append(str(kept))
+    is_plain = caller is None and not spec.options.network and spec.lock is None and spec.python == python_minor()
+    spare = services.slots.pool.take_server(Environment.bare()) if is_plain else None
+    return services.enclosure(spec.options.network, tuple(readable)) if spare is None else spare.enclosure, spare
 
 
 async def _environment(spec: JobSpec, services: Services, data: JobData) -> Environment:

@@ -37,6 +37,7 @@ for window in grid.windows("{source}", parse, size=60, until=3600, {options}):
 @pytest.fixture(scope="module")
 def three(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ThreePeers]:
     with Grid(tmp_path_factory.mktemp("three")) as grid:
+        grid.options = ["--allow-network"]
         yield ThreePeers(grid)
 
 
@@ -95,7 +96,7 @@ def test_three_leaders_die_in_an_hour_of_events(three: ThreePeers, tmp_path: Pat
 def test_socket_keeps_its_open_windows_and_tells_of_the_gap(three: ThreePeers) -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:
         server.settimeout(PATIENCE_S)
-        job = start(three, f"tcp://127.0.0.1:{server.getsockname()[1]}", "state=seen, follow=False")
+        job = start(three, f"tcp://127.0.0.1:{server.getsockname()[1]}", "state=seen, follow=False", "--network")
         with server.accept()[0] as connection:
             connection.sendall(b"1 a\n61 a\n")
             shows(job, 0)
@@ -119,7 +120,7 @@ def test_kafka_topic_is_counted_once_though_the_leader_dies(three: ThreePeers) -
 
     lines = hour(5)
     send(lines[:9000])
-    job = start(three, url, "lateness=300, state=seen", "--with", "confluent-kafka")
+    job = start(three, url, "lateness=300, state=seen", "--with", "confluent-kafka", "--network")
     shows(job, 1200)
     job.kill(job.leader())
     send([*lines[9000:], "3700 almost"])

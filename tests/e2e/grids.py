@@ -88,7 +88,7 @@ class Peer:
     def start(self, *words: str, slots: int = 1, listen: str = "127.0.0.1:0") -> Peer:
         """Run `grid join` and wait until it serves."""
         command = [*self.wrapper, *PROGRAM, "join", "--json", "--listen", listen]
-        command += ["--slots", str(slots), "--name", self.home.name, *words]
+        command += ["--slots", str(slots), "--name", self.home.name, *self._grid.options, *words]
         self.process = self._command(command, log=self.log)
         self.ready = json.loads(self.process.lines_until("stdout", '"ready"'))
         return self
@@ -187,6 +187,7 @@ class Grid:
     def __init__(self, root: Path) -> None:
         self.root = root
         self.wrapper: list[str] = []  # of each peer that is made from now on
+        self.options: list[str] = []  # of each `grid join`
         self.processes: list[Command] = []
         self.orphans: list[Pid] = []
         self.peers: list[Peer] = []

@@ -48,7 +48,7 @@ def peers(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Peer]]:
     wheel.parent.mkdir(parents=True)
     with zipfile.ZipFile(wheel, "w") as archive:
         for name, text in SHADES.items():
-            archive.writestr(name, text)
+            archive.writestr(zipfile.ZipInfo(name), text)  # without a date: locks are cached, with its hash
     digest = hashlib.sha256(wheel.read_bytes()).hexdigest()
     (wheel.parent / "index.html").write_text(f'<a href="{wheel.name}#sha256={digest}">{wheel.name}</a>')
     with pytest.MonkeyPatch.context() as patch, Grid(root) as grid:
@@ -87,7 +87,7 @@ connection = grid.connect()
 assert grid.connect() is connection
 pathlib.Path("written_later.py").write_text("import helper\\ndef thrice(x):\\n    return x + helper.twice(x)\\n")
 import written_later
-met = pathlib.Path(tempfile.mkdtemp())
+met = pathlib.Path(tempfile.mkdtemp(dir=pathlib.Path.cwd().parent))
 
 def look(x):
     import shades

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import signal
 from pathlib import Path
 
 import pytest
 
+from grid.worker.processes import resources
 from tests.e2e.gates import GATE, Gate
 from tests.e2e.grids import Peer, until
 
@@ -20,7 +22,7 @@ import os, sys
 import grid
 
 with open(os.environ["PIDS"], "a") as pids:
-    pids.write(f"{os.getpid()} {os.getppid()}\\n")
+    pids.write(f"{os.readlink('/proc/self/ns/pid')} {os.getpid()} {os.getppid()}\\n")
 print("one", list(grid.map(abs, range(-3, 0))), flush=True)
 print("to stderr", file=sys.stderr, flush=True)
 gate()
@@ -38,7 +40,13 @@ def start_of(pids: Path, number: int) -> list[int]:
         lines = pids.read_text().splitlines() if pids.exists() else []
         return lines[number - 1 : number]
 
-    return [int(word) for word in until(started, f"start {number}")[0].split()]
+    namespace, *inner = until(started, f"start {number}")[0].split()
+    outer = {}
+    for process in Path("/proc").glob("[0-9]*"):
+        with contextlib.suppress(OSError):
+            if os.readlink(process / "ns" / "pid") == namespace:
+                outer[resources.inner_pid(int(process.name))] = int(process.name)
+    return [outer[int(word)] for word in inner]
 
 
 def shown(peer: Peer, job: str) -> str:

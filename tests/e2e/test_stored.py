@@ -128,7 +128,7 @@ gate(2)
     job = submit(three[0], three, GATE + script)
     gate = job.gate
     until(lambda: gate.seen(*(peer.id for peer in three)), "all peers have the file")
-    links = [link for peer in three for link in peer.home.glob(f"workspaces/{job.id[:16]}*/spool/*.names/scratch")]
+    links = [link for peer in three for link in peer.home.glob("workspaces/*/*/*.names/scratch")]
     assert len(links) == 3
     with contextlib.ExitStack() as stack:
         files = [stack.enter_context(link.open("rb")) for link in links]

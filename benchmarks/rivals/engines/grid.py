@@ -85,6 +85,9 @@ class Durable(Scripted):
 
     def values(self, row: str, measure: str, params: dict[str, Any]) -> work.Values:
         self.ensure()
+        if "corpus" in params and not params.get("files") and os.environ.get("GRID_SHARE") != params["corpus"]:
+            os.environ["GRID_SHARE"] = params["corpus"]  # tasks read it in place, as those of the other engines do
+            self.take_down()
         if getattr(self, f"grid_{measure}", None) is None:
             self.lay_out(self.layout)
         found = super().values(row, measure, params)

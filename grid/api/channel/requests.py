@@ -32,7 +32,7 @@ class Requests:
         self._replies: dict[int, wire.Reply | None] = {}
         self._changed = threading.Condition()
         self._error: GridError | None = None
-        self._spooled = 0
+        self._spooled = int.from_bytes(os.urandom(5))  # a sandbox that is started again has the same pids
 
     def ask(self, make: Callable[[int], wire.Message], *buffers: wire.Buffer) -> wire.Reply:
         """Send `make(id)` and return its Reply. Raises GridError with the reply's error."""

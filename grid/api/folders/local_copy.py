@@ -30,6 +30,7 @@ class LocalCopy:
         self._worker = worker
         self._watch = watch.Watch(root, watch.ALL if worker else watch.FINISHED)
         self.quiet = self._watch.quiet
+        self.notice = self._watch.notice
         self.follow(self.first)
         self.settle()
 

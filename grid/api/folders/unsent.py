@@ -9,6 +9,7 @@ from collections.abc import Iterator
 
 from grid.api import wire
 from grid.api.errors import GridError
+from grid.api.folders import walls
 
 CHAIN_MAX = 20
 NO_SUCH_FILE = "No such file"
@@ -41,10 +42,10 @@ def explain(error: BaseException, setup: wire.Setup) -> None:
         return  # the user's own process, on the user's own machine
     for found in _chain(error):
         notes = getattr(found, "__notes__", ())
-        note = _note(found, setup)
-        what = re.split(" on peer |; if", note)[0]  # the process where it was raised has said more
-        if note and not any(each.startswith(what) for each in notes):
-            found.add_note(note)
+        for note in (_note(found, setup), walls.note(found, setup, is_session(setup))):
+            what = re.split(" on peer |; if|(?<=^the sandbox)", note)[0]  # the process where it was raised has said more
+            if note and not any(each.startswith(what) for each in notes):
+                found.add_note(note)
 
 
 def _chain(error: BaseException | None) -> Iterator[BaseException]:

@@ -61,6 +61,11 @@ class Watch:
                 os.close(self._fd)
                 self._fd = -1
 
+    def notice(self, folders: Iterable[str]) -> None:
+        """Don't be `quiet` after something was added to one of these, which lie elsewhere."""
+        for folder in folders if self._fd >= 0 else ():
+            self._libc.inotify_add_watch(self._fd, os.fsencode(folder), CREATE | MOVED)
+
     def quiet(self) -> bool:
         """Whether nothing has changed for certain."""
         return self._fd >= 0 and not self._poll(self._polled, 1, 0)

@@ -113,7 +113,12 @@ class Loader:
 
     def _map(self, run: wire.Run) -> memoryview:
         """Map the bundle's file, and shared memory at once: a few pages at a time is slow."""
-        view = serialize.map_file(run.path)
+        try:
+            view = serialize.map_file(run.path)
+        except (FileNotFoundError, PermissionError, ProcessLookupError):
+            if run.shared:  # its driver was killed. The task is not to blame, and a worker's death doesn't count against it
+                os._exit(1)
+            raise
         if run.shared and isinstance(view.obj, mmap.mmap):
             self._mapped = view.obj
             with contextlib.suppress(OSError):

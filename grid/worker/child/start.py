@@ -43,5 +43,7 @@ def start_child(channel: Channel) -> wire.Setup:
     process.PROCESS.begin(setup.inherited)
     questions.guard(setup)
     outside.current.begin(setup)
+    if setup.walls is not None and setup.role == "worker" and folder.current is not None:
+        folder.current.copy.notice(setup.walls.private)
     channel.send(wire.Ready(os.getpid(), platform.python_version()))
     return setup

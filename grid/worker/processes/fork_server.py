@@ -7,8 +7,6 @@ trio's own thread: PR_SET_PDEATHSIG counts the end of the thread that started th
 from __future__ import annotations
 
 import contextlib
-import functools
-import importlib.util
 import os
 import signal
 import socket
@@ -18,9 +16,11 @@ from pathlib import Path
 
 import trio
 
-from grid.api import frames
+from grid.api import frames, wire
 from grid.protocol.errors import GridError
 from grid.worker.child import orders
+from grid.worker.processes import resources
+from grid.worker.processes.enclosure import Enclosure, libraries
 from grid.worker.processes.environment import Environment
 
 START_S_MAX = 60.0
@@ -38,18 +38,6 @@ class WorkerStartError(GridError):
     """A job's process could not be started; one line that says why."""
 
 
-@functools.cache
-def _library_folders() -> tuple[str, ...]:
-    """The bootstrap arguments that name our own package and the libraries children fall back on."""
-    arguments = [f"grid={Path(__file__).parents[3]}"]
-    for name in ("cloudpickle", "msgspec", "fsspec"):
-        spec = importlib.util.find_spec(name)
-        assert spec is not None
-        assert spec.origin is not None
-        arguments.append(f"fallback={name}={Path(spec.origin).parents[1]}")
-    return tuple(arguments)
-
-
 def command(environment: Environment, control_fd: int) -> list[str]:
     """The command line of a zygote."""
     return [
@@ -58,7 +46,7 @@ def command(environment: Environment, control_fd: int) -> list[str]:
         *("-S", "-s", "-P", "-X", "utf8"),
         str(BOOTSTRAP),
         f"control={control_fd}",
-        *_library_folders(),
+        *(("" if name == "grid" else "fallback=") + f"{name}={folder.parent}" for name, folder in libraries().items()),
         *(f"path={entry}" for entry in environment.path),
         *(f"site={folder}" for folder in environment.sites),
         f"prefix={environment.prefix}",
@@ -83,19 +71,26 @@ class ForkServer:
         self.gone = trio.Event()
         """Set when the zygote and all its children are gone."""
         self.pid = process.pid
+        """Of the outermost process. In a sandbox, bubblewrap starts process 1, and that the zygote."""
+        self.enclosure: Enclosure | None = None
+        self.walls: wire.Walls | None = None
 
     @classmethod
-    def start(cls, environment: Environment) -> ForkServer:
+    def start(cls, environment: Environment, enclosure: Enclosure | None = None) -> ForkServer:
         """Start a zygote, with next to no environment variables. Raises WorkerStartError."""
         ours, theirs = socket.socketpair()
         stderr = os.memfd_create("stderr")
+        argv, fds, walls = command(environment, theirs.fileno()), tuple[int, ...](), None
+        starting = contextlib.ExitStack()
         try:
+            if enclosure is not None:
+                argv, fds, walls = starting.enter_context(enclosure.command(argv, environment))
             # All PYTHON* variables count (there is no -E, for it would switch this one off): so there are none but this.
             process = subprocess.Popen(
-                command(environment, theirs.fileno()),
+                argv,
                 env={"PYTHONHASHSEED": "0"},
                 cwd="/",
-                pass_fds=[theirs.fileno()],
+                pass_fds=[theirs.fileno(), *fds],
                 stdin=subprocess.DEVNULL,
                 stdout=stderr,
                 stderr=stderr,
@@ -106,8 +101,11 @@ class ForkServer:
             os.close(stderr)
             raise WorkerStartError(f"can't start {environment.python}: {error.strerror or error}") from error
         finally:
+            starting.close()
             theirs.close()
-        return cls(process, ours, stderr)
+        server = cls(process, ours, stderr)
+        server.enclosure, server.walls = enclosure, walls
+        return server
 
     async def run(self) -> None:
         """Hear the zygote until it is gone."""
@@ -130,7 +128,7 @@ class ForkServer:
             await self.ready.wait()
         if not self.ready.is_set():
             self.close()
-            raise WorkerStartError(f"{self._process.args!r} did not start within {START_S_MAX:.0f} s")
+            raise WorkerStartError(f"the job's Python did not start within {START_S_MAX:.0f} s")
         if self.gone.is_set() or self._closed:
             raise WorkerStartError(f"the job's Python could not start: {self.last_words()}")
 
@@ -170,7 +168,16 @@ class ForkServer:
         if not answer or answer[0].error:
             self._on_exit.pop(number, None)
             raise WorkerStartError(answer[0].error if answer else f"the job's fork server ended: {self.last_words()}")
-        return number, answer[0].pid
+        return number, answer[0].pid if self.enclosure is None else self._outer_pid(answer[0].pid)
+
+    def _outer_pid(self, inner: int) -> int:
+        """Return our number for a child of the zygote in a sandbox; 0 if it has ended, or never was."""
+        for init in resources.children(self.pid):
+            for zygote in resources.children(init)[:1]:
+                for pid in resources.children(zygote)[: -resources.PROCESSES_MAX : -1]:
+                    if resources.inner_pid(pid) == inner:
+                        return pid
+        return 0
 
     def kill(self, number: int) -> None:
         """SIGKILL a child and its process group."""
@@ -185,6 +192,10 @@ class ForkServer:
         """End the zygote and everything it forked; `gone` says when. Idempotent."""
         if not self._closed:
             self._closed = True
+            if self.enclosure is not None and self._process.poll() is None:
+                for init in resources.children(self.pid):  # bubblewrap then ends only after all that is inside
+                    with contextlib.suppress(OSError):
+                        os.kill(init, signal.SIGKILL)
             with contextlib.suppress(OSError):
                 self._socket.shutdown(socket.SHUT_RDWR)
 

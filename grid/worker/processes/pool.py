@@ -12,7 +12,7 @@ import os
 import random
 import shutil
 import socket
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator, Callable, Mapping
 from typing import Final
 
 import msgspec
@@ -20,8 +20,9 @@ import trio
 
 from dht.faults import Overseer, contained
 from grid.api import wire
-from grid.worker.processes import resources
+from grid.worker.processes import bytecode, resources
 from grid.worker.processes.channel import ChildGone, shared_cell
+from grid.worker.processes.enclosure import Enclosure
 from grid.worker.processes.environment import Environment
 from grid.worker.processes.fork_server import CHANNEL_BUFFER_BYTES, ForkServer, WorkerStartError
 from grid.worker.processes.process import Child
@@ -47,8 +48,11 @@ class WorkerPool:
 
     def __init__(self, *, spare_zygotes: int = 1) -> None:
         """`spare_zygotes`: how many fork servers of the bare environment are kept warm."""
+        self.enclose_spare: Callable[[], Enclosure | None] = lambda: None
+        """A sandbox's mounts are fixed when it starts, so a spare has the folder of a future workspace."""
         self._spares_wanted = spare_zygotes
         self._spares: list[ForkServer] = []
+        self._compiled = False
         self._spare_taken = trio.Event()
         self._job_ended = trio.Event()
         self._jobs: set[JobProcesses] = set()
@@ -74,18 +78,23 @@ class WorkerPool:
         environment: Environment | None = None,
         memory_bytes_max: int | None = None,
         direct: socket.socket | None = None,
+        enclosure: Enclosure | None = None,
+        spare: ForkServer | None = None,
     ) -> JobProcesses:
         """Return a place for one job's processes, with its fork server started. Raises
         WorkerStartError.
 
         `setup` is what its workers get. No `environment`: the bare standard library.
         `memory_bytes_max`: a worker's. `direct`: the workers' end of a datagram socket to a driver
-        that is not one of these processes; it is theirs from now on.
+        that is not one of these processes; it is theirs from now on. `enclosure`: their sandbox.
+        `spare`: from `take_server`, in that sandbox.
         """
         if self._nursery is None:
             raise WorkerStartError("the pool does not run")
         ends = (direct,) if direct is not None else socket.socketpair(socket.AF_UNIX, socket.SOCK_DGRAM)
-        job = JobProcesses(self, setup, environment or Environment.bare(), memory_bytes_max or 0, ends)
+        environment = environment or Environment.bare()
+        spare = self.take_server(environment) if enclosure is None else spare
+        job = JobProcesses(self, setup, environment, memory_bytes_max or 0, ends, enclosure, spare)
         self._jobs.add(job)
         try:
             await self._nursery.start(job.run)
@@ -110,10 +119,13 @@ class WorkerPool:
                 return server
         return None
 
-    def start_server(self, environment: Environment) -> ForkServer:
+    def start_server(self, environment: Environment, enclosure: Enclosure | None = None) -> ForkServer:
         """Start a fork server, which runs in the pool's nursery. Raises WorkerStartError."""
-        server = ForkServer.start(environment)
+        server = ForkServer.start(environment, enclosure)
         self._parts.start_soon(server.run)
+        if enclosure is not None and not self._compiled:
+            self._compiled = True
+            self._parts.start_soon(bytecode.compile_missing)
         return server
 
     def forget(self, job: JobProcesses) -> None:
@@ -133,7 +145,7 @@ class WorkerPool:
                 await self._spare_taken.wait()
                 continue
             try:
-                server = self.start_server(Environment.bare())
+                server = self.start_server(Environment.bare(), self.enclose_spare())
                 self._spares.append(server)  # a job may take it before it is ready: then they wait together
                 await server.wait_ready()
             except WorkerStartError:  # each job will be told; perhaps it is a passing lack of memory
@@ -174,7 +186,12 @@ class JobProcesses:
         environment: Environment,
         memory_bytes_max: int,
         direct: tuple[socket.socket, ...],
+        enclosure: Enclosure | None,
+        spare: ForkServer | None,
     ) -> None:
+        self.sandboxed = enclosure is not None
+        self._enclosure = enclosure
+        self._spare = spare
         self.environment = environment
         self.children: list[Child] = []
         """Those that live."""
@@ -234,12 +251,12 @@ class JobProcesses:
                 return self._server
             if self._closing.is_set():
                 raise WorkerStartError("the job's processes are closed")
-            self._server = self._pool.take_server(self.environment)
+            self._server, self._spare = self._spare, None
             if self._server is not None:
                 with contextlib.suppress(WorkerStartError):  # a spare that died unseen: start another
                     await self._server.wait_ready()
                     return self._server
-            self._server = self._pool.start_server(self.environment)
+            self._server = self._pool.start_server(self.environment, self._enclosure)
             await self._server.wait_ready()
             return self._server
 
@@ -265,7 +282,7 @@ class JobProcesses:
             pipes.clear()
             self._nursery.start_soon(child.write)
         try:
-            await self._greet(child, msgspec.structs.replace(setup, role=role))
+            await self._greet(child, msgspec.structs.replace(setup, role=role, walls=server.walls))
         except BaseException:
             child.kill("start")
             child.close()

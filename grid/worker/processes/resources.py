@@ -34,6 +34,24 @@ def tree(pid: int) -> Iterator[int]:
                 continue
 
 
+def children(pid: int) -> list[int]:
+    """Return the children of a process's first thread, oldest first."""
+    try:
+        with open(f"/proc/{pid}/task/{pid}/children", "rb") as file:
+            return [int(word) for word in file.read().split()]
+    except OSError:
+        return []
+
+
+def inner_pid(pid: int) -> int:
+    """Return the number that a process has in its own namespace; 0 if it is gone."""
+    try:
+        with open(f"/proc/{pid}/status", "rb") as file:
+            return next((int(line.split()[-1]) for line in file if line.startswith(b"NSpid:")), 0)
+    except OSError:
+        return 0
+
+
 def own_bytes(pid: int) -> int:
     """Return what one process took itself: its memory in bytes without mapped files."""
     total_kib = 0

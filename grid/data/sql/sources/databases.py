@@ -12,6 +12,8 @@ from collections.abc import Iterator
 from typing import Any, NamedTuple, Protocol
 
 import grid
+from grid.api.current import current
+from grid.api.folders.walls import how_to_share
 from grid.data.sql import formats, local
 from grid.data.sql.errors import SqlError
 from grid.data.sql.table import Table
@@ -78,6 +80,10 @@ def _cursor(database: Database) -> Iterator[Any]:
         said = " ".join(str(error).partition("Query was")[0].rpartition("] ")[2].split())
         said = re.sub(r"password=[^&\s]*", "…", said)  # libpq repeats a URL that it can't parse
         how = ". Type: grid secret NAME, and end the URL with ?secret=NAME" * ("password" in said)
+        if (walls := current().setup.walls) is not None and (socket := re.search(r'on socket "(/.*?)/\.s\..*No such', said)):
+            how = f". The sandbox hides that: write localhost, or type {how_to_share(socket[1])}"
+        elif walls is not None and not walls.network and "://" in str(database):
+            how = ". The sandbox has no network: use grid submit --network, or grid.connect(network=True)"
         raise SqlError(f"can't read {database}: {said.rstrip('.')}{how}") from None
 
 

@@ -53,8 +53,9 @@ class Views:
     """The views that this machine sees. Methods raise OSError, and NoPeer if its peer is stopped."""
 
     def __init__(self, home: str = "") -> None:
+        """home: of the peer that runs this process, if one does."""
         path = home_folder(home)
-        self.folder: Path | None = None if (path / "membership").exists() else path / "views"
+        self.folder: Path | None = None if home or (path / "membership").exists() else path / "views"
         """None on a grid."""
 
     def names(self) -> list[str]:

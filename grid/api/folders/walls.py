@@ -1,0 +1,135 @@
+"""What a script is told when it meets the sandbox's walls. Nothing here enforces them.
+
+Rules:
+- an error gets a note that says what to type;
+- a folder that is hidden never passes for an empty one;
+- only the job's own code is told. What libraries look for by themselves isn't missed.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import re
+import shlex
+import sys
+from collections.abc import Callable
+from typing import Any, Final
+
+from grid.api import wire
+from grid.api.errors import GridError
+
+_OFFLINE: Final = (
+    r"(?i)network is unreachable|name resolution|name or service not known|connection refused|connect call failed"
+    r"|(resolve|translate) host|dns error|broker transport failure"
+)
+"""In the messages of Python and of libraries."""
+_SEARCHING: Final = "glob", "walk", "select"
+"""In the names of the functions that take a folder that they can't list for an empty one."""
+_ASKING: Final = "exists", "isdir", "isfile", "is_dir", "is_file"
+_ON_BEHALF: Final = "os", "genericpath", "glob", "pathlib"
+
+
+def hides(path: str, walls: wire.Walls) -> bool:
+    """Return whether the machine may have something else at this path than the job sees."""
+    path = os.path.abspath(path)
+    while path != "/" and not os.access(path, os.F_OK):
+        path = os.path.dirname(path)
+    path = os.path.realpath(path)
+    return path in walls.facades or path in walls.private
+
+
+def how_to_share(folder: str, mode: str = "") -> str:
+    """Return what to type so that jobs see a folder. mode: "" or ":rw"."""
+    share = shlex.quote(folder + mode)
+    return f"grid join --share {share} (without a grid: GRID_SHARE={share} grid submit ...)"
+
+
+def not_shown(path: str, setup: wire.Setup) -> str:
+    """Return a line about a path that is hidden."""
+    is_file = "." in os.path.basename(path)[1:] and os.path.dirname(path) != "/"
+    how = how_to_share(os.path.dirname(path) if is_file else path)
+    return f"the sandbox on {setup.name} hides {path}: if that machine has it, start its peer with {how}"
+
+
+def note(error: BaseException, setup: wire.Setup, session: bool) -> str:
+    """Return what to do about an error if the sandbox may have caused it, else "". session: of `grid.connect`."""
+    if setup.walls is None or isinstance(error, SystemExit):
+        return ""
+    try:
+        text = f"{error} {getattr(error, 'stderr', '')}"
+        name = getattr(error, "filename2", None) or getattr(error, "filename", None)
+    except Exception:  # a class of the script's
+        return ""
+    if not setup.walls.network and re.search(_OFFLINE, text):
+        how = "grid.connect(network=True)" if session else "grid submit --network"
+        return f"the sandbox has no network: ask for it with {how}, on machines that allow it (grid join --allow-network)"
+    if name is None and re.search(r"(?i)no such|not found|no files|not exist|non-existent|read-only|open", text):
+        name = next(iter(re.findall(r"""(?:^|[\s'"])(/[^\s'":,*]+)""", text)), None)
+    path = os.fsdecode(name) if isinstance(name, str | bytes | os.PathLike) else ""
+    if os.strerror(errno.EROFS) in text:
+        how = "write to a relative path, which comes home"
+        if not os.path.isabs(path) or path.startswith(os.path.dirname(setup.spool)):
+            return f"the sandbox keeps inputs and the machine's files read-only: {how}, under a new name"
+        folder = os.path.dirname(path).rstrip("/") or path
+        return f"the sandbox on {setup.name} is read-only there: {how}, or start its peer with {how_to_share(folder, ':rw')}"
+    return not_shown(path, setup) if os.path.isabs(path) and "\0" not in path and hides(path, setup.walls) else ""
+
+
+class Lookups:
+    """Wraps the functions of `os` that look at paths. `tell` gets a warning for the user."""
+
+    def __init__(self, setup: wire.Setup, walls: wire.Walls, tell: Callable[[str], None]) -> None:
+        self._setup = setup
+        self._walls = walls
+        self._tell = tell
+
+    def looking(self, real: Callable[..., Any]) -> Callable[..., Any]:
+        """Wrap `os.stat`."""
+
+        def stat(path: Any, *arguments: Any, **options: Any) -> Any:
+            try:
+                return real(path, *arguments, **options)
+            except FileNotFoundError:
+                self._check(path)
+                raise
+
+        return stat
+
+    def listing(self, real: Callable[..., Any]) -> Callable[..., Any]:
+        """Wrap `os.listdir` or `os.scandir`."""
+
+        def listing(path: Any = ".") -> Any:
+            self._check(path)
+            return real(path)
+
+        return listing
+
+    def _check(self, name: Any) -> None:
+        if not isinstance(name, str | bytes | os.PathLike) or (through := self._asked_through()) is None:
+            return
+        path = os.path.normpath(os.fsdecode(name))
+        if not os.path.isabs(path) or not hides(path, self._walls):
+            return
+        if path in self._walls.private:  # the job may be looking for files of its own
+            self._tell(not_shown(path, self._setup))
+        elif os.access(path, os.F_OK) or any(word in function for function in through for word in _SEARCHING):
+            raise GridError(not_shown(path, self._setup)) from None
+        elif through and through[-1] in _ASKING:
+            self._tell(not_shown(path, self._setup))
+
+    def _asked_through(self) -> list[str] | None:
+        """Return the standard library's functions through which the job's own code asks; None if it doesn't."""
+        frame: Any = sys._getframe(2)
+        through = []
+        while frame is not None:
+            module, function = str(frame.f_globals.get("__name__")), frame.f_code.co_name
+            if module.partition(".")[0] in _ON_BEHALF:
+                through.append(function)
+            elif not (module.startswith("grid.api.folders.") and function in ("stat", "listing", "globbing")):
+                folders = self._setup.code + "/", os.path.dirname(self._setup.script) + "/"
+                file = str(frame.f_globals.get("__file__"))
+                is_own = file.startswith(folders) and "site-packages" not in file and not module.startswith("grid.")
+                return through if is_own or module in ("__main__", "grid.worker.child.tasks") else None
+            frame = frame.f_back
+        return None

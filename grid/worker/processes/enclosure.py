@@ -1,0 +1,64 @@
+"""What one job's sandbox holds: its workspace, its Python and packages, and our own code."""
+
+from __future__ import annotations
+
+import functools
+import importlib.util
+import os
+from collections.abc import Sequence
+from contextlib import AbstractContextManager
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+from grid.worker.processes.environment import Environment
+from grid.worker.sandbox import visible
+from grid.worker.sandbox.sandbox import Command, Sandbox
+
+WRITABLE: Final = "spool", "work"
+"""Folders of a workspace. The peer trusts nothing in them, nor in `private`."""
+
+
+@functools.cache
+def libraries() -> dict[str, Path]:
+    """Return the folders of our own package, and of the libraries that a job's processes fall back on."""
+    found = {"grid": Path(__file__).parents[2]}
+    for name in ("cloudpickle", "msgspec", "fsspec"):
+        spec = importlib.util.find_spec(name)
+        assert spec is not None
+        assert spec.origin is not None
+        found[name] = Path(spec.origin).parent
+    return found
+
+
+@dataclass(frozen=True)
+class Enclosure:
+    """folder: the workspace's. readable: what else the job may see."""
+
+    sandbox: Sandbox
+    folder: Path
+    network: bool = False
+    readable: tuple[str, ...] = ()
+
+    def command(self, argv: Sequence[str], environment: Environment) -> AbstractContextManager[Command]:
+        """See `Sandbox.command`."""
+        writable = [self.folder / name for name in WRITABLE]
+        for folder in writable:
+            folder.mkdir(parents=True, exist_ok=True)
+        if environment.path:  # of this user's own process
+            programs = [environment.python]
+            imported = [*environment.path, *visible.editable(environment.sites)]
+        else:  # the job's packages have filled it, so no link in it is followed but the interpreter's
+            python = environment.python
+            programs = [os.path.join(os.path.dirname(python), os.readlink(python)) if environment.prefix else python]
+            imported = [environment.prefix] if environment.prefix else []
+        readable = [path for path in (*imported, *self.readable) if not visible.is_personal(path)]
+        return self.sandbox.command(
+            argv,
+            self.folder,
+            readable=readable,
+            protected=libraries().values(),
+            writable=writable,
+            programs=programs,
+            network=self.network,
+        )

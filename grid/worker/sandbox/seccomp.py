@@ -1,0 +1,117 @@
+"""The seccomp filter: system calls that fail in the sandbox, as a classic BPF program.
+
+Namespaces do the isolating. This closes what they leave shared (keyrings, vsock, the terminal), what
+would hide a job's use of memory or disk, and parts of the kernel where most exploits begin. A refused
+call returns an error, so that libraries fall back. A call of a foreign ABI ends its process.
+"""
+
+from __future__ import annotations
+
+import errno
+import functools
+import struct
+from collections.abc import Iterator
+from typing import Final, NamedTuple
+
+ARCHITECTURES: Final = {"x86_64": 0xC000003E, "aarch64": 0xC00000B7}
+"""AUDIT_ARCH_*, in the order of the numbers below."""
+NUMBER_MAX: Final = 466
+"""The last call of Linux 6.13. Later ones, and those of x32, don't exist in the sandbox."""
+
+# fmt: off
+FORBIDDEN: Final = {
+    "ptrace": (101, 117), "process_vm_readv": (310, 270), "process_vm_writev": (311, 271), "pidfd_getfd": (438, 438),
+    "mount": (165, 40), "umount2": (166, 39), "pivot_root": (155, 41), "chroot": (161, 51), "open_tree": (428, 428),
+    "move_mount": (429, 429), "fsopen": (430, 430), "fsconfig": (431, 431), "fsmount": (432, 432), "fspick": (433, 433),
+    "mount_setattr": (442, 442), "unshare": (272, 97), "setns": (308, 268), "open_by_handle_at": (304, 265),
+    "add_key": (248, 217), "request_key": (249, 218), "keyctl": (250, 219), "bpf": (321, 280), "syslog": (103, 116),
+    "perf_event_open": (298, 241), "userfaultfd": (323, 282), "fanotify_init": (300, 262), "quotactl": (179, 60),
+    "quotactl_fd": (443, 443), "modify_ldt": (154, None), "uselib": (134, None),
+}
+ABSENT: Final = {
+    "clone3": (435, 435), "openat2": (437, 437), "io_uring_setup": (425, 425),  # a filter can't read their arguments
+    "shmget": (29, 194), "semget": (64, 190), "msgget": (68, 186), "memfd_secret": (447, 447),  # memory that nobody counts
+}
+NUMBERS: Final[dict[str, tuple[int, int | None]]] = {
+    **FORBIDDEN, **ABSENT,
+    "clone": (56, 220), "ioctl": (16, 29), "socket": (41, 198), "socketpair": (53, 199), "prctl": (157, 167),
+    "fallocate": (285, 47), "chmod": (90, None), "fchmod": (91, 52), "fchmodat": (268, 53), "fchmodat2": (452, 452),
+    "open": (2, None), "openat": (257, 56), "creat": (85, None), "mknod": (133, None), "mknodat": (259, 33), "fcntl": (72, 25),
+}
+# fmt: on
+
+_LOAD, _EQUAL, _ABOVE, _ANY_BIT, _RETURN = 0x20, 0x15, 0x25, 0x45, 0x06
+_KILL, _ERRNO, _ALLOW = 0x80000000, 0x00050000, 0x7FFF0000
+_NUMBER_AT, _ARCHITECTURE_AT, _ARGUMENTS_AT = 0, 4, 16  # in struct seccomp_data
+
+_NEW_NAMESPACES: Final = 0x7E020000
+_TERMINAL_INPUT: Final = 0x5412, 0x541C  # TIOCSTI, TIOCLINUX
+_PREALLOCATE: Final = 0x40305828, 0x4030582A, 0x40305839  # FS_IOC_RESVSP, RESVSP64, ZERO_RANGE
+_UNIX, _INET, _INET6, _NETLINK = 1, 2, 10, 16
+_PROTOCOLS: Final = 0, 1, 6, 17, 58  # the default, ICMP, TCP, UDP, ICMPv6
+_SET_DUMPABLE: Final = 4
+_SET_LEASE: Final = 1024
+_CREATES: Final = 0o20000100  # O_CREAT, O_TMPFILE
+_SETUID: Final = 0o4000
+
+
+class _If(NamedTuple):
+    """A condition on the lower half of an argument, which is all that the kernel reads of these."""
+
+    argument: int
+    test: int
+    value: int
+    holds: bool = True
+
+
+def _none_of(argument: int, *values: int) -> list[_If]:
+    return [_If(argument, _EQUAL, value, holds=False) for value in values]
+
+
+def _rules() -> Iterator[tuple[str, int, list[_If]]]:
+    """Yield a call, its error, and the conditions that must all hold for that."""
+    # A setuid program in a shared folder would give the peer's rights to whoever runs it.
+    for name, flags in (("openat", 2), ("open", 1)):
+        yield name, errno.EPERM, [_If(flags, _ANY_BIT, _CREATES), _If(flags + 1, _ANY_BIT, _SETUID)]
+    for name in ("chmod", "fchmod", "creat", "mknod"):
+        yield name, errno.EPERM, [_If(1, _ANY_BIT, _SETUID)]
+    for name in ("fchmodat", "fchmodat2", "mknodat"):
+        yield name, errno.EPERM, [_If(2, _ANY_BIT, _SETUID)]
+    for request in (*_TERMINAL_INPUT, *_PREALLOCATE):
+        yield "ioctl", errno.EPERM, [_If(1, _EQUAL, request)]
+    yield "fcntl", errno.EINVAL, [_If(1, _EQUAL, _SET_LEASE)]  # it makes the peer wait when it opens that file
+    yield "fallocate", errno.EOPNOTSUPP, []  # it fills a disk between two looks at it
+    yield "clone", errno.EPERM, [_If(0, _ANY_BIT, _NEW_NAMESPACES)]
+    yield "prctl", errno.EPERM, [_If(0, _EQUAL, _SET_DUMPABLE), _If(1, _EQUAL, 0)]  # it hides a process's open files
+    yield "socket", errno.EAFNOSUPPORT, _none_of(0, _UNIX, _INET, _INET6, _NETLINK)
+    yield "socket", errno.EPROTONOSUPPORT, _none_of(2, *_PROTOCOLS)
+    yield "socket", errno.EPROTONOSUPPORT, [_If(0, _EQUAL, _NETLINK), *_none_of(2, 0)]
+    yield "socketpair", errno.EAFNOSUPPORT, _none_of(0, _UNIX)
+    yield from ((name, errno.EPERM, []) for name in FORBIDDEN)
+    yield from ((name, errno.ENOSYS, []) for name in ABSENT)
+
+
+@functools.cache
+def program(machine: str) -> bytes:
+    """Return the filter for one of ARCHITECTURES."""
+    code = [
+        (_LOAD, 0, 0, _ARCHITECTURE_AT),
+        (_EQUAL, 1, 0, ARCHITECTURES[machine]),
+        (_RETURN, 0, 0, _KILL),
+        (_LOAD, 0, 0, _NUMBER_AT),
+        (_ABOVE, 0, 1, NUMBER_MAX),
+        (_RETURN, 0, 0, _ERRNO | errno.ENOSYS),
+    ]
+    for name, error, conditions in _rules():
+        number = NUMBERS[name][list(ARCHITECTURES).index(machine)]
+        if number is None:
+            continue
+        rule = [(_RETURN, 0, 0, _ERRNO | error)]
+        for argument, test, value, holds in conditions:  # built backwards: each may skip all that follows it
+            skips = (0, len(rule)) if holds else (len(rule), 0)
+            rule = [(_LOAD, 0, 0, _ARGUMENTS_AT + 8 * argument), (test, *skips, value), *rule]
+        if conditions:
+            rule.append((_LOAD, 0, 0, _NUMBER_AT))
+        code += [(_EQUAL, 0, len(rule), number), *rule]
+    code.append((_RETURN, 0, 0, _ALLOW))
+    return b"".join(struct.pack("<HBBI", *instruction) for instruction in code)

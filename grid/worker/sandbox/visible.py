@@ -1,0 +1,126 @@
+"""What of this machine a job needs to see: installed software, and the settings that it can't run without.
+
+All of it is listed, since a job has the peer's user id, which may be root's: permissions protect nothing.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import fnmatch
+import glob
+import grp
+import json
+import os
+import pwd
+import urllib.parse
+from collections.abc import Iterable, Iterator
+from typing import Final
+
+from grid.worker.sandbox.mounts import is_within
+
+# fmt: off
+SYSTEM: Final = (
+    "/usr", "/bin", "/sbin", "/lib", "/lib32", "/lib64", "/nix/store", "/gnu/store", "/var/cache/fontconfig", "/var/lib/texmf",
+    "/var/lib/ghostscript", "/sys/devices/system/cpu", "/sys/devices/system/node", "/sys/kernel/mm/transparent_hugepage",
+)
+SETTINGS: Final = (
+    "alternatives", "ld.so.cache", "ld-musl-*", "localtime", "timezone", "locale.alias", "os-release", "machine-id", "hosts",
+    "nsswitch.conf", "services", "protocols", "mime.types", "fonts", "java*", "R", "texmf", "ImageMagick*", "matplotlibrc",
+    "ghostscript", "libreoffice", "octave*", "openmpi", "OpenCL", "crypto-policies",
+)
+"""In /etc."""
+CERTIFICATES: Final = (
+    "/etc/ssl/certs", "/etc/ssl/cert.pem", "/etc/ssl/ca-bundle.pem", "/etc/ssl/openssl.cnf", "/etc/pki/tls/certs",
+    "/etc/pki/tls/cert.pem", "/etc/pki/tls/openssl.cnf", "/etc/pki/ca-trust", "/etc/ca-certificates/extracted",
+    "/var/lib/ca-certificates",
+)
+# fmt: on
+NETWORK: Final = "/etc/resolv.conf", "/etc/host.conf", "/etc/gai.conf"
+HIDDEN: Final = ("/usr/local/etc",)
+DEVICES: Final = "/dev/null", "/dev/zero", "/dev/full", "/dev/random", "/dev/urandom", "/dev/tty"
+"""Those of bubblewrap's --dev."""
+GPU_DEVICES: Final = "/dev/nvidia*", "/dev/dri/renderD*", "/dev/kfd", "/dev/dxg"
+GPU_FILES: Final = "/sys/bus", "/sys/class", "/sys/dev", "/sys/devices", "/sys/module", "/opt/rocm*", "/opt/cuda*", "/opt/amdgpu"
+TEMPORARY: Final = "/tmp", "/var/tmp"
+INSTALLED: Final = "lib", "lib64", "libexec", "include", "share", "ssl/cacert.pem", "ssl/cert.pem", "pyvenv.cfg"
+"""Beside a folder named bin. Credentials lie there, too, as in ~/.cargo."""
+PREFIXES_MAX: Final = 32
+"""That links on PATH lead to; each adds a few milliseconds to the start of a sandbox."""
+
+
+def system() -> list[str]:
+    """Return the paths of the operating system; not all exist."""
+    names = os.listdir("/etc")
+    return [*SYSTEM, *CERTIFICATES, *(f"/etc/{name}" for pattern in SETTINGS for name in fnmatch.filter(names, pattern))]
+
+
+def matching(patterns: Iterable[str]) -> list[str]:
+    """Return the paths that any of the patterns match."""
+    return sorted(path for pattern in patterns for path in glob.glob(pattern))
+
+
+def is_personal(folder: str) -> bool:
+    """Return whether a folder holds all kinds of things, as a home does, so that only `--share` may show it."""
+    real = os.path.realpath(folder)
+    kept = "~", "~/.local/share", "~/.config", "/etc", "/run", *TEMPORARY
+    return any(is_within(os.path.realpath(os.path.expanduser(each)), real) for each in kept)
+
+
+def program(path: str) -> Iterator[str]:
+    """Yield what a program needs, such as the Python of a virtual environment."""
+    yield path
+    for each in (path, os.path.realpath(path)):
+        yield from _installation(os.path.dirname(each))
+
+
+def is_shims(folder: str) -> bool:
+    """Return whether a folder on PATH is of pyenv or the like, whose programs would need all of their manager."""
+    return os.path.basename(folder) == "shims"
+
+
+def on_path() -> Iterator[str]:
+    """Yield what the programs on this process's PATH need."""
+    folders = [os.path.normpath(folder) for folder in os.get_exec_path() if os.path.isabs(folder)]
+    folders = [folder for folder in dict.fromkeys(folders) if not is_shims(folder)]
+    linked: dict[str, None] = {}
+    for folder in folders:
+        if os.path.dirname(folder) not in ("/", "/usr"):
+            with contextlib.suppress(OSError), os.scandir(folder) as entries:
+                targets = (os.path.join(folder, os.readlink(entry)) for entry in entries if entry.is_symlink())
+                linked.update((os.path.dirname(os.path.normpath(target)), None) for target in targets)
+    installed = [each for each in linked if each not in folders and (each.endswith("/bin") or each.startswith("/opt/"))]
+    for folder in (*folders, *installed[:PREFIXES_MAX]):
+        yield from _installation(folder)
+
+
+def _installation(folder: str) -> Iterator[str]:
+    if not os.path.isdir(folder) or is_personal(folder):
+        return
+    yield folder
+    prefix, name = os.path.split(folder)
+    if name == "bin" and is_personal(prefix):
+        yield os.path.join(prefix, "lib")
+    elif name == "bin":
+        yield from (os.path.join(prefix, part) for part in INSTALLED)
+
+
+def editable(sites: Iterable[str]) -> Iterator[str]:
+    """Yield the folders of the projects that are installed in these site-packages with `pip install -e`."""
+    for record in matching(f"{glob.escape(site)}/*.dist-info/direct_url.json" for site in sites):
+        with contextlib.suppress(OSError, ValueError, LookupError), open(record, "rb") as file:
+            origin = json.load(file)
+            if origin["dir_info"]["editable"]:
+                yield urllib.parse.unquote(urllib.parse.urlsplit(origin["url"]).path)
+
+
+def accounts() -> dict[str, str]:
+    """Return /etc/passwd and /etc/group with this user alone, whom the real ones lack where there is LDAP."""
+    uid, gid = os.geteuid(), os.getegid()
+    user = group = "grid"
+    with contextlib.suppress(KeyError):
+        user = pwd.getpwuid(uid).pw_name
+        group = grp.getgrgid(gid).gr_name
+    return {
+        "passwd": f"{user}:x:{uid}:{gid}::{os.path.expanduser('~')}:/bin/sh\nnobody:x:65534:65534::/:/bin/false\n",
+        "group": f"{group}:x:{gid}:\nnogroup:x:65534:\n",
+    }

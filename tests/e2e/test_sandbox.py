@@ -1,0 +1,115 @@
+"""Honest scripts in the sandbox: what works as it does outside, and what they are told at its walls."""
+
+from __future__ import annotations
+
+import os
+import pwd
+import ssl
+import sys
+from pathlib import Path
+
+import pytest
+
+from grid.worker.sandbox.probe import probe
+from tests.e2e.grids import Command, Grid, Peer, runs
+
+pytestmark = pytest.mark.real
+
+
+@pytest.fixture(autouse=True)
+def _sandbox() -> None:
+    if probe().why:
+        pytest.skip(f"no sandbox here: {probe().why}")
+
+
+@pytest.mark.long
+def test_task_finds_what_programs_need(one: Peer) -> None:
+    script = """
+import multiprocessing, os, pathlib, pwd, socket, ssl, subprocess, tempfile
+import grid
+
+def task():
+    with multiprocessing.Manager() as manager, multiprocessing.Pool(1) as pool:
+        assert pool.map(abs, manager.list([-1])) == [1]
+    with socket.create_server(("localhost", 0)) as server:
+        socket.create_connection(server.getsockname()).close()
+    (pathlib.Path.home() / ".cache" / "tool").mkdir(parents=True)
+    tempfile.mkstemp()
+    os.openpty()
+    subprocess.run("echo | awk 1 >/dev/null", shell=True, check=True)
+    return pwd.getpwuid(os.getuid()).pw_name
+
+print(grid.submit(task).result(), ssl.get_default_verify_paths().capath is None)
+"""
+    done = one.job(script)
+    runs(done, f"{pwd.getpwuid(os.getuid()).pw_name} {not os.path.isdir(ssl.get_default_verify_paths().openssl_capath)}\n")
+    assert "sandbox" not in done.err
+
+
+WALLS = {
+    "open('/lab/data/a.csv')": "--share /lab/data ",
+    "glob.glob('/lab/data/*.csv')": "--share /lab/data ",
+    "list(Path('/lab/data').rglob('*'))": "--share /lab/data ",
+    "list(os.walk(Path.home() / 'photos'))": "/photos ",
+    "os.listdir('/etc')": "--share /etc ",
+    "open('/usr/result.txt', 'w')": "--share /usr:rw ",
+    "subprocess.run(['cat', '/lab/a.csv'], capture_output=True, check=True)": "--share /lab ",
+    "socket.create_connection(('127.0.0.1', 9))": "grid submit --network",
+}
+
+
+def test_script_is_told_what_to_type_at_each_wall(one: Peer) -> None:
+    script = "import glob, os, socket, subprocess\nfrom pathlib import Path\nimport grid\n"
+    for code in WALLS:
+        script += f"error = grid.submit(lambda: {code}).exception(); print(error, *getattr(error, '__notes__', ()))\n"
+    script += """
+grid.submit(lambda: os.path.exists("/lab/settings.json") or os.system("echo > ~/result.txt")).result()
+open("/var/tmp/result.txt", "w").close()
+"""
+    done = one.job(script)
+    assert done.status == 0, done.err
+    for line, advice in zip(done.out.splitlines(), WALLS.values(), strict=True):
+        assert advice in line
+    for warning in ("hides /lab/settings.json", f"wrote to {Path.home().resolve()} is in its sandbox", "wrote to /var/tmp is"):
+        assert done.err.count(warning) == 1, done.err
+
+
+def test_job_sees_only_its_own_blobs_and_changes_none(one: Peer) -> None:
+    script = """
+import os, subprocess, sys
+import grid
+
+made = grid.scratch("a.txt")
+made.write_text("stored")
+path = os.fspath(grid.store(made))
+print(os.path.basename(os.path.realpath(path)))
+for line in (f"chmod +w {path}", f"ln {path} mine", f"ln {path} {made}2", f"ls {sys.argv[1]}/blobs"):
+    assert subprocess.run(line, shell=True, capture_output=True).returncode, line
+"""
+    runs(one.job(script, arguments=[str(one.home)]), "a.txt\n")
+
+
+@pytest.mark.long
+def test_shares_are_remembered_until_they_are_ended(grid: Grid, tmp_path: Path) -> None:
+    grid.wrapper = ["env", "GRID_SHARE="]
+    peer, data = grid.home(), tmp_path / "data"
+    assert "there is no" in peer("join", "--share", str(data)).error
+    data.mkdir()
+    (data / "a").touch()
+    script = f"import os; print(os.listdir('{data}'), os.access('{data}', os.W_OK))"
+    peer.start("--share", "../data").stop()
+    runs(peer.start().job(script), "['a'] False\n")
+    peer.stop()
+    done = peer.start("--share", "").job(script)
+    assert done.status == 1
+    assert f"grid join --share {data}" in done.err
+
+
+@pytest.mark.long
+def test_session_in_the_home_shows_its_modules_and_no_more(grid: Grid) -> None:
+    peer = grid.home()
+    peer.wrapper = ["env", "GRID_SHARE=", f"HOME={peer.folder}"]
+    peer.start().script("import os\ndef sees(path): return os.access(path, os.F_OK)", "helper.py")
+    key = peer.folder / peer.script("", ".key")
+    script = peer.script(f"import grid, helper; grid.connect(); print(grid.submit(helper.sees, '{key}').result())")
+    runs(Command([sys.executable, script], peer.environment(), peer.folder).finish(), "False\n")

@@ -1,0 +1,177 @@
+"""The sandbox by itself, around small programs: with each bubblewrap that this machine has."""
+
+from __future__ import annotations
+
+import errno
+import os
+import re
+import socket
+import struct
+import subprocess
+import sys
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from grid.worker.sandbox import launcher, probe, seccomp, visible
+from grid.worker.sandbox.sandbox import Sandbox
+
+PYTHON = os.path.realpath(sys.executable)
+TRY = """
+import errno, os
+def tried(call, *arguments):
+    try:
+        call(*arguments)
+        print("ok")
+    except OSError as error:
+        print(errno.errorcode[error.errno])
+"""
+
+
+@pytest.fixture
+def bwrap() -> str:
+    if probe.probe().why:
+        pytest.skip(f"no sandbox here: {probe.probe().why}")
+    return probe.probe().bwrap
+
+
+def inside(sandbox: Sandbox, folder: Path, code: str, **options: Any) -> list[str]:
+    """Return the words that the code prints."""
+    with sandbox.command([PYTHON, "-S", "-c", TRY + code], folder, programs=[PYTHON], **options) as command:
+        done = subprocess.run(
+            command.argv, pass_fds=command.fds, env={}, stdin=subprocess.DEVNULL, capture_output=True, text=True
+        )
+    assert done.returncode == 0, done.stderr
+    return done.stdout.split()
+
+
+@pytest.mark.usefixtures("bwrap")
+@pytest.mark.parametrize("which", [0, -1], ids=["system", "packaged"])
+def test_not_even_root_changes_the_machine(which: int, tmp_path: Path) -> None:
+    """Each attempt would change nothing if it succeeded."""
+    code = """
+for path in ("/dev/null", 0, "/proc/version", "/usr", "/", "/dev"):
+    tried(os.chmod, path, os.stat(path).st_mode & 0o777)
+tried(os.open, "/proc/sys/kernel/core_pattern", os.O_WRONLY)
+for path in ("/etc/shadow", "/etc/ssh", "/etc/ssl/private", "/etc/pip.conf", "/run/dbus", "/proc/1/exe"):
+    tried(os.lstat, path)
+tried(os.open, "/tmp/setuid", os.O_CREAT, 0o4755)
+print(*{line.split()[1] for line in open("/proc/self/status") if line.startswith(("CapEff", "CapPrm"))})
+"""
+    found = inside(Sandbox(probe.candidates()[which]), tmp_path, code)
+    assert "ok" not in found[:7]
+    assert found[7:] == [*["ENOENT"] * 6, "EPERM", "0" * 16]
+
+
+def test_home_stays_hidden_below_a_shared_folder(bwrap: str, tmp_path: Path) -> None:
+    home = tmp_path / "lab" / "state" / "home"
+    home.mkdir(parents=True)
+    (home / "identity").touch()
+    (tmp_path / "lab" / "data").mkdir()
+    (tmp_path / "link").symlink_to("lab")
+    code = f"""
+os.chdir("{tmp_path}/link")
+tried(open, "state/home/identity")
+tried(os.rename, "state", "moved")
+tried(open, "data/new", "w")
+tried(open, "../new", "w")
+tried(open, "new", "w")
+"""
+    sandbox = Sandbox(bwrap, hidden=[home], shares=[f"{tmp_path}/link:rw", f"{tmp_path}/lab/data"])
+    assert inside(sandbox, home / "workspace", code) == ["ENOENT", "EBUSY", "EROFS", "EROFS", "ok"]
+    assert (tmp_path / "lab" / "new").exists()
+
+
+def test_programs_in_a_home_come_without_its_credentials(bwrap: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    shown = [".cargo/bin/tool", ".local/share/tools/a/bin/a", ".local/share/tools/a/lib/a.so"]
+    hidden = [".cargo/credentials.toml", ".local/share/keyrings/login", ".ssh/id"]
+    home = tmp_path / "ada"
+    for name in (*shown, *hidden):
+        (home / name).parent.mkdir(parents=True, exist_ok=True)
+        (home / name).touch()
+    (home / ".local/bin").mkdir()
+    (home / ".local/bin/a").symlink_to(home / shown[1])
+    monkeypatch.setenv("HOME", str(home))
+    monkeypatch.setenv("PATH", f"{home}:{home}/.cargo/bin:{home}/.local/bin:.:/")
+    code = f"os.chdir('{home}'); print(*filter(os.path.exists, {shown + hidden}))"
+    assert inside(Sandbox(bwrap), tmp_path / "workspace", code) == shown
+
+
+@pytest.mark.parametrize("network", [False, True])
+def test_network_never_includes_abstract_sockets(bwrap: str, tmp_path: Path, network: bool) -> None:
+    if network and launcher.libc.syscall(launcher.LANDLOCK_CREATE_RULESET, None, 0, 1) < 6:
+        pytest.skip("this kernel's Landlock has no scopes")
+    with socket.create_server(("127.0.0.1", 0)) as server, socket.socket(socket.AF_UNIX) as abstract:
+        abstract.bind("")
+        abstract.listen()
+        code = f"""
+import _socket as socket
+tried(socket.socket().connect, ("localhost", {server.getsockname()[1]}))
+tried(socket.socket(socket.AF_UNIX).connect, {abstract.getsockname()!r})
+tried(socket.socket, 40)  # vsock leads to the hypervisor from any namespace
+"""
+        found = inside(Sandbox(bwrap), tmp_path, code, network=network)
+    assert found == [*(["ok", "EPERM"] if network else ["ECONNREFUSED"] * 2), "EAFNOSUPPORT"]
+
+
+@pytest.mark.parametrize("gpus", [False, True])
+def test_gpus_pass_only_where_they_are_offered(bwrap: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, gpus: bool) -> None:
+    if not os.path.exists("/dev/fuse"):
+        pytest.skip("no device here can stand in for a GPU")
+    monkeypatch.setattr(visible, "GPU_DEVICES", ("/dev/fus?",))
+    code = """
+tried(os.stat, "/dev/fuse")
+tried(os.open, "/proc/self/comm", os.O_WRONLY)
+print(os.access("/proc/sys/kernel/core_pattern", os.W_OK))
+"""
+    assert inside(Sandbox(bwrap, gpus=gpus), tmp_path, code) == [*(["ok", "ok"] if gpus else ["ENOENT", "EROFS"]), "False"]
+
+
+def test_probe_passes_over_a_broken_bubblewrap_or_says_why(bwrap: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    broken = tmp_path / "bwrap"
+    broken.write_text("#!/bin/sh\necho 'bwrap: no namespaces' >&2; exit 1")
+    broken.chmod(0o755)
+    monkeypatch.setattr(probe, "candidates", lambda: (str(broken), bwrap))
+    assert probe.probe() == (bwrap, "", "")
+    monkeypatch.setattr(probe, "candidates", lambda: (str(broken),))
+    assert probe.probe()[:2] == ("", "bwrap: no namespaces")
+
+
+def verdict(machine: str, architecture: int, number: int, *arguments: int) -> int:
+    """Run the filter as the kernel would."""
+    data = struct.pack("<II7Q", number, architecture, 0, *arguments, *[0] * (6 - len(arguments)))
+    code, at, value = list(struct.iter_unpack("<HBBI", seccomp.program(machine))), 0, 0
+    while True:
+        operation, yes, no, constant = code[at]
+        at += 1
+        if operation == 0x06:
+            return int(constant)
+        if operation == 0x20:
+            (value,) = struct.unpack_from("<I", data, constant)
+        else:
+            at += yes if {0x15: value == constant, 0x25: value > constant, 0x45: value & constant}[operation] else no
+
+
+@pytest.mark.parametrize(("machine", "foreign"), [("x86_64", 0x40000003), ("aarch64", 0x40000028)])
+def test_filter_has_no_way_around(machine: str, foreign: int) -> None:
+    own, column = seccomp.ARCHITECTURES[machine], list(seccomp.ARCHITECTURES).index(machine)
+
+    def error(name: str, *arguments: int) -> int:
+        return verdict(machine, own, seccomp.NUMBERS[name][column] or 0, *arguments) & 0xFFFF
+
+    assert verdict(machine, foreign, 1) == 0x80000000
+    assert verdict(machine, own, 0x40000000 + 272) & 0xFFFF == errno.ENOSYS  # x32
+    assert error("ioctl", 0, 1 << 32 | 0x5412) == error("clone", 0x10000011) == error("keyctl") == errno.EPERM
+    assert error("ioctl", 0, 0x5413) == error("clone", 0x3D0F00) == error("socket", 2, 1, 6) == 0
+    assert error("openat", 0, 0, os.O_RDONLY, 0o7777) == 0
+
+
+@pytest.mark.parametrize(("column", "header"), [(0, "x86_64-linux-gnu/asm/unistd_64.h"), (1, "asm-generic/unistd.h")])
+def test_numbers_are_those_of_the_kernel(column: int, header: str) -> None:
+    path = Path("/usr/include", header)
+    if not path.exists():
+        pytest.skip("the kernel's headers are not installed")
+    known = {name: int(number) for name, number in re.findall(r"#define __NR(?:3264)?_(\w+)\s+(\d+)", path.read_text())}
+    for name, numbers in seccomp.NUMBERS.items():
+        assert known.get(name, numbers[0] if numbers[0] > 423 else None) == numbers[column], name  # new ones are alike everywhere
