@@ -1,7 +1,7 @@
 """The one place that prints.
 
 Data goes to stdout, words for people to stderr. Colour and live lines only on a terminal that wants them. Words are cleaned of
-control characters here, whoever chose them; a driver's own stdout passes byte for byte.
+control characters here, whoever chose them; a job's output passes byte for byte, except to a terminal (`cli.terminal`).
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, BinaryIO, TextIO
 
+from cli.terminal import Filter, Screen
 from cli.text import EMPTY, Line, clean, fit_line, format_duration, one_line, wrap_line
 from grid.api.client import ControlError
 
@@ -42,15 +43,26 @@ class Console:
         self._busy: threading.Thread | None = None
         self._at_line_start = True  # where the cursor of stdout is
         self._at_error_line_start = True
+        self._screen = Screen()
+        self._stdout, self._stderr = Filter(self._screen), Filter(self._screen)
 
     # -- data
 
     def data(self, text: str) -> None:
         """Print a line of data."""
-        self.raw(text.encode("utf-8", "surrogateescape") + b"\n")
+        self.raw(text.encode("utf-8", "surrogateescape") + b"\n", plain=True)
 
-    def raw(self, data: bytes) -> None:
-        """Pass bytes to stdout as they are. Raises StdoutClosed."""
+    def raw(self, data: bytes, *, plain: bool = False) -> None:
+        """Pass bytes to stdout, to a terminal only harmless ones. plain: not even colours. Raises StdoutClosed."""
+        self._write(self._stdout.feed(data, plain=plain) if _is_tty(sys.stdout) else data)
+
+    def restore(self) -> None:
+        """Undo what a job's output has set on the terminal, such as black on black."""
+        if undo := self._screen.restore():
+            with contextlib.suppress(OSError, ValueError):
+                print(undo, end="", file=sys.stderr if _is_tty(sys.stderr) else sys.stdout, flush=True)
+
+    def _write(self, data: bytes) -> None:
         if not data:
             return
         self._erase()
@@ -70,7 +82,7 @@ class Console:
 
     def lines(self, lines: Iterable[Line]) -> None:
         """Print lines of data for people."""
-        self.data("\n".join(render(line, sys.stdout) for line in lines))
+        self._write("\n".join(render(line, sys.stdout) for line in lines).encode() + b"\n")
 
     # -- words
 
@@ -81,6 +93,7 @@ class Console:
     def say_line(self, *lines: Line) -> None:
         """Print lines for a person in several styles."""
         self._erase()
+        self.restore()
         self._fresh_line()
         if is_terminal(sys.stderr):
             width, _ = size()
@@ -89,7 +102,8 @@ class Console:
         self._draw()
 
     def raw_stderr(self, data: bytes) -> None:
-        """Pass bytes to stderr as they are."""
+        """Pass bytes to stderr, to a terminal only harmless ones."""
+        data = self._stderr.feed(data) if _is_tty(sys.stderr) else data
         if data:
             self._erase()
             with contextlib.suppress(OSError, ValueError):
@@ -136,17 +150,17 @@ class Console:
     @contextlib.contextmanager
     def whole_screen(self) -> Iterator[Console]:
         """Give `frame` the whole terminal; what was on it comes back at the end."""
-        self.raw(b"\x1b[?1049h\x1b[?25l")
+        self._write(b"\x1b[?1049h\x1b[?25l")
         try:
             yield self
         finally:
-            self.raw(b"\x1b[?25h\x1b[?1049l")
+            self._write(b"\x1b[?25h\x1b[?1049l")
 
     def frame(self, lines: Sequence[Line]) -> None:
         """Show these lines instead of those before."""
         width, height = size()
         shown = [render(fit_line(line, width), sys.stdout) for line in lines[:height]]
-        self.raw(("\x1b[H" + "\x1b[K\n".join(shown) + "\x1b[J").encode("utf-8", "replace"))
+        self._write(("\x1b[H" + "\x1b[K\n".join(shown) + "\x1b[J").encode("utf-8", "replace"))
 
     def _erase(self) -> None:
         if self._busy is not None and self._busy is not threading.current_thread():
@@ -197,8 +211,12 @@ def size() -> tuple[int, int]:
 
 def is_terminal(stream: TextIO) -> bool:
     """Whether a stream is a terminal that can move its cursor."""
+    return _is_tty(stream) and os.environ.get("TERM") != "dumb"
+
+
+def _is_tty(stream: TextIO) -> bool:
     try:
-        return stream.isatty() and os.environ.get("TERM") != "dumb"
+        return stream.isatty()
     except (ValueError, AttributeError):
         return False
 

@@ -10,7 +10,7 @@ import resource
 import shutil
 import sys
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -19,6 +19,7 @@ import typer
 from cli.console import StdoutClosed, console, is_terminal, size
 from cli.errors import UsageError
 from cli.options import Debug, Json
+from cli.peer_log import LogHandler
 from cli.view import news_line, overview
 from grid.api.client import ControlError
 from grid.peer.home import Home, JoinOptions, parse_address, parse_size
@@ -229,23 +230,6 @@ def _announce(ready: Mapping[str, Any], how: str = "") -> None:
         console.data(f"grid join - <<<{ready['invite']}")
 
 
-class LogHandler(logging.Handler):
-    """Passes what the parts of the peer log to the report."""
-
-    def __init__(self, report: Callable[[Mapping[str, Any]], None]) -> None:
-        super().__init__(logging.DEBUG if console.debug else logging.INFO)
-        self.setFormatter(logging.Formatter("%(message)s"))
-        self._report = report
-
-    def emit(self, record: logging.LogRecord) -> None:
-        """Report a line, and in a log the traceback below it."""
-        level = "" if record.levelno <= logging.INFO else f"{record.levelname.lower()}: "
-        try:
-            self._report({"event": "log", "text": level + self.format(record)})
-        except Exception:  # a line that can't be shown must not end who wrote it
-            self.handleError(record)
-
-
 class Report:
     """What a peer reports, as lines: the paste-ready command on stdout, the rest on stderr with the time.
 
@@ -272,7 +256,7 @@ class Report:
             first, *others = str(event["text"]).splitlines()
             console.say_line(news_line(time.time(), first))
             if others and (console.debug or not self._live):
-                console.say("\n".join(others))
+                console.say("\n".join(f"  {line}" for line in others))  # so that none passes for an entry
 
     async def poll(self, home: Home) -> None:
         """Redraw the view each second from what the peer says of the grid."""

@@ -110,6 +110,8 @@ def _run(name: str, argv: list[str]) -> int:
         failure = _usage(error, name) if isinstance(error, click_error) else _fault(error)
         console.fail(failure)
         return status_of(failure, name)
+    finally:
+        console.restore()
 
 
 def _command(name: str) -> Any:

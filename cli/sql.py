@@ -179,7 +179,7 @@ def _deliver(bodies: Iterable[bytes], output: str | None) -> None:
     """Write the result to stdout, or to a file, which appears whole."""
     if output is None:
         for body in bodies:
-            console.raw(body)
+            console.raw(body, plain=True)
         return
     if fs.is_url(output):
         with fs.open(output, "wb") as file:

@@ -62,7 +62,14 @@ def view(
 
 
 def _all(kept: Views) -> dict[str, View]:
-    return {name: found for name in kept.names() if (found := kept.get(name)) is not None}
+    views = {}
+    for name in kept.names():
+        try:
+            if (found := kept.get(name)) is not None:
+                views[name] = found
+        except SqlError as error:  # any member can write there, and the other views are as good as before
+            console.say(str(error), "yellow")
+    return views
 
 
 def _record(name: str, found: View) -> dict[str, object]:

@@ -21,6 +21,8 @@ SHORT_ID_CHARS = 8
 GAP = 2
 COLUMN_LEAST = 12
 """A first or last column that has to give way keeps this many."""
+CELL_CHARS_MAX = 2_000
+"""More than a path has. Each row is as wide as the widest, and other members choose names."""
 FULL, EMPTY = "█", "░"
 _WORDS = re.compile(r"( *)((?:^|(?<=[: ] ))grid .*|[^ ]+)")
 _ESCAPES = re.compile(r"\x1b(?:\[[0-?]*[ -/]*[@-~]|\][^\x07\x1b]*(?:\x07|\x1b\\)|[@-Z\\-_])")
@@ -83,7 +85,7 @@ def table(titles: Sequence[str], rows: Iterable[Sequence[str | Cell]], width: in
     """Lay rows out under their titles. Where the width (0: any) doesn't do, the first and the last column give way."""
     cells = [[(clean(cell), "") if isinstance(cell, str) else (clean(cell[0]), cell[1]) for cell in row] for row in rows]
     cells.insert(0, [(title, "title") for title in titles])
-    widths = [max(cell_len(row[index][0]) for row in cells) for index in range(len(titles))]
+    widths = [min(max(cell_len(row[index][0]) for row in cells), CELL_CHARS_MAX) for index in range(len(titles))]
     if width:
         for index, least in ((0, 2 * COLUMN_LEAST), (-1, COLUMN_LEAST), (0, COLUMN_LEAST)):
             over = sum(widths) + GAP * (len(widths) - 1) - width
@@ -101,7 +103,7 @@ def bar(part: float, whole: float, width: int) -> str:
     filled = round(part / whole * width) if whole > 0 else 0
     if 0 < part < whole:
         filled = min(max(filled, 1), width - 1)
-    filled = min(filled, width)
+    filled = min(max(filled, 0), width)
     return FULL * filled + EMPTY * (width - filled)
 
 

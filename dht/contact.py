@@ -71,6 +71,7 @@ class PeerState:
     heard_s: float = float("-inf")
     misses: int = 0
     missed_s: float = float("-inf")
+    heard_at: Address | None = None  # from where it last spoke as a member
     advertised: Address | None = None  # where it wants to be contacted, once proven
 
 

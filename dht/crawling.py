@@ -7,6 +7,7 @@ Rules this file keeps:
 - a lookup is over when the nearest that answer have answered; whoever is slow is not waited for if
   there are enough;
 - whoever failed is not asked again in this lookup, however many others name it;
+- whoever has named several that don't answer can't crowd out the contacts that others name;
 - a cancelled or finished lookup leaves nothing behind; contacts found slow are told to the
   protocol, which checks them;
 - a lookup asks a bounded number of contacts for a bounded time.
@@ -14,14 +15,14 @@ Rules this file keeps:
 
 from __future__ import annotations
 
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Iterable
 
 import trio
 from kademlia.crawling import SpiderCrawl
 from kademlia.node import Node as KademliaNode
 
-from dht.contact import Contact
+from dht.contact import Contact, Target
 from dht.core.records import Record, newest
 from dht.protocol import Protocol
 from dht.rpc import Unanswered
@@ -34,6 +35,8 @@ CRAWL_S_MAX = 8.0
 """A lookup ends with what it has by then."""
 ASKED_MAX = 160
 """Contacts asked in one lookup: an ordinary one in 10,000 peers asks 30."""
+FALSE_LEADS_MAX = 5
+"""Contacts named by one peer that may be silent before the rest of them come last."""
 PAGES_MAX = 64
 """Pages of records read from one holder: every record a key may have, one a page."""
 
@@ -55,6 +58,7 @@ class Crawl(SpiderCrawl):  # type: ignore[misc]
         self.failed: dict[bytes, None] = {}
         self._slow_at_s: dict[bytes, tuple[float, Contact]] = {}  # under way, not slow yet
         self._slow: dict[bytes, Contact] = {}  # under way and slow
+        self._named_by: dict[bytes, list[bytes]] = {}  # of contacts that aren't in the table
         self._changed = trio.Event()
 
     async def find(self) -> list[Contact]:
@@ -81,6 +85,9 @@ class Crawl(SpiderCrawl):  # type: ignore[misc]
     def _candidates(self) -> list[Contact]:
         """The nearest contacts not known to be dead or slow."""
         nodes = [node for _, node in sorted(self.nearest.heap, key=lambda entry: entry[0])]
+        silent = Counter(by for id_ in (*self.failed, *self._slow) for by in self._named_by.get(id_, ()))
+        if doubted := {by for by, count in silent.items() if count >= FALSE_LEADS_MAX}:
+            nodes.sort(key=lambda n: n.id not in self.answered and doubted.issuperset(self._named_by.get(n.id, [b""])))
         return [n for n in nodes if n.id not in self.failed and n.id not in self._slow][: self.ksize]
 
     def _launch(self, nursery: trio.Nursery, ask: Ask) -> None:
@@ -109,6 +116,9 @@ class Crawl(SpiderCrawl):  # type: ignore[misc]
             self.failed[contact.id] = None
         else:
             self.answered[contact.id] = contact
+            for named in found:
+                if self.protocol.router.get(named) is None:
+                    self._named_by.setdefault(named.id, []).append(contact.id)
             self.nearest.push([c for c in found if c.id not in self.failed])
         finally:
             self._slow_at_s.pop(contact.id, None)
@@ -145,13 +155,13 @@ class ContactCrawl(Crawl):
 
 
 class ValueCrawl(Crawl):
-    """Collects the records under `node.id` from the `want` nearest contacts that answer."""
+    """Collects the records under `key` from the `want` contacts nearest to `node`, one of its places."""
 
-    def __init__(self, protocol: Protocol, node: KademliaNode, peers: Iterable[Contact], want: int, kind: str = "") -> None:
+    def __init__(self, protocol: Protocol, node: Target, peers: Iterable[Contact], want: int, key: bytes, kind: str) -> None:
         super().__init__(protocol, node, peers, want)
+        self.key = key
         self.kind = kind
         self.records: dict[bytes, Record] = {}
-        self.holders: dict[bytes, list[Record]] = {}
 
     async def collect(self) -> list[Record]:
         """The newest record of each issuer and kind, each verified."""
@@ -159,12 +169,13 @@ class ValueCrawl(Crawl):
         return newest(self.records.values())
 
     async def _ask_for_records(self, contact: Contact, node: KademliaNode) -> list[Contact]:
-        contacts, records, page = await self.protocol.call_find_value(contact, node, self.kind)
+        key = Target(self.key)
+        contacts, records, page = await self.protocol.call_find_value(contact, key, self.kind, 0, node.id != self.key)
         await self._take(contact, records)
         for _ in range(PAGES_MAX):
             if not page:
                 break
-            _, records, following = await self.protocol.call_find_value(contact, node, self.kind, page)
+            _, records, following = await self.protocol.call_find_value(contact, key, self.kind, page)
             await self._take(contact, records)
             page = following if following > page else 0
         found: list[Contact] = contacts
@@ -172,12 +183,10 @@ class ValueCrawl(Crawl):
 
     async def _take(self, contact: Contact, records: Iterable[Record]) -> None:
         for record in records:
-            if record.key != self.node.id or (self.kind and record.kind != self.kind):
+            if record.key != self.key or (self.kind and record.kind != self.kind):
                 continue
             if record.signature not in self.records and await self.protocol.believe(contact, record):
                 self.records[record.signature] = record
-            if self.records.get(record.signature) == record:
-                self.holders.setdefault(contact.id, []).append(record)
 
 
 class Census:

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import traceback
 from collections.abc import Awaitable, Callable, Iterator
 from typing import Final, Protocol
 
@@ -38,6 +39,16 @@ def contained(what: str) -> Iterator[list[Exception]]:
         error = faults.exceptions[0] if len(faults.exceptions) == 1 else faults
         log.error("%s failed, all else goes on", what, exc_info=error)
         found.append(error)
+
+
+def log_fault(what: str, error: BaseException) -> None:
+    """Log in one line that this peer failed on something that it was sent; when debugging, with the traceback."""
+    cause = error
+    while isinstance(cause, BaseExceptionGroup):
+        cause = cause.exceptions[0]
+    places = [f"{frame.f_globals.get('__name__')}:{line}" for frame, line in traceback.walk_tb(cause.__traceback__)]
+    told = error if log.isEnabledFor(logging.DEBUG) else None
+    log.error("this peer failed on %s: %.200r at %s", what, cause, ", ".join(places[-3:]), exc_info=told, stacklevel=2)
 
 
 class Overseer:

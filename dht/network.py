@@ -13,8 +13,10 @@ Rules this file keeps:
 from __future__ import annotations
 
 import abc
+import contextlib
 import errno
 import socket as stdlib_socket
+from collections import deque
 from typing import Protocol
 
 import trio
@@ -30,6 +32,8 @@ RECEIVE_BUFFER_BYTES = 2_048
 """More than the largest datagram of ours; longer ones arrive cut and fail their signature."""
 SOCKET_BUFFER_BYTES = 1 << 20
 """Kernel buffer of the datagram socket: bursts of replies must not be lost meanwhile."""
+RECEIVED_AT_ONCE_MAX = 32
+"""Datagrams read in one turn of the event loop, which costs more than dropping one of a flood."""
 LISTEN_BACKLOG = 256
 PORT_TRIES_MAX = 64
 """Tries to find a port number that is free for both protocols."""
@@ -85,6 +89,7 @@ class RealDatagramSocket:
         self._socket = sock
         self.address: Address = _address(sock.getsockname())
         self.send_failures = 0
+        self._received: deque[tuple[bytes, tuple[object, ...]]] = deque()
 
     async def send_to(self, data: bytes, address: Address) -> None:
         try:
@@ -95,14 +100,24 @@ class RealDatagramSocket:
             self.send_failures += 1  # unreachable, unresolvable, or a nonsense address: as good as lost
 
     async def receive_from(self) -> tuple[bytes, Address]:
-        while True:
+        while not self._received:
             try:
-                data, sender = await self._socket.recvfrom(RECEIVE_BUFFER_BYTES)
+                self._received.append(await self._socket.recvfrom(RECEIVE_BUFFER_BYTES))
             except OSError as error:
                 if error.errno == errno.EBADF:
                     raise trio.ClosedResourceError from None
                 continue  # an ICMP error of an earlier send; says nothing that a missing reply doesn't
-            return data, _address(sender)
+            with contextlib.suppress(OSError):
+                self._receive_waiting()
+        data, sender = self._received.popleft()
+        return data, _address(sender)
+
+    def _receive_waiting(self) -> None:
+        """Read on without waiting, for which trio's sockets have no method. Raises OSError at the end."""
+        if (fd := self._socket.fileno()) >= 0:
+            with stdlib_socket.fromfd(fd, self._socket.family, self._socket.type) as plain:
+                while len(self._received) < RECEIVED_AT_ONCE_MAX:
+                    self._received.append(plain.recvfrom(RECEIVE_BUFFER_BYTES, stdlib_socket.MSG_DONTWAIT))
 
     def close(self) -> None:
         self._socket.close()

@@ -14,6 +14,7 @@ import random
 import time
 from collections import Counter
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -21,7 +22,7 @@ import trio
 
 from dht.contact import Contact, Target
 from dht.core.datagram import Kind
-from dht.core.identity import PeerId
+from dht.core.identity import ID_BYTES, PeerId
 from dht.core.membership import Chain, Membership, MembershipError
 from dht.core.records import LIFETIME_S_MAX, Record, RecordError, Validator, make_record, newest
 from dht.crawling import Census, ContactCrawl, Crawl, ValueCrawl
@@ -32,7 +33,7 @@ from dht.rpc import Rpc, Unanswered
 from dht.saved import SavedContacts
 from dht.storage import Storage
 from dht.tuning import Tuning
-from dht.upkeep import REPLICAS, GroupRepair
+from dht.upkeep import REPLICAS, GroupRepair, places
 
 __all__ = ["Contact", "Node", "Unanswered"]
 
@@ -43,6 +44,8 @@ REPUBLISH_TICK_S = 5.0
 REPUBLISHED_PER_TICK = 16
 LOOKUP_TRIES = 2
 """A lookup that nobody answered is repeated: in a grid of two, three lost datagrams do that."""
+OTHER_PLACE_S = 1.0
+"""When one place of a key has given records, a lookup waits so long for the other: it may be stalling."""
 GOODBYES_MAX = 64
 GOODBYE_S_MAX = 0.5
 """How long leaving may take: sending some datagrams."""
@@ -190,6 +193,8 @@ class Node:
 
     async def locate(self, peer: PeerId) -> Contact | None:
         """Where a peer is: from the table, else looked up. None when nobody of that id answers."""
+        if len(peer) != ID_BYTES:  # other members name peers
+            return None
         protocol, target = self._protocol, Target(peer)
         held = protocol.router.get(target)
         if held is not None and not protocol.is_missing(held):
@@ -221,6 +226,11 @@ class Node:
         except (Unanswered, MembershipError):
             return None
         return protocol.router.get(contact) or contact
+
+    def expect(self, chain: Chain) -> None:
+        """Take in a member's certificates, so that its first datagrams don't count as a stranger's."""
+        with suppress(MembershipError):
+            self._protocol.introductions.trust.learn(chain, self.clock())
 
     def chain_of(self, key: bytes) -> Chain | None:
         """The verified certificates of a peer or a record's issuer, if this node knows them."""
@@ -259,12 +269,22 @@ class Node:
 
     async def lookup(self, key: bytes, kind: str | None = None) -> list[Record]:
         """Return the newest record per issuer and kind under `key`, from the nearest peers."""
-        protocol, target = self._protocol, Target(key)
-        for _ in range(LOOKUP_TRIES):
-            crawl = ValueCrawl(protocol, target, protocol.router.find_neighbors(target), REPLICAS, kind or "")
-            found = await crawl.collect()
-            if crawl.answered:
-                break
+        protocol = self._protocol
+        crawls: list[ValueCrawl] = []
+
+        async def collect(place: Target) -> None:
+            for _ in range(LOOKUP_TRIES):
+                crawl = ValueCrawl(protocol, place, protocol.router.find_neighbors(place), REPLICAS, key, kind or "")
+                crawls.append(crawl)
+                if await crawl.collect():
+                    nursery.cancel_scope.deadline = trio.current_time() + OTHER_PLACE_S
+                if crawl.answered:
+                    return
+
+        async with trio.open_nursery() as nursery:
+            for place in places(protocol, key):
+                nursery.start_soon(collect, place)
+        found = [record for crawl in crawls for record in crawl.records.values()]
         own = [r for r in self._storage.records(key, kind or "") if protocol.chain_of(r.issuer) is not None]
         return newest([*found, *own])
 
@@ -273,12 +293,21 @@ class Node:
         return make_record(self.membership.grid, self.membership.identity, key, kind, seq, expires_s, value)
 
     async def _store(self, record: Record) -> int:
-        """Store at the nearest contacts, twice if nobody answers; return how many acknowledged."""
-        return await self._store_once(record) or (await self._store_once(record) if self.contacts() else 0)
+        """Store at each place, twice if nobody answers; return how many acknowledged at the better one."""
+        counts = []
 
-    async def _store_once(self, record: Record) -> int:
+        async def store(place: Target) -> None:
+            count = await self._store_once(record, place)
+            counts.append(count or (await self._store_once(record, place) if self.contacts() else 0))
+
+        async with trio.open_nursery() as nursery:
+            for place in places(self._protocol, record.key):
+                nursery.start_soon(store, place)
+        return max(counts)
+
+    async def _store_once(self, record: Record, target: Target) -> int:
         """Store at the nearest contacts that answer; the next nearest replace those that fail."""
-        protocol, target = self._protocol, Target(record.key)
+        protocol = self._protocol
         known = protocol.router.find_neighbors(target)
         crawl = Crawl(protocol, target, known, REPLICAS)
         await crawl.find()

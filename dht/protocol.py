@@ -45,7 +45,7 @@ from dht.core.messages import (
     Values,
     Welcome,
 )
-from dht.core.records import Record, RecordError, verify_record
+from dht.core.records import Record, RecordError, antipode, verify_record
 from dht.introductions import Introductions
 from dht.network import Address
 from dht.routing import Table
@@ -119,6 +119,7 @@ class Protocol(KademliaProtocol):  # type: ignore[misc]
     def attach(self, rpc: Rpc) -> None:
         """Speak through this socket from now on."""
         self.rpc = self.introductions.rpc = rpc
+        rpc.is_known = self.introductions.trust.__contains__
 
     # whom we know
 
@@ -131,7 +132,7 @@ class Protocol(KademliaProtocol):  # type: ignore[misc]
         if contact.id == self.source_node.id:
             return
         state = self.rpc.states.of(contact.id)
-        state.heard_s, state.misses = trio.current_time(), 0
+        state.heard_s, state.heard_at, state.misses = trio.current_time(), contact.address, 0
         self.suspects.pop(contact.id, None)
         self.named.pop(contact.id, None)
         self.left.discard(contact.id)
@@ -266,7 +267,8 @@ class Protocol(KademliaProtocol):  # type: ignore[misc]
 
     def rpc_find_value(self, sender: Contact, value: Value) -> Values:
         """Return page 0 (contacts, and records if they fit) or page n, from record n - 1 on."""
-        contacts = self._infos(value.key, sender, VALUE_CONTACTS_MAX) if value.page == 0 else ()
+        place = antipode(value.key) if value.at_antipode else value.key
+        contacts = self._infos(place, sender, VALUE_CONTACTS_MAX) if value.page == 0 else ()
         records = self.storage.records(value.key, value.kind)
         start = max(0, value.page - 1)
         room = BODY_BYTES_MAX - len(encode(contacts)) - PAGE_OVERHEAD_BYTES
@@ -353,10 +355,10 @@ class Protocol(KademliaProtocol):  # type: ignore[misc]
         return self._contacts(found.contacts)
 
     async def call_find_value(
-        self, node_to_ask: Contact, node_to_find: Any, kind: str = "", page: int = 0
+        self, node_to_ask: Contact, node_to_find: Any, kind: str = "", page: int = 0, at_antipode: bool = False
     ) -> tuple[list[Contact], tuple[Record, ...], int]:
         """Contacts, records (not verified yet), and the next page's number or 0."""
-        values = await self._ask_for(node_to_ask, Kind.VALUE, Value(node_to_find.id, kind, page), Values)
+        values = await self._ask_for(node_to_ask, Kind.VALUE, Value(node_to_find.id, kind, page, at_antipode), Values)
         return self._contacts(values.contacts), values.records, values.next
 
     async def call_store(self, node_to_ask: Contact, record: Record) -> bool:

@@ -4,6 +4,7 @@ Rules this file keeps:
 
 - whatever arrives, the receive loop goes on: what can't be parsed, isn't for us, or isn't signed
   right is dropped and counted;
+- no signature of a request is checked beyond its sender's share (`dht.throttle`);
 - an answer is only given to who proved its address, or is no longer than the question;
 - one request is one message id, sent up to three times; cancelling it leaves nothing behind;
 - the waits follow what the peer needs and how busy everything is, by late answers too: overload
@@ -16,7 +17,6 @@ Rules this file keeps:
 
 from __future__ import annotations
 
-import logging
 import random
 from collections import Counter, OrderedDict
 from collections.abc import Callable
@@ -28,12 +28,12 @@ from dht.contact import Contact, PeerStates
 from dht.core.codec import CodecError
 from dht.core.datagram import ANYBODY, ID_LENGTH, NO_TOKEN, Envelope, Kind, OtherVersion, Packet, check_signature, seal
 from dht.core.datagram import parse as parse_datagram
-from dht.core.identity import BadSignature
+from dht.core.identity import BadSignature, peer_id
 from dht.core.membership import Membership
 from dht.core.tokens import Tokens
+from dht.faults import log_fault
 from dht.network import Address, DatagramSocket
-
-log = logging.getLogger(__name__)
+from dht.throttle import Throttle
 
 WAITS_S = (0.15, 0.2, 0.35)
 """How long to wait after each sending: 0.7 s until a peer counts as silent."""
@@ -92,6 +92,9 @@ class Rpc:
         self._given_up: OrderedDict[bytes, _Pending] = OrderedDict()
         self._seen: OrderedDict[tuple[bytes, bytes], None] = OrderedDict()
         self._slots = trio.Semaphore(REQUESTS_MAX)
+        self._throttle = Throttle()
+        self.is_known: Callable[[bytes], bool] = lambda key: False
+        """Whether this is a member's key, as far as can be told at no cost."""
         self.states = PeerStates()
         self.counters: Counter[str] = Counter()
         self.versions_seen: Counter[int] = Counter()
@@ -111,9 +114,9 @@ class Rpc:
             except Dropped as dropped:
                 self.counters[dropped.why] += 1
                 continue
-            except Exception:  # a fault of ours must not cost the peer its place in the grid
+            except Exception as error:  # a fault of ours must not cost the peer its place in the grid
                 self.counters["failed"] += 1
-                log.exception("a datagram from %s could not be handled", address)
+                log_fault(f"a datagram from {address[0]}", error)
                 continue
             if answer is not None:
                 await self._send(answer, address)
@@ -140,11 +143,15 @@ class Rpc:
         if kind >= Kind.ANSWER:
             self._receive_answer(envelope, address)
             return None
+        token, now_s = envelope.packet.token, trio.current_time()
+        has_token = token != NO_TOKEN and self._tokens.check(token, envelope.key, address, now_s)
+        if not self._is_within_share(envelope.key, address, has_token, now_s):
+            raise Dropped("throttled")
         try:
             check_signature(self._membership.grid, envelope)
         except BadSignature:
             raise Dropped("bad_signature") from None
-        answer = self._answer(kind, envelope, address)
+        answer = self._answer(kind, envelope, address, has_token)
         if answer is None:
             return None
         datagram = self._seal(answer[0], envelope.packet.id, Contact(envelope.key, address), answer[1], address)
@@ -152,11 +159,19 @@ class Rpc:
             raise Dropped("short_request")
         return datagram
 
-    def _answer(self, kind: Kind, envelope: Envelope, address: Address) -> tuple[Kind, bytes] | None:
+    def _is_within_share(self, key: bytes, address: Address, has_token: bool, now_s: float) -> bool:
+        if self.is_known(key):
+            state = self.states.peek(peer_id(key))
+            is_there = state is not None and state.heard_at == address
+            if (self._throttle.allows_member if is_there else self._throttle.allows_newcomer)(key, has_token, now_s):
+                return True
+        return self._throttle.allows_stranger(address, has_token, now_s)
+
+    def _answer(self, kind: Kind, envelope: Envelope, address: Address, has_token: bool) -> tuple[Kind, bytes] | None:
         packet = envelope.packet
         if kind is Kind.PROBE:
             return Kind.RETRY, b""
-        if not self._tokens.check(packet.token, envelope.key, address, trio.current_time()):
+        if not has_token:
             self.counters["no_token"] += 1
             return None if kind is Kind.BYE else (Kind.RETRY, b"")
         try:
@@ -187,6 +202,7 @@ class Rpc:
         try:
             check_signature(self._membership.grid, envelope)
         except BadSignature:
+            self._given_up.pop(id_, None)  # or whoever saw the request could have signatures checked for ever
             raise Dropped("bad_signature") from None
         pending.answer = (sender, envelope.packet)
         pending.answered.set()

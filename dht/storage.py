@@ -19,7 +19,7 @@ from kademlia.storage import IStorage
 
 from dht.core.codec import encode
 from dht.core.membership import Chain
-from dht.core.records import Record, RecordError, Validator, supersedes
+from dht.core.records import Record, RecordError, Validator, antipode, supersedes
 
 KEYS_MAX = 4_096
 """Keys held: some hundred jobs and invites of a thousand peers."""
@@ -119,7 +119,7 @@ class Storage(IStorage):  # type: ignore[misc]
         return self.bytes_held + size > BYTES_MAX or (key not in self._keys and len(self._keys) >= KEYS_MAX)
 
     def _distance(self, key: bytes) -> int:
-        return self._own ^ int.from_bytes(key, "big")
+        return min(self._own ^ int.from_bytes(place, "big") for place in (key, antipode(key)))
 
     def _drop(self, record: Record) -> None:
         slots = self._keys[record.key]

@@ -20,7 +20,7 @@ from math import ceil
 import trio
 
 from dht.contact import Contact, Target
-from dht.core.records import Record
+from dht.core.records import Record, antipode
 from dht.crawling import Crawl
 from dht.network import Address
 from dht.protocol import Protocol
@@ -30,6 +30,8 @@ from dht.tuning import Tuning
 
 REPLICAS = 8
 """Contacts that hold a record: with 15 of 50 lost at once, all go once in 100,000 times."""
+ONE_PLACE_MAX = 2 * REPLICAS
+"""With so few contacts the holders near a key are half of the grid; with more, records have two places."""
 SMALL_GRID = 20
 """Up to so many contacts are all pinged in turn within `alive_for_s`."""
 TICK_S = 0.5
@@ -52,6 +54,11 @@ SUBTREES_ASKED = 8
 """Subtrees a newcomer asks about: in one more level only a 256th of all peers could hide."""
 RESPONSIBLE = 2
 """The nearest holders of a key that hand its records over; two, as one may have just died."""
+
+
+def places(protocol: Protocol, key: bytes) -> list[Target]:
+    """Return the ids near which the records of a key are held."""
+    return [Target(key), Target(antipode(key))] if len(protocol.router) > ONE_PLACE_MAX else [Target(key)]
 
 
 @dataclass
@@ -259,17 +266,21 @@ class GroupRepair:
                 for contact in new:
                     nursery.start_soon(self._hand_over, key, records, contact)
 
+    def _place(self, key: bytes) -> Target:
+        """Return the place of a key's records that this peer looks after."""
+        return min(places(self._protocol, key), key=self._protocol.source_node.distance_to)
+
     def _note_kept(self, key: bytes) -> None:
         """Whoever brings a record tells all who should hold it now; only later comers need to
         hear."""
         if key not in self._placed:
-            nearest = self._protocol.router.find_neighbors(Target(key), REPLICAS)
+            nearest = self._protocol.router.find_neighbors(self._place(key), REPLICAS)
             offered_s = trio.current_time() + self._varied(0.5 * self._tuning.reoffer_s)
             self._placed[key] = _Placed({c.id: None for c in nearest}, offered_s)
 
     def _newcomers(self, key: bytes) -> list[Contact]:
         """Return the new contacts that should hold `key` and are this peer's to tell."""
-        protocol, now_s, target = self._protocol, trio.current_time(), Target(key)
+        protocol, now_s, target = self._protocol, trio.current_time(), self._place(key)
         me = protocol.source_node
         nearest = protocol.router.find_neighbors(target, REPLICAS)
         own_place = sum(target.distance_to(c) < target.distance_to(me) for c in nearest)

@@ -170,6 +170,9 @@ class DirectoryNode:
         await trio.sleep(LOOKUP_S)
         return next((contact for contact in self.contacts() if contact.address == address), None)
 
+    def expect(self, chain: Chain) -> None:
+        """See `Node.expect`."""
+
     def chain_of(self, key: bytes) -> Chain | None:
         """See `Node.chain_of`."""
         for node in self._directory.nodes.values():

@@ -60,6 +60,8 @@ class Value(Struct, frozen=True):
     key: Bytes20
     kind: Annotated[str, msgspec.Meta(max_length=KIND_CHARS_MAX)] = ""
     page: Count = 0
+    at_antipode: bool = False
+    """The contacts wanted are those near the records' second place."""
 
 
 class Values(Struct, frozen=True):

@@ -26,6 +26,7 @@ VALUE_BYTES_MAX = 900
 KIND_CHARS_MAX = 16
 LIFETIME_S_MAX = 8 * 86_400
 """The longest a holder keeps a record. Publishers republish it."""
+_COMPLEMENT = bytes(range(255, -1, -1))
 
 
 class RecordError(ValueError):
@@ -51,6 +52,15 @@ class Record(Struct, frozen=True):
 
 Validator = Callable[[Record], None]
 """Raises `RecordError` for a value that its kind does not allow."""
+
+
+def antipode(key: bytes) -> bytes:
+    """Return the second place of a key's records: the id farthest from it.
+
+    Members choose their keys, so a few can become the nearest to any id. But the nearer they are to
+    one of the two places, the farther they are from the other.
+    """
+    return key.translate(_COMPLEMENT)
 
 
 def _signed(grid: bytes, key: bytes, kind: str, seq: int, expires_s: int, value: bytes) -> bytes:

@@ -32,6 +32,10 @@ class Trust:
     def __len__(self) -> int:
         return len(self._chains)
 
+    def __contains__(self, key: bytes) -> bool:
+        """Whether `key` was a member when it was last looked at."""
+        return key in self._chains
+
     def chain(self, key: bytes, now_s: float) -> Chain | None:
         """The valid chain of `key`, or None. `now_s` is unix time."""
         if key == self._membership.identity.public:

@@ -45,7 +45,7 @@ class File(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """What a path stands for."""
 
     blob: BlobId
-    modified_s: float
+    modified_s: codec.Time
     dot: Dot
 
 
@@ -236,7 +236,7 @@ class Catalogue(msgspec.Struct, array_like=True, dict=True):
         self.merging = None
         try:
             other = msgspec.msgpack.decode(data, type=Catalogue)
-        except msgspec.MsgspecError:
+        except (msgspec.MsgspecError, ValueError, RecursionError):
             return Outcome(errno.EINVAL)
         if any(blob not in other.contents for blob in other.links):
             return Outcome(errno.EINVAL)

@@ -7,6 +7,7 @@ from typing import Annotated, TypeAlias
 import msgspec
 
 from dht.core.identity import PeerId
+from grid.protocol.codec import Time
 from grid.storage.blobs.blob import BLOB_BYTES_MAX, BlobId
 
 
@@ -27,7 +28,7 @@ class Write(_Value, frozen=True, tag=1):
 
     files: tuple[tuple[str, BlobId], ...]
     contents: tuple[Content, ...]
-    modified_s: float
+    modified_s: Time
     overwrite: bool = True
 
 
@@ -88,6 +89,6 @@ class Event(_Value, frozen=True):
 class Outcome(_Value, frozen=True):
     """errno: 0, or why nothing was changed; then `path` is at fault. files: how many were affected."""
 
-    errno: int = 0
+    errno: Annotated[int, msgspec.Meta(ge=0, le=4_095)] = 0
     path: str = ""
     files: int = 0

@@ -8,6 +8,7 @@ import msgspec
 
 from dht.core.identity import PeerId
 from grid.filesystem.events import Content, Event
+from grid.protocol.codec import Time
 from grid.replication.raft.messages import NodeId
 from grid.storage.blobs.blob import BlobId
 
@@ -59,7 +60,7 @@ class Row(_Value, frozen=True, gc=False):
 
     path: str
     content: Content | None = None
-    modified_s: float = 0.0
+    modified_s: Time = 0.0
 
 
 class Page(_Value, frozen=True):

@@ -14,6 +14,7 @@ from typing import Any, Final
 
 import trio
 
+from dht.core.codec import decode
 from dht.core.identity import PeerId
 from dht.faults import Overseer
 from grid.filesystem import answers, repair
@@ -87,7 +88,8 @@ class FileNode:
 
     async def request(self, peer: PeerId, message: messages.Files) -> messages.Files:
         """Answer another peer. Raises NoAnswer, CodecError."""
-        request: asked.Request = codec.decode(message.data, asked.Request)  # type: ignore[arg-type]
+        # Plain UTF-8 only: no replica could apply an event with other text.
+        request: asked.Request = decode(message.data, asked.Request)  # type: ignore[arg-type]
         return messages.Files(codec.encode(await self._answer(peer, request)))
 
     async def _answer(self, peer: PeerId, request: asked.Request) -> Any:

@@ -15,7 +15,6 @@ from __future__ import annotations
 
 import contextlib
 import functools
-import logging
 import os
 import socket
 import struct
@@ -25,10 +24,11 @@ from typing import Any
 
 import trio
 
-from dht.faults import contained
+from dht.faults import contained, log_fault
 from grid.api import frames
 from grid.api.client import REQUEST_BYTES_MAX, ControlError, Error, Event, Reply, Request, request_decoder, socket_address
 from grid.peer.home import ConfigError, Home
+from grid.peer.params import Params
 
 CLIENTS_MAX = 64
 """Commands of one user at once; each may hold a frame in memory."""
@@ -39,7 +39,6 @@ DISMISS_TIMEOUT_S = 1.0
 RECEIVE_BYTES = 64 << 10
 
 Handler = Callable[["Call"], Awaitable[Any]]
-logger = logging.getLogger(__name__)
 
 
 class Call:
@@ -50,7 +49,7 @@ class Call:
         self._id = request.id
         self._answered = False
         self.method = request.method
-        self.params: dict[str, Any] = request.params
+        self.params = Params(request.params)
 
     async def event(self, name: str, data: Mapping[str, Any] | None = None, body: bytes = b"") -> None:
         """Send an event; return once the kernel took it. body: at most frames.BODY_BYTES_MAX."""
@@ -122,6 +121,7 @@ class _Client:
 
     async def _run(self, call: Call, connection: trio.CancelScope) -> None:
         try:
+            call.params.check()
             await call.finish(await self._handler(call.method)(call))
         except Exception as error:  # a fault in one command's handler must not end the peer
             if not self._gone:
@@ -136,7 +136,7 @@ class _Client:
         handler = self._handlers.get(method)
         if handler is None:
             hint = "is it another version than this command? restart it: grid leave, grid join -d"
-            raise ControlError("unknown-method", f"this machine's peer knows no {method!r}", hint)
+            raise ControlError("unknown-method", f"this machine's peer knows no {method[:100]!r}", hint)
         return handler
 
     async def send(self, message: Reply | Event, body: bytes = b"") -> None:
@@ -215,7 +215,7 @@ def _for_people(method: str, error: BaseException) -> ControlError:
         found = found.exceptions[0]
     if isinstance(found, ControlError):
         return found
-    logger.error("the handler of %r failed", method, exc_info=error)
+    log_fault(f"the command {method!r}", error)
     return ControlError("internal", f"{method} failed inside the peer: {type(found).__name__}: {found}", "see its log")
 
 

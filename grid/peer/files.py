@@ -12,6 +12,7 @@ from grid.filesystem.group import CATALOGUE
 from grid.filesystem.node import FileNode
 from grid.filesystem.peers import Peers
 from grid.filesystem.service import FileService
+from grid.peer.presence import NAME_CHARS_MAX
 from grid.protocol import messages
 from grid.protocol.job import JobId
 
@@ -48,7 +49,7 @@ async def open_files(
 
     def name(peer: PeerId) -> str:
         hello = mesh.hello(peer)
-        return (options.name if peer == mesh.id else hello.name if hello is not None else "") or peer.hex()[:8]
+        return (options.name if peer == mesh.id else hello.name[:NAME_CHARS_MAX] if hello is not None else "") or peer.hex()[:8]
 
     for path in home.staging.glob("file-*"):  # their writers have lost their peer
         path.unlink(missing_ok=True)

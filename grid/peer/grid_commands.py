@@ -11,6 +11,7 @@ import trio
 from dht.core.identity import PeerId
 from dht.node import Unanswered
 from grid.api.client import ControlError
+from grid.peer import refusals
 from grid.peer.control import Call, Handler
 from grid.peer.home import format_address
 from grid.peer.profile import read_info, row
@@ -51,6 +52,7 @@ class GridCommands:
     hand_over: Callable[[Note, bool], Awaitable[None]]
     """Hands over what is running here; True: forgets the membership, too."""
     stop: Callable[[], None]
+    refused: Callable[[], dict[str, dict[str, int]]]
 
     def table(self) -> dict[str, Handler]:
         """Return the methods by the names that `grid.api.client` uses."""
@@ -97,6 +99,7 @@ class GridCommands:
             "peers": [own, *sorted(rows.values(), key=lambda row: (row["name"], row["id"]))],
             "jobs": sorted(known, key=lambda row: row["state"] in FINAL)[:STATUS_JOBS_MAX],  # those that run, then the newest
             "jobs_known": len(known),
+            "refused": self.refused(),
             "news": [{"at_s": wall_s - (now_s - at_s), "text": text} for at_s, text in presence.news],
         }
 
@@ -130,7 +133,8 @@ class GridCommands:
         text, hint = f"other machines: {others} known, {connected} connected", ""
         if not others:
             text, hint = "no other member found", "start them; if they run, paste one's invite here: grid join - <<<INVITE"
-        return {"checks": [{"name": "reach", "ok": connected > 0 if others else None, "text": text, "hint": hint}]}
+        reach = {"name": "reach", "ok": connected > 0 if others else None, "text": text, "hint": hint}
+        return {"checks": [reach, refusals.check(self.refused())]}
 
 
 def _unanswered(peer: PeerId, state: str, presence: Presence) -> dict[str, Any]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
@@ -24,6 +25,10 @@ if TYPE_CHECKING:
 ASK_S: Final = 2.0
 PEERS_ASKED_MAX: Final = 32
 ID_CHARS: Final = 64
+MACHINES_MAX: Final = 9
+"""Named in a row: the leader, and those that did most."""
+ROWS_BYTES_MAX: Final = 3 << 20
+"""So that the list fits into a reply: about 6,000 jobs."""
 
 
 @dataclass
@@ -44,11 +49,15 @@ class JobList:
             if known is None or _rank(row, me) >= _rank(known, known["told_by"]):
                 table[job.hex()] = row
         gone = {peer.hex() for peer in self.presence.gone()}
-        for row in table.values():
+        rows, room = [], ROWS_BYTES_MAX
+        for row in sorted(table.values(), key=lambda row: row.pop("told_as", 0)):  # no peer crowds out the others' jobs
             row.pop("told_by", None)
-            machines = dict.fromkeys((*([row["leader"]] if row["leader"] else ()), *row.get("peers", ())))
+            machines = list(dict.fromkeys((*([row["leader"]] if row["leader"] else ()), *row.get("peers", ()))))[:MACHINES_MAX]
             row["machines"] = [self.presence.name(PeerId(bytes.fromhex(peer))) for peer in machines if peer not in gone]
-        return sorted(table.values(), key=lambda row: -row["submitted_s"])
+            if (room := room - len(json.dumps(row))) < 0:
+                break
+            rows.append(row)
+        return sorted(rows, key=lambda row: -row["submitted_s"])
 
     async def resolve(self, text: str) -> str:
         """Return the full id of the newest job with that name, or of the one whose id begins so.
@@ -80,12 +89,13 @@ class JobList:
             try:
                 answer = decode(await self.mesh.request(peer, encode(Ask("jobs", b"{}")), ASK_S))
                 rows = answers.read("jobs", answer.result) if isinstance(answer, Answer) else ()
-            except (TransportError, CodecError, trio.TooSlowError):
+            except (TransportError, CodecError, trio.TooSlowError) as error:
+                self.mesh.counters["malformed"] += isinstance(error, CodecError)
                 return
-            for row in rows:
+            for place, row in enumerate(rows):
                 known = found.get(row["id"])
                 if known is None or _rank(row, peer.hex()) > _rank(known, known["told_by"]):
-                    found[row["id"]] = row | {"told_by": peer.hex()}
+                    found[row["id"]] = row | {"told_by": peer.hex(), "told_as": place}
 
         with trio.move_on_after(ASK_S):
             async with trio.open_nursery() as nursery:

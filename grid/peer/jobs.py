@@ -319,7 +319,8 @@ class JobRegistry:
         for job, row in table.items():
             known = self.board.get(job)
             row["conflict"] = known is not None and known.conflict is not None
-        return dict(sorted(table.items(), key=lambda item: -item[1]["submitted_s"]))
+        sound = [(job, row) for job, row in table.items() if answers.is_row(row)]  # they are made of other peers' words
+        return dict(sorted(sound, key=lambda item: -item[1]["submitted_s"]))
 
     def counted(self, job: JobId) -> tuple[int, int]:
         """Return how many tasks of a job are done, and of how many; zeros if unknown."""

@@ -43,6 +43,7 @@ from grid.peer.membership import check_cancel, check_still_member, enrol, forget
 from grid.peer.presence import Presence
 from grid.peer.profile import Profile, count_slots
 from grid.peer.queries import JobQueries
+from grid.peer.refusals import refusals
 from grid.peer.router import ABOUT_JOBS, JobMessages, MessageRouter
 from grid.peer.shares import sandbox_of
 from grid.peer.submission import Submissions
@@ -285,6 +286,7 @@ class Peer:
 
         def up(peer: PeerId, hello: Hello) -> None:
             members.up(peer, hello)
+            node.expect(hello.chain)
             gossip.up(peer)
             helper.up(peer)
             presence.met(peer, hello.name)
@@ -338,6 +340,7 @@ class Peer:
             self.files.leave,
             self._leave,
             self.stop.cancel,
+            lambda: refusals(datagrams=node.counters, connections=mesh.counters, messages=router.counters),
         )
         on_jobs = Commands(queries, job_list, submissions, hosted, led, presence, services, node)
         on_files = route_files(self.files, router, home)

@@ -32,6 +32,7 @@ NAMES_MAX: Final = 4_096
 NAME_CHARS_MAX: Final = 64
 CHANGES_TOLD_MAX: Final = 8
 """Jobs told of by name after one look: a script may submit hundreds a second."""
+NEWS_CHARS_MAX: Final = 1_000
 NEWS_MAX: Final = 64
 """More than a screen shows."""
 
@@ -90,6 +91,7 @@ class Presence:
     def _look(self) -> None:
         while self._mesh.twins.found:
             peer, address = self._mesh.twins.found.popitem()
+            address = address[:NAME_CHARS_MAX]
             if self.copies().get(peer) != address:
                 self.tell(f"a copy of {self.name(peer)} at {address} was turned away. There, type: grid join --new-identity")
             self._copies[peer] = address, trio.current_time()
@@ -149,5 +151,6 @@ class Presence:
 
     def tell(self, text: str) -> None:
         """Add a line to the news."""
+        text = " ".join(text[:NEWS_CHARS_MAX].splitlines())  # names are other members' choice
         self.news.append((trio.current_time(), text))
         self._tell_user(text)

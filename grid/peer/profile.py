@@ -15,6 +15,7 @@ import trio
 import grid
 from dht.core.identity import PeerId
 from dht.core.membership import Membership
+from dht.core.messages import Count
 from dht.network import Address
 from dht.node import Node, Unanswered
 from grid.peer.home import JoinOptions, format_address
@@ -83,7 +84,7 @@ class Profile:
 
 def read_info(info: bytes) -> dict[str, Any]:
     """Return what `Profile.info` encoded as `grid status --json` shows it. Raises CodecError."""
-    return row(*codec.decode(info, tuple[str, bytes, int, int, tuple[bytes, ...], str, str, str, str]))
+    return row(*codec.decode(info, tuple[str, bytes, Count, Count, tuple[bytes, ...], str, str, str, str]))
 
 
 def row(

@@ -214,7 +214,9 @@ class _Question:
                         self._note(error)
                         if error.code in ELSEWHERE:
                             return
-                        refused.append(error)
+                        refused.append(error)  # one peer's no doesn't beat another's answer
+                        nursery.cancel_scope.deadline = trio.current_time() + HOLDER_POLL_S + RETRY_S
+                        return
                     else:
                         if not self._useful(answer):
                             return

@@ -17,6 +17,7 @@ import trio
 
 from dht.core.identity import BadSignature, PeerId
 from dht.core.membership import Chain, MembershipError
+from dht.faults import log_fault
 from grid.api.client import ControlError
 from grid.protocol import codec
 from grid.protocol.codec import CodecError
@@ -112,9 +113,9 @@ class MessageRouter:
             log.debug("a message of %s was dropped: %s", peer.hex()[:8], error)
         except OSError as error:  # this machine's disk, or the job has ended here meanwhile
             log.warning("a message of %s came to nothing: %s", peer.hex()[:8], error)
-        except Exception:  # ours: it costs this message, for the next one may be about another job
+        except Exception as error:  # ours: it costs this message, for the next one may be about another job
             self.counters["faults"] += 1
-            log.exception("this peer failed on a message of %s", peer.hex()[:8])
+            log_fault(f"a message of {peer.hex()[:8]}", error)
 
     async def on_request(self, peer: PeerId, message: bytes) -> bytes:
         """See MeshHandler."""

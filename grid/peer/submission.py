@@ -21,6 +21,7 @@ import trio
 from dht.core.identity import PeerId
 from dht.core.membership import Membership, Role
 from grid.api.client import ControlError
+from grid.peer.params import bad_request
 from grid.peer.profile import user
 from grid.protocol import limits
 from grid.protocol.job import BlobRef, JobOptions, JobSpec, SignedSpec, sign_spec
@@ -65,6 +66,9 @@ class Submissions:
         except OSError as error:
             self.store.unpin(pins)
             raise ControlError("staging", f"the submission can't be read: {error.strerror or error}") from None
+        except (KeyError, TypeError) as error:
+            self.store.unpin(pins)
+            raise bad_request(f"its submission is malformed ({error!r})") from None
         except StoreFull as error:
             self.store.unpin(pins)
             raise ControlError("disk-full", str(error), "free space, or give the peer a home on a larger disk") from None

@@ -2,21 +2,34 @@
 
 They are JSON objects for programs (`grid.scheduler.summary` makes them), keys are only ever added:
 what is named here is what this version reads. What a peer says may be wrong; what it can't do is
-surprise who asked.
+surprise who asked. So each key that a command reads has its type here, and all others hold only
+what can be passed on and printed.
 """
 
 from __future__ import annotations
 
 import json
+import math
 from typing import Annotated, Any, Final, NotRequired, TypedDict
 
 import msgspec
 
-from grid.protocol.codec import CodecError
+from grid.protocol.codec import CodecError, Time
 
 Count = Annotated[int, msgspec.Meta(ge=0, le=1 << 62)]
 Position = Annotated[int, msgspec.Meta(ge=-1, le=1 << 62)]
-Hex = Annotated[str, msgspec.Meta(pattern=r"^([0-9a-f]{2})*$", max_length=128)]
+Hex = Annotated[str, msgspec.Meta(pattern=r"^([0-9a-f]{2})*\Z", max_length=128)]
+Hash = Annotated[str, msgspec.Meta(pattern=r"^[0-9a-f]{64}\Z")]
+Leadership = Annotated[str, msgspec.Meta(pattern=r"^(([0-9a-f]{2})+:[0-9]+)?\Z", max_length=128)]
+NAME_CHARS_MAX: Final = 255
+"""Of a job or its owner, as of a file. Tables are as wide as their longest name."""
+Name = Annotated[str, msgspec.Meta(max_length=NAME_CHARS_MAX)]
+
+VALUES_MAX: Final = 1_000_000
+"""In one answer: those of 100,000 stages. Three bytes of JSON may take eighty of memory."""
+DEPTH_MAX: Final = 8
+ROW_BYTES_MAX: Final = 8 << 10
+"""A usual row has 500."""
 
 
 class Stage(TypedDict):
@@ -33,11 +46,12 @@ class Stage(TypedDict):
 class Row(TypedDict):
     """A line of `grid jobs`."""
 
-    id: Hex
-    name: str
-    state: str
+    id: Hash
+    name: Name
+    state: Name
     leader: Hex
-    submitted_s: float
+    submitted_s: Time
+    owner_name: NotRequired[Name]
     epoch: NotRequired[Count]
     done: NotRequired[Count]
     total: NotRequired[Count]
@@ -45,7 +59,7 @@ class Row(TypedDict):
     open: NotRequired[bool]
     peers: NotRequired[dict[Hex, Count]]
     files: NotRequired[Count]
-    ended_s: NotRequired[float | None]
+    ended_s: NotRequired[Time | None]
 
 
 class Tally(TypedDict):
@@ -64,7 +78,9 @@ class Shown(TypedDict, total=False):
     stages: list[Stage]
     peers: dict[Hex, Tally]
     files: Count
-    ended_s: float | None
+    submitted_s: Time
+    ended_s: Time | None
+    conflicts: list[dict[str, Name]]
     replicas: list[Hex]
     uncopied_bytes: Count
     branch: Hex
@@ -84,7 +100,7 @@ class Ending(TypedDict):
 
     state: str
     exit_code: int | None
-    signal: int | None
+    signal: Annotated[int, msgspec.Meta(ge=0, le=127)] | None
     error: Error | None
 
 
@@ -100,7 +116,7 @@ class Poll(TypedDict):
     print_next: Position
     stages: NotRequired[list[Stage]]
     peers: NotRequired[Count]
-    by: NotRequired[str]
+    by: NotRequired[Leadership]
     history: NotRequired[Hex]
     held: NotRequired[str]
     outcome: NotRequired[Ending]
@@ -111,7 +127,10 @@ class File(TypedDict):
 
     name: str
     size: Count
-    blob: Hex
+    blob: Hash
+    start: Count
+    whole: Count
+    time_ns: NotRequired[int]
     mode: NotRequired[Count]
 
 
@@ -121,14 +140,21 @@ class State(TypedDict):
     state: str
 
 
+class Reason(TypedDict, total=False):
+    """Why some tasks wait."""
+
+    code: str
+    text: str
+
+
 class Reasons(TypedDict):
     """Why tasks wait."""
 
-    reasons: list[dict[str, Any]]
+    reasons: list[Reason]
 
 
 _SHAPES: Final[dict[str, Any]] = {
-    "jobs": list[Row],
+    "jobs": list[Any],
     "show": Shown,
     "outcome": Shown,
     "poll": Poll,
@@ -141,11 +167,34 @@ _SHAPES: Final[dict[str, Any]] = {
 
 def read(method: str, data: bytes) -> Any:
     """Return the JSON that answers `method`. Raises CodecError unless it has the right shape."""
+    if sum(map(data.count, b",[{")) > VALUES_MAX:
+        raise CodecError(f"the answer to {method!r} is too large")
     try:
         found = json.loads(data)
+        _check_plain(found)
         msgspec.convert(found, _SHAPES[method])
     except (ValueError, RecursionError, msgspec.MsgspecError) as error:
         raise CodecError(f"no answer to {method!r}: {error}") from None
     if method == "poll" and found["final"] and "outcome" not in found:
         raise CodecError("an end without an outcome")
-    return found
+    return list(filter(is_row, found)) if method == "jobs" else found
+
+
+def is_row(row: Any) -> bool:
+    """Return whether this can be a line of `grid jobs`. One that can't costs no other its place."""
+    try:
+        msgspec.convert(row, Row)
+    except (ValueError, msgspec.MsgspecError):
+        return False
+    return len(json.dumps(row)) <= ROW_BYTES_MAX
+
+
+def _check_plain(value: Any, depth: int = 0) -> None:
+    """Raise ValueError for what Python reads as JSON, but msgpack or other readers of JSON can't take."""
+    if isinstance(value, list | dict):
+        if depth >= DEPTH_MAX:
+            raise ValueError("it is nested too deeply")
+        for each in value.values() if isinstance(value, dict) else value:
+            _check_plain(each, depth + 1)
+    elif (isinstance(value, int) and value.bit_length() > 63) or (isinstance(value, float) and not math.isfinite(value)):
+        raise ValueError("a number is out of range")

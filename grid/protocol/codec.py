@@ -8,7 +8,9 @@ errors), so `grid` encodes and decodes here. The rules are those of `dht.core.co
 from __future__ import annotations
 
 from functools import lru_cache
-from typing import Any, Final, TypeVar
+from typing import Annotated, Any, Final, TypeVar
+
+import msgspec
 
 from dht.core.codec import Bytes20 as Bytes20
 from dht.core.codec import Bytes32 as Bytes32
@@ -19,6 +21,8 @@ from dht.core.codec import Struct as Struct
 from grid import msgpack
 
 T = TypeVar("T")
+Time = Annotated[float, msgspec.Meta(ge=0, le=1 << 36)]
+"""Unix time that can be shown as a date."""
 
 encode: Final = msgpack.Encoder("sorted").encode
 """Return a value's canonical bytes. Raises TypeError for what msgpack can't express."""

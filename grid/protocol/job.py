@@ -81,7 +81,7 @@ class JobSpec(msgspec.Struct, array_like=True, frozen=True):
     code: BlobRef
     python: str  # "3.11"
     seed: int
-    created_s: float
+    created_s: codec.Time
     options: JobOptions = JobOptions()
     lock: BlobRef | None = None
     inputs: BlobRef | None = None
@@ -158,7 +158,7 @@ class Outcome(msgspec.Struct, array_like=True, frozen=True):
     state: str
     exit_code: int | None
     error: str = ""
-    ended_s: float = 0.0
+    ended_s: codec.Time = 0.0
     files: tuple[OutputFile, ...] = ()
     stdout_bytes: int = 0
     stderr_bytes: int = 0

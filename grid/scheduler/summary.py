@@ -22,8 +22,10 @@ if TYPE_CHECKING:
 
 ROW_PEERS_MAX: Final = 8
 """In a list of jobs, each names the machines that did most of its tasks."""
-SHOWN_BYTES_MAX: Final = 64 << 20
+SHOWN_BYTES_MAX: Final = 16 << 20
 """`unpack_shown` unpacks no more than this."""
+OUTCOME_BYTES_MAX: Final = 4 << 20
+"""The same for an outcome. A longer list of files could not be handed to a command."""
 STAGES_TOLD_MAX: Final = 1_000
 """Stages in an answer to a follower: a script that maps in a loop has tens of thousands."""
 
@@ -39,9 +41,9 @@ def describe(
     leader, branch = known.get("leader", ""), known.get("branch", "")
     return {
         "id": job.hex(),
-        "name": spec.name,
+        "name": spec.name[: answers.NAME_CHARS_MAX],
         "owner": spec.owner.hex(),
-        "owner_name": spec.owner_name,
+        "owner_name": spec.owner_name[: answers.NAME_CHARS_MAX],
         "state": state,
         "epoch": known.get("epoch", 1),
         "leader": leader,
@@ -74,14 +76,17 @@ def unpack_shown(data: bytes) -> dict[str, Any] | None:
 
 
 def pack_outcome(outcome: Outcome) -> bytes:
-    """Pack an outcome for the job's log: it may name thousands of files."""
-    return zlib.compress(codec.encode(outcome))
+    """Pack an outcome for the job's log: it may name thousands of files. Raises ValueError."""
+    data = codec.encode(outcome)
+    if len(data) > OUTCOME_BYTES_MAX:
+        raise ValueError("the names of its files are too long: pack them into an archive")
+    return zlib.compress(data)
 
 
 def unpack_outcome(data: bytes) -> Outcome:
     """Return what `pack_outcome` was given. Raises CodecError."""
     try:
-        return codec.decode(zlib.decompressobj().decompress(data, SHOWN_BYTES_MAX), Outcome)
+        return codec.decode(zlib.decompressobj().decompress(data, OUTCOME_BYTES_MAX), Outcome)
     except zlib.error as error:
         raise CodecError(f"not an outcome: {error}") from None
 

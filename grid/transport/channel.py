@@ -6,6 +6,8 @@ u16 lengths, then records behind u32 lengths. Rules this file keeps:
 
 - the initiator has verified the responder's membership before it sends anything of its own (message
   3);
+- the responder computes and tells nothing for who doesn't know the grid's id (as WireGuard's `mac1`),
+  and sends no more than it got: if its hello is longer, it asks for padding first;
 - each wait in a handshake is under one deadline; whatever goes wrong, the stream is closed and one
   HandshakeError tells;
 - a record's length is its associated data, so nobody can cut or join records; records may be longer
@@ -16,9 +18,11 @@ u16 lengths, then records behind u32 lengths. Rules this file keeps:
 
 from __future__ import annotations
 
+import hashlib
+import hmac
 import math
 import struct
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from typing import Final
 
@@ -28,6 +32,7 @@ from trio.abc import HalfCloseableStream
 from dht.core.identity import Identity, PeerId
 from grid.protocol import codec
 from grid.transport.errors import (
+    BrokenOff,
     ChannelClosed,
     HandshakeError,
     HandshakeTimeout,
@@ -42,6 +47,7 @@ from grid.transport.limits import (
     DRAIN_READS_MAX,
     DRAIN_S,
     HANDSHAKE_S,
+    OPENING_BYTES,
     PROTOCOL_VERSION,
     RECEIVE_BYTES,
     RECORD_BYTES_MAX,
@@ -173,10 +179,15 @@ async def initiate(
         with _deadline(HANDSHAKE_S):
             source = _Input(stream)
             noise = _noise(credentials, initiator=True)
-            await stream.send_all(_preamble() + _framed(noise.write_message()))
+            opening = noise.write_message(bytes(OPENING_BYTES))
+            await stream.send_all(_preamble() + _framed(_tag(credentials.grid, opening) + opening))
             await _read_preamble(source, stream)
+            answer = await _read_framed(source)
+            if len(answer) == _SHORT.size:
+                await stream.send_all(bytes(_SHORT.unpack(answer)[0]))
+                answer = await _read_framed(source)
             try:
-                payload = noise.read_message(await _read_framed(source))
+                payload = noise.read_message(answer)
             except NoiseError as error:
                 raise WrongGrid("the peer belongs to another grid") from error
             hello = credentials.read(payload, noise.remote_static)
@@ -193,23 +204,36 @@ async def initiate(
             if verdict.code != Code.OK:
                 if verdict.statements:
                     credentials.refused_with(verdict.statements)
-                raise Refused(verdict.code, verdict.text)
+                raise Refused(verdict.code, verdict.text[:1000], verdict.proof)
             return channel, verdict
 
 
-async def respond(stream: HalfCloseableStream, credentials: Credentials) -> SecureChannel:
+async def respond(
+    stream: HalfCloseableStream, credentials: Credentials, turn: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint
+) -> SecureChannel:
     """Run the listener's side; closes the stream unless it returns. Raises HandshakeError.
 
     The hello is authenticated but for membership: the caller checks that (or the invite), then
-    sends a verdict.
+    sends a verdict. `turn` is awaited before anything costly is done.
     """
     async with _guarded(stream):
         with _deadline(HANDSHAKE_S):
             source = _Input(stream)
-            noise = _noise(credentials, initiator=False)
             await _read_preamble(source, stream, answer=True)
-            noise.read_message(await _read_framed(source))
-            await stream.send_all(_preamble() + _framed(noise.write_message(credentials.hello(""))))
+            first = await _read_framed(source)
+            if not hmac.compare_digest(first[:TAG_BYTES], _tag(credentials.grid, first[TAG_BYTES:])):
+                await stream.send_all(_preamble() + _framed(b""))
+                raise WrongGrid("the caller belongs to another grid")
+            await turn()
+            noise = _noise(credentials, initiator=False)
+            noise.read_message(first[TAG_BYTES:])
+            answer = noise.write_message(credentials.hello(""))
+            if len(answer) > len(first):
+                await stream.send_all(_preamble() + _framed(_SHORT.pack(len(answer))))
+                await source.exactly(len(answer))
+                await stream.send_all(_framed(answer))
+            else:
+                await stream.send_all(_preamble() + _framed(answer))
             payload = noise.read_message(await _read_framed(source))
             hello = credentials.read(payload, noise.remote_static)
             return SecureChannel(stream, source, noise.split(), hello, initiator=False)
@@ -222,6 +246,10 @@ def _noise(credentials: Credentials, *, initiator: bool) -> HandshakeState:
         static=credentials.static,
         ephemeral=credentials.entropy(32),
     )
+
+
+def _tag(grid: bytes, opening: bytes) -> bytes:
+    return hashlib.blake2b(opening, digest_size=TAG_BYTES, key=grid, person=b"grid/opening/1").digest()
 
 
 def _preamble() -> bytes:
@@ -270,7 +298,7 @@ async def _guarded(stream: HalfCloseableStream) -> AsyncIterator[None]:
         if isinstance(error, (NoiseError, codec.CodecError)):
             raise HandshakeError(f"the handshake failed: {error}") from error
         if isinstance(error, (*_LOST, ChannelClosed)):
-            raise HandshakeError("the other end broke off the handshake") from error
+            raise BrokenOff("the other end broke off the handshake") from error
         raise
 
 

@@ -43,6 +43,10 @@ class WrongPeer(HandshakeError):
     """Somebody else answers at this address than the peer we dialled."""
 
 
+class BrokenOff(HandshakeError):
+    """The other end closed the connection in the middle of the handshake, as one does that is flooded."""
+
+
 class HandshakeTimeout(HandshakeError):
     """The other end went silent in the middle of the handshake."""
 
@@ -50,8 +54,9 @@ class HandshakeTimeout(HandshakeError):
 class Refused(HandshakeError):
     """The other end said no; `code` is one of `hello.Code`."""
 
-    def __init__(self, code: str, text: str) -> None:
+    def __init__(self, code: str, text: str, proof: bytes = b"") -> None:
         super().__init__(text)
+        self.proof = proof
         self.code = code
         self.text = text
 

@@ -62,6 +62,7 @@ class Verdict(codec.Struct, frozen=True):
     chain: Chain = ()  # to a joiner
     addresses: tuple[str, ...] = ()  # to a joiner: "host:port" of members it can dial
     statements: bytes = b""  # a page of the roster: to a joiner, and as evidence to who was revoked
+    proof: bytes = b""  # to a twin: the other process's signature over this one's
 
 
 class Code:

@@ -10,6 +10,8 @@ from __future__ import annotations
 import os
 from collections.abc import Callable
 
+import trio
+
 from dht.core.codec import CodecError
 from dht.core.identity import Identity
 from dht.core.invite import Invite
@@ -19,9 +21,9 @@ from dht.core.statements import make_claim
 from dht.network import Address, Network
 from grid.transport.channel import initiate
 from grid.transport.dialling import UNSPECIFIED, format_address, open_stream, parse_address
-from grid.transport.errors import HandshakeError, JoinError, Refused, VersionMismatch, WrongGrid
+from grid.transport.errors import BrokenOff, HandshakeError, JoinError, Refused, VersionMismatch, WrongGrid
 from grid.transport.hello import JOIN, Code, Credentials, Verdict
-from grid.transport.limits import ADMIT_S
+from grid.transport.limits import ADMIT_S, JOIN_AGAIN_S, JOIN_PAUSE_S
 
 FINAL_CODES = ("expired", "used", "withdrawn")
 """Refusals that hold for every member. `unknown` does not: another may hold the invite's grant."""
@@ -55,8 +57,12 @@ async def join(
         claim=make_claim(identity, name, invite),
         entropy=entropy,
     )
-    errors: list[tuple[Address, Exception]] = []
-    for address in addresses:
+    errors: dict[Address, Exception] = {}
+    until_s = trio.current_time() + JOIN_AGAIN_S
+    while addresses:
+        address = addresses.pop(0)
+        if address in errors:
+            await trio.sleep(JOIN_PAUSE_S)
         try:
             verdict = await _ask(network, address, credentials, invite)
             roster = Roster(invite.grid, identity.public)
@@ -64,13 +70,15 @@ async def join(
         except Refused as error:
             if error.code in FINAL_CODES:
                 raise JoinError(error.code, error.text) from error
-            errors.append((address, error))
+            errors[address], is_busy = error, error.code == Code.FULL
         except (OSError, HandshakeError) as error:
-            errors.append((address, error))
+            errors[address], is_busy = error, isinstance(error, BrokenOff)
         else:
             keep(roster)
             return joined
-    raise _explain(errors)
+        if is_busy and trio.current_time() < until_s:
+            addresses.append(address)
+    raise _explain(list(errors.items()))
 
 
 async def _ask(network: Network, address: Address, credentials: Credentials, invite: Invite) -> Verdict:

@@ -53,14 +53,27 @@ REQUESTS_RUNNING_MAX: Final = 64
 """Requests of one peer that are handled at the same time."""
 REQUESTS_WAITING_MAX: Final = 512
 """Requests of one peer known at all; further ones are answered `busy` at once."""
+REQUESTS_BYTES_MAX: Final = 32 << 20
+"""The same for their sizes together."""
 
 CONNECTIONS_MAX: Final = 2048
 """At the same time, those for blobs included; above it the longest idle one goes."""
 HALF_OPEN_MAX: Final = 512
-"""Handshakes under way that others began; above it the oldest is cut off. An honest one lasts
-milliseconds, but all who hear of a job dial its leader within a few."""
-JOINS_MAX: Final = 8
-"""Admissions under way: each may cost look-ups."""
+"""Handshakes under way that others began; above it the oldest of the source with most is cut off.
+An honest one lasts milliseconds, but all who hear of a job dial its leader within a few."""
+HANDSHAKES_OF_SOURCE: Final = (125.0, 256)
+"""A second, and at once, of callers who turn out not to be members: the last of HALF_OPEN_MAX is in time."""
+HANDSHAKES_OF_ALL: Final = (250.0, 512)
+"""The same for all sources together: about a quarter of a core."""
+OPENING_BYTES: Final = 1_200
+"""A caller's first message is padded by so much: room for an answer with a few certificates."""
+JOINS_MAX: Final = 128
+"""Admissions under way. Far more than may wait for the lookup of an invite that isn't known here."""
+JOIN_AGAIN_S: Final = 20.0
+JOIN_PAUSE_S: Final = 0.25
+"""For how long, and how often, a joiner calls again at peers that are too busy."""
+BLOB_LINKS_MAX: Final = 4
+"""Connections for blobs with one peer: one from each end, and those of before a restart."""
 ADDRESSES_KNOWN_MAX: Final = 32
 """Peers not connected whose last good address is remembered, least recently used out first: those
 likely to be dialled again. Any other's is a lookup away."""

@@ -22,7 +22,7 @@ from grid.protocol import codec
 from grid.transport.channel import SecureChannel
 from grid.transport.errors import ChannelClosed, PeerUnreachable, RemoteError
 from grid.transport.frames import BYE, CANCEL, DIAL_ME, ERROR, MESSAGE, PING, REPLY, REQUEST, TWIN, Frame, FrameQueue
-from grid.transport.limits import CLOSE_S, DEAD_S, KEEPALIVE_S, REQUESTS_WAITING_MAX
+from grid.transport.limits import CLOSE_S, DEAD_S, KEEPALIVE_S, REQUESTS_BYTES_MAX, REQUESTS_WAITING_MAX
 from grid.transport.meter import METERED_BYTES_MIN, Meter
 from grid.transport.noise import Buffer
 
@@ -73,6 +73,7 @@ class Link:
         self._numbers = count(1)
         self._asked: dict[int, _Question] = {}
         self._answering: dict[int, trio.CancelScope] = {}
+        self._answering_bytes = 0
         self._scope = trio.CancelScope()
         self._nursery: trio.Nursery
 
@@ -179,7 +180,10 @@ class Link:
         if kind == MESSAGE:
             await self.inbox.put(frame)
         elif kind in (REQUEST, DIAL_ME, TWIN):
-            if len(self._answering) < REQUESTS_WAITING_MAX:
+            if number in self._answering:
+                raise ChannelClosed("the other end broke the frame format")
+            if len(self._answering) < REQUESTS_WAITING_MAX and self._answering_bytes < REQUESTS_BYTES_MAX:
+                self._answering_bytes += len(payload)
                 scope = self._answering[number] = trio.CancelScope()
                 self._nursery.start_soon(self._reply, frame, scope)
             else:
@@ -210,7 +214,8 @@ class Link:
                         reply = _error(frame.id, error.code, error.text)
                     await self.outbox.put(reply)
         finally:
-            self._answering.pop(frame.id, None)
+            del self._answering[frame.id]
+            self._answering_bytes -= len(frame.payload)
 
 
 def _error(number: int, code: str, text: str) -> Frame:
@@ -222,4 +227,4 @@ def _remote_error(payload: Buffer) -> RemoteError:
         code, text = codec.decode(payload, tuple[str, str])
     except codec.CodecError:
         code, text = "garbled", "the peer's error can't be read"
-    return RemoteError(code, text)
+    return RemoteError(code[:100], text[:1000])

@@ -305,8 +305,7 @@ class Mesh:
                 await link.run()
         finally:
             del self._links[link]
-            if remote.blobs is link:
-                remote.blobs = None
+            remote.remove_blob_link(link)
             self._lose(remote, link, "")
             link.let_go()
 
@@ -319,7 +318,7 @@ class Mesh:
 
     async def _answer(self, remote: Remote, kind: int, message: bytes) -> bytes:
         if kind == TWIN:
-            return self.twins.hear(message)
+            return self.twins.hear(remote, message)
         if kind != DIAL_ME:
             return await self._service.answer(remote.id, message)
         try:
@@ -355,7 +354,7 @@ class Mesh:
         except Refused as refused:
             why = refused.text
             if refused.code == Code.TWIN:
-                self.twins.displaced.set()
+                self.twins.turned_away(refused.proof)
             if refused.code == Code.DUPLICATE and remote.link is None:
                 with trio.move_on_after(HANDSHAKE_S):
                     await remote.up.park()
@@ -451,9 +450,9 @@ class Mesh:
             raise PeerUnreachable(remote.id, error.text) from error
 
     def _adopt_for_blobs(self, remote: Remote, channel: SecureChannel, first: bytes | None = None) -> None:
-        """Read over this connection from now on. An older one ends when it is idle."""
         meter = Meter()
-        remote.blobs = Link(channel, partial(self._service.read_blob, remote.id, meter), BLOB_SERVED_AT_ONCE, first)
-        remote.blobs.meter = meter
-        remote.blobs.known.set()
-        self.running.start_soon(self._run_link, remote, remote.blobs)
+        link = Link(channel, partial(self._service.read_blob, remote.id, meter), BLOB_SERVED_AT_ONCE, first)
+        link.meter = meter
+        link.known.set()
+        remote.add_blob_link(link)
+        self.running.start_soon(self._run_link, remote, link)

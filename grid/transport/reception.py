@@ -1,6 +1,6 @@
 """The mesh's front door: connections that others open, from their first byte to a verdict.
 
-Rules this file keeps: half-open connections are bounded in number (the oldest goes) and in time;
+Rules this file keeps: half-open connections are bounded in number and in time, and take turns;
 nothing is believed before the handshake proves it; every failure is counted by its kind and costs
 only its own connection.
 """
@@ -10,11 +10,13 @@ from __future__ import annotations
 import logging
 from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 from typing import Final
 
 import trio
 from trio.abc import HalfCloseableStream
 
+from dht.core.rates import source_of
 from dht.faults import Overseer
 from dht.network import Address, Listener
 from grid.protocol import codec
@@ -23,6 +25,7 @@ from grid.transport.dialling import format_address
 from grid.transport.errors import ChannelClosed, HandshakeError, NotAMember, PeerUnreachable, RemoteError
 from grid.transport.hello import BLOBS, JOIN, PEER, Code, Credentials, Verdict
 from grid.transport.limits import ADMIT_S, HALF_OPEN_MAX, HANDSHAKE_S, JOINS_MAX
+from grid.transport.pacing import Pacing
 from grid.transport.service import Service
 
 log = logging.getLogger(__name__)
@@ -50,7 +53,8 @@ class Reception:
         self._counters = counters
         self._credentials = credentials
         self._service = service
-        self._half_open: dict[object, trio.CancelScope] = {}
+        self._half_open: dict[trio.CancelScope, str] = {}
+        self._pacing = Pacing(counters)
         self._joins = 0
 
     async def run(self, listener: Listener) -> None:
@@ -73,25 +77,28 @@ class Reception:
         self._counters["accepted"] += 1
         began = trio.current_time()
         try:
-            channel = await self._handshake(stream)
+            channel = await self._handshake(stream, source_of(remote[0]))
             if channel is not None:
                 await self._decide(channel, remote, began)
         except (HandshakeError, ChannelClosed, PeerUnreachable) as error:
             self._counters[type(error).__name__] += 1
             log.debug("connection from %s: %s", format_address(remote), error)
 
-    async def _handshake(self, stream: HalfCloseableStream) -> SecureChannel | None:
+    async def _handshake(self, stream: HalfCloseableStream, source: str) -> SecureChannel | None:
         """Return the channel, or None if this half-open connection was cut off for a newer one."""
         if len(self._half_open) >= HALF_OPEN_MAX:
-            oldest = next(iter(self._half_open))
-            self._half_open.pop(oldest).cancel()
+            ((greediest, _),) = Counter(self._half_open.values()).most_common(1)
+            oldest = next(scope for scope, its in self._half_open.items() if its == greediest)
+            del self._half_open[oldest]
+            oldest.cancel()
             self._counters["half_open_cut"] += 1
-        scope = self._half_open[stream] = trio.CancelScope()
+        scope = trio.CancelScope()
+        self._half_open[scope] = source
         try:
             with scope:
-                return await respond(stream, self._credentials)
+                return await respond(stream, self._credentials, partial(self._pacing.turn, source))
         finally:
-            self._half_open.pop(stream, None)
+            self._half_open.pop(scope, None)
         return None
 
     async def _decide(self, channel: SecureChannel, remote: Address, began: float) -> None:
@@ -107,6 +114,7 @@ class Reception:
             evidence = self._credentials.statements_for(chain) if chain and chain[-1].key == channel.hello.public else b""
             await self._say(channel, Verdict(Code.REFUSED, str(error), statements=evidence))
             raise
+        self._pacing.refund(source_of(remote[0]))
         verdict = Verdict(Code.REFUSED, "the peer has no use for this connection")
         if purpose in (PEER, BLOBS):
             verdict = await self._take_in(channel, remote, began)
@@ -117,6 +125,7 @@ class Reception:
     async def _admit(self, channel: SecureChannel) -> None:
         """Let a joiner in, or tell it in one line why not."""
         if self._joins >= JOINS_MAX:
+            self._counters["joins_refused"] += 1
             return await self._say(channel, Verdict(Code.FULL, "the peer admits too many others just now: try again"))
         self._joins += 1
         try:
@@ -136,7 +145,7 @@ class Reception:
         except RemoteError as error:
             return Verdict(error.code, error.text)
         except Exception as error:
-            self._service.fault(channel.peer)
+            self._service.fault(channel.peer, error)
             return Verdict(Code.REFUSED, f"the peer failed on this invite: {type(error).__name__}")
         return Verdict(Code.OK, "", chain, tuple(self._addresses_to_tell()), self._credentials.statements_for(chain))
 

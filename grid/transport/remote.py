@@ -8,7 +8,7 @@ import trio
 
 from dht.core.identity import PeerId
 from grid.transport.hello import Hello
-from grid.transport.limits import BLOB_READS_MAX
+from grid.transport.limits import BLOB_LINKS_MAX, BLOB_READS_MAX
 from grid.transport.link import Link
 
 
@@ -45,9 +45,25 @@ class Remote:
         self.retry_at = 0.0
         """Trio's time before which nobody but an explicit connect dials again."""
         self.blobs: Link | None = None
+        self.blob_links: deque[Link] = deque()
+        """All connections for blobs, the oldest first."""
         self.blobs_lock = trio.Lock()
         self.reads = trio.Semaphore(BLOB_READS_MAX)
 
     @property
     def forgettable(self) -> bool:
         return not (self.link or self.blobs or self.dial or self.wanted or self.untold or self.blobs_lock.locked())
+
+    def add_blob_link(self, link: Link) -> None:
+        """Read over this connection from now on. An older one ends when it is idle, or one too many."""
+        self.blobs = link
+        self.blob_links.append(link)
+        for old in list(self.blob_links)[:-BLOB_LINKS_MAX]:
+            old.end("replaced by newer connections")
+
+    def remove_blob_link(self, link: Link) -> None:
+        """Forget a connection that has ended, if it was one for blobs."""
+        if link in self.blob_links:
+            self.blob_links.remove(link)
+        if self.blobs is link:
+            self.blobs = None

@@ -4,7 +4,6 @@ concern, and nothing else.
 
 from __future__ import annotations
 
-import logging
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -12,6 +11,7 @@ from contextlib import contextmanager
 import trio
 
 from dht.core.identity import PeerId
+from dht.faults import log_fault
 from grid.protocol import codec
 from grid.transport import compression
 from grid.transport.errors import RemoteError, TransportError
@@ -21,8 +21,6 @@ from grid.transport.link import Link
 from grid.transport.meter import Meter
 from grid.transport.noise import Buffer
 from grid.transport.remote import Remote
-
-log = logging.getLogger(__name__)
 
 
 class ReadBlob(codec.Struct, frozen=True):
@@ -60,14 +58,14 @@ class Service:
     def _at_the_cost_of(self, remote: Remote, link: Link) -> Iterator[None]:
         try:
             yield
-        except Exception:
-            self.fault(remote.id)
+        except Exception as error:
+            self.fault(remote.id, error)
             self._lose(remote, link, "this peer failed on a message of it")
 
-    def fault(self, peer: PeerId) -> None:
-        """Count and log the exception being handled: ours, on what this peer sent."""
+    def fault(self, peer: PeerId, error: Exception) -> None:
+        """Count and log a fault of ours on what this peer sent."""
         self._counters["handler_faults"] += 1
-        log.exception("the handler failed on what peer %s sent", peer.hex()[:10])
+        log_fault(f"what peer {peer.hex()[:8]} sent", error)
 
     async def answer(self, peer: PeerId, message: bytes) -> bytes:
         """Return the answer to a request. Raises RemoteError."""
@@ -80,7 +78,7 @@ class Service:
         except TransportError as error:
             raise RemoteError("unreachable", str(error)) from error
         except Exception as error:
-            self.fault(peer)
+            self.fault(peer, error)
             raise RemoteError("internal", f"the peer failed on this request: {type(error).__name__}") from error
 
     async def read_blob(self, peer: PeerId, meter: Meter, kind: int, message: bytes) -> Buffer:
@@ -91,8 +89,10 @@ class Service:
                 data = await self.handler.read_blob(peer, asked.blob, asked.offset, asked.length) or b""
                 slow = meter.bytes_per_s is not None and meter.bytes_per_s < compression.SLOW_BYTES_PER_S
                 return await trio.to_thread.run_sync(compression.compress, data) if slow else data
-        except Exception:
-            self.fault(peer)
+        except codec.CodecError:
+            self._counters["malformed"] += 1
+        except Exception as error:
+            self.fault(peer, error)
         return b""
 
 

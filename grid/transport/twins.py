@@ -5,15 +5,20 @@ Of two living processes the older one is kept. The other is told, and turned awa
 
 from __future__ import annotations
 
+from contextlib import suppress
+
 import trio
 
-from dht.core.identity import PeerId
+from dht.core.identity import SIGNATURE_BYTES, BadSignature, PeerId, verify
 from grid.protocol import codec
 from grid.transport.errors import PeerUnreachable, RemoteError
 from grid.transport.frames import TWIN
 from grid.transport.hello import Code, Credentials, Hello, Verdict
 from grid.transport.limits import TWIN_S
 from grid.transport.link import Link
+from grid.transport.remote import Remote
+
+TWIN_DOMAIN = "grid/twin/1"
 
 
 class Twins:
@@ -35,17 +40,23 @@ class Twins:
         elif mine > theirs:
             self.displaced.set()
 
-    def hear(self, message: bytes) -> bytes:
-        """Take in what `separate` tells. Raises RemoteError."""
+    def hear(self, remote: Remote, message: bytes) -> bytes:
+        """Take in what `separate` tells; return a proof that this process lives beside the other. Raises RemoteError."""
         try:
-            displaced, address = codec.decode(message, tuple[bool, str])
+            displaced, address, signature = codec.decode(message, tuple[bool, str, bytes])
         except codec.CodecError as error:
             raise RemoteError("garbled", str(error)) from error
-        if displaced:
+        if displaced or signature == self._credentials.signature:
+            remote.wanted = True  # if it is true, this process is turned away with a proof when it dials again
+            return b""
+        self.found[self._credentials.identity.id] = address
+        return self._credentials.identity.sign(TWIN_DOMAIN, signature)
+
+    def turned_away(self, proof: bytes) -> None:
+        """Give way if another process with this identity has signed for it. A member's word stops no peer."""
+        with suppress(BadSignature):
+            verify(self._credentials.identity.public, TWIN_DOMAIN, self._credentials.signature, proof)
             self.displaced.set()
-        else:
-            self.found[self._credentials.identity.id] = address
-        return b""
 
     async def separate(self, link: Link, new: Hello) -> Verdict | None:
         """Another process with the identity of a connected peer calls. Return why it is turned away,
@@ -57,8 +68,9 @@ class Twins:
         older, younger = sorted((old, new), key=lambda hello: (hello.started_s, hello.signature))
         try:
             with trio.fail_after(TWIN_S):
-                await link.request(codec.encode((younger is old, younger.address)), TWIN)
+                proof = await link.request(codec.encode((younger is old, younger.address, new.signature)), TWIN)
         except (PeerUnreachable, RemoteError, trio.TooSlowError):
             return None  # it was restarted, and its old connection is dead
         self.found[link.channel.peer] = younger.address
-        return Verdict(Code.TWIN, f"the peer at {older.address} has the same identity") if younger is new else None
+        text = f"the peer at {older.address} has the same identity"
+        return Verdict(Code.TWIN, text, proof=proof[:SIGNATURE_BYTES]) if younger is new else None

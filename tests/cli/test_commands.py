@@ -262,7 +262,8 @@ def test_machine_that_submitted_nothing_takes_the_latest_job_of_the_grid(peer: G
     newest = peer(command, "01")
     (peer.home / "last").unlink()
     done = peer(command)
-    assert (done.stdout, done.returncode) == (newest.stdout, 0)
+    shown, expected = ([line for line in each.stdout.splitlines() if not line.endswith(" ago")] for each in (done, newest))
+    assert (shown, done.returncode) == (expected, 0)
     assert "This is the grid's latest: job.py (01eeeeee, finished)" in done.stderr
     assert "you haven't submitted a job from this machine" in error_line(peer("cancel", "last"))
 

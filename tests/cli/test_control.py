@@ -168,7 +168,8 @@ async def test_handler_fault_is_logged_and_harms_nobody(server: Server, method: 
     with caplog.at_level(logging.ERROR), pytest.raises(ControlError, match="failed inside the peer") as caught:
         await ask(server, method)
     assert caught.value.code == "internal"
-    assert caplog.records[0].exc_info is not None
+    assert caplog.text.count("\n") == 1
+    assert f"{__name__}:" in caplog.text
     assert await ask(server, "echo", x=1) == {"x": 1}
 
 

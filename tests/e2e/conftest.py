@@ -46,6 +46,7 @@ def one(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Peer]:
         yield peer
         assert peer.running, peer.log.read_text()
         assert "Traceback" not in peer.log.read_text(), peer.log.read_text()
+        assert "this peer failed on" not in peer.log.read_text(), peer.log.read_text()
 
 
 @pytest.fixture(scope="session")
@@ -59,6 +60,7 @@ def three(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Peer]]:
         yield peers
         for peer in peers:
             assert peer.running, peer.log.read_text()
+        assert not [log for peer in peers if "this peer failed on" in (log := peer.log.read_text())]
         assert not any("Traceback" in peer.log.read_text() for peer in peers), "\n".join(p.log.read_text() for p in peers)
 
 

@@ -27,7 +27,7 @@ from grid.transport.errors import (
     WrongPeer,
 )
 from grid.transport.hello import PEER, Code, Credentials, Hello, HelloInfo, Verdict
-from grid.transport.limits import HANDSHAKE_S, PROTOCOL_VERSION, RECORD_BYTES_MAX
+from grid.transport.limits import HANDSHAKE_S, OPENING_BYTES, PROTOCOL_VERSION, RECORD_BYTES_MAX
 from tests.transport.support import NOW_S, Grid, World, identity
 
 Outcome = tuple[SecureChannel | Exception, SecureChannel | Exception]
@@ -137,7 +137,7 @@ async def test_dialler_shows_nothing_to_a_stranger(clock: Any, world: World, gri
         nursery.start_soon(listen)
         with pytest.raises(WrongGrid):
             await initiate(near, grid.credentials(1), PEER)
-    assert len(received) == 10 + 2 + 32
+    assert received[10 + 2 + 16 + 32 :] == bytes(OPENING_BYTES)
 
 
 class Tapped:
@@ -236,7 +236,7 @@ async def test_garbage(clock: Any, world: World, grid: Grid, garbage: bytes) -> 
 async def test_garbage_behind_a_good_preamble(clock: Any, world: World, grid: Grid) -> None:
     async with connection(world) as (near, far):
         await near.send_all(struct.pack(">8sH", MAGIC, PROTOCOL_VERSION) + b"\0\x05hello")
-        with pytest.raises(HandshakeError, match="cut short"):
+        with pytest.raises(HandshakeError, match="another grid"):
             await respond(far, grid.credentials(2))
 
 

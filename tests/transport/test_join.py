@@ -16,11 +16,11 @@ from grid.transport.channel import MAGIC, initiate
 from grid.transport.errors import JoinError, Refused, RemoteError
 from grid.transport.hello import JOIN, Credentials
 from grid.transport.join import join
-from grid.transport.limits import JOINS_MAX
 from tests.transport.support import MEMBER, NOW_S, Grid, World, identity
 from tests.transport.test_mesh import peers
 
 JOINER = identity(77)
+JOINS_MAX = 8
 
 
 def invite_to(grid: Grid, *addresses: Address, lifetime_s: int = 3600) -> Invite:
@@ -161,7 +161,11 @@ async def test_false_certificate_is_not_believed(clock: Any, world: World, grid:
                 await join(world.network("new"), invite_to(grid, one.address), JOINER, NOW_S)
 
 
-async def test_fault_and_hang_of_the_admitting_peer(autojump_clock: Any, memory_world: World, grid: Grid) -> None:
+async def test_fault_and_hang_of_the_admitting_peer(
+    autojump_clock: Any, memory_world: World, grid: Grid, monkeypatch: Any
+) -> None:
+    monkeypatch.setattr("grid.transport.reception.JOINS_MAX", JOINS_MAX)
+    monkeypatch.setattr("grid.transport.join.JOIN_AGAIN_S", 0)
     async with peers(memory_world, grid, 1) as (one,):
 
         def fault(invite: bytes, key: bytes) -> Chain:

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Final
 import trio
 from blake3 import blake3
 
-from grid.api import fs_link, wire
+from grid.api import frames, fs_link, wire
 from grid.protocol.errors import NotLeadingError, in_one_line
 from grid.replication.state.events import DIGEST_BYTES, FilesAnswered
 
@@ -85,7 +85,7 @@ class RecordedFiles:
             event = self._recorded[key].popleft()
             for path in staged:  # the script may read what it has written, though grid:// has freed that since
                 await self._data.put(path, b"")
-            return zlib.decompress(event.answer).decode()
+            return zlib.decompressobj().decompress(event.answer, frames.HEADER_BYTES_MAX).decode()
         if change := not isinstance(request, fs_link.List):
             self._changed |= self._named.intersection(paths)
             await self._recorder.flushed()

@@ -72,7 +72,7 @@ class Views:
             return msgspec.json.decode(data, type=View)
         except FileNotFoundError:
             return None
-        except msgspec.DecodeError as error:
+        except (msgspec.DecodeError, UnicodeError, RecursionError) as error:
             raise SqlError(f"the view {name} is damaged ({error}). Define it again: grid view {name} QUERY") from None
 
     def put(self, name: str, view: View) -> None:
