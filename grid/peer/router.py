@@ -30,6 +30,7 @@ from grid.protocol.messages import (
     Completed,
     Drop,
     FindBlob,
+    GrantChain,
     GrantTaken,
     Have,
     Holders,
@@ -54,7 +55,7 @@ if TYPE_CHECKING:
     from grid.transport.outgoing import OutgoingQueue
     from grid.worker.helper import Helper
 
-ABOUT_JOBS = (Accepted, Beat, Claims, Completed, Drop, GrantTaken, Have, Printed, Relay, RelayClosed)
+ABOUT_JOBS = (Accepted, Beat, Claims, Completed, Drop, GrantChain, GrantTaken, Have, Printed, Relay, RelayClosed)
 """The messages that `JobMessages` delivers."""
 BAD = (RefusedError, BadSignature, CodecError, MembershipError, GridError)
 Handler: TypeAlias = Callable[[PeerId, Any], Any]

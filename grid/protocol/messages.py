@@ -94,6 +94,14 @@ class Give(Message, tag=11, frozen=True):
     functions: tuple[tuple[bytes, bytes], ...]  # (hash, bytes) of short functions
     inline: tuple[bytes, ...]
     holders: tuple[tuple[bytes, tuple[bytes, ...]], ...] = ()
+    chain: tuple[Signed, ...] = ()  # from a helper: the grants by which it holds these tasks
+
+
+class GrantChain(Message, tag=90, frozen=True):
+    """To the leader, before any word on their tasks: grants that lead from a leader to the sender."""
+
+    job: bytes
+    chain: tuple[Signed, ...]
 
 
 class Nothing(Message, tag=12, frozen=True):
@@ -433,6 +441,7 @@ AnyMessage: TypeAlias = (
     | Steal
     | Give
     | Nothing
+    | GrantChain
     | GrantTaken
     | Poke
     | Claims

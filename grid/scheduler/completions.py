@@ -4,7 +4,8 @@ Rules:
 - each numbered batch of a peer's session counts once, however often it is sent;
 - it is acknowledged when all its results are here and the log has them: the helper may forget them
   then, and whoever leads next must know them;
-- a result that breaks a rule is left out; the rest of its batch counts;
+- a result that breaks a rule is left out, such as one of tasks that its sender was not granted; the
+  rest of its batch counts;
 - taking a batch in never waits: large results are fetched beside it, some of each peer's at a time.
 """
 
@@ -97,12 +98,15 @@ class Completions:
             self._acknowledge(key, session)
             return
         batch = _Batch(key, session, completion.number)
-        for result in completion.results:
+        allows = self._scheduler.granted.allows
+        results = [result for result in completion.results if allows(peer, result.stage, result.lo, result.hi)]
+        for result in results:
             if not result.blob:
                 self._complete(peer, result, result.inline, None, batch)
         for failure in completion.failures:
-            self._fail(peer, failure, completion.epoch)
-        large = [result for result in completion.results if result.blob]
+            if allows(peer, failure.stage, failure.index, failure.index + 1):
+                self._fail(peer, failure, completion.epoch)
+        large = [result for result in results if result.blob]
         if large:
             session.fetching += 1
             coming = [_Coming(peer, result) for result in large]

@@ -26,6 +26,7 @@ from grid.protocol.job import JobId
 from grid.protocol.ranges import RangeSet, TaskRange, size_of
 from grid.protocol.signed import StageOptions, segment_name
 from grid.scheduler.claims import ClaimTable
+from grid.scheduler.granted import Granted
 from grid.scheduler.ledger import Ledger, StageState
 from grid.scheduler.recorder import Recorder
 from grid.storage import payload as payloads
@@ -117,6 +118,7 @@ class Dispatcher:
         self.spool = spool
         self.ledger = Ledger(next_stage)
         self.claims = ClaimTable()
+        self.granted = Granted(job, me, next_stage)
         self.tallies = defaultdict(PeerTally, {me: PeerTally()})
         self.argument_bytes = 0
         self.progress = trio.lowlevel.ParkingLot()

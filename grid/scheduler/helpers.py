@@ -4,6 +4,8 @@ finished.
 Rules:
 - a message counts only in the epoch that it names, and a signed one only with its sender's
   signature;
+- results, failures, claims, prints and calls count only for tasks that their sender was granted
+  (`grid.scheduler.granted`);
 - a peer for which there is no work waits until it is told that there is some, or asks a peer that
   has much of it;
 - a heartbeat lists all that a peer holds. It is told what of that is over, and what it has lost
@@ -31,6 +33,7 @@ from grid.protocol.messages import (
     Completed,
     Discard,
     Drop,
+    GrantChain,
     GrantTaken,
     Have,
     Message,
@@ -111,6 +114,7 @@ class Helpers:
         self._relays = Relays(data, self._relay, self._close_child)
         scheduler.pending.append(self.granter.held)
         scheduler.retired_listeners.append(self._declarations.clear)
+        scheduler.retired_listeners.append(lambda: scheduler.granted.forget(scheduler.is_dropped))
 
     # ---- stealing ----
 
@@ -138,6 +142,7 @@ class Helpers:
             found = await self.granter.give(thief, steal, copies) if copies else None
         if found is not None:
             give, works = found
+            self.scheduler.granted.add(thief, works)
             self.scheduler.claims.grant(thief, works, trio.current_time())
             self._referrals.heard(thief)
             self._thieves.pop(thief, None)
@@ -181,7 +186,10 @@ class Helpers:
 
     def handle(self, peer: PeerId, message: Message) -> None:
         """Take a message about this job. Raises RefusedError, BadSignature, CodecError."""
+        granted = self.scheduler.granted
         match message:
+            case GrantChain(chain=chain):
+                granted.show(peer, chain)
             case GrantTaken(number=number, declined=True):
                 for stage, lo, hi in self.granter.declined(peer, number):
                     self.scheduler.claims.held(peer, stage).remove(lo, hi)
@@ -198,6 +206,7 @@ class Helpers:
                     raise FencedError("this peer leads the job no more")
                 self._completions.take(peer, signed)
             case Printed(lines=lines, dropped_bytes=dropped):
+                lines = tuple(line for line in lines if granted.allows(peer, line[0], line[1], line[1] + 1))
                 for stage, index, fd, data in lines:
                     self.scheduler.print_from(peer, stage, index, fd, data)
                 if dropped > 0 and lines:
@@ -207,8 +216,11 @@ class Helpers:
             case Have(blobs=blobs, sizes=sizes, tasks=tasks):
                 for blob, size, task in zip(blobs[: limits.HAVE_MAX], sizes, tasks, strict=False):
                     self._data.counts.add(blob, task)
-                    self.scheduler.recorder.stored(peer, task, blob, size)
+                    if granted.allows(peer, *task, task[1] + 1):
+                        self.scheduler.recorder.stored(peer, task, blob, size)
                 self._holds(peer, blobs[: limits.HAVE_MAX])
+            case Relay() if peer not in granted:
+                self._close_child(peer, message.token, "given back")
             case Relay():
                 self._relays.take(peer, message)
             case RelayClosed(token=token):
@@ -223,7 +235,8 @@ class Helpers:
             self.installing[peer] = None
             return
         self.installing.pop(peer, None)
-        self.scheduler.claims.claim(peer, dict(message.held), trio.current_time())
+        held, unproven = self.scheduler.granted.sift(peer, message.held)
+        self.scheduler.claims.claim(peer, dict(held), trio.current_time())
         _, before_ms = self._known.get(peer, (1, BEAT_MS))
         interval_ms = round(self.scheduler.claims.pace() * 1e3)
         self._known[peer] = (message.slots, interval_ms)
@@ -240,7 +253,7 @@ class Helpers:
         else:
             self.reasons.pop(peer, None)
         self._holds(peer, message.have[: limits.HAVE_MAX])
-        if over := tuple(self._over(message)):
+        if over := (*self._over(message), *unproven):
             self._outgoing.post(peer, Drop(self.scheduler.job, self.epoch, over))
 
     def _over(self, message: Claims) -> Iterator[tuple[int, tuple[Range, ...]]]:
@@ -290,6 +303,9 @@ class Helpers:
 
     def _relay(self, peer: PeerId, message: Relay, path: Path | None) -> None:
         frame = relayed(message, wire.from_child_decoder)
+        if isinstance(frame, wire.Stage) and not self._may_call(peer, frame.parent_stage, frame.parent_index):
+            self._close_child(peer, message.token, "given back")
+            return
         body = message.body if path is None else payloads.whole_file(self.scheduler.spool.link(str(path)))
         token = message.token
 
@@ -301,6 +317,9 @@ class Helpers:
         except RefusedError as error:
             payloads.release(body)
             self._close_child(peer, token, str(error))
+
+    def _may_call(self, peer: PeerId, stage: int, task: int) -> bool:
+        return self.scheduler.granted.allows(peer, stage, task, task + 1)
 
     def _close_child(self, peer: PeerId, token: int, why: str) -> None:
         """Forget a task's stages, and have the task ended."""
@@ -347,6 +366,8 @@ class Helpers:
             self.granter.expire(now_s)
             self.scheduler.sweep(now_s)
             self._placement.sweep()
+            for stage in self.scheduler.ledger.live:
+                self.scheduler.granted.trim(stage.index, stage.settled)
             self._speculate(now_s)
             if self.scheduler.runner.queue and self._thieves:
                 self.poke()

@@ -25,7 +25,7 @@ from dht.core.identity import BadSignature, PeerId
 from grid.protocol import codec, limits
 from grid.protocol.codec import CodecError
 from grid.protocol.errors import GridError, NotLeadingError, in_one_line
-from grid.protocol.job import FAILED, FINISHED, RUNNING, JobId, JobSpec, Outcome, OutputFile
+from grid.protocol.job import FAILED, FINISHED, RUNNING, JobId, JobSpec, Outcome, OutputFile, first_leader
 from grid.protocol.signed import StageOptions
 from grid.scheduler.checkpoints import LoggedCheckpoints
 from grid.scheduler.discards import discard_everywhere
@@ -293,6 +293,7 @@ class JobRun:
         )
         place.data.stored = partial(recorder.stored, self._services.me)
         nursery.start_soon(recorder.run)
+        scheduler.granted.leaders = recorder.succeed(first_leader(self.spec), self.epoch)
         dropped = replica.job_state.dropped
         scheduler.ledger.dropped = dropped.first, dropped.done, dropped.failed
         scheduler.tallies |= {PeerId(peer): PeerTally(done) for peer, done in dropped.tallies}

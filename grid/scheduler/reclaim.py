@@ -18,6 +18,7 @@ from grid.protocol import limits
 from grid.protocol.codec import CodecError
 from grid.protocol.errors import GridError
 from grid.protocol.messages import Give, GrantTaken, Message, Steal
+from grid.protocol.ranges import TaskRange
 from grid.protocol.signed import check_grant
 from grid.scheduler.dispatcher import Dispatcher
 from grid.transport.errors import TransportError
@@ -95,7 +96,8 @@ class Reclaimer:
         grant, works = check_grant(give.grant, victim, scheduler.me, scheduler.job, self._epoch)
         taken = 0
         for work in works:
-            taken += scheduler.take_back(work)
+            for part in scheduler.granted.parts(victim, *work):
+                taken += scheduler.take_back(TaskRange(work.stage, *part))
         scheduler.tallies[scheduler.me].stolen += taken
         self._outgoing.post(victim, GrantTaken(scheduler.job, grant.number))
         return taken > 0

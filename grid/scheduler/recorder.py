@@ -26,14 +26,16 @@ import trio
 
 from dht.core.identity import PeerId
 from grid.api import wire
-from grid.protocol import limits
+from grid.protocol import codec, limits
 from grid.protocol.errors import NotLeadingError
+from grid.protocol.grant_chain import LEADERS_MAX, Leadership
 from grid.protocol.job import Stored
 from grid.replication.state.events import (
     DIGEST_BYTES,
     Checkpointed,
     Ended,
     JobEvent,
+    Noted,
     Output,
     RangeCancelled,
     RangeDone,
@@ -274,6 +276,14 @@ class EventRecorder(Recorder):
         if self._blob_count < BLOBS_NAMED_MAX and 0 <= size <= BLOB_BYTES_MAX:
             self._blob_count += 1
             self._blobs.setdefault(task[0], {}).setdefault(task[1], []).append(Stored(blob, size, 0, size, (peer,)))
+
+    def succeed(self, first: PeerId, epoch: int) -> list[Leadership]:
+        """Note that this peer leads `epoch`, and return who has led. first: who led epoch 1."""
+        noted = self._replica.job_state.notes.get("leaders")
+        leaders: list[Leadership] = codec.decode(noted, list[Leadership]) if noted else [(first, 1)]
+        if (self._me, epoch) not in leaders:
+            self._say(Noted("leaders", codec.encode([*leaders, (self._me, epoch)][-LEADERS_MAX:])))
+        return leaders
 
     def again(self, event: JobEvent) -> None:
         """Record an event as it is, such as one of an earlier epoch in another place."""

@@ -12,10 +12,11 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
+import msgspec
 import trio
 
 from dht.core.identity import Identity, PeerId
-from grid.protocol import limits
+from grid.protocol import grant_chain, limits
 from grid.protocol.messages import Give, Steal
 from grid.protocol.ranges import TaskRange, joined
 from grid.protocol.signed import GRANT_DOMAIN, Declaration, Grant, SegmentRef, Signed, sign
@@ -60,6 +61,8 @@ class Granter:
         self.choose: Callable[[PeerId, Steal], tuple[list[TaskRange], float]] = lambda thief, steal: ([], 0.0)
         """Takes tasks from the queue that go where their data is; returns them, and for how many
         seconds they are to stay there."""
+        self.chain: Callable[[list[TaskRange]], tuple[Signed, ...]] = lambda works: ()
+        """Returns the grants by which this peer holds tasks. A leader needs none."""
         self._runner = runner
         self._data = data
         self._identity = identity
@@ -90,6 +93,10 @@ class Granter:
         self._last += 1
         number = self._last
         self._given[number] = _Given(works, thief, trio.current_time())
+        chain = () if steal.bare else self.chain(works)
+        if not grant_chain.fits(chain):
+            self._return(number)
+            return None
         try:
             give = await self._pack(thief, steal, number, works, stay_s)
         except BaseException:
@@ -99,7 +106,7 @@ class Granter:
         if give is None or given is None:  # settled or taken back meanwhile
             self._given.pop(number, None)
             return None
-        return give, given.works
+        return msgspec.structs.replace(give, chain=chain), given.works
 
     def taken(self, thief: PeerId, number: int) -> list[TaskRange]:
         """The thief has the grant of this number: return the ranges, which are its own now."""

@@ -24,8 +24,8 @@ from dht.core.identity import BadSignature, Identity, PeerId
 from dht.faults import Nursery
 from grid.protocol import limits
 from grid.protocol.codec import CodecError
-from grid.protocol.errors import BlobLostError, GridError, in_one_line
-from grid.protocol.job import JobId
+from grid.protocol.errors import BlobLostError, GridError, RefusedError, in_one_line
+from grid.protocol.job import JobId, first_leader
 from grid.protocol.job_board import Entry, JobBoard
 from grid.protocol.messages import (
     Claims,
@@ -294,12 +294,19 @@ class Helper:
         with trio.move_on_after(GRANT_AGE_S_MAX):
             await helped.ready.wait()
         if helped.remote is None or helped.leaving.is_set() or self.jobs.get(ask.job) is not helped:
-            grant, _ = check_grant(answer.grant, ask.victim, self._services.me, ask.job, steal.epoch)
-            self._outgoing.post(ask.victim, GrantTaken(ask.job, grant.number, declined=True))
+            self._decline(ask, answer, steal.epoch)
             await self._until_ready(ask.job, helped)
             return _Answer()
-        await helped.remote.take(ask.victim, answer)
+        try:
+            await helped.remote.take(ask.victim, answer)
+        except RefusedError:  # its chain may begin with a leader of whom this peer never heard
+            self._decline(ask, answer, steal.epoch)
+            raise
         return _Answer(granted=True)
+
+    def _decline(self, ask: Ask, give: Give, epoch: int) -> None:
+        grant, _ = check_grant(give.grant, ask.victim, self._services.me, ask.job, epoch)
+        self._outgoing.post(ask.victim, GrantTaken(ask.job, grant.number, declined=True))
 
     # ---- workspaces ----
 
@@ -384,6 +391,7 @@ class Helper:
             self.unfit.pop(job, None)
             self._told.pop(job, None)
             remote.attach(workspace.runner)
+            remote.intake.leaders.append((first_leader(entry.spec), 1))
             remote.follow(helped.leader, helped.branch, helped.epoch)  # it may have changed meanwhile
             helped.remote = remote
             helped.ready.set()

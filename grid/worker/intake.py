@@ -1,5 +1,5 @@
 """Taking in what a grant brings: stages, functions and segments, checked against what the job's
-leader has signed.
+leader has signed. Another helper's grant must come with a chain that goes back to a leader.
 
 When another peer leads, declarations of the old epoch are forgotten. Where the new leader declares
 a stage or cuts a segment in another way, what is here of it goes first.
@@ -7,6 +7,7 @@ a stage or cuts a segment in another way, what is here of it goes first.
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Container
 from typing import Final
 
@@ -15,8 +16,9 @@ import trio
 from dht.core.identity import PeerId
 from grid.protocol import limits
 from grid.protocol.errors import FencedError, RefusedError
+from grid.protocol.grant_chain import LEADERS_MAX, HeldChains, Leadership, Link, check_chain, open_chain
 from grid.protocol.job import JobId
-from grid.protocol.messages import Give
+from grid.protocol.messages import Give, GrantChain
 from grid.protocol.ranges import TaskRange
 from grid.protocol.signed import Declaration, Grant, SegmentRef, Signed, check_declaration, check_grant
 from grid.storage import payload as payloads
@@ -46,6 +48,8 @@ class GrantIntake:
         self.declarations: dict[int, Signed] = {}
         self.functions: dict[int, bytes] = {}
         """What names the function of each stage in any epoch."""
+        self.chains = HeldChains()
+        self.leaders: deque[Leadership] = deque([(leader, epoch)], LEADERS_MAX)
         self._job = job
         self._me = me
         self._runner = runner
@@ -61,8 +65,16 @@ class GrantIntake:
     def follow(self, leader: PeerId, epoch: int) -> None:
         """Another peer leads, or the same one anew."""
         self._leader, self._epoch = leader, epoch
+        self.leaders.append((leader, epoch))
         self.declarations.clear()
         self._inherited = {(stage.index, first) for stage in self._runner.store.stages.values() for first in stage.held}
+
+    def proofs(self, latest: bool = False) -> list[GrantChain]:
+        """Return what shows the leader the grants that it can't know of: all, or the latest one."""
+        present = self._leader, self._epoch
+        chains = list(self.chains)[-1 if latest else 0 :]
+        unknown = (tuple(link.signed for link in links if (link.signer, link.grant.epoch) != present) for links in chains)
+        return [GrantChain(self._job, chain) for chain in unknown if chain]
 
     def declaration(self, stage: int) -> Signed:
         """Return a stage's signed declaration. Raises FencedError."""
@@ -98,7 +110,11 @@ class GrantIntake:
                 raise RefusedError(f"stage {ref.stage} was never declared")
             if inline and payloads.hash_of(inline) != ref.blob:
                 raise RefusedError("a segment that is not what was signed")
+        links = [*open_chain(give.chain, self._job), Link(granter, grant, give.grant)]
+        if granter != self._leader:
+            check_chain(links, self.leaders)
         await self._make_room(grant.segments)
+        self.chains.add(links)
         store = self._runner.store
         for ref, inline in zip(grant.segments, give.inline, strict=True):
             segment = Segment(ref.first, ref.count, ref.size, ref.refs)

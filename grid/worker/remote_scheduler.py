@@ -108,6 +108,7 @@ class RemoteScheduler:
         self.intake = intake = GrantIntake(self.job, self._me, runner, self._data, self.leader, self.epoch, self.held)
         declared = intake.declarations.__contains__
         self.granter = Granter(runner, self._data, self._identity, self.epoch, intake.declaration, declared)
+        self.granter.chain = intake.chains.behind
 
     def _post(self, message: Message) -> None:
         self._outgoing.post(self.leader, message)
@@ -124,7 +125,7 @@ class RemoteScheduler:
         self.granter.epoch = epoch
         self.intake.follow(leader, epoch)
         self.heard_s = trio.current_time()
-        for message in self.stored():  # before what may name them
+        for message in (*self.intake.proofs(), *self.stored()):  # before what may name them
             self._post(message)
         self._claim()
         self.completions.renew(epoch)
@@ -145,7 +146,7 @@ class RemoteScheduler:
 
     def reconnected(self) -> None:
         """The leader is connected again: repeat everything that it has not acknowledged."""
-        for message in self.completions.unacknowledged():
+        for message in (*self.intake.proofs(), *self.completions.unacknowledged()):
             self._post(message)
 
     def disconnected(self) -> None:
@@ -178,6 +179,8 @@ class RemoteScheduler:
         if fresh != works:
             self._release_segments(works)
         if granter != self.leader:
+            for proof in self.intake.proofs(latest=True):
+                self._post(proof)
             self._claim()  # before the other peer stops claiming it
         self._outgoing.post(granter, GrantTaken(self.job, grant.number))
         return sum(work.size for work in works)
@@ -336,6 +339,7 @@ class RemoteScheduler:
         """Tell the leader what is held here, and release segments that nothing needs."""
         self._claimed_s = trio.current_time()
         table = self.held()
+        self.intake.chains.keep(table)
         self._release(table, list(self.runner.store.stages), 0, limits.TASKS_MAX)
         held = tuple((stage, tuple(ranges)) for stage, ranges in table.items())
         have, self._data.fetched = self._data.fetched[: limits.HAVE_MAX], self._data.fetched[limits.HAVE_MAX :]

@@ -14,7 +14,7 @@ from blake3 import blake3
 from grid.api import wire
 from grid.protocol import limits
 from grid.protocol.errors import FencedError, RefusedError
-from grid.protocol.messages import Accepted, Claims, Completed, Give, GrantTaken, Have, Nothing, RelayClosed, Steal
+from grid.protocol.messages import Accepted, Claims, Completed, Give, GrantChain, GrantTaken, Have, Nothing, RelayClosed, Steal
 from grid.protocol.ranges import TaskRange
 from grid.protocol.signed import COMPLETION_DOMAIN, Completion, open_signed, segment_name
 from grid.worker.completions import UNACKNOWLEDGED_MAX
@@ -33,6 +33,8 @@ class Handover:
         self.first = Team(nursery, folder / "1", thieves=2)
         self.second = Team(nursery, folder / "2", thieves=0, identity=OTHER, epoch=2)
         self.second.blobs = self.second.data.blobs = self.first.blobs
+        self.second.scheduler.granted.leaders = [(self.first.id, 1)]
+        self.second.scheduler.granted.recorded_stages = 1
         self.thief, self.third = self.first.thieves
         for team in (self.first, self.second):
             team.open()
@@ -106,7 +108,6 @@ async def test_what_no_leader_acknowledged_is_offered_to_the_next(job: Handover)
     job.report(7, 9)
     job.over()
     assert list(job.thief.remote.held()[0]) == [(5, 10)]
-    job.thief.outgoing.sent.clear()
     again, fresh = opened(await job.send()), opened(await job.send())
     assert (again.results, again.epoch, again.number) == (lost.results, 2, 1)
     assert (fresh.epoch, fresh.number, fresh.session) == (2, 2, again.session)
@@ -126,7 +127,6 @@ async def test_batches_that_went_to_nobody_reach_the_next_leader_as_one(job: Han
         await job.send()
     job.report(180, 182)
     job.over()
-    job.thief.outgoing.sent.clear()
     again, fresh = opened(await job.send()), opened(await job.send())
     assert [(result.lo, result.hi) for result in again.results] == [(at, at + 2) for at in range(100, 180, 2)]
     assert [(result.lo, result.hi) for result in fresh.results] == [(180, 182)]
@@ -261,7 +261,7 @@ async def test_blobs_that_tasks_stored_are_told_before_anything_names_them(job: 
     job.thief.outgoing.sent.clear()
     job.over()
     kinds = [type(message) for to, message in job.thief.outgoing.sent if to == OTHER.id]
-    assert kinds[:3] == [Have, Have, Claims]
+    assert kinds[:4] == [GrantChain, Have, Have, Claims]
     told = job.thief.outgoing.take(Have)
     assert [task for message in told for task in message.tasks] == [(0, number) for number in range(limits.HAVE_MAX + 1)]
     assert [len(message.blobs) for message in told] == [len(message.sizes) for message in told] == [limits.HAVE_MAX, 1]

@@ -154,6 +154,7 @@ class Leadership:
         data = cast(Any, FakeData(folder / "blobs", world.blobs))
         self.helpers = Helpers(scheduler, data, identity, epoch, cast(Any, Post(world, identity.id)), nursery)
         scheduler.recorder = recorder = EventRecorder(JOB, identity.id, log, cast(Any, None), spool)
+        scheduler.granted.leaders = recorder.succeed(LEADER.id, epoch)
         if world.job_state.stages:
             scheduler.replayer = Replayer(world.job_state, scheduler, recorder, None, nursery)
         self.driver = Driver(spool)

@@ -184,11 +184,19 @@ class FilesAnswered(Event, tag=26, frozen=True):
     answer: bytes
 
 
+class Noted(Event, tag=30, frozen=True):
+    """What a leader leaves for later ones under a key, in place of what was there."""
+
+    key: str
+    data: bytes
+
+
 JobEvent: TypeAlias = (
     StageOpened | SegmentsCut | StageClosed | RangeDone | TaskFailed | RangeCancelled | Redo | Output | Ended | Told | Confirmed
     | Checkpointed
     | Discarded
     | FilesAnswered
+    | Noted
 )
 
 _decoder: msgpack.Decoder[tuple[JobEvent, ...]] = msgpack.Decoder(tuple[JobEvent, ...])

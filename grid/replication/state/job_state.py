@@ -91,6 +91,7 @@ class JobState:
         """The last one of each loop."""
         self.dropped = Dropped()
         self.answers: list[events.FilesAnswered] = []
+        self.notes: dict[str, bytes] = {}
         self._apply: dict[type, Callable[[Any], None]] = {
             events.StageOpened: self._opened,
             events.SegmentsCut: self._cut,
@@ -106,6 +107,7 @@ class JobState:
             events.Confirmed: self._confirmed,
             events.Checkpointed: self._checkpointed,
             events.FilesAnswered: self.answers.append,
+            events.Noted: self._noted,
         }
 
     def apply(self, event: JobEvent) -> None:
@@ -382,6 +384,10 @@ class JobState:
     def _ended(self, event: events.Ended) -> None:
         if self.outcome is None:
             self.outcome = event.outcome
+
+    def _noted(self, event: events.Noted) -> None:
+        if event.key in self.notes or len(self.notes) < TOLD_MAX:
+            self.notes[event.key] = event.data
 
     def _told(self, event: events.Told) -> None:
         if self._write(2, event.at, event.data) and len(self.told) < TOLD_MAX:

@@ -53,6 +53,7 @@ class _Snapshot(msgspec.Struct, array_like=True, frozen=True):
     checkpoints: tuple[Checkpointed, ...] = ()
     dropped: Dropped = msgspec.field(default_factory=Dropped)
     answers: tuple[FilesAnswered, ...] = ()
+    notes: dict[str, bytes] = {}
 
 
 class _Renumbering:
@@ -100,6 +101,7 @@ def encode_state(job_state: JobState, provisional: Provisional | None = None) ->
             tuple(job_state.checkpoints.values()),
             job_state.dropped,
             tuple(job_state.answers),
+            job_state.notes,
         )
     )
 
@@ -150,6 +152,7 @@ def _restore(snapshot: _Snapshot, job_state: JobState) -> JobState:
     job_state.checkpoints = {checkpoint.loop: checkpoint for checkpoint in snapshot.checkpoints}
     job_state.dropped, job_state.tallies = snapshot.dropped, dict(snapshot.dropped.tallies)
     job_state.answers += snapshot.answers
+    job_state.notes = snapshot.notes
     before = -1
     for packed in snapshot.stages:
         if not before < packed.opened.stage < snapshot.next_stage:
