@@ -12,6 +12,7 @@ import typer
 from cli.console import console, is_terminal, size
 from cli.options import Debug, JobArgument, Json, LastJob, open_client, resolve_job
 from cli.text import format_age, format_duration, format_size, listed, short, table
+from cli.verify import checks_of
 from cli.view import in_order, job_lines, owner_of, plain_jobs
 
 
@@ -63,6 +64,7 @@ def _show(job: Mapping[str, Any]) -> None:
         "error": str(job.get("error") or ""),
         "runs on": f"{name(leader)}{epoch}" if leader else "no machine now. Why: grid explain",
         "copies on": ", ".join(map(name, job.get("replicas", ()))),
+        "verify": checks_of(job),
         "not copied": f"{format_size(uncopied)}, on one machine only so far" if uncopied else "",
         "files": str(job.get("files") or ""),
         "branch": short(str(job.get("branch") or "")[16:]) if split else "",  # before, most branches have the same

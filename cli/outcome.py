@@ -15,6 +15,7 @@ from cli.errors import DETACHED, TIMED_OUT, Failure, status_of_outcome
 from cli.options import Debug, Json, LastJob, open_client, parse_task, resolve_job
 from cli.progress import Progress
 from cli.text import Line, files_line, format_duration, plural, short
+from cli.verify import checks_of
 from grid.api.client import Client, ControlError, Stream
 from grid.peer.home import parse_duration
 
@@ -155,4 +156,5 @@ def _end_line(name: str, outcome: Mapping[str, Any], shown: Mapping[str, Any]) -
     tasks = sum(int(stage.get("done") or 0) for stage in shown.get("stages", ()))
     machines = sum(bool(tally.get("done")) for tally in dict(shown.get("peers") or {}).values())
     did = f": {plural(tasks, 'task')} on {plural(machines, 'machine')}" if tasks and machines else ""
+    did += f"; {checks_of(shown)}" * ("verify" in shown)
     return [(f"{name} finished", "green"), (f" in {took}" * bool(took) + did, "")]

@@ -25,6 +25,7 @@ from cli.interrupts import termination_raises
 from cli.options import Debug, Json
 from cli.outcome import tell_end
 from cli.text import format_duration, format_size, listed, short
+from cli.verify import checked_mode
 from grid.api.client import Client, ControlError, NoPeer, Stream
 from grid.peer.home import Home, parse_duration, parse_size
 
@@ -93,6 +94,10 @@ def submit(
         str | None,
         typer.Option(metavar="TIME", help="If most of them are gone, show output after this long (2m).", rich_help_panel=PLACE),
     ] = None,
+    verify: Annotated[
+        str | None,
+        typer.Option(metavar="MODE", help="Have other owners check results: none, spot:P% or quorum:N.", rich_help_panel=PLACE),
+    ] = None,
     seed: Annotated[int | None, typer.Option(metavar="N", help="Fix the random seeds.", rich_help_panel=PLACE)] = None,
     local: Annotated[
         int | None,
@@ -136,6 +141,7 @@ def submit(
         "strict": strict or None,
         "alone-after": parse_duration(alone_after) if alone_after else None,
         "seed": seed,
+        "verify": checked_mode(verify),
         "name": name,
     }
     given = {key: value for key, value in options.items() if value is not None}

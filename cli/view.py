@@ -185,6 +185,11 @@ def _left(job: Mapping[str, Any], done: int, total: int) -> Cell:
 
 
 def _where(job: Mapping[str, Any], call: str) -> str:
+    checked = job.get("verify", {}).get("checked")
+    return _place(job, call) + ("" if checked is None else f" ({checked:,} checked)")
+
+
+def _place(job: Mapping[str, Any], call: str) -> str:
     """Where a job runs; of one that is over: how to get at what it made, else when it ended."""
     state, files = str(job.get("state", "")), int(job.get("files") or 0)
     machines = ", ".join(map(str, job.get("machines", ())))
@@ -267,6 +272,10 @@ def _note(peer: Mapping[str, Any], jobs: Sequence[Mapping[str, Any]]) -> Cell:
         return "does not answer", "red"
     if state == "leaving":
         return "is leaving", "yellow"
+    if findings := peer.get("quarantined"):
+        return f"quarantined by the owner of job {short(findings[0]['job'])}: a wrong result", "red"
+    if any(peer.get("id") in job.get("verify", {}).get("quarantined", ()) for job in jobs if job.get("state") in LIVE_STATES):
+        return "quarantined from a running job: a wrong result", "red"
     if copy := peer.get("copy"):
         return f"a copy of it at {copy} was turned away", "yellow"
     if reason := peer.get("idle_because"):

@@ -97,7 +97,7 @@ class Checks:
         if change is not None:
             self._scene.violation(f"{who} shows {data!r} at byte {at} of job {job.number}'s fd {fd}, where {change!r} was shown")
         wanted = job.expected.stdout if fd == 1 else job.expected.stderr
-        if fd == 1 and job.expected.any_order:
+        if job.expected.any_order if fd == 1 else job.spec.verify != "none":  # which has its say on stderr
             return
         if wanted[at : at + len(data)] != data:
             self._scene.violation(f"{who} shows {data!r} at byte {at} of job {job.number}'s fd {fd}, which no serial run prints")

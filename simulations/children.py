@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import json
+import pickle
 from collections import deque
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import AsyncIterator, Callable, Iterable
 from pathlib import Path
 from typing import Any, NoReturn
 
@@ -13,6 +14,8 @@ from blake3 import blake3
 
 from grid.api import wire
 from grid.api.pickling import serialize
+from grid.api.verification import PROBED
+from grid.worker import result_hashes
 from simulations.processes import SimChild
 from simulations.programs import FILE_BYTES, PART_OFFSET, PROGRAMS, ROUND, Function, file_of, value_of
 from simulations.session import Session, SimStage, TaskFailedError, segment
@@ -30,10 +33,15 @@ BURST_MAX = 5
 
 # ---- workers ----
 
+Spoil = Callable[[wire.Setup, int, int], int]
+"""Takes a task's number and value, and returns the value that its worker reports."""
+
 
 class _Worker:
-    def __init__(self, child: SimChild, spool: str) -> None:
-        self.spool = spool
+    def __init__(self, child: SimChild, setup: wire.Setup, spoil: Spoil) -> None:
+        self.setup = setup
+        self.spoil = spoil
+        self.spool = setup.spool
         self.child = child
         self.session = Session(child)
         self.functions: dict[int, Function] = {}
@@ -80,7 +88,7 @@ class _Worker:
         for index, item in enumerate(items, run.lo):
             if index > run.lo and trio.current_time() > late_s:
                 if done:
-                    child.say(wire.Done(run.bundle, lo, index, int(spent_s * 1e6), False), _results(done))
+                    child.say(wire.Done(run.bundle, lo, index, int(spent_s * 1e6), False), self._pack(run, done))
                 child.say(wire.Returned(run.bundle, index))
                 break
             argument = item[0][0] if loaded.kind == serialize.CALL else item
@@ -91,19 +99,24 @@ class _Worker:
                 value = await self._task(function, argument)
             except TaskFailedError as error:
                 if done:
-                    child.say(wire.Done(run.bundle, lo, index, int(spent_s * 1e6), False), _results(done))
+                    child.say(wire.Done(run.bundle, lo, index, int(spent_s * 1e6), False), self._pack(run, done))
                     done, spent_s = [], 0.0
                 final = index + 1 == run.hi
                 elapsed_us = int((trio.current_time() - began_s) * 1e6)
                 child.say(wire.Failed(run.bundle, index, "raised", "ValueError", str(error), "", elapsed_us, final))
                 lo, since_s = index + 1, trio.current_time()
                 continue
-            done.append(value)
+            done.append(self.spoil(self.setup, index, value))
             spent_s += trio.current_time() - began_s
             if trio.current_time() - since_s >= FLUSH_S or index + 1 == run.hi:
-                child.say(wire.Done(run.bundle, lo, index + 1, int(spent_s * 1e6), index + 1 == run.hi), _results(done))
+                child.say(wire.Done(run.bundle, lo, index + 1, int(spent_s * 1e6), index + 1 == run.hi), self._pack(run, done))
                 done, lo, since_s, spent_s = [], index + 1, trio.current_time(), 0.0
         child.cell = (-1, 0)
+
+    def _pack(self, run: wire.Run, values: list[Any]) -> bytes:
+        if self.setup.verify:
+            return result_hashes.join([pickle.dumps(value, 5) for value in values], PROBED * run.probe)
+        return b"".join(bytes(part) for part in serialize.dump_results(values))
 
     async def _task(self, function: Function, argument: int) -> int:
         child = self.child
@@ -148,13 +161,9 @@ def _blob_of(argument: int) -> str:
     return blake3(file_of(argument)).hexdigest()
 
 
-def _results(values: list[Any]) -> bytes:
-    return b"".join(bytes(part) for part in serialize.dump_results(values))
-
-
-async def worker(child: SimChild, setup: wire.Setup) -> int:
+async def worker(child: SimChild, setup: wire.Setup, spoil: Spoil = lambda setup, task, value: value) -> int:
     """A worker process."""
-    this = _Worker(child, setup.spool)
+    this = _Worker(child, setup, spoil)
     child.take_in(this.take)
     return await this.serve()
 
@@ -166,6 +175,7 @@ class _Driver:
     """A `Script` on the grid."""
 
     def __init__(self, child: SimChild, setup: wire.Setup, nursery: trio.Nursery, tasks: int, mean_s: float) -> None:
+        self.got: Callable[[bool], None] | None = None
         self.tasks = tasks
         self.mean_s = mean_s
         self._nursery = nursery
@@ -184,7 +194,9 @@ class _Driver:
         """A result as the script gets it: it must be the task's."""
         found = None if isinstance(value, TaskFailedError) else value
         wanted = value_of(function, argument)
-        if found != wanted:
+        if self.got is not None:
+            self.got(found == wanted)
+        elif found != wanted:
             why = AssertionError(f"{function.name}({argument}), task {index} of stage {stage.number}, is {wanted}, not {value!r}")
             self._child.broken(why)
         return found
@@ -249,11 +261,15 @@ class _Driver:
         await self.session.ask(lambda number: wire.Checkpoint(number, blobs), json.dumps(state).encode())
 
 
-async def driver(child: SimChild, setup: wire.Setup) -> int:
-    """The driver process: the "script" names a program and its size."""
+async def driver(child: SimChild, setup: wire.Setup, got: Callable[[bool], None] | None = None) -> int:
+    """The driver process: the "script" names a program and its size.
+
+    got: told whether each result is right. Without it, a wrong one is a violation.
+    """
     program, tasks, mean_s = json.loads(_read(setup.script))
     async with trio.open_nursery() as nursery:
         script = _Driver(child, setup, nursery, tasks, mean_s)
+        script.got = got
 
         def take(message: Any, body: bytes) -> None:
             script.session.take(message, body)

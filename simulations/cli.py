@@ -13,7 +13,7 @@ import typer
 from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn
 
-from simulations import scale, scenario, world
+from simulations import sabotage, scale, scenario, world
 
 app = typer.Typer(add_completion=False, no_args_is_help=True, help="Worlds of real peers in virtual time.")
 
@@ -89,6 +89,22 @@ def swarm(
     for report in sorted(failed, key=lambda report: (report.scenario, report.seed)):
         print(replay(report.scenario, report.seed))
     raise typer.Exit(1 if failed else 0)
+
+
+@app.command()
+def saboteurs(
+    kinds: Annotated[list[str] | None, typer.Argument(help=", ".join(sabotage.KINDS))] = None,
+    peers: int = 20,
+    tasks: int = 20_000,
+    seeds: int = 1,
+) -> None:
+    """Count wrong results and extra work under quorum:2, when a tenth of the machines lie."""
+    for kind in kinds or sabotage.KINDS:
+        found = [sabotage.run(kind, seed, peers, tasks) for seed in range(1, seeds + 1)]
+        if failed := next((report for report in found if not report.ok), None):
+            print(_failure(failed), file=sys.stderr)
+            raise typer.Exit(1)
+        print(sabotage.line(kind, found, tasks), flush=True)
 
 
 def _failure(report: world.Report) -> str:

@@ -32,7 +32,6 @@ from grid.peer.peer import Peer
 from grid.storage.blobs.disk import Disk
 from grid.storage.disk import write_file
 from grid.worker.sandbox.probe import Probe
-from simulations.children import MAINS
 from simulations.directory import DirectoryNode
 from simulations.disk import LifeDisk, MemoryDisk, Pace
 from simulations.processes import SimPool
@@ -140,8 +139,9 @@ class Host(Machine):
         return Probe("")  # there are no processes, so no sandbox is missing
 
     def pool(self, spare_zygotes: int) -> Any:
+        mains = self.setting.mains
         self._pool = SimPool(
-            self.rng, MAINS, lambda: self.slow, lambda error: self.setting.violation(f"a child on {self.name} broke", error)
+            self.rng, mains, lambda: self.slow, lambda error: self.setting.violation(f"a child on {self.name} broke", error)
         )
         return self._pool
 

@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING, Any
 from grid.replication.raft import effects as fx
 from grid.replication.raft.log import Durable
 from grid.replication.raft.messages import Appended, NodeId, Record
-from grid.replication.state.events import Ended, JobEvent, Output, encode
+from grid.replication.state.events import Ended, JobEvent, Output, Told, encode
 from grid.replication.state.job_state import JobState
 from grid.replication.state.snapshot import decode_state, encode_state
 from simulations.raft_check import Checker, Violation
@@ -158,6 +158,8 @@ class Groups:
         self._at[id(replica)] = replica, at + 1
 
     def _new(self, group: Group, host: str, event: JobEvent) -> None:
+        if isinstance(event, Told):
+            event = Output(2, event.at, event.data)
         if isinstance(event, Output):
             if event.at == group.output[event.fd]:
                 group.output[event.fd] += len(event.data)

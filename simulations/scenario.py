@@ -24,6 +24,7 @@ class Job(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     strict: bool = False
     alone_after_s: float = 10.0
     retries: int = 0
+    verify: str = "none"
 
 
 class Link(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

@@ -14,6 +14,7 @@ import trio
 
 from dht.memory import MemoryNetwork
 from simulations import scenario
+from simulations.children import MAINS
 from simulations.directory import Directory
 from simulations.trace import Trace
 
@@ -59,6 +60,7 @@ class Setting:
         self.violations: list[str] = []
         self.counters: dict[str, float] = {}
         self.meter = Meter()
+        self.mains: dict[str, Any] = MAINS
         self.healed = False
         self.points: dict[str, int] = {}
         self.dies_at: Callable[[Any, str], bool] = lambda host, point: False

@@ -148,6 +148,7 @@ class World(Scene):
                 "alone-after": spec.alone_after_s,
                 "retries": spec.retries,
                 "seed": number,
+                "verify": spec.verify,
             },
         }
 

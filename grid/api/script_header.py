@@ -39,6 +39,7 @@ OPTIONS: dict[str, Any] = {
     "name": str,
     "replicas": Annotated[int, msgspec.Meta(ge=1, le=99)],
     "strict": bool,
+    "verify": str,
     "alone-after": _SECONDS,
     "timeout": _SECONDS,
     "task-timeout": _SECONDS,
@@ -116,6 +117,10 @@ def _option(path: Path, name: str, value: Any) -> tuple[str, Any]:
         raise PackError(f"in the header of {path}, [tool.grid] has no option {name!r}", f"it knows {known}")
     try:
         value = msgspec.convert(value, OPTIONS[key])
+        if key == "verify":
+            from grid.api.verification import parse_mode
+
+            parse_mode(value)
         if OPTIONS[key] is _TEXTS or key == "env":
             value = [value] if isinstance(value, str) else value
         elif OPTIONS[key] is not str and isinstance(value, str):

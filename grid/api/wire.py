@@ -119,6 +119,7 @@ class Setup(ToChild, tag=1, frozen=True):
     home: str = ""  # of this peer; "": it is an embedded one
     walls: Walls | None = None  # None: this process is in no sandbox
     lent: str = ""  # the read-only folder with the job's blobs; "": they are read in the store
+    verify: bool = False  # results will be compared task by task
 
 
 class Function(ToChild, tag=2, frozen=True):
@@ -154,6 +155,7 @@ class Run(ToChild, tag=3, frozen=True):
     direct: int = -1  # the driver's number for the stage if it is to get the result directly, too
     given_ns: int = 0  # CLOCK_MONOTONIC when a task with `direct` was given
     threads: int = 0  # that numerical libraries may start for a task; 0: any number
+    probe: bool = False  # results have differed: report what the tasks read that varies
 
 
 class Result(ToChild, tag=4, frozen=True):

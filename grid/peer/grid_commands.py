@@ -25,6 +25,7 @@ if TYPE_CHECKING:
     from grid.peer.members.members import Members
     from grid.peer.presence import Presence
     from grid.peer.profile import Profile
+    from grid.peer.quarantine import Quarantine
     from grid.transport.mesh import Mesh
 
 STATUS_PEERS_MAX: Final = 1_000
@@ -44,6 +45,7 @@ class GridCommands:
     profile: Profile
     presence: Presence
     jobs: JobRegistry
+    quarantine: Quarantine
     job_list: JobList
     members: Members
     wall_s: Callable[[], float]
@@ -91,6 +93,9 @@ class GridCommands:
         own = {"id": me.hex(), "address": self.profile.address} | read_info(self.profile.info())
         for peer, address in presence.copies().items():
             (own if peer == me else rows.get(peer, {}))["copy"] = address
+        for peer, owner, job, until_s in self.quarantine.findings():
+            finding = {"owner": owner.hex(), "job": job.hex(), "until_s": until_s}
+            (own if peer == me else rows.get(peer, {})).setdefault("quarantined", []).append(finding)
         known = jobs or list(self.jobs.known().values())
         now_s, wall_s = trio.current_time(), self.wall_s()
         return {

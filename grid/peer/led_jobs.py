@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from grid.peer.gossip import Gossip
     from grid.peer.jobs import JobRegistry
     from grid.peer.profile import Profile
+    from grid.peer.verification import Verification
     from grid.replication.replica import Replica
     from grid.storage.job_output import JobOutput
     from grid.transport.mesh import Mesh
@@ -41,6 +42,7 @@ class LedJobs:
     gossip: Gossip
     mesh: Mesh
     outgoing: OutgoingQueue
+    verification: Verification
     copy_holder: CopyHolder
     nursery: Nursery
 
@@ -89,9 +91,9 @@ class LedJobs:
             return decode(await self.mesh.request(peer, encode(message), timeout_s))
 
         may_lead = run.replica.leads if run.replica is not None else (lambda: True)
-        return Helpers(
-            run.scheduler, workspace.data, self.identity, run.epoch, self.outgoing, nursery, request, may_lead
-        )
+        helpers = Helpers(run.scheduler, workspace.data, self.identity, run.epoch, self.outgoing, nursery, request, may_lead)
+        self.verification.attach(run, helpers)
+        return helpers
 
     # ---- announcements ----
 

@@ -42,11 +42,13 @@ from grid.peer.members.members import Members
 from grid.peer.membership import check_cancel, check_still_member, enrol, forget_grid, identity_of
 from grid.peer.presence import Presence
 from grid.peer.profile import Profile, count_slots
+from grid.peer.quarantine import Quarantine
 from grid.peer.queries import JobQueries
 from grid.peer.refusals import refusals
 from grid.peer.router import ABOUT_JOBS, JobMessages, MessageRouter
 from grid.peer.shares import sandbox_of
 from grid.peer.submission import Submissions
+from grid.peer.verification import Verification
 from grid.protocol import limits, messages
 from grid.protocol.job import FINAL, open_spec
 from grid.protocol.job_board import JobBoard
@@ -260,7 +262,11 @@ class Peer:
         gossip = Gossip(
             jobs.me, membership.grid, self.board, node, mesh, outgoing, check, rng, lambda job, entry: hosted.heard(job, entry)
         )
-        led = LedJobs(self.identity, self._profile, services, jobs, gossip, mesh, outgoing, copy_holder, overseer)
+        quarantine = Quarantine(home.path / "quarantine", membership, machine.wall_s, outgoing.post, mesh.connected)
+        verification = Verification(
+            membership, mesh, node, quarantine, presence.names, lambda chain: self.members.sync.roster.origin(chain)
+        )
+        led = LedJobs(self.identity, self._profile, services, jobs, gossip, mesh, outgoing, verification, copy_holder, overseer)
         answers = JobAnswers(jobs, functools.partial(check_cancel, membership, mesh))
         queries = JobQueries(answers, mesh)
         hosted = self._hosted = HostedJobs(jobs, led, queries, helper, store, copy_holder, overseer)
@@ -291,6 +297,7 @@ class Peer:
             helper.up(peer)
             presence.met(peer, hello.name)
             led.up(peer)
+            quarantine.up(peer)
             self.files.node.group.up()
 
         def down(peer: PeerId) -> None:
@@ -309,6 +316,7 @@ class Peer:
         router.messages = {
             messages.Announcement: lambda peer, message: gossip.hear(message, peer),
             messages.JobsWanted: lambda peer, message: gossip.wanted(peer),
+            messages.Evidence: quarantine.hear,
             messages.Discard: discard,
             **members.messages,
             messages.Poke: lambda peer, message: helper.poked(message.job, peer),
@@ -326,7 +334,7 @@ class Peer:
             **dict.fromkeys((messages.Enlist, messages.Survey, messages.Endorse), replicas.request),
         }
         job_list = JobList(jobs, node, mesh, presence)
-        submissions = Submissions(membership, store, node, mesh, replicas.choose, rng)
+        submissions = Submissions(membership, store, node, mesh, replicas.choose, rng, verification.check_owners)
         on_grid = GridCommands(
             membership.grid,
             node,
@@ -334,6 +342,7 @@ class Peer:
             self._profile,
             presence,
             jobs,
+            quarantine,
             job_list,
             members,
             machine.wall_s,

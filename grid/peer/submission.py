@@ -51,6 +51,7 @@ class Submissions:
     choose: Callable[[int], list[PeerId]]
     """Returns so many of the connected peers to keep a job's log."""
     rng: random.Random
+    check_owners: Callable[[str], None] = lambda verify: None
 
     def check_allowed(self) -> None:
         """Raise ControlError unless this member may submit jobs."""
@@ -63,6 +64,10 @@ class Submissions:
         self.check_allowed()
         try:
             spec, blobs = await self._make(submission, pins)
+            self.check_owners(spec.options.verify)
+        except ControlError:
+            self.store.unpin(pins)
+            raise
         except OSError as error:
             self.store.unpin(pins)
             raise ControlError("staging", f"the submission can't be read: {error.strerror or error}") from None
@@ -149,6 +154,7 @@ def job_options(options: dict[str, Any]) -> JobOptions:
         memory_bytes=int(options.get("memory") or 0),
         tags=tuple(options.get("tags") or ()),
         replicas=int(options.get("replicas") or 5),
+        verify=str(options.get("verify") or "").removeprefix("none"),
         strict=bool(options.get("strict")),
         alone_after_s=float(options.get("alone-after", JobOptions().alone_after_s)),
         network=bool(options.get("network")),

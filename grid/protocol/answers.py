@@ -43,6 +43,19 @@ class Stage(TypedDict):
     open: NotRequired[bool]
 
 
+class Verified(TypedDict, total=False):
+    """What `--verify` has found: see docs/verify.md."""
+
+    mode: Annotated[str, msgspec.Meta(max_length=32)]
+    checked: Count
+    trusted: Count
+    own: Count
+    varying: Count
+    outvoted: Count
+    runs: Count
+    quarantined: list[Hex]
+
+
 class Row(TypedDict):
     """A line of `grid jobs`."""
 
@@ -60,6 +73,7 @@ class Row(TypedDict):
     peers: NotRequired[dict[Hex, Count]]
     files: NotRequired[Count]
     ended_s: NotRequired[Time | None]
+    verify: NotRequired[Verified]
 
 
 class Tally(TypedDict):
@@ -83,6 +97,7 @@ class Shown(TypedDict, total=False):
     conflicts: list[dict[str, Name]]
     replicas: list[Hex]
     uncopied_bytes: Count
+    verify: Verified
     branch: Hex
     errors: dict[str, str]
 

@@ -8,7 +8,7 @@ it believes a word. No I/O.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Final, NewType
+from typing import Annotated, Final, NewType
 
 import msgspec
 from blake3 import blake3
@@ -66,6 +66,8 @@ class JobOptions(msgspec.Struct, array_like=True, frozen=True):
     going on with the job, and show something else. A laptop that wakes has its network back by then.
     """
     network: bool = False
+    verify: Annotated[str, msgspec.Meta(max_length=32)] = ""
+    """See `grid.api.verification.parse_mode`."""
 
 
 class JobSpec(msgspec.Struct, array_like=True, frozen=True):

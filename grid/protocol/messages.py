@@ -195,6 +195,13 @@ class Have(Message, tag=24, frozen=True):
     tasks: tuple[tuple[int, int], ...] = ()
 
 
+class Evidence(Message, tag=91, frozen=True):
+    """A peer has signed a wrong result: a verdict (`grid.protocol.evidence`), and its judge's certificates."""
+
+    verdict: Signed
+    chain: Chain
+
+
 # ---- children of tasks ----
 
 
@@ -442,6 +449,7 @@ AnyMessage: TypeAlias = (
     | Give
     | Nothing
     | GrantChain
+    | Evidence
     | GrantTaken
     | Poke
     | Claims

@@ -97,6 +97,7 @@ class Grant(msgspec.Struct, array_like=True, frozen=True):
     attempts: tuple[tuple[int, int, int], ...] = ()  # (stage, index, attempt) where not 0
     pace_us: tuple[tuple[int, int], ...] = ()  # (stage, microseconds a task) as the giver measured it
     stay_ms: int = 0  # their data is with the thief: so long it passes none of them on
+    probed: tuple[tuple[int, int, int], ...] = ()  # ranges whose results have differed (`wire.Run.probe`)
 
 
 class ResultRange(msgspec.Struct, array_like=True, frozen=True):
@@ -112,6 +113,7 @@ class ResultRange(msgspec.Struct, array_like=True, frozen=True):
     size: int
     elapsed_us: int
     segment: bytes = b""  # `segment_name` of the arguments: a later leader may have declared other ones, or elsewhere
+    receipt: bytes = b""  # with --verify: the signature of their `grid.protocol.evidence.Receipt`
 
 
 def segment_name(first: int, digest: bytes) -> bytes:

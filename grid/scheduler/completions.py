@@ -97,7 +97,7 @@ class Completions:
         if not session.come.add(completion.number, completion.number + 1):
             self._acknowledge(key, session)
             return
-        batch = _Batch(key, session, completion.number)
+        batch = _Batch(key, session, completion.number, signed.key)
         allows = self._scheduler.granted.allows
         results = [result for result in completion.results if allows(peer, result.stage, result.lo, result.hi)]
         for result in results:
@@ -160,6 +160,10 @@ class Completions:
                 raise RefusedError("a result that begins before its segment")
             if result.segment:
                 scheduler.check_segment(result.stage, result.lo, result.segment)
+            if scheduler.verifier is not None:
+                work, signed = TaskRange(result.stage, result.lo, result.hi), (batch.public_key, result.receipt)
+                scheduler.verifier.result(peer, result.function, work, body, result.elapsed_us, signed)
+                return
             scheduler.complete(
                 peer, result.stage, result.function, result.lo, result.hi, result.first, body, result.elapsed_us, stored
             )
@@ -200,7 +204,8 @@ class Completions:
                 self._scheduler.check_segment(failure.stage, failure.index, failure.segment)
             elif epoch != self._epoch:
                 raise RefusedError("a failure of an earlier epoch that doesn't name its arguments")
-            self._scheduler.fail(peer, failure.stage, failure.function, told, failure.exception)
+            fail = self._scheduler.fail if self._scheduler.verifier is None else self._scheduler.verifier.failure
+            fail(peer, failure.stage, failure.function, told, failure.exception)
         except RefusedError as error:
             log.debug("a failure of %s was refused: %s", peer.hex()[:8], error)
 
@@ -267,6 +272,7 @@ class _Batch:
     key: tuple[PeerId, int]
     session: _Session
     number: int
+    public_key: bytes
     parts: int = 1
 
 

@@ -44,7 +44,7 @@ from grid.protocol.messages import (
     RelayClosed,
     Steal,
 )
-from grid.protocol.ranges import Range
+from grid.protocol.ranges import Range, TaskRange
 from grid.protocol.signed import (
     DECLARATION_DOMAIN,
     Signed,
@@ -56,6 +56,7 @@ from grid.scheduler.reclaim import Reclaimer, Request
 from grid.scheduler.referrals import Referrals
 from grid.scheduler.scheduler import Scheduler
 from grid.scheduler.speculation import Speculator
+from grid.scheduler.verify.assignment import Assignment
 from grid.storage import payload as payloads
 from grid.storage.job_blobs import JobData, relayed
 from grid.storage.payload import Payload
@@ -63,6 +64,7 @@ from grid.storage.relays import Relays
 from grid.worker.grants import Granter, declaration_of
 
 if TYPE_CHECKING:
+    from grid.scheduler.verify.verifier import Verifier
     from grid.transport.outgoing import OutgoingQueue
 
 BEAT_MS = round(limits.HEARTBEAT_S * 1e3)
@@ -97,6 +99,9 @@ class Helpers:
         self.installing: dict[PeerId, None] = {}
         """The peers that install the job's packages."""
         self.on_blocked: Callable[[PeerId, str], None] = lambda peer, reason: None
+        self.is_barred: Callable[[PeerId], bool] = lambda peer: False
+        """Whether a peer is quarantined: it gets nothing, and nothing that it says counts."""
+        self.assignment: Assignment | None = None
         self._data = data
         self._identity = identity
         self._outgoing = outgoing
@@ -105,6 +110,7 @@ class Helpers:
         self._thieves: OrderedDict[PeerId, None] = OrderedDict()
         self._seeking: dict[PeerId, None] = {}  # had nothing to do when last heard
         self._placement = Placement(scheduler, data, self.poke)
+        self.able = self._placement.asked
         self.granter.choose = self._placement.take
         scheduler.will_read = self._placement.declare
         self._known: dict[PeerId, tuple[int, int]] = {}  # slots, ms between heartbeats
@@ -115,6 +121,12 @@ class Helpers:
         scheduler.pending.append(self.granter.held)
         scheduler.retired_listeners.append(self._declarations.clear)
         scheduler.retired_listeners.append(lambda: scheduler.granted.forget(scheduler.is_dropped))
+
+    def verify(self, verifier: Verifier, wait_s: float) -> None:
+        """Have the job's results checked. Call it before any task is declared."""
+        poke = Poke(self.scheduler.job)
+        self.assignment = Assignment(self.scheduler, verifier, lambda peer: self._outgoing.post(peer, poke), wait_s)
+        self.scheduler.verifier, self.is_barred = verifier, verifier.is_barred
 
     # ---- stealing ----
 
@@ -129,15 +141,17 @@ class Helpers:
     async def steal(self, thief: PeerId, steal: Steal) -> Message:
         """Answer a peer that asks for tasks. Raises FencedError."""
         self._check_epoch(steal.epoch)
-        if not self._may_lead():
+        if not self._may_lead() or self.is_barred(thief):
             return Nothing()
         self._placement.heard(thief, steal)
         thieves = min(len(self._seeking) + (thief not in self._seeking), limits.WAITING_THIEVES_MAX)
         runner = self.scheduler.runner
         found = None
-        if self._completions.backlog_s * runner.slots.total <= runner.remaining_s():  # else we are done before its results come
+        if self.assignment is not None:
+            found = await self.assignment.give(self.granter, thief, steal)
+        elif self._completions.backlog_s * runner.slots.total <= runner.remaining_s():  # else its results would come too late
             found = await self.granter.give(thief, steal, thieves=thieves)
-        if found is None:
+        if found is None and self.assignment is None:
             copies = self._speculator.copies(thief, frozenset(steal.tags), steal.memory_bytes, steal.slots)
             found = await self.granter.give(thief, steal, copies) if copies else None
         if found is not None:
@@ -159,6 +173,8 @@ class Helpers:
 
     def hints(self, thief: PeerId) -> tuple[PeerId, ...]:
         """Return whom a peer may ask instead: those that hold more than they run."""
+        if self.assignment is not None:
+            return ()
         return self._referrals.choose(thief, trio.current_time(), lambda peer: not self._speculator.suspect(peer))
 
     def _slots_of(self, peer: PeerId) -> int:
@@ -186,6 +202,8 @@ class Helpers:
 
     def handle(self, peer: PeerId, message: Message) -> None:
         """Take a message about this job. Raises RefusedError, BadSignature, CodecError."""
+        if self.is_barred(peer):
+            raise RefusedError("the peer is quarantined")
         granted = self.scheduler.granted
         match message:
             case GrantChain(chain=chain):
@@ -193,6 +211,8 @@ class Helpers:
             case GrantTaken(number=number, declined=True):
                 for stage, lo, hi in self.granter.declined(peer, number):
                     self.scheduler.claims.held(peer, stage).remove(lo, hi)
+                    if self.assignment is not None:
+                        self.assignment.put_back([TaskRange(stage, lo, hi)])
                 self._referrals.heard(peer)
             case GrantTaken(number=number):
                 works = self.granter.taken(peer, number)
@@ -319,7 +339,11 @@ class Helpers:
             self._close_child(peer, token, str(error))
 
     def _may_call(self, peer: PeerId, stage: int, task: int) -> bool:
-        return self.scheduler.granted.allows(peer, stage, task, task + 1)
+        granted, verifier = self.scheduler.granted.allows(peer, stage, task, task + 1), self.scheduler.verifier
+        if granted and verifier is not None:
+            verifier.nesting.add(stage)
+            return verifier.is_own(peer)
+        return granted
 
     def _close_child(self, peer: PeerId, token: int, why: str) -> None:
         """Forget a task's stages, and have the task ended."""
@@ -369,5 +393,7 @@ class Helpers:
             for stage in self.scheduler.ledger.live:
                 self.scheduler.granted.trim(stage.index, stage.settled)
             self._speculate(now_s)
+            if self.assignment is not None:
+                self.assignment.sweep(now_s, bool(self.installing))
             if self.scheduler.runner.queue and self._thieves:
                 self.poke()

@@ -374,7 +374,7 @@ class JobRun:
         async with trio.open_nursery() as output:
             for fd in (1, 2):
                 output.start_soon(written.copy, fd)
-            scheduler.direct = driver.takes_direct and scheduler.replayer is None
+            scheduler.direct = driver.takes_direct and scheduler.replayer is None and scheduler.verifier is None
             scheduler.on_disputed = self._disputed
             broken = await serve_driver(driver, scheduler, place, nursery, checkpoints)
             await driver.exited.wait()
@@ -442,4 +442,5 @@ class JobRun:
             known["uncopied_bytes"] = self.copies.uncopied_bytes if self.copies is not None else 0
         if self.scheduler is not None:
             known |= progress_of(self.scheduler)
+            known["verify"] = self.scheduler.verifier and self.scheduler.verifier.account.describe()
         return describe(self.job, self.spec, self.output.state, self.output.outcome, known)

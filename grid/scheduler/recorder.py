@@ -80,7 +80,7 @@ OUTPUT_CHECK_BYTES: Final = 1 << 20
 """Output between two looks at the disk: it must still have room for the job's outcome."""
 BLOBS_NAMED_MAX: Final = 1 << 16
 """Blobs that tasks stored, named in one epoch's events. Later ones can't be made again."""
-PATIENT: Final = (StageOpened, SegmentsCut, StageClosed, RangeDone, TaskFailed, RangeCancelled)
+PATIENT: Final = (StageOpened, SegmentsCut, StageClosed, RangeDone, TaskFailed, RangeCancelled, Noted)
 """Events that nobody waits for: the next event that is urgent takes them along."""
 Kept = Callable[[bytes, int, float, list[PeerId]], None]
 log = logging.getLogger(__name__)

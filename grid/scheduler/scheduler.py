@@ -25,6 +25,7 @@ from grid.worker.worker_handle import WorkerHandle
 
 if TYPE_CHECKING:
     from grid.scheduler.replay.replayer import Replayer
+    from grid.scheduler.verify.verifier import Verifier
 
 
 class Scheduler(Dispatcher):
@@ -43,6 +44,8 @@ class Scheduler(Dispatcher):
         """printed: told what a task wrote: (peer, stage, task, 1 or 2, bytes)."""
         super().__init__(job, me, defaults, spool, worked, next_stage)
         self.replayer: Replayer | None = None
+        self.verifier: Verifier | None = None
+        """If there is one, all results and failures go through it."""
         self.on_disputed: Callable[[], None] = lambda: None
         self.print_from = printed
         self._children: dict[WorkerHandle | tuple[PeerId, int], Producer] = {}
@@ -90,11 +93,15 @@ class Scheduler(Dispatcher):
 
     def result(self, stage: int, lo: int, hi: int, body: Payload, elapsed_us: int) -> None:
         """See `SchedulerLink.result`."""
+        if self.verifier is not None:
+            self.verifier.own_result(TaskRange(stage, lo, hi), body, elapsed_us)
+            return
         self.complete(self.me, stage, self.ledger.stage(stage).function, lo, hi, lo, body, elapsed_us)
 
     def failure(self, stage: int, failure: wire.Failed, exception: bytes) -> None:
         """See `SchedulerLink.failure`."""
-        self.fail(self.me, stage, self.ledger.stage(stage).function, failure, exception)
+        fail = self.fail if self.verifier is None else self.verifier.failure
+        fail(self.me, stage, self.ledger.stage(stage).function, failure, exception)
 
     def printed(self, message: wire.Print, data: bytes) -> None:
         """See `SchedulerLink.printed`."""
@@ -106,6 +113,8 @@ class Scheduler(Dispatcher):
         def post(answer: wire.ToChild, data: Payload) -> None:
             post_body(self.spool, worker.post, answer, data)
 
+        if self.verifier is not None and isinstance(message, wire.Stage) and message.parent_stage in self.ledger:
+            self.verifier.nesting.add(message.parent_stage)
         try:
             self.relay_from(worker, post, message, body)
         except RefusedError as error:

@@ -56,6 +56,7 @@ def describe(
         "submitted_s": spec.created_s,
         "ended_s": outcome.ended_s if outcome else None,
         "files": len(outcome.files) if outcome else 0,
+        **({"verify": {"mode": spec.options.verify, **(known.get("verify") or {})}} if spec.options.verify else {}),
         **({"branch": branch} if branch else {}),
         **({"uncopied_bytes": known["uncopied_bytes"]} if known.get("uncopied_bytes") and outcome is None else {}),
     }
@@ -151,6 +152,7 @@ def summary(shown: Mapping[str, Any]) -> dict[str, Any]:
         "failed": sum(stage["failed"] for stage in stages),
         "open": any(stage.get("open") for stage in stages),  # the total may still grow
         "peers": {peer: tally["done"] for peer, tally in peers[:ROW_PEERS_MAX]},
+        **({"verify": shown["verify"]} if "verify" in shown else {}),
         "reachable": True,  # False: nothing was heard of its leader for a while
     }
 

@@ -19,13 +19,16 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 import trio
 
 from dht.core.identity import Identity
+from grid.api.verification import BATCH_TASKS_MAX
 from grid.protocol import codec, limits
+from grid.protocol.evidence import RECEIPT_DOMAIN, Receipt
 from grid.protocol.job import JobId
 from grid.protocol.messages import Completed
 from grid.protocol.ranges import RangeSet, TaskRange
 from grid.protocol.signed import COMPLETION_DOMAIN, Completion, ResultRange, TaskFailure, sign
 from grid.storage import payload as payloads
 from grid.storage.payload import FileSlice, Payload
+from grid.worker import result_hashes
 
 if TYPE_CHECKING:
     from grid.storage.job_blobs import JobData
@@ -58,7 +61,9 @@ class _Batch:
 class CompletionQueue:
     """One job's finished tasks on a helper. Whoever owns it sends the batches that `next` makes."""
 
-    def __init__(self, job: JobId, epoch: int, data: JobData, identity: Identity) -> None:
+    def __init__(self, job: JobId, epoch: int, data: JobData, identity: Identity, receipts: bool = False) -> None:
+        """receipts: sign the hash of each result, for `--verify`."""
+        self._receipts = receipts
         self.job = job
         self.epoch = epoch
         self.filled = trio.lowlevel.ParkingLot()
@@ -201,7 +206,8 @@ class CompletionQueue:
         ranges: list[TaskRange] = []
         inline_bytes = 0
         while self._results and inline_bytes < limits.COMPLETION_BYTES_MAX and len(results) < RESULTS_MAX:
-            stage, function, segment, lo, hi, body, elapsed_us = self._results.popleft()
+            stage, function, segment, lo, hi, body, elapsed_us = result = self._results.popleft()
+            receipt = self._receipt(result) if self._receipts else b""
             size = payloads.size_of(body)
             inline, blob = b"", b""
             if size <= limits.RESULT_INLINE_BYTES:
@@ -211,8 +217,10 @@ class CompletionQueue:
             else:
                 blob = await self._store(body)
                 blobs.append(blob)
-            results.append(ResultRange(stage, function, lo, hi, lo, inline, blob, size, elapsed_us, segment))
+            results.append(ResultRange(stage, function, lo, hi, lo, inline, blob, size, elapsed_us, segment, receipt))
             ranges.append(TaskRange(stage, lo, hi))
+            if receipt and sum(work.size for work in ranges) >= BATCH_TASKS_MAX:
+                break  # each task is hashed, here and on the leader, while heartbeats wait
         while self._failures and len(failures) < FAILURES_MAX and inline_bytes < limits.COMPLETION_BYTES_MAX:
             failures.append(self._failures.popleft())
             inline_bytes += len(codec.encode(failures[-1]))
@@ -224,6 +232,11 @@ class CompletionQueue:
                 if not waiting:
                     del self._waiting[work.stage]
         return self._sign(results, failures, ranges, blobs)
+
+    def _receipt(self, result: _Result) -> bytes:
+        hashes = b"".join(map(result_hashes.hash_of, result_hashes.split(result.body, result.hi - result.lo)))
+        receipt = Receipt(self.job, result.stage, result.function, result.segment, result.lo, hashes)
+        return sign(receipt, RECEIPT_DOMAIN, self._identity).signature
 
     def _sign(
         self, results: list[ResultRange], failures: list[TaskFailure], ranges: list[TaskRange], blobs: list[bytes]

@@ -231,7 +231,8 @@ class Granter:
             if work.lo <= index < work.hi
         )
         ranges = tuple((work.stage, work.lo, work.hi) for work in works)
-        grant = Grant(self._data.job, self.epoch, thief, number, ranges, tuple(refs), attempts, paces, int(stay_s * 1e3))
+        probed = tuple((at, *part) for at, lo, hi in works if (tasks := known[at].probed) for part in tasks.intersect(lo, hi))
+        grant = Grant(self._data.job, self.epoch, thief, number, ranges, tuple(refs), attempts, paces, int(stay_s * 1e3), probed)
         return Give(sign(grant, GRANT_DOMAIN, self._identity), tuple(declarations), tuple(functions.items()), tuple(inline))
 
     async def _segment(self, stage: int, segment: Segment, bare: bool) -> tuple[SegmentRef, bytes] | None:

@@ -383,7 +383,8 @@ class Helper:
         data = JobData(job, services.store, services.fetcher, find)
         data.recover = recover
         leader, branch, epoch = helped.leader, helped.branch, helped.epoch
-        remote = RemoteScheduler(job, epoch, leader, data, self._identity, services.me, self._outgoing, branch=branch)
+        verified = bool(entry.spec.options.verify)
+        remote = RemoteScheduler(job, epoch, leader, data, self._identity, services.me, self._outgoing, branch, verified)
         async with (
             trio.open_nursery() as nursery,
             open_workspace(job, entry.spec, services, remote, data, epoch, nursery) as workspace,

@@ -19,7 +19,7 @@ from grid.protocol.errors import FencedError, RefusedError
 from grid.protocol.grant_chain import LEADERS_MAX, HeldChains, Leadership, Link, check_chain, open_chain
 from grid.protocol.job import JobId
 from grid.protocol.messages import Give, GrantChain
-from grid.protocol.ranges import TaskRange
+from grid.protocol.ranges import RangeSet, TaskRange
 from grid.protocol.signed import Declaration, Grant, SegmentRef, Signed, check_declaration, check_grant
 from grid.storage import payload as payloads
 from grid.storage.job_blobs import JobData
@@ -123,6 +123,10 @@ class GrantIntake:
         for stage, index, attempt in grant.attempts:
             if stage in store.stages:
                 store.stages[stage].attempts[index] = attempt
+        for stage, lo, hi in grant.probed:
+            if stage in store.stages and lo < hi:
+                probed = store.stages[stage].probed = store.stages[stage].probed or RangeSet()
+                probed.add(lo, hi)
         for stage, pace_us in grant.pace_us:
             if stage in store.stages:
                 store.stages[stage].pace.hint(pace_us / 1e6)

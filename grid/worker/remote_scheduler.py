@@ -79,16 +79,17 @@ class RemoteScheduler:
         identity: Identity,
         me: PeerId,
         outgoing: OutgoingQueue,
-        *,
         branch: bytes = b"",
+        verified: bool = False,
     ) -> None:
+        self._verified = verified  # then the leader alone says who runs what
         self.job = job
         self.epoch = epoch
         self.branch = branch
         self.leader = leader
         self.heard_s = trio.current_time()
         """When the leader was last heard."""
-        self.completions = CompletionQueue(job, epoch, data, identity)
+        self.completions = CompletionQueue(job, epoch, data, identity, verified)
         self._data = data
         data.stored = self._stored
         self._identity = identity
@@ -168,6 +169,8 @@ class RemoteScheduler:
 
         Raises RefusedError, BadSignature, CodecError: then nothing was taken.
         """
+        if self._verified and granter != self.leader:
+            raise RefusedError("only its leader grants tasks of a job with --verify")
         grant, works = await self.intake.accept(granter, give)
         self.granter.came_back(works)
         mine = self.runner.held()  # a new leader grants what it doesn't know yet to be here
@@ -243,7 +246,7 @@ class RemoteScheduler:
 
     async def steal(self, thief: PeerId, steal: Steal) -> Message:
         """Answer another helper that asks here for work."""
-        found = await self.granter.give(thief, steal) if steal.epoch == self.epoch else None
+        found = await self.granter.give(thief, steal) if steal.epoch == self.epoch and not self._verified else None
         return found[0] if found is not None else Nothing((self.leader,), fence=self.epoch)
 
     def handle(self, peer: PeerId, message: Message) -> None:

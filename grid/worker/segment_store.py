@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 
 from dht.core.identity import PeerId
 from grid.protocol import limits
+from grid.protocol.ranges import RangeSet
 from grid.protocol.signed import StageOptions
 from grid.storage import payload as payloads
 from grid.storage.payload import Payload
@@ -63,6 +64,8 @@ class HeldStage:
     """Of tasks here that have failed before."""
     stays_until_s: float = -math.inf
     """Its tasks were sent here because their data is: no other peer gets them before (trio's time)."""
+    probed: RangeSet | None = None
+    """See `wire.Run.probe`."""
     direct: int = -1
     """The driver's number for this stage while the driver waits for a single task of it, which no
     other peer has had; else -1.

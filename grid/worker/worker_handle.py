@@ -105,7 +105,8 @@ class WorkerHandle:
         path, data, shared = self._arguments(bundle, held, spool)
         attempt, timed = stage.attempts.get(bundle.lo, 0), bool(options.task_timeout_s)
         place = bundle.number, bundle.stage, function.number, held.segment.first, bundle.lo, bundle.hi
-        self.post(wire.Run(*place, attempt, path, timed, shared, direct, bundle.given_ns, threads), data)
+        probe = stage.probed is not None and stage.probed.touches(bundle.lo, bundle.hi)
+        self.post(wire.Run(*place, attempt, path, timed, shared, direct, bundle.given_ns, threads, probe), data)
 
     def _arguments(self, bundle: Bundle, held: HeldSegment, spool: Spool) -> tuple[str, bytes, bool]:
         """Return how it gets a segment: a path or bytes, and whether the file is shared memory."""

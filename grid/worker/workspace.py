@@ -165,6 +165,7 @@ async def open_workspace(
             unsent=str(await data.lend(await data.path(spec.unsent.id, spec.unsent.size))) if spec.unsent else "",
             env=variables | dict(spec.env),
             epoch=epoch,
+            verify=bool(spec.options.verify),
             name=services.name,
             code=str(code),
             away=services.me != first_leader(spec),

@@ -19,6 +19,7 @@ from grid.replication.state.events import (
     Ended,
     FilesAnswered,
     JobEvent,
+    Noted,
     Output,
     RangeCancelled,
     RangeDone,
@@ -50,6 +51,7 @@ EXAMPLES: list[JobEvent] = [
     Ended(b"outcome"),
     Told("differs", 7, b"grid: it differs\n"),
     Confirmed(),
+    Noted("key", b"data"),
     Checkpointed(0, ((0, 2),), (5, 0), b"state", ((b"b", 9),)),
 ]
 

@@ -61,6 +61,9 @@ class SegmentError(ValueError):
 class SegmentWriter:
     """Gathers values into one segment. `table`: their classes, which several segments may share."""
 
+    flags = 0
+    """Further ones for the head: see `grid.api.verification`."""
+
     def __init__(self, kind: int = ONE, table: ClassTable | None = None) -> None:
         self.kind = kind
         self.count = 0
@@ -153,7 +156,7 @@ class SegmentWriter:
         """Return the segment's parts and its length in bytes, a multiple of ALIGNMENT."""
         self.flush()
         classes = self._table.dump(self._classes) if self._classes else b""
-        flags = HAS_REFS if self._refs else 0
+        flags = self.flags | HAS_REFS if self._refs else self.flags
         if self._files:
             flags |= HAS_FILES
             self.add_pickled(pickle_value(self._files, ClassTable()))

@@ -14,6 +14,7 @@ import socket
 import threading
 import time
 import traceback
+from collections.abc import Callable
 from pathlib import Path
 from types import TracebackType
 from typing import Any, Final
@@ -60,6 +61,8 @@ _OWN_CODE = str(Path(__file__).parents[2])
 class Reporter:
     """The answers to one worker's Runs."""
 
+    tiny_types: frozenset[object] = TINY
+
     def __init__(
         self, session: Session, prints: Prints, direct: socket.socket | None = None, folder: Folder | None = None
     ) -> None:
@@ -91,6 +94,10 @@ class Reporter:
             self._hi = run.hi
             self._began_ns = self._since_ns = time.monotonic_ns()
             self.flush_at_ns = self._since_ns + FLUSH_NS
+
+    def probing(self, call: Callable[[Any], Any]) -> Callable[[Any], Any]:
+        """Return the call for a Run with `probe`."""
+        return call
 
     def take(self, count: int) -> int:
         """So many tasks more are begun, or as many as are left."""

@@ -27,7 +27,7 @@ from grid.worker.child import tidy
 from grid.worker.child.loading import Loader
 from grid.worker.child.open_files import OpenFiles
 from grid.worker.child.prints import Prints
-from grid.worker.child.results import TINY, TINY_MAX, Reporter
+from grid.worker.child.results import TINY_MAX, Reporter
 from grid.worker.child.seeding import Seeder
 from grid.worker.child.tidy import Tidy
 
@@ -65,7 +65,7 @@ class TaskLoop:
         self.session = current.attach(channel, setup, take, partial(_TaskSession, cell, self._left))
         self.prints = Prints(channel.send, lambda: self.session.task, lambda: self._left.append("its prints"), setup)
         self.prints.install()
-        self.reporter = Reporter(self.session, self.prints, direct, self._files)
+        self.reporter = _reporter_for(setup)(self.session, self.prints, direct, self._files)
         self._tidy = Tidy(self.prints, lambda: self._left.append("its process"))
         self._seeder.watch(lambda: self._seeder.of(*self.session.task[:2]))
 
@@ -87,6 +87,8 @@ class TaskLoop:
             reporter.fail_all("raised", error, f"the arguments can't be loaded: {error}")
             return
         del body
+        if run.probe:
+            call = reporter.probing(call)
         if self._files is not None:
             if self._files.touched():
                 self._files.take()
@@ -141,7 +143,7 @@ class TaskLoop:
 
     def _run_some(self, tasks: Iterable[tuple[int, Any]], call: Callable[[Any], Any]) -> None:
         """All that is done for each task."""
-        cell, seeder, reporter, left, tiny_types = self._cell, self._seeder, self.reporter, self._left, TINY
+        cell, seeder, reporter, left, tiny_types = self._cell, self._seeder, self.reporter, self._left, self.reporter.tiny_types
         append, files, opened = reporter.tiny.append, self._files, self._open
         for index, item in tasks:
             cell[0] = index
@@ -238,6 +240,14 @@ class _TaskSession(Session):
     @task.setter
     def task(self, value: tuple[int, int, int]) -> None:
         self._set = value
+
+
+def _reporter_for(setup: wire.Setup) -> type[Reporter]:
+    if not setup.verify:
+        return Reporter
+    from grid.worker.child.separate import SeparateReporter
+
+    return SeparateReporter
 
 
 def _next_step(step: int, elapsed_ns: int) -> int:

@@ -1,0 +1,171 @@
+"""Hands out the tasks of a job with `--verify`, and says so when there is nobody to check them.
+
+The leader gives out all work itself, a little at a time, and a peer's checks before new tasks: results
+wait for those. Helpers pass nothing on.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from typing import TYPE_CHECKING, Final
+
+import trio
+
+from dht.core.identity import PeerId
+from grid.protocol import limits
+from grid.protocol.ranges import Range, RangeSet, TaskRange
+from grid.scheduler.verify.validator import PATIENCE_S
+from grid.worker.task_queue import STEAL_RANGES_MAX, TaskQueue
+
+if TYPE_CHECKING:
+    from grid.protocol.messages import Give, Steal
+    from grid.scheduler.dispatcher import Dispatcher
+    from grid.scheduler.verify.verifier import Verifier
+    from grid.worker.grants import Granter
+
+GRANT_S: Final = 0.5
+"""Work for each slot in one grant."""
+AHEAD_TASKS_MAX: Final = 2048
+"""With one helper. It makes tiny results faster than the leader hashes them, and its heartbeats queue behind them."""
+UNANSWERED_MAX: Final = 3
+"""Requests for one check after which the user is told that it waits."""
+
+
+class Assignment:
+    """One job's. poke: has a helper ask for work. wait_s: how long the job may lack the machines."""
+
+    def __init__(self, scheduler: Dispatcher, verifier: Verifier, poke: Callable[[PeerId], None], wait_s: float) -> None:
+        self.verifier = verifier
+        self.lack = ""
+        """Why tasks can't go on, if some can't."""
+        self._lack_since_s = trio.current_time()
+        self._scheduler = scheduler
+        self._validator = verifier.validator
+        self._poke = poke
+        self._wait_s = max(wait_s, 2 * PATIENCE_S)
+        self._idle: dict[PeerId, Steal] = {}
+        self._queue = scheduler.runner.queue = _OwnQueue(self._choose_here)
+        verifier.on_change = self._changed
+        scheduler.pending.append(self.waiting)
+
+    def waiting(self) -> list[TaskRange]:
+        """Return the tasks whose results wait for a check."""
+        return [TaskRange(stage, *part) for stage, tasks in self._validator.open.items() for part in tasks]
+
+    def _room(self, peer: PeerId, stage: int, slots: int) -> int:
+        if self.verifier.is_barred(peer):
+            return 0
+        if self.verifier.why_own(self._scheduler.ledger.stage(stage)):
+            return limits.TASKS_MAX * self.verifier.is_own(peer)
+        return self._validator.room(peer, stage, slots)
+
+    def _choose_here(self, stage: int, count: int) -> Range | None:
+        queued = self._queue.of(stage)
+        lo, hi = next((part for each in self._validator.open[stage] for part in queued.intersect(*each)), (0, 0))
+        if lo == hi:
+            lo, hi = next(iter(queued))
+            count = min(count, self._room(self._scheduler.me, stage, self._scheduler.runner.slots.total))
+        return (lo, min(hi, lo + count)) if count else None
+
+    async def give(self, granter: Granter, peer: PeerId, steal: Steal) -> tuple[Give, list[TaskRange]] | None:
+        """Return a grant for a helper that asks, and its ranges; None if there is nothing for it."""
+        works = self._take(peer, steal)
+        found = await granter.give(peer, steal, works)
+        for given in found[1] if found else ():
+            works = [part for work in works for part in work.without(*given)]
+        self.put_back(works)  # what didn't fit
+        return found
+
+    def _take(self, peer: PeerId, steal: Steal) -> list[TaskRange]:
+        speculator, due = self._scheduler.speculator, self._validator.due[peer]
+        assert speculator is not None
+        works: list[TaskRange] = []
+        free = float(max(1, steal.slots))
+        for source, (stage, lo, hi) in [*((due, each) for each in due.ranges()), *self._new(peer, steal)][:STEAL_RANGES_MAX]:
+            per_slot = max(1.0, GRANT_S / (speculator.typical_s(stage) or GRANT_S))
+            if free > 0:
+                works.append(TaskRange(stage, lo, min(hi, lo + max(1, int(free * per_slot)))))
+                source.remove(*works[-1])
+                free -= works[-1].size / per_slot
+        if not works:
+            late = speculator.copies(peer, frozenset(steal.tags), steal.memory_bytes, steal.slots)
+            late = [work for work in late if self._room(peer, work.stage, steal.slots)]
+            works = [TaskRange(stage, *part) for stage, lo, hi in late for part in self._validator.open[stage].gaps(lo, hi)]
+        self._idle.pop(peer, None)
+        if not works and len(self._idle) < limits.SEEKING_MAX:
+            self._idle[peer] = steal
+        return works
+
+    def put_back(self, works: list[TaskRange]) -> None:
+        """A helper has not got these tasks after all."""
+        for stage, lo, hi in works:
+            if stage in self._scheduler.ledger:
+                for task in RangeSet(self._validator.open[stage].intersect(lo, hi)).indexes():
+                    self._queue.remove(stage, task, task + 1)
+                    if checker := self._validator.ballots[stage][task].checker:
+                        self._validator.due[checker].push(TaskRange(stage, task, task + 1))
+                for part in self._validator.open[stage].gaps(lo, hi):
+                    self._scheduler.run_again(TaskRange(stage, *part))
+
+    def _new(self, peer: PeerId, steal: Steal) -> Iterator[tuple[TaskQueue, TaskRange]]:
+        for stage in self._queue.stages():
+            if self._scheduler.ledger.stage(stage).options.fits(frozenset(steal.tags), steal.memory_bytes):
+                ahead = AHEAD_TASKS_MAX - self._scheduler.claims.total(peer)
+                count = min(self._room(peer, stage, steal.slots), ahead, (self._queue.count(stage) + 1) // 2)
+                for lo, hi in (part for each in self._queue.of(stage) for part in self._validator.open[stage].gaps(*each)):
+                    if count <= 0:
+                        break
+                    yield self._queue, TaskRange(stage, lo, min(hi, lo + count))
+                    count -= hi - lo
+
+    def _changed(self) -> None:
+        """Have checks run, and new tasks where there is room for them again."""
+        runner, due = self._scheduler.runner, self._validator.due
+        for stage, tasks in self._validator.disputed.items():
+            if stage in runner.store.stages:
+                runner.store.stages[stage].probed = tasks
+        runner.push(due.pop(self._scheduler.me, TaskQueue()).ranges(), head=True)
+        for peer, steal in list(self._idle.items()):
+            if due[peer] or any(self._new(peer, steal)):
+                del self._idle[peer]
+                self._poke(peer)
+
+    def sweep(self, now_s: float, installing: bool) -> None:
+        """Called once per heartbeat. installing: some helper is not ready yet."""
+        self.verifier.sweep()
+        self.lack = next(self._lacks(), "")
+        if not self.lack or installing:
+            self._lack_since_s = now_s
+        elif now_s - self._lack_since_s > self._wait_s:
+            self.verifier.account.fail(f"{self.lack}. Have one join, or submit with --verify none")
+        elif now_s - self._lack_since_s > PATIENCE_S:
+            self.verifier.account.tell(self.lack, f"{self.lack}; waiting up to {self._wait_s:g} s for one")
+
+    def _lacks(self) -> Iterator[str]:
+        for stage in list(self._scheduler.ledger.live):
+            ballots = self._validator.ballots.setdefault(stage.index, {}).values()
+            able = self.verifier.conditions(stage).able if self._queue.count(stage.index) else None
+            if why := self.verifier.why_own(stage):
+                if able is not None and not any(map(self.verifier.is_own, able)):
+                    yield f"tasks of {stage.name} {why}, so --verify needs a machine of yours that can run them"
+            elif any(each.checker is None for each in ballots):
+                yield f"too few owners: results of {stage.name} can't be verified without a machine of another owner"
+            elif able == {} and self.verifier.account.trust.quarantined:
+                yield f"tasks of {stage.name} need a machine that isn't quarantined"
+            elif any(len(each.asked) > UNANSWERED_MAX for each in ballots):
+                self.verifier.account.tell(f"late {stage.name}", f"some results of {stage.name} are still waiting for a check")
+
+
+class _OwnQueue(TaskQueue):
+    """The leader's queue. choose: returns up to so many tasks of a stage for its own workers."""
+
+    def __init__(self, choose: Callable[[int, int], Range | None]) -> None:
+        super().__init__()
+        self._choose = choose
+
+    def take_head(self, count_of: Callable[[int], int]) -> TaskRange | None:
+        for stage in self.stages():
+            if (count := count_of(stage)) > 0 and (chosen := self._choose(stage, count)):
+                self.remove(stage, *chosen)
+                return TaskRange(stage, *chosen)
+        return None

@@ -1,0 +1,119 @@
+"""Tells whether two results of a task differ only as those of honest machines do.
+
+It reads the numbers and strings out of the pickles, and builds no object. The bytes may be hostile,
+so the work is bounded. In doubt a difference is honest: that spares a peer its quarantine. No I/O.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+import struct
+from collections.abc import Sequence
+from typing import Final
+
+from grid.api.pickling.serialize import BUFFER, CHUNK, HAS_FILES, HAS_REFS, HEAD
+from grid.api.verification import FLAGS_AT
+
+ROUNDING: Final = "floating-point numbers are rounded differently"
+ORDER: Final = "the same items come in another order"
+FILES: Final = "what it prints, writes or stores differs"
+CLASSES: Final = "the state of their classes differs"
+LARGE: Final = "they are too large to tell why"
+
+BYTES_MAX: Final = 16 << 20
+OPCODES_MAX: Final = 20_000
+SAMPLES_MAX: Final = 256
+"""Of an array's numbers. With the two above, a comparison takes some tens of milliseconds."""
+RELATIVE, ABSOLUTE = 1e-4, 1e-9
+"""What long sums in single precision differ by; what is left where doubles should cancel."""
+
+_FLOAT: Final = ord("G")
+_FIXED: Final = {ord("K"): 1, ord("M"): 2, ord("J"): 4, _FLOAT: 8, ord("N"): 0, 0x88: 0, 0x89: 0}
+"""Opcodes of numbers, None, True and False, and the size of their argument."""
+_TEXT: Final = {0x8C: 1, ord("X"): 4, 0x8D: 8}
+_BYTES: Final = {ord("C"): 1, ord("B"): 4, 0x8E: 8, 0x96: 8}
+_COUNTED: Final = {0x8A: 1, 0x8B: 4, **_TEXT, **_BYTES}
+"""Those of long integers, text and bytes, and the size of their argument's length."""
+_GETS: Final = {ord("h"): 1, ord("j"): 4}
+_SKIPPED: Final = {0x80: 1, 0x95: 8, **_GETS}
+_DECIMAL: Final = re.compile(rb"(\d{1,30}\.\d{1,30}(?:e[-+]\d{1,3})?)")
+
+Atom = tuple[int, bytes]
+"""An opcode and its argument."""
+
+
+def explain(right: bytes, other: bytes) -> str:
+    """Return how an honest machine may have made `other` instead of `right`; "" if there is no way."""
+    if right[FLAGS_AT] & HAS_REFS:
+        return FILES  # only their hashes are here
+    try:
+        ours, our_gets = _atoms(right)
+    except (ValueError, struct.error):
+        return LARGE
+    try:
+        theirs, their_gets = _atoms(other)
+    except (ValueError, struct.error):
+        return ""
+    if ours == theirs and (right[FLAGS_AT] | other[FLAGS_AT]) & HAS_FILES:
+        return FILES
+    if ours == theirs and HEAD.unpack_from(right)[-1]:
+        return CLASSES
+    if our_gets != their_gets and {*ours} == {*theirs}:  # one object, or two alike
+        return ORDER
+    if ours == theirs:
+        return ""
+    if sorted(ours) == sorted(theirs):
+        return ORDER
+    if len(ours) == len(theirs) and all(a == b or _is_close(a, b) for a, b in zip(ours, theirs, strict=True)):
+        return ROUNDING
+    return ""
+
+
+def _atoms(segment: bytes) -> tuple[list[Atom], list[bytes]]:
+    """Return the data in a segment's first value, and its references back to objects."""
+    _, _, _, chunks, buffers, classes = HEAD.unpack_from(segment)
+    length, _, used = CHUNK.unpack_from(segment, HEAD.size)
+    table = HEAD.size + chunks * CHUNK.size
+    areas = list(BUFFER.iter_unpack(segment[table : table + min(used, OPCODES_MAX) * BUFFER.size]))
+    if sum(size for _, size in areas) > len(segment):
+        raise ValueError("buffers that overlap")
+    atoms = [(ord("B"), segment[offset : offset + size]) for offset, size in areas]
+    at = table + buffers * BUFFER.size + classes
+    end, gets = min(at + length, len(segment)), list[bytes]()
+    for _ in range(OPCODES_MAX):
+        if at >= end:
+            return atoms, gets
+        code = segment[at]
+        start = at + 1 + _COUNTED.get(code, 0)
+        at = start + int.from_bytes(segment[at + 1 : start], "little") + _FIXED.get(code, 0) + _SKIPPED.get(code, 0)
+        if code in _GETS:
+            gets.append(segment[start:at])
+        elif code in _FIXED or code in _COUNTED:
+            atoms.append((code, segment[start:at]))
+    raise ValueError("too many opcodes")
+
+
+def _is_close(ours: Atom, theirs: Atom) -> bool:
+    (code, a), (other, b) = ours, theirs
+    if code in _TEXT and other in _TEXT:
+        x, y = _DECIMAL.split(a, SAMPLES_MAX), _DECIMAL.split(b, SAMPLES_MAX)
+        words = slice(0, 2 * SAMPLES_MAX, 2)
+        return len(x) == len(y) and x[words] == y[words] and _are_close([*map(float, x[1::2])], [*map(float, y[1::2])])
+    if code != other or len(a) != len(b):
+        return False
+    if code == _FLOAT and len(a) == _FIXED[_FLOAT]:
+        return _are_close(struct.unpack(">d", a), struct.unpack(">d", b))
+    for kind in ("<d", "<f") if code in _BYTES else ():
+        size = struct.calcsize(kind)
+        if len(a) % size == 0:
+            places = range(0, len(a), size * (1 + len(a) // size // SAMPLES_MAX))
+            u, v = ([struct.unpack_from(kind, data, at)[0] for at in places] for data in (a, b))
+            if any(abs(number) > 1e-30 for number in u + v) and _are_close(u, v):  # integers read as next to nothing
+                return True
+    return False
+
+
+def _are_close(ours: Sequence[float], theirs: Sequence[float]) -> bool:
+    margin = ABSOLUTE + RELATIVE * max(filter(math.isfinite, map(abs, ours)), default=0.0)
+    return all(a == b or abs(a - b) <= margin or (math.isnan(a) and math.isnan(b)) for a, b in zip(ours, theirs, strict=True))

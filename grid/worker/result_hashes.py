@@ -1,0 +1,79 @@
+"""Cuts the results of a job with `--verify` into one segment per task, and hashes each.
+
+Peers cut their bundles differently, so only single tasks can be compared. A worker therefore sends
+either one result, or several *plain* ones: small pickles that need nothing else of their segment
+(`child/separate.py`). A hash covers every byte that a reader will look at. Nothing is unpickled.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+from blake3 import blake3
+
+from grid.api.pickling.serialize import ALIGNMENT, CHUNK, HEAD, MAGIC
+from grid.api.verification import BATCH_TASKS_MAX, FLAGS_AT, PLAIN_BYTES_MAX, PROBE_FLAGS
+from grid.protocol import limits
+from grid.protocol.errors import RefusedError
+from grid.protocol.evidence import HASH_BYTES
+from grid.storage import payload as payloads
+from grid.storage.payload import FileSlice, Payload
+
+READ_BYTES: Final = 1 << 20
+
+
+def split(body: Payload, count: int) -> list[Payload]:
+    """Return a segment for each of `count` tasks; for one task, `body` itself. Raises RefusedError."""
+    if count == 1 and payloads.size_of(body) >= HEAD.size:
+        return [body]
+    pickles = plain(body)
+    if not pickles or len(pickles) != count:
+        raise RefusedError("results that can't be told apart")
+    flags = flags_of(body)
+    return [join([each], flags) for each in pickles]
+
+
+def plain(body: Payload) -> list[bytes]:
+    """Return the pickles in a segment of plain results, and none for any other bytes."""
+    if not isinstance(body, bytes) or not HEAD.size <= len(body) <= limits.RESULT_INLINE_BYTES:
+        return []
+    magic, kind, flags, count, buffers, classes = HEAD.unpack_from(body)
+    at = HEAD.size + count * CHUNK.size
+    if magic != MAGIC or kind or flags & ~PROBE_FLAGS or buffers or classes or count > BATCH_TASKS_MAX or at > len(body):
+        return []
+    pickles = []
+    for length, values, buffers in CHUNK.iter_unpack(body[HEAD.size : at]):
+        if values or buffers or length > PLAIN_BYTES_MAX or at + length > len(body):
+            return []
+        pickles.append(body[at : at + length])
+        at += length
+    return pickles
+
+
+def join(pickles: Sequence[bytes], flags: int = 0) -> bytes:
+    """Return the segment of plain results, as a worker writes it."""
+    rows = [CHUNK.pack(len(each), 0, 0) for each in pickles]
+    data = b"".join((HEAD.pack(MAGIC, 0, flags, len(pickles), 0, 0), *rows, *pickles))
+    return data + bytes(-len(data) % ALIGNMENT)
+
+
+def flags_of(body: Payload) -> int:
+    """Return a segment's flags."""
+    return _read(body, FLAGS_AT, 1)[0]
+
+
+def hash_of(body: Payload) -> bytes:
+    """Return the hash of one task's segment, without what a probe has added. Raises OSError."""
+    head = bytearray(_read(body, 0, HEAD.size))
+    head[FLAGS_AT] &= ~PROBE_FLAGS
+    hasher = blake3(bytes(head))
+    for at in range(HEAD.size, payloads.size_of(body), READ_BYTES):
+        hasher.update(_read(body, at, READ_BYTES))
+    return hasher.digest(HASH_BYTES)
+
+
+def _read(body: Payload, at: int, size: int) -> bytes:
+    if isinstance(body, bytes):
+        return body[at : at + size]
+    return payloads.read(FileSlice(body.file, body.offset + at, min(size, body.length - at)))

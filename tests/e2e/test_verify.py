@@ -1,0 +1,92 @@
+"""`--verify` on real peers."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.e2e.grids import Grid, Peer, runs, until
+
+pytestmark = pytest.mark.long
+
+LIES = """
+import grid
+
+def square(n):
+    return n * n + (grid.context().peer_name == "peer2")  # as a machine with a hostile owner would
+
+while True:
+    assert list(grid.map(square, range(40))) == [n * n for n in range(40)]
+"""
+
+KINDS = """
+# /// script
+# [tool.grid]
+# verify = "spot:100%"
+# ///
+import dataclasses, pathlib, random, grid
+
+@dataclasses.dataclass
+class Point:
+    x: int
+
+def make(n):
+    if n == 7:
+        print("seven")
+    if n == 11:
+        pathlib.Path("eleven.txt").write_text("11")
+    return [n, str(n), {"a", "b", n}, Point(n), bytes(300_000), random.random(), grid.put(n), lambda: n][n % 8]
+
+def fail(n):
+    raise KeyError(n)
+
+found = list(grid.map(make, range(40)))
+print(found[32], found[35], len(found[36]), found[39](), open("eleven.txt").read(), repr(grid.submit(fail, 1).exception()))
+"""
+
+VARIES = """
+import os, time, grid
+
+def stamp(n):
+    return n, time.time_ns(), os.getpid()
+
+def rounded(n):
+    return n, 0.3 + 1e-16 * int(grid.context().peer_name[-1])
+
+def nest(n):
+    return n, sum(grid.map(abs, [n, -n]))
+
+for function in (stamp, rounded, nest):
+    print(sum(n for n, *_ in grid.map(function, range(6))))
+"""
+
+
+def test_liar_is_quarantined_and_the_script_sees_none_of_its_results(grid: Grid) -> None:
+    first = grid.found()
+    assert "too few owners" in first.job(LIES, "--verify", "quorum:2").error
+    second, liar = grid.join(first), grid.join(first)
+    job = first.detached(LIES, "--verify", "quorum:2")
+
+    def quarantined(seen_by: Peer) -> list[str]:
+        return [peer["id"] for peer in seen_by.status()["peers"] if peer.get("quarantined")]
+
+    until(lambda: quarantined(second) == [liar.id], "another peer has checked the evidence")
+    until(lambda: "peer2 returned a wrong result" in first("logs", job).err, "the user is told")
+    assert first.show(job)["state"] == "running"
+    assert "peer2 quarantined" in second("show", job).out
+    assert "quarantined" in second("status").out
+    assert first("cancel", job).status == 0
+    runs(first.job(LIES.replace("while True", "for _ in range(5)")), "")  # this owner's other jobs shun it, too
+
+
+def test_honest_machines_agree_on_results_of_every_kind(three: list[Peer]) -> None:
+    done = three[0].job(KINDS)
+    runs(done, "seven\n32 Point(x=35) 300000 39 11 KeyError(1)\n")
+    assert "40 checked (spot:100%)\n" in done.err
+
+
+def test_honest_differences_are_told_and_not_punished(three: list[Peer]) -> None:
+    done = three[0].job(VARIES, "--verify", "quorum:2")
+    runs(done, "15\n15\n15\n")
+    for words in ("it reads the clock", "rounded differently", "nest make calls of their own", "not verified as they vary"):
+        assert words in done.err
+    assert "quarantined" not in done.err
