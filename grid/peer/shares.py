@@ -12,6 +12,7 @@ from grid.peer.home import ConfigError, Home, JoinOptions
 from grid.worker.sandbox.mounts import is_within
 from grid.worker.sandbox.probe import Probe
 from grid.worker.sandbox.sandbox import Sandbox
+from grid.worker.sandbox.visible import GPU_TAG
 
 
 def parse_shares(texts: Iterable[str]) -> tuple[str, ...]:
@@ -37,4 +38,4 @@ def sandbox_of(probe: Probe, home: Home, options: JoinOptions) -> Sandbox | None
         if is_within(os.path.realpath(path), os.path.realpath(home.path)):
             raise ConfigError("usage", f"{path} is the peer's own, which no job may see", "share another folder")
     hidden = home.path, platformdirs.user_state_path("peergrid")  # over NFS, other machines' homes lie there
-    return Sandbox(probe.bwrap, hidden=hidden, shares=shares, gpus=any(tag.startswith("gpu") for tag in options.tags or ()))
+    return Sandbox(probe.bwrap, hidden=hidden, shares=shares, gpus=any(tag.startswith(GPU_TAG) for tag in options.tags or ()))

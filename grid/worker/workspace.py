@@ -16,7 +16,7 @@ import shutil
 import tarfile
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import asynccontextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -31,7 +31,7 @@ from grid.protocol.job import JobId, JobSpec, first_leader
 from grid.storage import payload as payloads
 from grid.storage.job_blobs import JobData
 from grid.storage.loans import Loans
-from grid.worker.processes.enclosure import Enclosure
+from grid.worker.processes.enclosure import Enclosure, asks_for_gpu
 from grid.worker.runner import TaskRunner
 from grid.worker.sandbox import visible
 from grid.worker.sandbox.sandbox import Sandbox
@@ -146,6 +146,9 @@ async def open_workspace(
             caller = None
         code = folder / "code"
         await trio.to_thread.run_sync(_unpack, await data.path(spec.code.id, spec.code.size), code)
+        if enclosure is not None and enclosure.sandbox.has_gpus:
+            is_session = os.path.basename(spec.script) == "session"  # of grid.connect, whose code is yet to be typed
+            enclosure = replace(enclosure, gpu=is_session or await trio.to_thread.run_sync(asks_for_gpu, spec.options.tags, code))
         await _inputs(spec, services, data, folder, leads)
         variables = environment.variables()
         if enclosure is not None:

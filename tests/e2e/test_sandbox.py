@@ -12,6 +12,7 @@ import pytest
 
 from grid.worker.sandbox.probe import probe
 from tests.e2e.grids import Command, Grid, Peer, runs
+from tests.program import ROOT
 
 pytestmark = pytest.mark.real
 
@@ -113,3 +114,16 @@ def test_session_in_the_home_shows_its_modules_and_no_more(grid: Grid) -> None:
     key = peer.folder / peer.script("", ".key")
     script = peer.script(f"import grid, helper; grid.connect(); print(grid.submit(helper.sees, '{key}').result())")
     runs(Command([sys.executable, script], peer.environment(), peer.folder).finish(), "False\n")
+
+
+@pytest.mark.long
+def test_gpus_go_to_the_jobs_that_ask(grid: Grid, tmp_path: Path) -> None:
+    if not os.path.exists("/dev/fuse"):
+        pytest.skip("no device here can stand in for a GPU")
+    (tmp_path / "sitecustomize.py").write_text("from grid.worker.sandbox import visible; visible.GPU_DEVICES = ['/dev/fuse']")
+    grid.wrapper = ["env", f"PYTHONPATH={ROOT}:{tmp_path}"]
+    peer = grid.home().start("--tag", "gpu")
+    script = "import grid, os; print(grid.options({}).submit(os.path.exists, '/dev/fuse').result())"
+    runs(peer.job(script.format(""), "--tag", "gpu"), "True\n")
+    runs(peer.job(script.format("tags=['gpu']")), "True\n")
+    runs(peer.job(script.format("")), "False\n")

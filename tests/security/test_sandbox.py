@@ -116,7 +116,7 @@ tried(socket.socket, 40)  # vsock leads to the hypervisor from any namespace
 
 
 @pytest.mark.parametrize("gpus", [False, True])
-def test_gpus_pass_only_where_they_are_offered(bwrap: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, gpus: bool) -> None:
+def test_gpus_pass_only_when_asked_for(bwrap: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, gpus: bool) -> None:
     if not os.path.exists("/dev/fuse"):
         pytest.skip("no device here can stand in for a GPU")
     monkeypatch.setattr(visible, "GPU_DEVICES", ("/dev/fus?",))
@@ -125,7 +125,8 @@ tried(os.stat, "/dev/fuse")
 tried(os.open, "/proc/self/comm", os.O_WRONLY)
 print(os.access("/proc/sys/kernel/core_pattern", os.W_OK))
 """
-    assert inside(Sandbox(bwrap, gpus=gpus), tmp_path, code) == [*(["ok", "ok"] if gpus else ["ENOENT", "EROFS"]), "False"]
+    found = inside(Sandbox(bwrap, gpus=True), tmp_path, code, gpu=gpus)
+    assert found == [*(["ok", "ok"] if gpus else ["ENOENT", "EROFS"]), "False"]
 
 
 def test_probe_passes_over_a_broken_bubblewrap_or_says_why(bwrap: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 import importlib.util
 import os
+import re
 from collections.abc import Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
@@ -17,6 +18,8 @@ from grid.worker.sandbox.sandbox import Command, Sandbox
 
 WRITABLE: Final = "spool", "work"
 """Folders of a workspace. The peer trusts nothing in them, nor in `private`."""
+SOURCE_BYTES_MAX: Final = 8 << 20
+"""A longer module was not written by hand."""
 
 
 @functools.cache
@@ -31,6 +34,20 @@ def libraries() -> dict[str, Path]:
     return found
 
 
+def _linked_libraries() -> list[Path]:
+    """Return where their files really are: some installers link each one to a cache."""
+    return [(folder / "__init__.py").resolve().parent for folder in libraries().values()]
+
+
+def asks_for_gpu(tags: Sequence[str], code: Path) -> bool:
+    """Return whether a job has a GPU's tag, or names one in its code: a call that asks later can't change the mounts."""
+    if any(tag.startswith(visible.GPU_TAG) for tag in tags):
+        return True
+    sources = (Path(parent, name) for parent, _, names in os.walk(code) for name in names if name.endswith(".py"))
+    literal = re.compile(f"[\"']{visible.GPU_TAG}".encode())
+    return any(literal.search(path.read_bytes()) for path in sources if path.stat().st_size <= SOURCE_BYTES_MAX)
+
+
 @dataclass(frozen=True)
 class Enclosure:
     """folder: the workspace's. readable: what else the job may see."""
@@ -39,6 +56,7 @@ class Enclosure:
     folder: Path
     network: bool = False
     readable: tuple[str, ...] = ()
+    gpu: bool = False
 
     def command(self, argv: Sequence[str], environment: Environment) -> AbstractContextManager[Command]:
         """See `Sandbox.command`."""
@@ -57,8 +75,9 @@ class Enclosure:
             argv,
             self.folder,
             readable=readable,
-            protected=libraries().values(),
+            protected=[*libraries().values(), *_linked_libraries()],
             writable=writable,
             programs=programs,
             network=self.network,
+            gpu=self.gpu,
         )

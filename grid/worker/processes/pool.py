@@ -93,7 +93,12 @@ class WorkerPool:
             raise WorkerStartError("the pool does not run")
         ends = (direct,) if direct is not None else socket.socketpair(socket.AF_UNIX, socket.SOCK_DGRAM)
         environment = environment or Environment.bare()
-        spare = self.take_server(environment) if enclosure is None else spare
+        if enclosure is None:
+            spare = self.take_server(environment)
+        elif spare is not None and spare.enclosure is not None and spare.enclosure.gpu != enclosure.gpu:
+            spare.close()
+            await spare.gone.wait()
+            spare = None
         job = JobProcesses(self, setup, environment, memory_bytes_max or 0, ends, enclosure, spare)
         self._jobs.add(job)
         try:

@@ -46,12 +46,12 @@ class Sandbox:
     def __init__(self, bwrap: str, *, hidden: Paths = (), shares: Iterable[str] = (), gpus: bool = False) -> None:
         """hidden: folders that stay so below what is shown. shares: as `--share` takes them, absolute."""
         self._bwrap = bwrap
-        self._gpus = gpus
+        self.has_gpus = gpus
+        """The machine's owner offers its GPUs to jobs that ask."""
         self._accounts = visible.accounts()
         # Links are followed once, before any job can have changed one.
         self._mounts = [*show(dict.fromkeys([*visible.system(), *visible.on_path()]))]
         self._mounts += show([*hidden, *visible.HIDDEN], Kind.HIDDEN)
-        self._mounts += show(visible.matching(visible.GPU_FILES) if gpus else ())
         for share in shares:
             self._mounts += resolve(share.removesuffix(":rw"), Kind.WRITABLE if share.endswith(":rw") else Kind.READ_ONLY)
 
@@ -75,6 +75,7 @@ class Sandbox:
         writable: Paths = (),
         programs: Iterable[str] = (),
         network: bool = False,
+        gpu: bool = False,
     ) -> Iterator[Command]:
         """Yield the command that runs `argv` in a new sandbox; start it within the block. Raises OSError.
 
@@ -84,8 +85,9 @@ class Sandbox:
         """
         mounts = [*self._mounts, *self._private(folder), *show([folder, *protected, *(visible.NETWORK if network else ())])]
         mounts += show(dict.fromkeys(path for program in programs for path in visible.program(program)))
+        gpus = visible.matching(visible.GPU_DEVICES) if gpu and self.has_gpus else []
+        mounts += show(visible.matching(visible.GPU_FILES) if gpus else ())
         layout = lay_out([*mounts, *show(readable, Kind.READABLE), *show(writable, Kind.WRITABLE)])
-        gpus = visible.matching(visible.GPU_DEVICES) if self._gpus else []
         devices = [*visible.DEVICES, *gpus] if os.geteuid() == 0 else []
         launcher = [sys.executable, "-I", "-S", str(LAUNCHER), *devices, "--"] if devices or network else []
         fd = os.memfd_create("seccomp")

@@ -39,6 +39,8 @@ NETWORK: Final = "/etc/resolv.conf", "/etc/host.conf", "/etc/gai.conf"
 HIDDEN: Final = ("/usr/local/etc",)
 DEVICES: Final = "/dev/null", "/dev/zero", "/dev/full", "/dev/random", "/dev/urandom", "/dev/tty"
 """Those of bubblewrap's --dev."""
+GPU_TAG: Final = "gpu"
+"""What tags begin with by which GPUs are offered and asked for."""
 GPU_DEVICES: Final = "/dev/nvidia*", "/dev/dri/renderD*", "/dev/kfd", "/dev/dxg"
 GPU_FILES: Final = "/sys/bus", "/sys/class", "/sys/dev", "/sys/devices", "/sys/module", "/opt/rocm*", "/opt/cuda*", "/opt/amdgpu"
 TEMPORARY: Final = "/tmp", "/var/tmp"
