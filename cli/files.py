@@ -4,6 +4,7 @@
   modes; or all into one folder.
 - Names come from other machines: one that leads out of the folders that the job may write to, or
   through a symbolic link out of them, is refused, and the command fails.
+- So is what shells, git and editors would run by themselves, unless it goes into a new folder.
 - A file appears whole: it is written under a temporary name and moved.
 """
 
@@ -12,6 +13,7 @@ from __future__ import annotations
 import contextlib
 import os
 import posixpath
+import re
 import stat
 import tempfile
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -22,25 +24,41 @@ from cli.console import console
 from cli.errors import GRID_FAILED, Failure
 from cli.text import clean, files_line, listed
 from grid.api.client import Client
+from grid.protocol import limits
 
 OUTPUT_PREFIX = "output/"
+STARTUP_NAMES = re.compile(
+    r"\.(git|hg|svn|jj|github|husky|ssh|gnupg|config|local|venv|tox|vscode|idea|ipython|jupyter|gitconfig|pre-commit-config\.yaml"
+    r"|env|z?login|z?logout|zshenv|[rxz]?profile|bash_\w+|gdbinit|\w+rc)|site-packages|(site|user)customize\.py",
+    re.IGNORECASE,
+)
+"""Files and folders whose content other programs run unasked. In the home folder, all hidden ones count."""
+PACK_BYTES_MAX = 16 << 20
+"""Kept in memory. An honest peer's packs have half of that."""
+LINK_BYTES_MAX = 4096
 
 
 def bring_home(client: Client, job: str, files: Sequence[Mapping[str, Any]], script: Path, arguments: Sequence[str]) -> None:
     """Put the files where the script, started here with these arguments, would have left them. Raises Failure."""
     here = Path.cwd()
-    common = Path(os.path.commonpath([here, script.resolve().parent]))
+    beside = script.resolve().parent
+    common = Path(os.path.commonpath([here, beside]))
     named = "\n".join(arguments)
     with contextlib.suppress(OSError):
         named += script.read_text(errors="replace")
 
     def bounds(name: str) -> Path:
         """Beside these folders only what the user or the script names: other machines can't know what lies there."""
+        path = Path(os.path.normpath(here / name))
         while name.startswith("../") and name not in named:
             name = posixpath.dirname(name)
-        return common.parent if name.startswith("../") else common
+        if name.startswith("../") and not name.endswith("/..") and path.is_relative_to(os.path.normpath(here / name)):
+            return common.parent
+        if _home().is_relative_to(common):  # all of the user's files are no project
+            return beside if path.is_relative_to(beside) and common != here else here
+        return common
 
-    _fetch(client, job, {str(file["name"]): file for file in files}, here, bounds)
+    _fetch(client, job, {str(file["name"]): file for file in files}, here, bounds, fresh=False)
 
 
 def fetch(client: Client, job: str, files: Sequence[Mapping[str, Any]], into: Path, prefix: str = "") -> None:
@@ -54,14 +72,19 @@ def fetch(client: Client, job: str, files: Sequence[Mapping[str, Any]], into: Pa
     if len(set(names)) < len(names):  # one beside the script, one where it was started
         names = [str(file["name"]).replace("../", "up/") for file in files]
     into = Path(os.path.abspath(into))
-    _fetch(client, job, dict(zip(names, files, strict=True)), into, lambda name: into)
+    _fetch(client, job, dict(zip(names, files, strict=True)), into, lambda name: into, fresh=not into.exists())
 
 
-def _fetch(client: Client, job: str, files: Mapping[str, Mapping[str, Any]], into: Path, bounds: Callable[[str], Path]) -> None:
+def _fetch(
+    client: Client, job: str, files: Mapping[str, Mapping[str, Any]], into: Path, bounds: Callable[[str], Path], *, fresh: bool
+) -> None:
     """Fetch files, named relative to `into`, that lie within their bounds. Raises Failure after fetching all that may be."""
+    if sum(abs(int(file.get("size") or 0)) for file in files.values()) > limits.OUTPUT_FILE_BYTES_MAX:
+        raise Failure("output", "not written: the job's files are larger than a job can leave", status=GRID_FAILED)
     packs = Packs(client, job)
     written: list[Mapping[str, Any]] = []
     refused: list[str] = []
+    startup: list[str] = []
     try:
         for name, file in files.items():
             path = _target(into, name, bounds(name))
@@ -69,15 +92,22 @@ def _fetch(client: Client, job: str, files: Mapping[str, Mapping[str, Any]], int
             if path is None or (path.is_dir() and not path.is_symlink() and not stat.S_ISDIR(mode)):
                 refused.append(clean(name))
                 continue
-            if _place(path, mode, int(file.get("time_ns") or 0), packs.bodies(file), bounds(name)):
+            if not fresh and _runs_unasked(path, into):
+                startup.append(clean(name))
+            elif _place(path, mode, int(file.get("time_ns") or 0), packs.bodies(file), bounds(name)):
                 written.append({"name": name, "size": file.get("size")})
             else:
                 refused.append(clean(name))
     except OSError as error:
         message = f"can't write {clean(str(error.filename or into))}: {error.strerror}"
         raise Failure("output", message, f"fetch the files with: grid result {job[:8]} -o DIR", status=GRID_FAILED) from None
+    except (ValueError, OverflowError) as error:
+        raise Failure("output", f"the job's list of files is damaged: {clean(str(error))}", status=GRID_FAILED) from None
     if written:
         console.say_line(files_line(written, " in this folder" if into == Path.cwd() else f" in {into}"))
+    if startup and not refused:
+        message = f"not written: {listed(startup)}, which other programs would run or obey"
+        raise Failure("output", message, f"get them with: grid result {job[:8]} -o NEW_FOLDER", status=GRID_FAILED)
     if refused:
         message = f"not written: {listed(refused)} would lie outside of {clean(str(bounds('')))}, or a folder is in the way"
         raise Failure("output", message, f"get them with: grid result {job[:8]} -o DIR", status=GRID_FAILED)
@@ -98,8 +128,8 @@ class Packs:
             return self._fetch(name=file["name"])
         blob, start, size, whole = str(file["blob"]), int(file["start"]), int(file["size"]), int(file["whole"])
         place = {"name": file["name"], "blob": blob, "start": 0, "whole": whole}
-        if size == whole:
-            return self._fetch(**place, size=size)
+        if size == whole or whole > PACK_BYTES_MAX:
+            return self._fetch(**place | {"start": start}, size=size)
         if self._blob != blob:
             self._blob, self._data = blob, b"".join(self._fetch(**place, size=whole))
         return [self._data[start : start + size]]
@@ -115,7 +145,26 @@ def _target(into: Path, name: str, bounds: Path) -> Path | None:
         return None
     path = Path(os.path.normpath(into / name))
     inside = path.is_relative_to(bounds) and path not in (into, bounds)
-    return path if inside and path.parent.resolve().is_relative_to(bounds.resolve()) else None
+    return path if inside and _real(path.parent).is_relative_to(_real(bounds)) else None
+
+
+def _runs_unasked(path: Path, into: Path) -> bool:
+    """Whether a file is or lies in one of STARTUP_NAMES, other than those that `into` lies in."""
+    for place, base in ((path, into), (_real(path.parent) / path.name, _real(into))):
+        for part in (place, *place.parents):
+            if base.is_relative_to(part):
+                break
+            if STARTUP_NAMES.fullmatch(part.name) or (part.name.startswith(".") and part.parent == _home()):
+                return True
+    return False
+
+
+def _real(path: Path) -> Path:
+    return Path(os.path.realpath(path))  # unlike `resolve`, it raises nothing where links form a loop
+
+
+def _home() -> Path:
+    return _real(Path(os.path.expanduser("~")))
 
 
 def _place(path: Path, mode: int, time_ns: int, bodies: Iterable[bytes], bounds: Path) -> bool:
@@ -125,13 +174,15 @@ def _place(path: Path, mode: int, time_ns: int, bodies: Iterable[bytes], bounds:
         path.mkdir(exist_ok=True)
         return True
     if stat.S_ISLNK(mode):
-        leads = os.fsdecode(b"".join(bodies))
-        if not (path.parent / leads).resolve().is_relative_to(bounds.resolve()):
+        # With ".." in its middle, a later link could make it lead elsewhere.
+        leads = os.path.normpath(os.fsdecode(b"".join(body[:LINK_BYTES_MAX] for body in bodies)))
+        target = _real(path.parent / leads)
+        if not target.is_relative_to(_real(bounds)) or _runs_unasked(target, path.parent):
             return False
         path.unlink(missing_ok=True)
         path.symlink_to(leads)
         return True
-    allowed = mode & 0o777 if path.exists() else mode & 0o777 & ~_umask()
+    allowed = mode & 0o777 & (~_umask() | (path.stat().st_mode if path.exists() else 0))
     descriptor, temporary = tempfile.mkstemp(prefix=".grid-", dir=path.parent)
     try:
         with os.fdopen(descriptor, "wb") as file:

@@ -23,6 +23,7 @@ import trio._core._run as trio_run
 import trio._path as trio_path
 
 from grid.api.folders import changes
+from grid.scheduler import output_files
 from simulations.clock import WorldClock
 
 EPOCH_S = 1_700_000_000.0
@@ -78,8 +79,8 @@ def _fsync(fd: int) -> None:
         host.fsynced(fd)
 
 
-def _left_in(root: str, picture: str, find: Callable[..., Any] = changes.left_in) -> list[tuple[str, int, int, int]]:
-    return [(name, mode, size, 0) for name, mode, size, _ in find(root, picture)]
+def _left_in(*where: Any, find: Callable[..., Any] = output_files.left_in) -> list[tuple[str, int, int, int]]:
+    return [(name, mode, size, 0) for name, mode, size, _ in find(*where)]
 
 
 @contextlib.contextmanager
@@ -111,7 +112,7 @@ def installed(seed: int, freezes: bool = True) -> Iterator[None]:
         (os, "urandom", randbytes),
         (random, "_urandom", randbytes),
         (os, "fsync", _fsync),
-        (changes, "left_in", _left_in),  # files are real, and so is the time that they have
+        (output_files, "left_in", _left_in),  # files are real, and so is the time that they have
         (changes, "set_time", lambda *_: 0),
         (trio.to_thread, "run_sync", _inline),
         (trio_path, "run_sync", _inline),

@@ -202,7 +202,10 @@ def _link(source: str, path: str) -> None:
 
 
 def _copy(extents: Sequence[Extent], path: str) -> str:
-    if len(extents) != 1 or extents[0].holders == IN_CATALOGUE or _fetch(extents[0], path) != path:
+    into = current().requests.spool_path()
+    if len(extents) == 1 and extents[0].holders != IN_CATALOGUE and _fetch(extents[0], into) == into:
+        os.replace(into, path)
+    else:
         with ExtentReader(extents) as reader, open(path, "wb") as target:
             buffer = memoryview(bytearray(COPY_BYTES))
             while count := reader.readinto(buffer):

@@ -40,7 +40,7 @@ def plain_name(name: str) -> str:
     """Return what people call the file of this manifest name."""
     if name.startswith("@/"):
         return name[1:]
-    match = re.match(r"@up(\d+)/", name)
+    match = re.match(r"@up(\d{1,4})/", name)
     if match:
         return "../" * int(match[1]) + name[match.end() :]
     return name

@@ -14,7 +14,6 @@ A worker sets `session.task` before each task. If `session.nested` is true after
 from __future__ import annotations
 
 import contextlib
-import os
 import socket
 import struct
 import weakref
@@ -102,8 +101,7 @@ class Session:
         elif kind is wire.Printed and self.callers is not None:
             self.callers.show(message, body)
         elif kind is wire.Result and message.path:
-            with contextlib.suppress(OSError):
-                os.unlink(message.path)
+            self.requests.unlink(message.path)
         elif kind not in _OF_STAGES and self._on_other is not None:
             self._on_other(message, body)
 

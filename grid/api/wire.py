@@ -372,7 +372,7 @@ class Fetch(FromChild, tag=32, frozen=True):
     """Make this blob readable here; Reply.path is a read-only file that stays for the job.
 
     With `into`, only `length` bytes from `offset` on are wanted. Unless the whole blob is at hand,
-    they are written to that new file, which Reply.path then names and the child owns.
+    they are written to that new file in the spool folder, which Reply.path then names and the child owns.
     """
 
     id: int
@@ -455,6 +455,12 @@ class Unmapped(FromChild, tag=37, frozen=True):
 
     bundle: int
     clean: bool
+
+
+class Unlink(FromChild, tag=48, frozen=True):
+    """Remove the file of a Result: in the sandbox its folder is read-only. No answer."""
+
+    path: str
 
 
 to_child_decoder: msgpack.Decoder[ToChild] = msgpack.Decoder(reduce(or_, ToChild.__subclasses__()))

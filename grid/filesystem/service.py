@@ -9,8 +9,7 @@ import errno
 import json
 import os
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
-from pathlib import Path
+from contextlib import ExitStack, suppress
 from typing import Any, Final
 
 import msgspec
@@ -25,6 +24,7 @@ from grid.filesystem.messages import Check, Count, Health, List, Page, Row
 from grid.filesystem.node import FileNode
 from grid.filesystem.peers import each
 from grid.storage.blobs.blob import StoreFull, blob_id_from_hex
+from grid.storage.exchange import Exchange
 
 POLL_S: Final = 0.25
 STALLED_S: Final = 30.0
@@ -45,7 +45,7 @@ class FileService:
         self._contents = Contents(node)
         self.relinked = self._contents.relinked
 
-    async def answer(self, job: bytes, staging: Path, request: bytes) -> str:
+    async def answer(self, job: bytes, staging: Exchange, request: bytes) -> str:
         """Return JSON: the "result", or an OSError's arguments as "error". job: b"" for this machine's user."""
         try:
             return json.dumps({"result": await self._do(job, staging, link.decoder.decode(request))})
@@ -54,18 +54,21 @@ class FileService:
         except (StoreFull, ValueError) as error:
             return json.dumps({"error": (errno.ENOSPC if isinstance(error, StoreFull) else errno.EINVAL, str(error), "")})
 
-    async def _do(self, job: bytes, staging: Path, request: link.Request) -> Any:
+    async def _do(self, job: bytes, staging: Exchange, request: link.Request) -> Any:
         match request:
             case link.List(path, depth, cursor):
                 page = await self.node.catalogue.ask(List(False, path, depth, bytes.fromhex(cursor)), Page) or Page()
                 there = self.node.peers.reachable()
                 return [_row(row, there) for row in page.rows], page.cursor.hex(), page.stale
             case link.Read(blob, size, offset, length, into):
-                part = _staged(staging, into) if into else None
-                return str(await self._contents.read(blob_id_from_hex(blob), size, offset, length, part))
+                part = staging.private_path() if into else None
+                found = await self._contents.read(blob_id_from_hex(blob), size, offset, length, part)
+                return str(staging.give(found, into) if found == part else found)
             case link.Write(files, overwrite):
                 self._check_role(job)
-                outcome, copies = await self._contents.write([(path, _staged(staging, at)) for path, at in files], overwrite, job)
+                with ExitStack() as stack:
+                    taken = [(path, stack.enter_context(staging.taking(at))) for path, at in files]
+                    outcome, copies = await self._contents.write(taken, overwrite, job)
                 _check(outcome)
                 return copies
             case link.Remove(paths, recursive):
@@ -143,12 +146,6 @@ def _row(row: Row, there: set[PeerId]) -> tuple[Any, ...]:
         return (row.path,)
     holders = [peer.hex() for peer in content.holders if peer in there]
     return row.path, content.size, content.blob.hex(), row.modified_s, holders
-
-
-def _staged(staging: Path, name: str) -> Path:
-    if "/" in name or name in ("", ".", ".."):
-        raise ValueError(f"{name!r} is no file in the staging folder")
-    return staging / name
 
 
 def _check(outcome: Outcome) -> int:

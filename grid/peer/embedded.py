@@ -91,7 +91,7 @@ async def _serve(
     spool = payloads.Spool(folder / "spool")
     spool.folder.mkdir()
     data = JobData(job, store)
-    data.spool = spool.folder
+    data.exchange = spool.exchange
     setup = wire.Setup(
         role="worker",
         job=job.hex(),

@@ -15,6 +15,7 @@ from grid.filesystem.service import FileService
 from grid.peer.presence import NAME_CHARS_MAX
 from grid.protocol import messages
 from grid.protocol.job import JobId
+from grid.storage.exchange import Exchange
 
 if TYPE_CHECKING:
     from dht.node import Node
@@ -63,12 +64,13 @@ async def open_files(
 def route_files(files: FileService, router: MessageRouter, home: Home) -> dict[str, Handler]:
     """Add its messages to the router's tables; return its methods for the control socket."""
     jobs_mail = router.messages[messages.Mail]
+    staging = Exchange(home.staging, home.staging)
 
     def mail(peer: PeerId, message: messages.Mail) -> Any:
         return (files.node.group.mail if message.job == CATALOGUE else jobs_mail)(peer, message)
 
     async def command(call: Call) -> str:
-        return await files.answer(b"", home.staging, call.params["request"])
+        return await files.answer(b"", staging, call.params["request"])
 
     router.messages = {**router.messages, messages.Mail: mail}
     router.requests = {**router.requests, messages.Files: files.node.request}

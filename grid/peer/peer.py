@@ -53,6 +53,7 @@ from grid.protocol import limits, messages
 from grid.protocol.job import FINAL, open_spec
 from grid.protocol.job_board import JobBoard
 from grid.replication.replicas import ReplicaManager
+from grid.storage import trees
 from grid.storage.blobs.fetch import Fetcher
 from grid.storage.blobs.store import BlobStore
 from grid.storage.copies import KEPT_SHARE, CopyHolder
@@ -156,7 +157,7 @@ class Peer:
                     no_sandbox=machine.probe().why,
                     relinked=self.files.relinked,
                 )
-                shutil.rmtree(home.workspaces, ignore_errors=True)  # an earlier peer was killed
+                trees.remove(home.workspaces)  # an earlier peer was killed
                 pool.enclose_spare = self.services.enclosure
                 nursery.start_soon(self._stop_if_displaced, node)
                 await nursery.start(pool.run)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import shutil
 import signal
 from functools import partial
 from typing import TYPE_CHECKING
@@ -16,7 +17,6 @@ from grid.protocol import limits
 from grid.protocol.errors import NotLeadingError, RefusedError
 from grid.scheduler.checkpoints import Checkpoints
 from grid.scheduler.producer import Producer, post_body
-from grid.storage import payload as payloads
 from grid.worker.processes import resources
 
 if TYPE_CHECKING:
@@ -34,7 +34,10 @@ async def start_driver(place: Workspace, stdin: BlobRef | None) -> tuple[Child, 
     source = None
     try:
         if stdin is not None:
-            source = os.open(await place.data.path(stdin.id, stdin.size), os.O_RDONLY)
+            path, exchange = await place.data.path(stdin.id, stdin.size), place.spool.exchange
+            if exchange.hostile:  # a descriptor leads past read-only mounts
+                path = await trio.to_thread.run_sync(shutil.copyfile, path, exchange.private_path())
+            source = os.open(path, os.O_RDONLY)
             theirs.append(source)
         pipes = [os.pipe(), os.pipe()]
         theirs += [write for _, write in pipes]
@@ -70,13 +73,19 @@ async def serve_driver(
                 case wire.Page() if not message.path:
                     producer.handle(message, data)
                 case wire.Page(path=path, shared=shared):
-                    producer.handle(message, place.spool.share(path, release, pid) if shared else payloads.whole_file(path))
+                    try:
+                        body = place.spool.share(path, release, pid) if shared else place.spool.take(path)
+                    except OSError as error:
+                        raise RefusedError(f"a page's file can't be taken: {error.strerror}") from None
+                    producer.handle(message, body)
                 case wire.Files() if checkpoints.files is not None:
                     nursery.start_soon(checkpoints.files.serve, post, message, bytes(data))
                 case wire.Put() | wire.Fetch() | wire.OpenInput() | wire.ListInputs() | wire.CountSlots() | wire.Files():
                     nursery.start_soon(place.data.serve, post, message, data)
                 case wire.Discard():
                     place.data.discard(message)
+                case wire.Unlink():
+                    place.spool.unlink(message.path)
                 case wire.Ready() | wire.Print():
                     pass
                 case wire.Resume() | wire.Checkpoint():
@@ -89,7 +98,7 @@ async def serve_driver(
                 await place.runner.direct.stay_awake()
         if checkpoints.files is not None:
             checkpoints.files.forget()
-    except RefusedError as error:
+    except (RefusedError, ValueError) as error:
         driver.kill("protocol")
         return f"the driver broke the protocol: {error}"
     except OSError as error:
@@ -98,7 +107,7 @@ async def serve_driver(
     finally:
         place.runner.direct.hear()
         producer.close()
-    return ""
+    return "the driver broke the protocol: it sent what is no frame" if driver.why == "protocol" else ""
 
 
 def killed(driver: Child, machine: str) -> str:

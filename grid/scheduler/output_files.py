@@ -2,6 +2,7 @@
 
 They become durable blobs, small ones together in packs: ten thousand files take some fifty writes
 that wait for the disk. Files that can't be kept stay on this peer, and the error says where.
+The job's other processes still run, so its folders are read through `trees` alone.
 """
 
 from __future__ import annotations
@@ -9,6 +10,7 @@ from __future__ import annotations
 import os
 import posixpath
 import stat
+import sys
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -18,8 +20,9 @@ import trio
 
 from grid.api.folders import changes
 from grid.protocol import limits
-from grid.protocol.errors import GridError
+from grid.protocol.errors import GridError, in_one_line
 from grid.protocol.job import BlobRef, OutputFile
+from grid.storage import trees
 from grid.storage.blobs.blob import StoreFull
 
 if TYPE_CHECKING:
@@ -29,6 +32,8 @@ PACK_BYTES = 8 << 20
 PACKED_BYTES_MAX = 1 << 20
 """A larger file is a blob of its own."""
 PACKED_FILES_MAX = 200
+FOUND_MAX = 20 * limits.OUTPUT_FILES_MAX
+"""Beyond so many, new files are not even listed."""
 
 Found: TypeAlias = tuple[str, int, int, int]
 """A file's name in the job's folders, its mode, size and time of the last change."""
@@ -36,8 +41,20 @@ Found: TypeAlias = tuple[str, int, int, int]
 
 async def keep_output(place: Workspace, root: Path, services: Services, owner: str) -> tuple[tuple[OutputFile, ...], str]:
     """Keep what is new or changed below `root`. Return it, and why something is missing."""
+    if not os.path.lexists(root):  # noqa: ASYNC240 - the script has removed it
+        return (), ""
+    try:
+        with trees.opened(place.folder, str(root.relative_to(place.folder))) as top:
+            return await _keep(place, top, root, services, owner)
+    except (OSError, GridError, trees.TooDeepError) as error:
+        return (), f"the files that the script left can't be kept: {in_one_line(error)}"
+
+
+async def _keep(place: Workspace, top: int, root: Path, services: Services, owner: str) -> tuple[tuple[OutputFile, ...], str]:
+    """top: `root`, open."""
+    exchange = place.spool.exchange
     home = place.setup.workdir.removeprefix(place.setup.code).strip("/") or "."
-    found = await trio.to_thread.run_sync(changes.left_in, str(root), place.setup.code)
+    found = await trio.to_thread.run_sync(left_in, top, root, place.setup.code)
     files: list[OutputFile] = []
     size, why = 0, ""
     try:
@@ -46,16 +63,22 @@ async def keep_output(place: Workspace, root: Path, services: Services, owner: s
             if len(files) + len(batch) > limits.OUTPUT_FILES_MAX or size > limits.OUTPUT_FILE_BYTES_MAX:
                 why = f"a job brings home {limits.OUTPUT_FILES_MAX} files of {limits.OUTPUT_FILE_BYTES_MAX >> 30} GiB at most"
                 break
-            path = root / batch[0][0]
-            if not _alone(batch[0]):
-                path = place.folder / "work/pack"
-                await trio.to_thread.run_sync(_pack, root, batch, path)
-            blob = BlobRef(bytes(await services.store.adopt(path, durable=True, owner=owner)), sum(file[2] for file in batch))
+            if alone := _alone(batch[0]):
+                folder, name = os.path.split(batch[0][0])
+                with trees.opened(top, folder) as inner:
+                    path = exchange.take_from(inner, name)
+            else:
+                path = exchange.private_path()
+                await trio.to_thread.run_sync(_pack, top, root, batch, path)
+            stored = await services.store.adopt(path, durable=True, owner=owner, guard=alone and exchange.hostile)
+            blob = BlobRef(bytes(stored), sum(file[2] for file in batch))
+            if services.store.size(stored) != blob.size:
+                raise GridError(f"{batch[0][0]} was still written to when the script had ended")
             start = 0
             for name, mode, length, time_ns in batch:
                 files.append(OutputFile(posixpath.relpath(name, home), blob, mode, start, length, time_ns))
                 start += length
-    except (OSError, GridError, StoreFull) as error:
+    except (OSError, ValueError, GridError, StoreFull) as error:
         why = str(error)
     if not why:
         return tuple(files), ""
@@ -64,6 +87,28 @@ async def keep_output(place: Workspace, root: Path, services: Services, owner: s
         await trio.to_thread.run_sync(root.rename, rest)
     missing = len(found) - len(files)
     return tuple(files), f"{missing} of {len(found)} files that the script left are on {services.name} in {rest}: {why}"
+
+
+def left_in(top: int, root: Path, picture: str) -> list[Found]:
+    """Return the files and links that are new or changed in a copy of `picture`, and new empty folders."""
+    before, found, full = changes.scan(picture), [], set()
+    for name, status in trees.walk(top):
+        mode, old = status.st_mode, before.get(name)
+        if changes.CACHE_FOLDER in name.split("/") or stat.S_IFMT(mode) not in (stat.S_IFREG, stat.S_IFLNK, stat.S_IFDIR):
+            continue
+        full.add(os.path.dirname(name))
+        if old is not None and old.is_link and stat.S_ISREG(mode):  # an input file
+            target = os.stat(os.path.join(picture, name))
+            old = changes.State(mode, target.st_size, target.st_mtime_ns)
+        if stat.S_ISDIR(mode):
+            if old is None:
+                found.append((name, mode, 0, 0))
+        elif old is None or old[:3] != (mode, status.st_size, status.st_mtime_ns):
+            size = len(_content(top, root, name, mode, 0)) if stat.S_ISLNK(mode) else status.st_size
+            found.append((name, mode, size, min(max(status.st_mtime_ns, 0), sys.maxsize)))
+        if len(found) > FOUND_MAX:
+            raise GridError(f"a job brings home {limits.OUTPUT_FILES_MAX} files at most")
+    return sorted(file for file in found if file[0] not in full)
 
 
 def _alone(file: Found) -> bool:
@@ -85,14 +130,17 @@ def _batches(found: list[Found]) -> Iterator[list[Found]]:
         yield batch
 
 
-def _pack(root: Path, batch: list[Found], path: Path) -> None:
+def _pack(top: int, root: Path, batch: list[Found], path: Path) -> None:
     """Write all files into one: of links the target, of folders nothing."""
     with path.open("wb") as pack:
         for name, mode, length, _ in batch:
-            if stat.S_ISLNK(mode):
-                pack.write(os.fsencode(changes.target_of(str(root / name), str(root))))
-            elif stat.S_ISREG(mode):
-                data = (root / name).read_bytes()
-                if len(data) != length:
-                    raise GridError(f"{name} was still written to when the script had ended")
-                pack.write(data)
+            if not stat.S_ISDIR(mode) and pack.write(_content(top, root, name, mode, length + 1)) != length:
+                raise GridError(f"{name} was still written to when the script had ended")
+
+
+def _content(top: int, root: Path, name: str, mode: int, bytes_max: int) -> bytes:
+    with trees.opened(top, os.path.dirname(name)) as folder:
+        if stat.S_ISLNK(mode):
+            return os.fsencode(changes.target_of(str(root / name), str(root), folder))
+        with trees.open_file(folder, os.path.basename(name)) as file:
+            return file.read(bytes_max)

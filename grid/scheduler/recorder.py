@@ -421,7 +421,7 @@ class EventRecorder(Recorder):
         try:
             if len(items) == 1 and isinstance(body := items[0].body, FileSlice) and body.whole:
                 name = Path(self._spool.link(body.file.path))
-                blob = bytes(await self._store.adopt(name, owner=self.owner, shared=True))
+                blob = bytes(await self._store.adopt(name, owner=self.owner, guard=self._spool.exchange.hostile, shared=True))
             else:
                 parts = [payloads.read(item.body) for item in items]
                 blob = bytes(await self._store.put(*parts, durable=True, owner=self.owner))

@@ -117,7 +117,7 @@ class Scheduler(Dispatcher):
             self.verifier.nesting.add(message.parent_stage)
         try:
             self.relay_from(worker, post, message, body)
-        except RefusedError as error:
+        except (RefusedError, ValueError) as error:
             worker.end(str(error))
 
     def relay_closed(self, worker: WorkerHandle) -> None:

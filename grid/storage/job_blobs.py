@@ -8,7 +8,7 @@ caller.
 from __future__ import annotations
 
 import os
-import shutil
+import re
 from collections.abc import Awaitable, Callable, Container, Iterable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -25,6 +25,7 @@ from grid.protocol.messages import Relay
 from grid.storage import payload as payloads
 from grid.storage.blobs.blob import CHUNK_BYTES, BadBlob, BlobId, BlobMissing, BlobUnavailable, StoreFull
 from grid.storage.blobs.disk import unlink_quietly, write_all
+from grid.storage.exchange import Exchange
 from grid.storage.payload import Payload
 from grid.storage.stored_blobs import StoredBlobs
 from grid.storage.stored_blobs import Task as Task
@@ -36,6 +37,9 @@ if TYPE_CHECKING:
     from grid.storage.loans import Loans
 
 BLOB_ERRORS = (BlobUnavailable, BlobMissing, BadBlob, StoreFull, ValueError)
+REQUESTS_MAX = 4096
+"""Of one job, unanswered. A thread makes one at a time."""
+_NAMES = re.compile(f"([0-9a-f]{{64}}){re.escape(wire.NAMES_SUFFIX)}")
 FindHolders = Callable[[bytes], Awaitable[Sequence[PeerId]]]
 
 
@@ -69,7 +73,7 @@ class JobData:
         self.store = store
         self.inputs: InputTree | None = None
         self.manifest: Path | None = None
-        self.spool: Path | None = None
+        self.exchange: Exchange | None = None
         self.fetched: list[bytes] = []
         self.stored: Callable[[Task, bytes, int], None] = lambda task, blob, size: None
         """Told what tasks store, before anything may name it."""
@@ -86,6 +90,7 @@ class JobData:
         """Answers requests about grid://."""
         self._fetcher = fetcher
         self._find = find
+        self._requests = 0
 
     @property
     def bytes_per_s(self) -> float | None:
@@ -118,13 +123,20 @@ class JobData:
         return await trio.Path(await self.path(ref.id, ref.size, holders)).read_bytes()
 
     async def put(self, path: str, data: bytes, durable: bool = False) -> bytes:
-        """Store a child's bytes or file; return the blob's name. Raises GridError, OSError."""
+        """Store bytes, or a file that the peer has taken; return the blob's name. Raises GridError, OSError."""
         try:
             if path:
-                return bytes(await self.store.adopt(Path(path), durable=durable, owner=self.owner))
+                guard = self.exchange is not None and self.exchange.hostile
+                return bytes(await self.store.adopt(Path(path), durable=durable, owner=self.owner, guard=guard))
             return bytes(await self.store.put(data, durable=durable, owner=self.owner))
         except StoreFull as error:
             raise BlobLostError(str(error)) from error
+
+    async def take(self, path: str) -> bytes:
+        """Store the file that a child has named; return the blob's name. Raises GridError, OSError."""
+        assert self.exchange is not None
+        with self.exchange.taking(path) as taken:
+            return await self.put(str(taken), b"")
 
     async def serve(
         self, post: Callable[[wire.ToChild], None], message: wire.Message, data: bytes, task: Task | None = None
@@ -132,10 +144,13 @@ class JobData:
         """Answer one request of a child. task: what it runs; None for a driver."""
         assert isinstance(message, wire.Put | wire.Fetch | wire.OpenInput | wire.ListInputs | wire.CountSlots | wire.Files)
         reply = wire.Reply(message.id)
+        self._requests += 1
         try:
+            if self._requests > REQUESTS_MAX:
+                raise RefusedError(f"the job waits for more than {REQUESTS_MAX} answers of one machine: use fewer threads")
             match message:
                 case wire.Put(id_, path):
-                    blob = await self.put(path, data)
+                    blob = await (self.take(path) if path else self.put("", data))
                     self.counts.add(blob, task)
                     if task is not None:
                         self.stored(task, blob, self.store.size(BlobId(blob)) or 0)
@@ -154,6 +169,8 @@ class JobData:
                     reply = wire.Reply(id_, text=str(await self.count_slots()))
         except Exception as error:  # whatever it was, it is the child's one line, never the peer's end
             reply = wire.Reply(message.id, error=f"{error}" or type(error).__name__)
+        finally:
+            self._requests -= 1
         post(reply)
 
     async def _stored_path(self, wanted: wire.Fetch, task: Task | None) -> Path:
@@ -174,7 +191,8 @@ class JobData:
         whole = not wanted.into or wanted.length == wanted.size or wanted.size <= CHUNK_BYTES
         if whole or self._fetcher is None or await self.store.intact(blob):
             return await self.path(blob, wanted.size, holders)
-        disk, path = self.store.disk, Path(wanted.into)
+        assert self.exchange is not None
+        disk, path = self.store.disk, self.exchange.private_path()
         fd = disk.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL)
 
         async def write(data: bytes, offset: int) -> None:
@@ -187,7 +205,7 @@ class JobData:
             raise BlobLostError(str(error)) from error
         finally:
             disk.close(fd)
-        return path
+        return self.exchange.give(path, wanted.into)
 
     def relay(self, token: int, frame: wire.Message, payload: Payload) -> Callable[[], Awaitable[Relay]]:
         """What makes the message that carries a frame to or from another peer's child, when its
@@ -217,8 +235,8 @@ class JobData:
         self.delete(self.loans.release(needed) if self.loans is not None else ())
         self.fetched = [blob for blob in self.fetched if blob in needed]
         self.counts.trim(needed)
-        named = self.spool.glob("*" + wire.NAMES_SUFFIX) if self.spool is not None else ()
-        self.delete([blob for folder in sorted(named) if (blob := bytes.fromhex(folder.stem)) not in needed])
+        named = map(_NAMES.fullmatch, self.exchange.names() if self.exchange is not None else ())
+        self.delete([blob for found in named if found and (blob := bytes.fromhex(found[1])) not in needed])
 
     def discard(self, message: wire.Discard) -> None:
         """The script needs these no longer."""
@@ -233,8 +251,8 @@ class JobData:
     def delete(self, blobs: Iterable[bytes]) -> None:
         """Delete blobs here, unless something else than this job needs them."""
         for blob in map(BlobId, blobs):
-            if self.spool is not None:
-                shutil.rmtree(self.spool / (blob.hex() + wire.NAMES_SUFFIX), ignore_errors=True)
+            if self.exchange is not None:
+                self.exchange.remove_folder(blob.hex() + wire.NAMES_SUFFIX)
             self.store.unpin(self.owner, blob)
             self.store.discard(blob)
             if self.loans is not None:

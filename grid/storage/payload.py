@@ -2,7 +2,8 @@
 a spool folder.
 
 Rules: nothing here is ever unpickled; a file that several slices share goes when the last of them
-is released; a body is read whole only when it is about to leave this machine or to enter a frame.
+is released; a body is read whole only when it is about to leave this machine or to enter a frame;
+no file is mapped: the process that wrote it could shorten it, which would kill the peer.
 """
 
 from __future__ import annotations
@@ -12,7 +13,9 @@ import os
 import re
 import shutil
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
+from io import FileIO
 from pathlib import Path
 from typing import TypeAlias
 
@@ -20,6 +23,13 @@ from blake3 import blake3
 
 from grid.api.channel.shared_memory import BLOCKS_MAX
 from grid.protocol.limits import SHARED_BYTES_MAX
+from grid.storage.exchange import Exchange, name_of
+
+HASH_BYTES = 256 << 10
+"""One read, which stays in the processor's cache."""
+READ_BYTES_MAX = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") // 2
+SPARSE_BYTES_MAX = 1 << 30
+"""Holes cost a job nothing, but the peer memory and time. Some file systems make them of zeros."""
 
 
 class SpoolFile:
@@ -132,6 +142,8 @@ def read(body: Payload) -> bytes:
     """The bytes."""
     if isinstance(body, bytes):
         return body
+    if not 0 <= body.length <= READ_BYTES_MAX:
+        raise OSError(errno.ENOMEM, "an argument or result is larger than half of this machine's memory: use grid.store")
     with open(body.file.path, "rb") as file:
         file.seek(body.offset)
         data = file.read(body.length)
@@ -150,16 +162,31 @@ def hash_of(body: Payload) -> bytes:
     """BLAKE3, 32 bytes."""
     if isinstance(body, bytes):
         return blake3(body).digest()
-    if body.whole:
-        return blake3().update_mmap(body.file.path).digest()
-    return blake3(read(body)).digest()
+    with FileIO(body.file.path) as file:
+        file.seek(body.offset)
+        return hash_into(blake3(), file, body.length).digest()
+
+
+def hash_into(hasher: blake3, file: FileIO, length: int) -> blake3:
+    """Add a file's next bytes to a hash. Raises OSError."""
+    buffer = memoryview(bytearray(HASH_BYTES))
+    while length > 0:
+        if not (count := file.readinto(buffer[:length])):
+            raise OSError(f"{file.name} is shorter than it was")
+        hasher.update(buffer[:count])
+        length -= count
+    return hasher
 
 
 class Spool:
-    """Numbered files in one folder, which is made for the first of them if it isn't there."""
+    """Numbered files in one folder, which is made for the first of them if it isn't there.
 
-    def __init__(self, folder: Path) -> None:
+    A job's processes may read them. They write to `theirs`: see `Exchange`.
+    """
+
+    def __init__(self, folder: Path, theirs: Path | None = None, *, hostile: bool = False) -> None:
         self.folder = folder
+        self.exchange = Exchange(theirs or folder, folder, hostile=hostile)
         self._number = 0
         self._shared: dict[str, SharedFile] = {}
 
@@ -184,6 +211,21 @@ class Spool:
         for file in self._shared.values():
             file.close()
         self._shared.clear()
+
+    def take(self, path: str) -> FileSlice:
+        """Return the file that a process has named as a body. Raises OSError."""
+        body = whole_file(str(self.exchange.take(path)))
+        if self.exchange.hostile and body.length > SPARSE_BYTES_MAX:
+            with FileIO(body.file.path) as file:
+                if file.seek(0, os.SEEK_HOLE) < body.length:
+                    release(body)
+                    raise OSError(errno.EFBIG, "an argument or result of more than 1 GiB has holes: use grid.store")
+        return body
+
+    def unlink(self, path: str) -> None:
+        """A process is through with a file that it was given. If it names another, its own job fails."""
+        with suppress(OSError):
+            os.unlink(self.folder / name_of(path))
 
     def path(self, kind: str) -> str:
         """A name that was not given before."""

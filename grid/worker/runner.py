@@ -316,13 +316,15 @@ class TaskRunner:
                 worker.unmapped(number, clean)
             case wire.Print():
                 self.scheduler.printed(message, data)
+            case wire.Unlink():
+                self.spool.unlink(message.path)
             case wire.Ready():
                 pass
             case wire.Put() | wire.Fetch() | wire.OpenInput() | wire.ListInputs() | wire.CountSlots() | wire.Files():
                 self._nursery.start_soon(self._requests, worker.post, message, data, worker.child.running())
             case _:
                 worker.nests = True
-                body = worker.adopt(message.path) if isinstance(message, wire.Page) and message.path else data
+                body = worker.adopt(self.spool, message.path) if isinstance(message, wire.Page) and message.path else data
                 if body is not None:
                     self.scheduler.relay(worker, message, body)
 
@@ -331,7 +333,7 @@ class TaskRunner:
         if bundle is None or message.lo != bundle.at or not bundle.at < message.hi <= bundle.hi:
             worker.end("broke the protocol")
             return
-        body = worker.adopt(message.path) if message.path else data
+        body = worker.adopt(self.spool, message.path) if message.path else data
         if body is None:
             return
         if message.direct and bundle.contested:

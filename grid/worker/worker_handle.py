@@ -151,10 +151,10 @@ class WorkerHandle:
             for number in list(self.bundles)[1:]:
                 self.post(wire.Revoke(number))
 
-    def adopt(self, path: str) -> Payload | None:
+    def adopt(self, spool: Spool, path: str) -> Payload | None:
         """Return the file that it named as a body. If there is none, end it and return None."""
         try:
-            return payloads.whole_file(path)
+            return spool.take(path)
         except OSError:
             self.end("broke the protocol")
             return None

@@ -29,6 +29,8 @@ from grid.api import patterns, secrets, wire
 from grid.protocol.errors import RefusedError
 from grid.protocol.job import JobId, JobSpec, first_leader
 from grid.storage import payload as payloads
+from grid.storage import trees
+from grid.storage.exchange import Exchange
 from grid.storage.job_blobs import JobData
 from grid.storage.loans import Loans
 from grid.worker.processes.enclosure import Enclosure, asks_for_gpu
@@ -70,7 +72,7 @@ class Services:
     worker_bytes_max: int = 0
     """Memory of a worker whose stage does not say how much it needs; 0: no limit."""
     count_slots: Callable[[], Awaitable[int]] | None = None  # of the whole grid
-    files: Callable[[JobId, Path, bytes], Awaitable[str]] | None = None
+    files: Callable[[JobId, Exchange, bytes], Awaitable[str]] | None = None
     """Answers a job's requests about grid://, given its spool folder."""
     installing: dict[JobId, str] = field(default_factory=dict)
     """The names of the jobs whose packages are being installed here."""
@@ -132,9 +134,10 @@ async def open_workspace(
     """
     enclosure, spare = _enclose(spec, services, caller)
     folder = services.new_folder() if enclosure is None else enclosure.folder
-    spool = payloads.Spool(folder / "spool")
-    spool.folder.mkdir(parents=True, exist_ok=True)
-    data.spool = spool.folder
+    spool = payloads.Spool(folder / "held", folder / "spool", hostile=enclosure is not None)
+    for made in (spool.folder, spool.exchange.folder):
+        made.mkdir(parents=True, exist_ok=True)
+    data.exchange = spool.exchange
     processes: JobProcesses | None = None
     runner: TaskRunner | None = None
     loans: Loans | None = None
@@ -162,7 +165,7 @@ async def open_workspace(
             script=caller.script if caller is not None else str(_below(code, spec.script)),
             argv=spec.argv,
             workdir=str(_below(code, spec.cwd)),
-            spool=str(spool.folder),
+            spool=str(spool.exchange.folder),
             inputs=str(folder / "inputs") if spec.inputs else "",
             left=spec.left,
             unsent=str(await data.lend(await data.path(spec.unsent.id, spec.unsent.size))) if spec.unsent else "",
@@ -182,7 +185,7 @@ async def open_workspace(
         )
 
         if services.files is not None:
-            data.files = partial(services.files, job, spool.folder)
+            data.files = partial(services.files, job, spool.exchange)
             if loans is not None:
                 data.files = partial(loans.answer, data.files)
         if services.count_slots is not None:
@@ -203,7 +206,7 @@ async def open_workspace(
                 await loans.aclose()
             data.close()
             spool.close()
-            await trio.to_thread.run_sync(partial(shutil.rmtree, folder, ignore_errors=True))
+            await trio.to_thread.run_sync(trees.remove, folder)
         services.slots.fill()
 
 
@@ -264,15 +267,17 @@ def _place(code: Path, script_folder: str, name: str) -> Path | None:
     """Return where the job's folders have the input of this name, if they do."""
     plain = patterns.plain_name(name)
     place = os.path.normpath(os.path.join(script_folder, plain))
-    return None if plain.startswith(("/", patterns.STDLIB)) or place.startswith("../") else code / place
+    return None if plain.startswith(("/", patterns.STDLIB)) or place.startswith("../") else _below(code, place)
 
 
 def _unpack(archive: Path, folder: Path) -> None:
     """Lay the archive out, with modes and times."""
     shutil.rmtree(folder, ignore_errors=True)
     folder.mkdir(parents=True)
-    with tarfile.open(archive) as tar:
+    with tarfile.open(archive, "r:") as tar:
         for member in tar:
+            if member.issparse() or member.size < 0:  # like compression, it would make much of few bytes
+                raise RefusedError(f"the job's archive has a file that is not stored plainly: {member.name!r}")
             _extract(tar, member, _below(folder, member.name))
 
 

@@ -22,6 +22,7 @@ from grid.storage.blobs.disk import RealDisk
 from grid.storage.blobs.fetch import Fetcher
 from grid.storage.blobs.serving import BlobServer
 from grid.storage.blobs.store import BlobStore
+from grid.storage.exchange import Exchange
 from grid.transport.errors import BlobMissing, PeerUnreachable, RemoteError
 
 
@@ -41,6 +42,7 @@ class Host:
         self.world, self.quota_bytes = world, quota_bytes
         self.id = world.rng.randbytes(20)
         self.home = world.root / self.id.hex()[:6]
+        self.staging = Exchange(self.home, self.home)
         self.side, self.running = 0, False
 
     async def start(self) -> Host:
@@ -113,7 +115,7 @@ class Host:
     # ---- as its user ----
 
     async def ask(self, request: link.Request) -> Any:
-        answer = json.loads(await self.service.answer(b"", self.home, msgspec.msgpack.encode(request)))
+        answer = json.loads(await self.service.answer(b"", self.staging, msgspec.msgpack.encode(request)))
         if "error" in answer:
             raise OSError(*answer["error"])
         return answer["result"]

@@ -13,6 +13,7 @@ import pytest
 from grid.protocol import limits
 from grid.scheduler.output_files import keep_output
 from grid.storage.blobs.store import BlobStore
+from grid.storage.payload import Spool
 
 
 async def leave(tmp_path: Path, names: list[str]) -> tuple[dict[str, tuple[int, bytes]], str]:
@@ -30,6 +31,7 @@ async def leave(tmp_path: Path, names: list[str]) -> tuple[dict[str, tuple[int, 
         (root / name).write_text(name)
     store = BlobStore(tmp_path / "blobs", 1 << 30)
     place: Any = SimpleNamespace(folder=tmp_path, setup=SimpleNamespace(workdir=str(code / "job"), code=str(code)))
+    place.spool = Spool(tmp_path)
     services: Any = SimpleNamespace(store=store, name="this peer")
     files, error = await keep_output(place, root, services, "outcome")
     found = {}

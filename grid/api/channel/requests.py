@@ -8,6 +8,7 @@ only where there is a session and that the session itself is built on.
 from __future__ import annotations
 
 import contextlib
+import errno
 import os
 import threading
 from collections.abc import Callable, Sequence
@@ -75,6 +76,15 @@ class Requests:
     def fetch(self, blob: str, size: int) -> str:
         """Return the path of a read-only file with the blob's bytes. Raises GridError."""
         return self.ask(lambda number: wire.Fetch(number, blob, size)).path
+
+    def unlink(self, path: str) -> None:
+        """Remove the file of a result, or have the peer do it."""
+        try:
+            os.unlink(path)
+        except OSError as error:
+            if error.errno == errno.EROFS:
+                with contextlib.suppress(GridError):
+                    self._send(wire.Unlink(path))
 
     def spool_path(self) -> str:
         """Return a path in the spool folder that nothing has yet."""

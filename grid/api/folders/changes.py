@@ -139,9 +139,9 @@ def scan(root: str) -> dict[str, State]:
     return found
 
 
-def target_of(path: str, root: str) -> str:
-    """Return a symbolic link's target, as a relative path if it is below `root`."""
-    target = os.readlink(path)
+def target_of(path: str, root: str, folder: int | None = None) -> str:
+    """Return a symbolic link's target, as a relative path if it is below `root`. folder: its own, open."""
+    target = os.readlink(path if folder is None else os.path.basename(path), dir_fd=folder)
     return os.path.relpath(target, os.path.dirname(path)) if target.startswith(root + os.sep) else target
 
 
@@ -190,26 +190,6 @@ def copy(source: str, path: str, linked: bool) -> None:
     shutil.copy2(source, path, follow_symlinks=not linked)
     if not linked and os.path.islink(source):
         os.chmod(path, os.stat(path).st_mode | stat.S_IWUSR)
-
-
-def left_in(root: str, picture: str) -> list[tuple[str, int, int, int]]:
-    """What is new or changed in a copy of a picture: name, mode, size, time of the last change.
-
-    Of folders, those that are new and empty.
-    """
-    before, now = scan(picture), scan(root)
-    full = {os.path.dirname(name) for name in now}
-    found = []
-    for name, (mode, size, time_ns, _) in sorted(now.items()):
-        old = before.get(name)
-        if old is not None and old.is_link and stat.S_ISREG(mode):
-            target = os.stat(os.path.join(picture, name))
-            old = State(mode, target.st_size, target.st_mtime_ns)
-        if (old is None or old[:3] != (mode, size, time_ns)) and not (stat.S_ISDIR(mode) and (old is not None or name in full)):
-            if stat.S_ISLNK(mode):
-                size = len(os.fsencode(target_of(os.path.join(root, name), root)))
-            found.append((name, mode, size, time_ns))
-    return found
 
 
 # ---- making --------------------------------------------------------------------------------------

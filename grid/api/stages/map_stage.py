@@ -217,8 +217,7 @@ class MapStage(Stage):
         if arrived.error is not None:
             self._failed += 1
         elif arrived.path:
-            with contextlib.suppress(OSError):
-                os.unlink(arrived.path)
+            self.session.requests.unlink(arrived.path)
 
     def _drop_all(self) -> int:
         """Drop what was not read; return how many bytes that were."""
@@ -294,7 +293,7 @@ class MapStage(Stage):
                     yield map(exceptions.throw, (exceptions.adopt(arrived.error),))
                     return
                 lo, skip = arrived.lo, arrived.skip
-                data = open_results(arrived.body, arrived.path)
+                data = open_results(self.session, arrived.body, arrived.path)
                 files = {} if self._files_arrived else serialize.files_in(data)
                 values = serialize.load_results(data, skip, skip + arrived.tasks)
                 del arrived, data

@@ -13,7 +13,6 @@ Rules this file keeps:
 from __future__ import annotations
 
 import contextlib
-import os
 import time
 from collections import deque
 from collections.abc import Callable
@@ -166,11 +165,10 @@ class Stage(open_stages.Stage):
             self.session.send(wire.Consumed(self.number, size))
 
 
-def open_results(body: bytes | bytearray, path: str) -> bytes | bytearray | memoryview:
+def open_results(session: Session, body: bytes | bytearray, path: str) -> bytes | bytearray | memoryview:
     """Return a result segment's bytes; a file is mapped and its name removed."""
     if not path:
         return body
     data = serialize.map_file(path)
-    with contextlib.suppress(OSError):
-        os.unlink(path)
+    session.requests.unlink(path)
     return data

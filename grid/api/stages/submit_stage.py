@@ -105,7 +105,7 @@ class SubmitStage(Stage):
     def on_result(self, lo: int, hi: int, body: bytes | bytearray, path: str, skip: int = 0) -> None:
         self._telling += 1
         futures = [self._futures.pop(index, None) for index in range(lo, hi)]
-        data = open_results(body, path)
+        data = open_results(self.session, body, path)
         self._give_credit(len(data))
         if any(futures):
             lost = self._arrive_files(futures, data, skip)

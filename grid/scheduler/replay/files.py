@@ -23,6 +23,7 @@ from blake3 import blake3
 from grid.api import frames, fs_link, wire
 from grid.protocol.errors import NotLeadingError, in_one_line
 from grid.replication.state.events import DIGEST_BYTES, FilesAnswered
+from grid.storage.payload import hash_into
 
 if TYPE_CHECKING:
     from grid.replication.state.job_state import JobState
@@ -70,21 +71,23 @@ class RecordedFiles:
         self._bytes = sum(map(_size, self._job_state.answers))
 
     async def _answer(self, body: bytes) -> str:
-        ask, spool, request = self._data.files, self._data.spool, fs_link.decoder.decode(body)
+        ask, exchange, request = self._data.files, self._data.exchange, fs_link.decoder.decode(body)
         assert ask is not None
+        assert exchange is not None
         if not (paths := _paths(request)):
             return await ask(body)
         digest, staged = blake3(body), []
         if isinstance(request, fs_link.Write):
             digest = blake3(repr((paths, request.overwrite)).encode())
-            staged = [f"{spool}/{os.path.basename(name)}" for _, name in request.files]
+            staged = [name for _, name in request.files]
             for path in staged if request.overwrite else ():  # a lock is the same whichever machine's name is in it
-                await trio.to_thread.run_sync(digest.update_mmap, path)
+                with exchange.open(path) as file:
+                    await trio.to_thread.run_sync(hash_into, digest, file, os.fstat(file.fileno()).st_size)
         key = self.loop, digest.digest(DIGEST_BYTES)
         if self._recorded.get(key) and self._changed.isdisjoint(paths):
             event = self._recorded[key].popleft()
             for path in staged:  # the script may read what it has written, though grid:// has freed that since
-                await self._data.put(path, b"")
+                await self._data.take(path)
             return zlib.decompressobj().decompress(event.answer, frames.HEADER_BYTES_MAX).decode()
         if change := not isinstance(request, fs_link.List):
             self._changed |= self._named.intersection(paths)

@@ -9,6 +9,7 @@ prints, which task it runs.
 from __future__ import annotations
 
 import contextlib
+import fcntl
 import mmap
 import os
 import socket
@@ -26,6 +27,10 @@ ARRIVED_READS_MAX = 16
 """Of what arrived: several times what a child's socket holds."""
 _INPUT = bytearray(RECEIVE_BYTES)
 """All reads go here, one after the other: a new buffer for each costs more than a small frame."""
+TURN_FRAMES = 256
+"""Handled before others have a turn: one read can hold twenty thousand."""
+F_ADD_SEALS, SEALED_SIZE = 1033, 0x2 | 0x4
+"""Portable builds of Python lack these names."""
 LINGER_S = 0.2
 """For the last prints after a child's end: a process that it left behind may hold the pipe open."""
 
@@ -115,6 +120,8 @@ class ChildChannel:
         return self
 
     async def __anext__(self) -> tuple[Any, bytes]:
+        if len(self._frames) % TURN_FRAMES == TURN_FRAMES - 1:
+            await trio.lowlevel.checkpoint()
         while not self._frames:
             if self._ended:
                 with trio.move_on_after(LINGER_S):
@@ -216,8 +223,9 @@ _ENDS = frozenset({wire.Done, wire.Failed})
 
 def shared_cell() -> tuple[int, mmap.mmap]:
     """Return a progress cell that says that nothing runs: its descriptor, and our view."""
-    fd = os.memfd_create("progress")
+    fd = os.memfd_create("progress", os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING)
     os.ftruncate(fd, wire.PROGRESS.size)
+    fcntl.fcntl(fd, F_ADD_SEALS, SEALED_SIZE)  # reading a cell that the worker has shortened would kill the peer
     cell = mmap.mmap(fd, wire.PROGRESS.size)
     wire.PROGRESS.pack_into(cell, 0, -1, 0, -1, -1)
     return fd, cell

@@ -203,7 +203,7 @@ class ForkServer:
         reader = frames.FrameReader(orders.report_decoder)
         while True:
             try:
-                data = self._socket.recv(64 << 10)
+                data = self._socket.recv(4 << 10)
             except BlockingIOError:
                 await trio.lowlevel.wait_readable(self._socket)
                 continue
@@ -216,6 +216,7 @@ class ForkServer:
                     self._handle(report)
             except frames.FrameError:
                 return
+            await trio.lowlevel.checkpoint()  # it may never stop talking
 
     def _handle(self, report: orders.Report) -> None:
         if isinstance(report, orders.Hello):
@@ -228,7 +229,7 @@ class ForkServer:
         else:
             on_exit = self._on_exit.pop(report.child, None)
             if on_exit is not None:
-                on_exit(report.status)
+                on_exit(report.status if -signal.NSIG < report.status <= 0xFF else None)
 
     def _forget_children(self) -> None:
         for forked, _ in self._forks.values():

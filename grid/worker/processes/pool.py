@@ -10,9 +10,9 @@ import contextlib
 import functools
 import os
 import random
-import shutil
 import socket
 from collections.abc import AsyncIterator, Callable, Mapping
+from pathlib import Path
 from typing import Final
 
 import msgspec
@@ -20,6 +20,7 @@ import trio
 
 from dht.faults import Overseer, contained
 from grid.api import wire
+from grid.storage import trees
 from grid.worker.processes import bytecode, resources
 from grid.worker.processes.channel import ChildGone, shared_cell
 from grid.worker.processes.enclosure import Enclosure
@@ -206,6 +207,7 @@ class JobProcesses:
         self._pool = pool
         self._setup = setup
         self._roots = 0
+        self._removals = trio.CapacityLimiter(1)
         self._memory_bytes_max = memory_bytes_max
         self._server: ForkServer | None = None
         self._server_lock = trio.Lock()
@@ -314,7 +316,9 @@ class JobProcesses:
             self.children.remove(child)
         child.on_exit(status)
         if child.role == "worker" and child.root and self._nursery is not None and not self._closing.is_set():
-            self._nursery.start_soon(trio.to_thread.run_sync, functools.partial(shutil.rmtree, child.root, ignore_errors=True))
+            # The job may add to it for as long as it runs, so its end doesn't wait for this.
+            in_thread = functools.partial(trio.to_thread.run_sync, abandon_on_cancel=True, limiter=self._removals)
+            self._nursery.start_soon(in_thread, trees.remove, Path(child.root))
 
 
 def with_root(setup: wire.Setup, name: str) -> wire.Setup:
