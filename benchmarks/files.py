@@ -1,7 +1,7 @@
 """grid:// on real peers of this machine: Parquet files are put, listed, read by five libraries, renamed
 under a reader, corrupted, and two of their three holders are killed. Ends with status 1 if anything is wrong.
 
-The default takes about 60 GB of disk. `--peers 3` leaves a single survivor.
+The default takes about 50 GB of disk. `--peers 3` leaves a single survivor.
 """
 
 from __future__ import annotations
