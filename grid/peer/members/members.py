@@ -97,6 +97,7 @@ class Members:
 
     def _changed(self) -> None:
         if self.membership.amendments.is_revoked(self.membership.chain):
+            self.presence.tell("this machine was thrown out of the grid; its peer stops")
             self.stop()
             return
         self.mesh.recheck()
