@@ -141,7 +141,12 @@ class Helpers:
     async def steal(self, thief: PeerId, steal: Steal) -> Message:
         """Answer a peer that asks for tasks. Raises FencedError."""
         self._check_epoch(steal.epoch)
-        if not self._may_lead() or self.is_barred(thief):
+        if not self._may_lead():
+            return Nothing()
+        if self.is_barred(thief):
+            self.reasons[thief] = "it is quarantined for a wrong result"
+            if thief not in self.able:  # else this job has caught it, and said so
+                self.on_blocked(thief, self.reasons[thief])
             return Nothing()
         self._placement.heard(thief, steal)
         thieves = min(len(self._seeking) + (thief not in self._seeking), limits.WAITING_THIEVES_MAX)

@@ -74,8 +74,18 @@ def test_liar_is_quarantined_and_the_script_sees_none_of_its_results(grid: Grid)
     assert first.show(job)["state"] == "running"
     assert "peer2 quarantined" in second("show", job).out
     assert "quarantined" in second("status").out
-    assert first("cancel", job).status == 0
     runs(first.job(LIES.replace("while True", "for _ in range(5)")), "")  # this owner's other jobs shun it, too
+
+    def checked() -> int:
+        shown = second.show(job)
+        return int(shown["verify"].get("checked", 0)) if shown["leader"] != first.id else 0
+
+    grid.join(first)
+    first.kill()
+    until(lambda: checked() > 0, "another peer leads")
+    before = checked()
+    until(lambda: checked() > before, "results are checked under the new leader")
+    assert second.show(job)["verify"]["quarantined"] == [liar.id]
 
 
 def test_honest_machines_agree_on_results_of_every_kind(three: list[Peer]) -> None:

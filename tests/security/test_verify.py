@@ -106,7 +106,8 @@ def test_time_stamps_that_agree_by_chance_convict_nobody() -> None:
     assert (decision.liars, [cause for _, cause in decision.ruling.dissent]) == ([], ["it reads the clock"])
 
 
-def test_later_leader_fails_the_job_when_it_catches_a_peer_that_an_earlier_one_trusted() -> None:
+@pytest.mark.parametrize("witnesses", [(ME, B), (ME,)])
+def test_later_leader_fails_the_job_when_it_catches_a_peer_that_an_earlier_one_trusted(witnesses: tuple[PeerId, ...]) -> None:
     failures: list[str] = []
 
     def lead(state: JobState) -> Account:
@@ -118,8 +119,8 @@ def test_later_leader_fails_the_job_when_it_catches_a_peer_that_an_earlier_one_t
     assert first.enter("f", [panel.decide(C, C), *(panel.decide(A) for _ in range(2 * TRUST_RESULTS))])
     second = lead(decode_state(encode_state(state)))
     assert (second.describe(), second.trust.quarantined) == (first.describe(), [C])
-    assert not second.enter("f", [Panel(ME, A, B, trust=second.trust).decide(A, A)])
-    assert "has used results of a," in failures[0]
+    assert not second.enter("f", [Panel(A, *witnesses, trust=second.trust).decide(A, A)])
+    assert "output may be wrong" in failures[0]
 
 
 def member(sponsor: Membership, identity: Identity) -> Membership:
@@ -224,5 +225,4 @@ def test_mode_that_makes_no_sense_is_refused(text: str) -> None:
 def test_saboteur_is_caught_and_no_wrong_result_has_status_0(kind: str) -> None:
     report = sabotage.run(kind, seed=1, peers=4, tasks=800)
     assert not report.violations
-    failed = report.counters["wrong"] > 0  # it may be caught while it checks another peer
-    assert [report.counters.get(key, 0) for key in ("caught", "failed jobs", "wrong with status 0")] == [1, failed, 0]
+    assert (report.counters["caught"], report.counters["wrong with status 0"]) == (1, 0)

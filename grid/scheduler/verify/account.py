@@ -27,7 +27,7 @@ COUNTS, TRUST, RELIED = "verify counts", "verify trust", "verify relied "
 GROUPS_MAX: Final = 4096
 """Groups of peers on whose agreement results were used. Beyond that, one peer of each stands for it."""
 TOLD_MAX: Final = 20
-"""Differences that one leader tells. Further ones are only counted."""
+"""Lines about functions that one leader writes: a script may have thousands."""
 
 
 class Account:
@@ -68,7 +68,7 @@ class Account:
                     what = f"{self._names([vote.peer])} returned a wrong result for task {task} of {function}"
                     text = f"{what}, as {self._names(witnesses)} have shown; it is quarantined"
                     self._recorder.tell(f"verify liar {vote.peer.hex()}", text)
-                elif not vote.failed:
+                elif not vote.failed and vote.peer not in self.trust.quarantined:
                     self._differs(function, task, vote.peer, cause, witnesses, ruling.basis)
         self._recorder.again(Noted(COUNTS, codec.encode(dict(self.counts))))
         if any(decision.ruling.dissent for decision in decisions):
@@ -86,10 +86,15 @@ class Account:
         if basis is Basis.VARIES and cause:
             self.tell(f"varies {function}", f"results of {function} differ between machines and can't be verified: {cause}")
             return
-        what = f"{self._names([peer])} has another result for task {task} of {function} than {self._names(used)}, whose is used"
+        what = f"{self._names([peer])} has another result for task {task} of {function} than {self._names(used)}"
+        if not cause and (peer,) in self._relied:
+            again = "To check all, submit it again with --verify spot:100%"
+            self.fail(f"the job's output may be wrong: {what}, and earlier ones were used unchecked. {again}")
+            return
         why = f"which may be honest: {cause}" if cause else "for no reason that can be seen"
         before = "; some earlier ones were used unchecked" * ((peer,) in self._relied)
-        self.tell(f"differs {peer.hex()} {function} {bool(cause)}", f"{what}, {why}. Its next results are all checked{before}")
+        text = f"{what}, {why}. It isn't used, and the next ones are all checked{before}"
+        self._recorder.tell(f"verify differs {peer.hex()} {bool(cause)} {bool(before)}", text)
 
     def tell(self, key: str, text: str) -> None:
         """Write a line to the script's stderr, once for each key."""
