@@ -52,7 +52,16 @@ async def publish_grant(node: Node, grant: Grant) -> int:
 
 async def find_grant(node: Node, public: bytes, terms: bytes) -> Grant | None:
     """Return the valid grant behind the invite with this public key and these terms, or None."""
-    for record in await node.lookup(invite_key(public), GRANT_KIND):
+    return _valid_grant(node, await node.lookup(invite_key(public), GRANT_KIND), public, terms)
+
+
+def held_grant(node: Node, public: bytes, terms: bytes) -> Grant | None:
+    """The same, from this node's own records."""
+    return _valid_grant(node, node.held(invite_key(public), GRANT_KIND), public, terms)
+
+
+def _valid_grant(node: Node, records: list[Record], public: bytes, terms: bytes) -> Grant | None:
+    for record in records:
         chain = node.chain_of(record.issuer)
         if chain is None:
             continue

@@ -46,6 +46,8 @@ LOOKUP_TRIES = 2
 """A lookup that nobody answered is repeated: in a grid of two, three lost datagrams do that."""
 OTHER_PLACE_S = 1.0
 """When one place of a key has given records, a lookup waits so long for the other: it may be stalling."""
+WIDER_MAX = 64
+"""Contacts asked for a peer that those nearest to it don't name."""
 GOODBYES_MAX = 64
 GOODBYE_S_MAX = 0.5
 """How long leaving may take: sending some datagrams."""
@@ -199,7 +201,12 @@ class Node:
         held = protocol.router.get(target)
         if held is not None and not protocol.is_missing(held):
             return held
-        return await ContactCrawl(protocol, target, protocol.router.find_neighbors(target), 1).locate()
+        crawl = ContactCrawl(protocol, target, protocol.router.find_neighbors(target), 1)
+        found = await crawl.locate()
+        if found or peer in crawl.nearest.contacted or len(protocol.router) <= REPLICAS:
+            return found
+        wider = min(len(protocol.router) // 3, WIDER_MAX)  # nobody named it, and its neighbours may be hiding it
+        return await ContactCrawl(protocol, target, protocol.router.find_neighbors(target, wider), wider).locate()
 
     async def crawl(self) -> list[Contact]:
         """All members that can be reached, each asked; this peer itself is not among them."""
@@ -285,8 +292,11 @@ class Node:
             for place in places(protocol, key):
                 nursery.start_soon(collect, place)
         found = [record for crawl in crawls for record in crawl.records.values()]
-        own = [r for r in self._storage.records(key, kind or "") if protocol.chain_of(r.issuer) is not None]
-        return newest([*found, *own])
+        return newest([*found, *self.held(key, kind or "")])
+
+    def held(self, key: bytes, kind: str) -> list[Record]:
+        """Return the records under `key` that this peer has itself."""
+        return [record for record in self._storage.records(key, kind) if self.chain_of(record.issuer) is not None]
 
     def _sign(self, key: bytes, kind: str, seq: int, value: bytes, until_s: float) -> Record:
         expires_s = int(min(until_s, self.clock() + LIFETIME_S_MAX)) + 1

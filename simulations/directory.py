@@ -210,6 +210,10 @@ class DirectoryNode:
         """See `Node.withdraw`."""
         self.records.pop((key, record_kind, self.membership.identity.public), None)
 
+    def held(self, key: bytes, kind: str) -> list[Record]:
+        """See `Node.held`."""
+        return [record for name, record in self.records.items() if name[:2] == (key, kind) and record.expires_s > self.clock()]
+
     async def lookup(self, key: bytes, kind: str | None = None) -> list[Record]:
         """See `Node.lookup`."""
         await trio.sleep(LOOKUP_S)

@@ -7,7 +7,7 @@ from typing import Annotated, Any, Final, NoReturn
 import msgspec
 
 from grid.api.client import ControlError
-from grid.protocol.answers import Count, Hash, Leadership, Position
+from grid.protocol.answers import Count, Hash, Hex, Leadership, Position
 from grid.protocol.transcript import Span
 
 _Seconds = Annotated[float, msgspec.Meta(ge=0)]
@@ -20,7 +20,8 @@ TYPES: Final[dict[str, Any]] = {
     "timeout_s": _Seconds | None,
     "by": Leadership,
     "shown": list[Span],
-    "path": list[str],
+    **dict.fromkeys(("path", "keep"), list[str]),
+    **dict.fromkeys(("key", "terms"), Hex),
     "request": bytes,
     "submission": dict,
 }

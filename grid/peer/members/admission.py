@@ -24,6 +24,7 @@ from dht.core.codec import CodecError, decode, encode
 from dht.core.identity import peer_id
 from dht.core.invite import USES_MAX, Grant, InviteError, check_grant, make_invite
 from dht.core.membership import ROLES, Chain, Membership, MembershipError, Role
+from dht.core.rates import Buckets
 from dht.core.records import RecordError
 from dht.core.statements import Admitted, Claim, Withdrawal, signed
 from grid.api.client import ControlError
@@ -42,8 +43,10 @@ INVITE_ADDRESSES: Final = 3
 INVITES_MAX: Final = 256
 """Open invites of one peer: half of what it may publish in the DHT."""
 LOOKUP_S: Final = 3.0
-LOOKUPS_MAX: Final = 4
-"""Unknown invites looked up at once: made-up ones leave half of the transport's JOINS_MAX to others."""
+LOOKUPS: Final = (20.0, 10)
+"""Of unknown invites, a second and at once: each costs other members some thirty datagrams."""
+LOOKUPS_MAX: Final = 64
+"""Unknown invites that wait or are looked up: made-up ones leave half of the transport's JOINS_MAX to others."""
 ASK_AGAIN: Final = "ask for a new one (`grid invite` prints it)"
 log = logging.getLogger(__name__)
 
@@ -61,6 +64,7 @@ class Admission:
     used: Callable[[], None]
     """Called when an invite was used here."""
     _grants: list[Grant] = field(default_factory=list, init=False)
+    _turns: Buckets = field(default_factory=lambda: Buckets(*LOOKUPS), init=False)
     _lookups: int = field(default=0, init=False)
 
     def __post_init__(self) -> None:
@@ -162,6 +166,7 @@ class Admission:
         if hello.claim is None or hello.claim.key != hello.public:
             raise RemoteError("refused", "the joiner has not signed for this invite")
         grant = next((replace(each, chain=self.membership.chain) for each in self._grants if each.key == hello.invite), None)
+        grant = grant or grants.held_grant(self.node, hello.invite, hello.claim.terms)
         if grant is None and self._lookups >= LOOKUPS_MAX:
             raise RemoteError("full", "the peer looks up too many other invites just now: try again")
         grant = grant or await self._look_up(hello.invite, hello.claim.terms)
@@ -175,8 +180,11 @@ class Admission:
             raise RemoteError("refused", f"the peer at that address can't admit with this invite: {error}") from None
 
     async def _look_up(self, invite: bytes, terms: bytes) -> Grant | None:
+        wait_s = self._turns.wait_s(None, trio.current_time())
+        self._turns.take(None, trio.current_time())
         self._lookups += 1
         try:
+            await trio.sleep(wait_s)
             with trio.move_on_after(LOOKUP_S):
                 return await grants.find_grant(self.node, invite, terms)
         finally:
@@ -200,5 +208,6 @@ class Admission:
             raise RemoteError("used", f"this invite has been used: {ASK_AGAIN}")
         chain = member.admit(claim.key, Role(grant.roles), grant.owner, now_s)
         self.sync.add(signed(Admitted(chain, claim, grant.chain, replace(grant, chain=()), int(now_s)), member.identity))
+        self.node.expect(chain)
         self.used()
         return chain

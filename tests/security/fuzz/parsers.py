@@ -1,0 +1,162 @@
+"""Each parser returns, or raises the error that it promises, whatever it is given.
+
+Types of messages and their decoders are found by themselves. Parsers that are written by hand are listed here.
+"""
+
+from __future__ import annotations
+
+import json
+import random
+import re
+import resource
+import zlib
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from cli.terminal import Filter, Screen
+from dht.core import codec as plain_codec
+from dht.core import datagram
+from dht.core.identity import Identity
+from dht.core.invite import Invite, InviteError
+from dht.core.roster import Roster
+from dht.core.statements import Statement
+from grid import msgpack
+from grid.api import client, frames
+from grid.filesystem import catalogue
+from grid.filesystem.events import Event
+from grid.peer.profile import read_info
+from grid.protocol import answers, codec, messages
+from grid.protocol.job import Outcome
+from grid.replication.journal import format as journal
+from grid.replication.raft import messages as raft
+from grid.replication.state import events, snapshot
+from grid.scheduler.summary import unpack_outcome, unpack_shown
+from grid.storage.blobs.manifest import Manifest
+from grid.transport import compression, noise
+from grid.transport.dialling import parse_address
+from grid.transport.errors import HandshakeError
+from grid.transport.hello import Hello
+from tests.security.fuzz.inputs import ESCAPES, Inputs, modules, mutated, structs
+from tests.transport.support import Grid
+from tests.transport.test_join import invite_to
+
+KEY = Identity(bytes(32))
+MUTATIONS = 8
+"""Inputs made of one well-formed value, itself included."""
+GROWTH_MIB_MAX = 100
+HARMLESS = re.compile(r"\x1b(\[[0-9;:]*m|\[\d*[ACDFGK]|\[0?J|\[\?25[hl]|D)")
+HARMFUL = re.compile("[\x00-\x07\x0b\x0c\x0e-\x1f\x7f-\x9f\udc80-\udc9f\u202a-\u202e\u2066-\u2069]")
+
+
+class Parser(NamedTuple):
+    make: Callable[[Inputs], bytes]
+    parse: Callable[[bytes], object]
+    refusal: Any = codec.CodecError
+
+
+def _of(kind: Any) -> Callable[[Inputs], bytes]:
+    return lambda inputs: inputs.encoded(kind)
+
+
+def _json(kind: Any) -> Callable[[Inputs], bytes]:
+    return lambda inputs: json.dumps(inputs.message(kind), default=repr).encode()
+
+
+def _terminal(data: bytes) -> None:
+    stream, cut = Filter(Screen()), sum(data) % (len(data) + 1)
+    shown = stream.feed(data[:cut]) + stream.feed(data[cut:])
+    assert shown == Filter(Screen()).feed(data)
+    assert not HARMFUL.search(HARMLESS.sub("", shown.decode(errors="surrogateescape")))
+
+
+def _handshake(data: bytes) -> None:
+    state = noise.HandshakeState(initiator=False, prologue=b"", static=KEY.public, ephemeral=KEY.public)
+    state.read_message(data[:32])
+    state.write_message()
+    state.read_message(data[32:])
+
+
+def _catalogue_log(data: bytes) -> None:
+    state = catalogue.Catalogue()
+    for index, event in enumerate(plain_codec.decode(data, list[Event])):
+        state.apply(event, (b"", index))
+
+
+def _journal(inputs: Inputs) -> bytes:
+    chain = journal.Chain()
+    return b"".join(chain.frame(inputs.message(bytes)) for _ in range(3))
+
+
+def parsers(folder: Path) -> dict[str, Parser]:
+    """Return all parsers by name."""
+
+    def manifest(data: bytes) -> None:
+        (folder / "manifest").write_bytes(data)
+        Manifest.read(folder / "manifest")
+
+    found = {
+        name: Parser(_of(kind), partial((plain_codec if name.startswith("dht") else codec).decode, type_=kind))
+        for name, kind in structs().items()
+    }
+    for module in modules():
+        for name, value in vars(module).items():
+            if isinstance(value, msgpack.Decoder):
+                found[f"{module.__name__}.{name}"] = Parser(_of(value._type), value.decode, ValueError)
+    for method, shape in (answers._SHAPES | {"jobs": list[answers.Row]}).items():
+        found[f"answer {method}"] = Parser(_json(shape), lambda data, method=method: codec.encode(answers.read(method, data)))
+    invite = invite_to(Grid(), ("desk", 4743)).encode().encode()
+    return found | {
+        "messages": Parser(_of(messages.AnyMessage), messages.decode),
+        "raft": Parser(_of(raft.RaftMessage), raft.decode),
+        "events": Parser(_of(tuple[events.JobEvent, ...]), events.decode),
+        "snapshot": Parser(_of(snapshot._Snapshot), snapshot.decode_state),
+        "catalogue log": Parser(_of(list[Event]), _catalogue_log),
+        "roster": Parser(_of(tuple[Statement, ...]), partial(Roster(KEY.public, KEY.public).take, now_s=1, vouched=True)),
+        "journal": Parser(_journal, lambda data: (journal.Frames(data).damage(), journal.unpack_mark(data)), ()),
+        "info": Parser(_of(tuple[str, bytes, int, int, tuple[bytes, ...], str, str, str, str]), read_info),
+        "hello": Parser(_of(Hello), partial(Grid().credentials(1).read, remote_static=KEY.public), HandshakeError),
+        "noise": Parser(lambda inputs: inputs.message(bytes) * 4, _handshake, noise.NoiseError),
+        "datagram": Parser(
+            lambda inputs: datagram.seal(KEY.public, KEY, inputs.message(datagram.Packet)),
+            datagram.parse,
+            (codec.CodecError, datagram.OtherVersion),
+        ),
+        "frames": Parser(
+            lambda inputs: frames.encode(inputs.message(client.Request)),
+            lambda data: list(frames.FrameReader(client.request_decoder).feed(data)),
+            frames.FrameError,
+        ),
+        "invite": Parser(lambda _: invite, lambda data: Invite.decode(data.decode("latin-1")), InviteError),
+        "address": Parser(lambda _: b"[::1]:4743", lambda data: parse_address(data.decode("latin-1")), ()),
+        "manifest": Parser(_json(list[tuple[str, int, answers.Hash, int, tuple[int, float]]]), manifest, ValueError),
+        "chunk": Parser(lambda _: zlib.compress(bytes(9_999)), partial(compression.decompress, length=999), ()),
+        "outcome": Parser(lambda inputs: zlib.compress(inputs.encoded(Outcome)), unpack_outcome),
+        "shown": Parser(lambda inputs: zlib.compress(_json(answers.Shown)(inputs)), unpack_shown, ()),
+        "terminal": Parser(lambda _: f"{ESCAPES}\x1b[1;31mü\x1b[A\x1bP$q\x1b\\\x1b(0\x1b[6n".encode(), _terminal, ()),
+    }
+
+
+def run(folder: Path, count: int, seed: int, only: str = "") -> tuple[dict[str, int], list[str]]:
+    """Share `count` inputs among the parsers; return figures, and the first fault of each."""
+    table, faults = parsers(folder), dict[str, str]()
+    figures = {"parsers": len(table), "inputs": 0, "accepted": 0}
+    before_kib = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
+    for name, parser in table.items():
+        rng = random.Random(f"{seed} {name}")
+        inputs = Inputs(rng, KEY, [b"", bytes(32), KEY.id, KEY.public])
+        for number in range(-(-count // len(table)) if only in name else 0):
+            if number % MUTATIONS == 0:
+                whole = parser.make(inputs)
+            data = mutated(rng, whole) if number % MUTATIONS else whole
+            figures["inputs"] += 1
+            try:
+                parser.parse(data)
+                figures["accepted"] += 1
+            except parser.refusal:
+                pass
+            except Exception as error:
+                faults.setdefault(name, f"--count {count} --seed {seed} --only {name!r}: {error!r:.200} for {data!r:.200}")
+    figures["growth_mib"] = (resource.getrusage(resource.RUSAGE_SELF).ru_maxrss - before_kib) >> 10
+    return figures, [*faults.values(), *["memory grew too much"] * (figures["growth_mib"] > GROWTH_MIB_MAX)]

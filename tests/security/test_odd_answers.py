@@ -1,0 +1,126 @@
+"""Whatever another peer answers is either refused where it arrives, or can be shown.
+
+A real peer's answers get each odd value at each place, so keys that are added later are covered. They then
+pass through the real handlers and the real commands, without the sockets between them.
+"""
+
+from __future__ import annotations
+
+import json
+import random
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+import trio
+import typer
+
+from cli import jobs, outcome, view
+from grid.api import frames
+from grid.api.client import ControlError, Reply
+from grid.peer.commands import Commands
+from grid.peer.job_list import JobList
+from grid.protocol import answers, codec, messages
+from simulations.host import LocalCall
+from tests.e2e.grids import Grid, runs
+from tests.security.fuzz.inputs import ODD, places, replaced
+from tests.security.fuzz.member import JOB, member_beside
+from tests.security.fuzz.parsers import HARMFUL
+
+PRESENCE = SimpleNamespace(name=lambda peer: "desk", names=lambda peers: "desk", gone=dict)
+COMMANDS: dict[str, list[Callable[[], None]]] = {
+    "show": [jobs.show, outcome.wait],
+    "poll": [outcome.wait],
+    "files": [outcome.result],
+    "explain": [jobs.explain],
+    "cancel": [lambda: jobs.cancel("last")],
+    "jobs": [jobs.jobs],
+}
+
+
+class Events(list[Any]):
+    result: Any
+
+
+def job_list(*told: Any) -> JobList:
+    """Return the list of a peer that knows no jobs itself, and gets these answers from others."""
+
+    async def request(peer: bytes, *_: object) -> bytes:
+        return codec.encode(messages.Answer(json.dumps(told[peer[0]]).encode()))
+
+    node = SimpleNamespace(contacts=lambda: [SimpleNamespace(id=bytes([number])) for number in range(len(told))])
+    mesh = SimpleNamespace(request=request, counters={"malformed": 0})
+    return JobList(SimpleNamespace(me=b"me", known=dict), node, mesh, PRESENCE)
+
+
+class Asker:
+    """A client and its peer in one. It gets the odd answer once, and then honest ones."""
+
+    def __init__(self, honest: dict[str, Any]) -> None:
+        self.honest, self.odd = honest, dict[str, Any]()
+
+    async def ask(self, job: bytes, method: str, params: object) -> tuple[Any, bytes]:
+        return self.odd.pop(method, self.honest[method]), b""
+
+    def stream(self, method: str, **params: Any) -> Events:
+        commands, events = object.__new__(Commands), Events()
+        vars(commands).update(queries=self, presence=PRESENCE, job_list=job_list(self.odd.get("jobs")))
+        events.result = trio.run(getattr(commands, method), LocalCall(params, lambda *event: events.append(event)))
+        frames.encode(Reply(1, [events.result, *events]))
+        return events
+
+    def call(self, method: str, **params: Any) -> Any:
+        return self.stream(method, **params).result
+
+    def __enter__(self) -> None: ...
+
+    def __exit__(self, *_: object) -> None: ...
+
+
+@pytest.mark.long
+@pytest.mark.real
+def test_no_answer_breaks_a_command(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
+    async def record() -> dict[str, Any]:
+        async with member_beside(peer, peer.ready["invite"], random.Random(1)) as member:
+            return {method: (await member.ask(method, job=job, print=0))[0] for method in COMMANDS}
+
+    with Grid(tmp_path) as grid:
+        peer = grid.found()
+        runs(peer.job(JOB), "done\n")
+        job = peer.show("last")["id"]
+        honest = trio.run(record)
+    honest["show"] |= {"conflicts": [{"state": "failed", "leader": "ab"}], "uncopied_bytes": 1, "branch": "ab"}
+    honest["explain"]["reasons"] = [{"code": "running", "text": "it runs", "tasks": 1}]
+    honest["jobs"].append(honest["jobs"][0] | {"id": "ab" * 32, "state": "running", "total": 2})
+    asker, faults = Asker(honest), {}
+    for module in (jobs, outcome):
+        monkeypatch.setattr(module, "open_client", lambda: (SimpleNamespace(last_job=job), asker))
+    for method, commands in COMMANDS.items():
+        answers.read(method, json.dumps(honest[method]).encode())
+        for path, odd in ((path, odd) for path in places(honest[method]) for odd in (*ODD, ...)):
+            try:
+                told = answers.read(method, json.dumps(replaced(honest[method], path, odd)).encode())
+            except codec.CodecError:
+                continue
+            try:
+                for command in commands:
+                    asker.odd = {method: told}
+                    with suppress(typer.Exit, ControlError):
+                        command()
+                if method == "jobs":
+                    view.overview({"jobs": told, "peers": [{"id": peer.id, "state": "gone"}]}, 120, 50)
+                assert not HARMFUL.search("".join(capsys.readouterr()))
+            except Exception as error:
+                faults[method, *path] = f"{odd!r:.30}: {error!r:.100}"
+    assert faults == {}
+
+
+async def test_bad_rows_and_floods_of_rows_hide_no_other_job(autojump_clock: object) -> None:
+    row = {"id": "ff" * 32, "name": "job.py", "state": "running", "leader": "", "submitted_s": 1.0}
+    floods = [[row | {"id": f"{peer:032x}{n:032x}", "more": "x" * 7_000} for n in range(140)] for peer in range(5)]
+    rows = await job_list(*floods, "nonsense", [row | {"id": "ee" * 32, "ended_s": 1e300}, row]).rows()
+    assert [each["id"] for each in rows if "more" not in each] == [row["id"]]
+    frames.encode(Reply(1, rows))
