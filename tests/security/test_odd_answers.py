@@ -21,14 +21,19 @@ import typer
 from cli import jobs, outcome, view
 from grid.api import frames
 from grid.api.client import ControlError, Reply
+from grid.filesystem.events import Content, Event, Write
+from grid.filesystem.messages import Commit, List, Page
+from grid.filesystem.peers import NoAnswer
 from grid.peer.commands import Commands
 from grid.peer.job_list import JobList
 from grid.protocol import answers, codec, messages
+from simulations import sources
 from simulations.host import LocalCall
 from tests.e2e.grids import Grid, runs
 from tests.security.fuzz.inputs import ODD, places, replaced
 from tests.security.fuzz.member import JOB, member_beside
 from tests.security.fuzz.parsers import HARMFUL
+from tests.security.lab import Lab, simulated
 
 PRESENCE = SimpleNamespace(name=lambda peer: "desk", names=lambda peers: "desk", gone=dict)
 COMMANDS: dict[str, list[Callable[[], None]]] = {
@@ -93,6 +98,8 @@ def test_no_answer_breaks_a_command(tmp_path: Path, monkeypatch: pytest.MonkeyPa
         job = peer.show("last")["id"]
         honest = trio.run(record)
     honest["show"] |= {"conflicts": [{"state": "failed", "leader": "ab"}], "uncopied_bytes": 1, "branch": "ab"}
+    verified = dict.fromkeys(answers.Verified.__annotations__, 1) | {"mode": "quorum:2", "quarantined": [peer.id]}
+    honest["show"]["verify"] = honest["jobs"][0]["verify"] = verified
     honest["explain"]["reasons"] = [{"code": "running", "text": "it runs", "tasks": 1}]
     honest["jobs"].append(honest["jobs"][0] | {"id": "ab" * 32, "state": "running", "total": 2})
     asker, faults = Asker(honest), {}
@@ -124,3 +131,17 @@ async def test_bad_rows_and_floods_of_rows_hide_no_other_job(autojump_clock: obj
     rows = await job_list(*floods, "nonsense", [row | {"id": "ee" * 32, "ended_s": 1e300}, row]).rows()
     assert [each["id"] for each in rows if "more" not in each] == [row["id"]]
     frames.encode(Reply(1, rows))
+
+
+@simulated
+async def test_an_entry_that_nobody_could_list_stays_out_of_the_catalogue(lab: Lab) -> None:
+    machines = sorted(await lab.row("member"), key=lambda machine: machine.identity.id)  # the first founds the catalogue
+    leader, liar = (machine.peer.files.node for machine in machines)
+    sources.here.set(machines[0])
+    await leader.catalogue.ensure()
+    await lab.soon(leader.group.replica.leads)
+    for path, modified_s in (("caf\udce9", 1.0), ("nan", float("nan")), ("good", 1.0)):
+        write = Write(((path, bytes(32)),), (Content(bytes(32), 1),), modified_s)
+        with suppress(NoAnswer):
+            await liar.peers.ask(leader.peers.me, Commit(Event(ascii(path).encode(), write)), Any)
+    assert [row.path for row in (await leader.catalogue.ask(List(depth=-1), Page)).rows] == ["good"]
