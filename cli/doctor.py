@@ -34,7 +34,7 @@ class Check(NamedTuple):
 
 
 def doctor(json: Json = False, debug: Debug = False) -> None:
-    """Check this machine: Python, uv, ports, clock, disk."""
+    """Check this machine: Python, uv, sandbox, ports, clock, disk."""
     checks = list(_checks())
     failed = any(check.ok is False for check in checks)
     if json:
@@ -107,8 +107,19 @@ def _peer(home: Home) -> Iterator[Check]:
     except NoPeer as error:
         yield Check("peer", None, error.message, error.hint)
         yield _ports(home)
+        yield _sandbox()
     except ControlError as error:
         yield Check("peer", False, error.message, error.hint)
+
+
+def _sandbox() -> Check:
+    from grid.worker.sandbox.probe import probe
+
+    found = probe()
+    if found.why:
+        text = f"no sandbox ({found.why}): this machine will run only its own jobs and those of machines that it trusts"
+        return Check("sandbox", None, text, found.hint)
+    return Check("sandbox", True, f"jobs will run in bubblewrap ({found.bwrap})")
 
 
 def _ports(home: Home) -> Check:

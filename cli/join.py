@@ -78,6 +78,9 @@ def join(
     allow_network: Annotated[
         bool | None, typer.Option("--allow-network/--no-network", help="Also run jobs that ask for the network.")
     ] = None,
+    trust: Annotated[
+        list[str] | None, typer.Option(metavar="PEER|all", help="Run its jobs even without a sandbox. Repeatable.")
+    ] = None,
     new_identity: Annotated[
         bool, typer.Option("--new-identity", help="Be a machine of its own: this one's disk was copied from another machine.")
     ] = False,
@@ -109,6 +112,7 @@ def join(
         no_work=no_work,
         discovery=discovery,
         allow_network=allow_network,
+        trust=tuple(trust or ()),
         throwaway=throwaway,
     )
     place = Home.open(home, create=True)
@@ -210,6 +214,7 @@ def _as_arguments(options: JoinOptions) -> list[str]:
     words += [word for tag in options.tags or () for word in ("--tag", tag)]
     if options.shares is not None:
         words += [word for share in options.shares or ("",) for word in ("--share", share)]
+    words += [word for peer in options.trust for word in ("--trust", peer)]
     if options.no_work is not None:
         words.append("--no-work" if options.no_work else "--work")
     if options.discovery is not None:
@@ -225,6 +230,8 @@ def _as_arguments(options: JoinOptions) -> list[str]:
 def _announce(ready: Mapping[str, Any], how: str = "") -> None:
     """Tell where this machine serves, and print the line to paste on the next one."""
     console.say(f"Serving at {ready.get('address', '')}{how}")
+    if ready.get("warning"):
+        console.say(f"warning: {ready['warning']}. See: grid doctor, grid trust", "yellow")
     if ready.get("invite"):
         console.say("On the next machine, paste:", "dim")
         console.data(f"grid join - <<<{ready['invite']}")

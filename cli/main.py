@@ -60,6 +60,7 @@ COMMANDS = {
     "mv": Command("cli.names", "mv", FILES),
     "rm": Command("cli.names", "rm", FILES),
     "fsck": Command("cli.names", "fsck", FILES),
+    "trust": Command("cli.trust", "trust", MACHINE),
     "doctor": Command("cli.doctor", "doctor", MACHINE),
 }
 

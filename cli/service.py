@@ -76,7 +76,7 @@ def install(home: Home, options: JoinOptions) -> dict[str, Any]:
     _systemctl("enable", "--now", unit.name)
     if not _run("loginctl", "enable-linger"):
         console.say(f"It starts when you log in. To start it at boot: sudo loginctl enable-linger {getpass.getuser()}")
-    return _ready(home, unit)
+    return _ready(home, unit, options.trust)
 
 
 def remove(home: Home) -> bool:
@@ -90,15 +90,17 @@ def remove(home: Home) -> bool:
     return True
 
 
-def _ready(home: Home, unit: Path) -> dict[str, Any]:
+def _ready(home: Home, unit: Path, trust: tuple[str, ...]) -> dict[str, Any]:
     deadline = time.monotonic() + START_S_MAX
     while time.monotonic() < deadline:
         with contextlib.suppress(NoPeer), Client.open(home.path) as client:
+            warning = client.call("trust", peers=trust)["warning"]
             own = client.call("status")["peers"][0]
             invite = ""
             with contextlib.suppress(ControlError):  # not every member may invite
                 invite = client.call("invite")["invite"]
-            return {"schema": 1, "event": "ready", "peer": own["id"], "address": own["address"], "invite": invite}
+            ready = {"schema": 1, "event": "ready", "peer": own["id"], "address": own["address"]}
+            return ready | {"invite": invite, "warning": warning}
         time.sleep(POLL_S)
     raise ControlError("peer-failed", "the service doesn't start", f"see: journalctl --user -u {unit.name}")
 

@@ -100,7 +100,7 @@ def run(
         else:
             with client:
                 options = {"files": tables.files, "env": env, "name": " ".join(query.split())[:NAME_CHARS]}
-                status = _run_on_grid(home, client, script, options | {"network": tables.network}, result, output)
+                status = _run_on_grid(home, client, script, options | tables.options, result, output)
     return status if status in (0, DETACHED) else FAILED
 
 

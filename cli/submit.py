@@ -55,7 +55,7 @@ def submit(
     ] = None,
     env: Annotated[
         list[str] | None,
-        typer.Option(metavar="NAME[=VALUE]", help="Set an environment variable (no secrets).", rich_help_panel=ENVIRONMENT),
+        typer.Option(metavar="NAME[=VALUE]", help="Set an environment variable. Repeatable.", rich_help_panel=ENVIRONMENT),
     ] = None,
     stdin: Annotated[
         str | None, typer.Option(metavar="FILE|-", help="What the script reads as stdin.", rich_help_panel=ENVIRONMENT)
@@ -226,6 +226,7 @@ def _detached(job: Job, home: Home, stream: Stream) -> int:
                 warning = str(data.get("text", ""))
             elif name == "accepted":
                 home.remember_job(str(data["job"]))
+                job.notes.extend(data.get("notes", ()))
                 _tell_detached(job, str(data["job"]), [str(name) for name in data.get("copies", ())], warning)
                 return 0
     except KeyboardInterrupt:
@@ -327,11 +328,10 @@ def pack_job(job: Job, staging: Path) -> Any:
         submission = pack(job.script, job.arguments, options, staging)
     except PackError as error:
         raise Failure(error.code, error.message, error.hint, status=WRONG_USE) from None
-    submission.env = locale.variables() | submission.env
     job.notes.extend(submission.notes)
     import msgspec
 
-    return msgspec.to_builtins(submission, builtin_types=(bytes,))
+    return msgspec.to_builtins(submission, builtin_types=(bytes,)) | {"locale": locale.variables()}
 
 
 def _is_given_input(job: Job) -> bool:

@@ -42,7 +42,9 @@ class Tables:
             kinds = {place.kind for each in self.places.values() for place in each} | views.kinds(query, self.places)
         except errors.SqlError as error:
             raise UsageError(str(error)) from None
-        self.network = "postgresql" in kinds
+        here = any(place.kind == "postgresql" for each in self.places.values() for place in each)
+        self.options = {"network": "postgresql" in kinds, "here": here}
+        """Of the job. here: this machine must run it, for no other may reach the database or have its password."""
         self.requirements = [*REQUIREMENTS, *places.requirements(kinds)]
         for name, each in self.places.items():
             if len(each) > 1 and any(place.kind != "files" for place in each):

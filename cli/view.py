@@ -280,6 +280,11 @@ def _note(peer: Mapping[str, Any], jobs: Sequence[Mapping[str, Any]]) -> Cell:
         return f"a copy of it at {copy} was turned away", "yellow"
     if reason := peer.get("idle_because"):
         return str(reason), "yellow"
+    whose = {"own": "only its own jobs", "trusted": "only trusted machines' jobs"}.get(str(peer.get("runs")))
+    if peer.get("sandbox") is False:
+        return f"no sandbox: runs {whose or 'all jobs'}", "yellow"
+    if whose:
+        return f"runs {whose}", "dim"
     return ("", "") if _cores(peer)[1] else ("runs no tasks", "dim")
 
 

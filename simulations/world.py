@@ -140,6 +140,7 @@ class World(Scene):
             "name": f"job{number}",
             "script": "job.py",
             "argv": [],
+            "env": {"TOKEN": "a peer without the job's key can't run it"},
             "code": str(archive),
             "python": python_minor(),
             "options": {

@@ -120,6 +120,7 @@ class Setup(ToChild, tag=1, frozen=True):
     walls: Walls | None = None  # None: this process is in no sandbox
     lent: str = ""  # the read-only folder with the job's blobs; "": they are read in the store
     verify: bool = False  # results will be compared task by task
+    sealed: tuple[str, ...] = ()  # the variables of `env` whose values are kept out of pickles
 
 
 class Function(ToChild, tag=2, frozen=True):

@@ -17,11 +17,11 @@ import trio
 from dht.core.codec import decode
 from dht.core.identity import PeerId
 from dht.faults import Overseer
-from grid.filesystem import answers, repair
+from grid.filesystem import access, answers, repair
 from grid.filesystem import messages as asked
 from grid.filesystem.catalogue import covers
 from grid.filesystem.client import CatalogueClient
-from grid.filesystem.events import Collected, Merge, Outcome, Placed
+from grid.filesystem.events import Merge, Outcome
 from grid.filesystem.group import CHANGING_S, Group
 from grid.filesystem.holdings import Holdings
 from grid.filesystem.peers import NoAnswer, Peers
@@ -93,6 +93,10 @@ class FileNode:
         return messages.Files(codec.encode(await self._answer(peer, request)))
 
     async def _answer(self, peer: PeerId, request: asked.Request) -> Any:
+        if not await access.allows(peer, request, self.may_write, self.peers):
+            if isinstance(request, asked.Commit):
+                return Outcome(errno.EACCES)
+            raise NoAnswer("the asker's role doesn't allow that")
         try:
             match request:
                 case asked.Survey(standing):
@@ -104,7 +108,7 @@ class FileNode:
                     self._wake()
                     return await self.group.enlist(history)
                 case asked.Commit():
-                    return await self._commit(peer, request)
+                    return await self._commit(request)
                 case asked.Query():
                     return await self._query(peer, request)
                 case asked.Hold(contents):
@@ -144,12 +148,10 @@ class FileNode:
             boot_time_s(),
         )
 
-    async def _commit(self, peer: PeerId, commit: asked.Commit) -> Outcome:
+    async def _commit(self, commit: asked.Commit) -> Outcome:
         replica, operation = self.group.replica, commit.event.operation
         if replica is None:
             raise NoAnswer("this peer does not keep the catalogue")
-        if isinstance(operation, Placed | Collected) or not (isinstance(operation, Merge) or self.may_write(peer, commit.job)):
-            return Outcome(errno.EACCES)
         await self._settle(lambda: replica.complete and (replica.united or isinstance(operation, Merge)))
         try:
             return await replica.commit(commit.event)

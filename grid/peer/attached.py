@@ -11,6 +11,7 @@ import secrets
 import socket
 import tempfile
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -30,6 +31,7 @@ from grid.scheduler.scheduler import Scheduler
 from grid.worker.processes.channel import ChildGone
 from grid.worker.processes.environment import Environment
 from grid.worker.processes.process import Child
+from grid.worker.slots import Slots
 from grid.worker.workspace import Caller, Services, Workspace
 
 if TYPE_CHECKING:
@@ -93,8 +95,10 @@ async def run_attached(call: Call, submissions: Submissions, led: LedJobs, servi
             "cwd": process.FOLDER,
             "options": {"network": params.get("network")},
         }
-        spec, signed, _ = await submissions.accept(submission, pins)
-    stream = await call.takeover({"notes": notes})
+        spec, signed, _, _ = await submissions.accept(submission, pins)
+    if services.refusal(spec):  # the caller is its user's own process; the tasks run elsewhere
+        services = replace(services, slots=Slots(services.slots.pool, 0))
+    stream = await call.takeover({"notes": [*notes, *submissions.notes(spec)]})
     try:
         run = AttachedJob(job_id(signed.payload), spec, services, led.connect)
         run.stream = stream

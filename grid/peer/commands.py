@@ -64,14 +64,16 @@ class Commands:
         """Accept a packed script and follow it. detach: until this machine may be switched off."""
         pins = f"submit:{secrets.token_hex(8)}"
         try:
-            spec, signed, blobs = await self.submissions.accept(call.params["submission"], pins)
-            job = await self.hosted.found(spec, signed, blobs, pins)
+            spec, signed, blobs, key = await self.submissions.accept(call.params["submission"], pins)
+            job = await self.hosted.found(spec, signed, blobs, pins, key)
         except OSError as error:
             raise ControlError("disk", f"the job can't be kept on this peer's disk: {error.strerror}") from None
         except GridError as error:
             raise ControlError(error.code, f"the job was not accepted: {error}", error.hint) from None
         if not call.params.get("detach"):
             await call.event("accepted", {"job": job.hex()})
+            for note in self.submissions.notes(spec):
+                await call.event("note", {"text": note})
             await self._follow(call, job, {})
             return {}
         await call.event("submitted", {"job": job.hex()})
@@ -84,7 +86,7 @@ class Commands:
             await call.event("note", {"text": warning})
         else:
             copies = [self.presence.name(peer) for peer in self.hosted.copies(job)]
-        await call.event("accepted", {"job": job.hex(), "copies": copies})
+        await call.event("accepted", {"job": job.hex(), "copies": copies, "notes": self.submissions.notes(spec)})
         return {}
 
     async def attach(self, call: Call) -> Any:

@@ -1,4 +1,4 @@
-"""Connects the file system (`grid.filesystem`) to a peer: its messages, its command, and who may write."""
+"""Connects the file system (`grid.filesystem`) to a peer: its messages and its command."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import random
 from typing import TYPE_CHECKING, Any
 
 from dht.core.identity import PeerId
-from dht.core.membership import Membership, Role
+from dht.core.membership import Membership
 from dht.faults import Overseer
 from grid.filesystem.group import CATALOGUE
 from grid.filesystem.node import FileNode
@@ -14,16 +14,15 @@ from grid.filesystem.peers import Peers
 from grid.filesystem.service import FileService
 from grid.peer.presence import NAME_CHARS_MAX
 from grid.protocol import messages
-from grid.protocol.job import JobId
 from grid.storage.exchange import Exchange
 
 if TYPE_CHECKING:
     from dht.node import Node
+    from grid.peer.access import Access
     from grid.peer.control import Call, Handler
     from grid.peer.home import Home, JoinOptions
     from grid.peer.machine import Machine
     from grid.peer.router import MessageRouter
-    from grid.protocol.job_board import JobBoard
     from grid.storage.blobs.fetch import Fetcher
     from grid.transport.mesh import Mesh
 
@@ -35,18 +34,12 @@ async def open_files(
     dht: Node,
     mesh: Mesh,
     fetcher: Fetcher,
-    board: JobBoard,
+    access: Access,
     machine: Machine,
     rng: random.Random,
     overseer: Overseer,
 ) -> FileService:
     """Return this peer's part of the file system, as its disk has it."""
-
-    def may_write(peer: PeerId, job: bytes) -> bool:
-        """A job writes by its submitter's right, wherever its tasks run."""
-        hello, entry = mesh.hello(peer), board.get(JobId(job))
-        roles = membership.roles if peer == mesh.id else hello.chain[-1].roles if hello is not None else 0
-        return bool(roles & Role.SUBMIT) or (entry is not None and entry.live)
 
     def name(peer: PeerId) -> str:
         hello = mesh.hello(peer)
@@ -56,7 +49,7 @@ async def open_files(
         path.unlink(missing_ok=True)
     peers = Peers(mesh, lambda: (contact.id for contact in dht.contacts()))
     folder = home.files / membership.grid.hex()[:16]
-    node = FileNode(folder, peers, fetcher, options.storage_bytes, may_write, machine.journal_disk(), rng, overseer)
+    node = FileNode(folder, peers, fetcher, options.storage_bytes, access.may_write, machine.journal_disk(), rng, overseer)
     await node.start()
     return FileService(node, name)
 

@@ -58,9 +58,9 @@ class GridCommands:
 
     def table(self) -> dict[str, Handler]:
         """Return the methods by the names that `grid.api.client` uses."""
-        return {method.__name__: method for method in (self.status, self.leave, self.doctor)}
+        return {method.__name__: method for method in (self.status, self.trust, self.leave, self.doctor)}
 
-    async def status(self, call: Call) -> Any:
+    async def status(self, call: Call | None = None) -> Any:
         """Return all peers, the latest jobs, and what has become of them lately."""
         me, presence = self.jobs.me, self.presence
         contacts = [contact for contact in await self.node.crawl() if contact.id != me][:STATUS_PEERS_MAX]
@@ -108,6 +108,19 @@ class GridCommands:
             "news": [{"at_s": wall_s - (now_s - at_s), "text": text} for at_s, text in presence.news],
         }
 
+    async def trust(self, call: Call) -> Any:
+        """Trust "peers", or with "drop" no longer; return who is trusted."""
+        words = [str(word) for word in call.params["peers"]]
+        if call.params.get("drop"):
+            self.profile.trust.remove(words)
+        else:
+            await self.profile.trust.add(words, self.names)
+        return self.profile.trust.describe()
+
+    async def names(self) -> dict[str, str]:
+        """Return the names of the grid's machines by their ids."""
+        return {peer["id"]: peer["name"] for peer in (await self.status())["peers"]}
+
     async def leave(self, call: Call) -> Any:
         """Hand over what is running, answer, stop. Raises ControlError if jobs would be lost."""
 
@@ -139,7 +152,7 @@ class GridCommands:
         if not others:
             text, hint = "no other member found", "start them; if they run, paste one's invite here: grid join - <<<INVITE"
         reach = {"name": "reach", "ok": connected > 0 if others else None, "text": text, "hint": hint}
-        return {"checks": [reach, refusals.check(self.refused())]}
+        return {"checks": [reach, *self.profile.trust.checks(), refusals.check(self.refused())]}
 
 
 def _unanswered(peer: PeerId, state: str, presence: Presence) -> dict[str, Any]:

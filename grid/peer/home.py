@@ -95,6 +95,7 @@ class JoinOptions:
     no_work: bool | None = None
     discovery: bool | None = None  # whether to find members on the local network
     allow_network: bool | None = None  # whether to run jobs that ask for the network
+    trust: tuple[str, ...] = ()  # as for `grid trust`, which remembers them
     throwaway: bool = False  # lives as long as the command that started it; nothing of it is kept
 
 
@@ -121,6 +122,7 @@ class Home:
         self.out = path / OUT
         self.contacts = path / "contacts"
         self.settings = path / "settings.json"
+        self.trusted = path / "trusted.json"
         self.blobs = path / "blobs"
         self.files = path / "files"  # of grid://; exists once the grid has any
         self.jobs = path / "jobs"

@@ -73,7 +73,7 @@ class HostedJobs:
 
     # ---- jobs that begin ----
 
-    async def found(self, spec: JobSpec, signed: SignedSpec, blobs: Sequence[BlobRef], pins: str) -> JobId:
+    async def found(self, spec: JobSpec, signed: SignedSpec, blobs: Sequence[BlobRef], pins: str, key: bytes) -> JobId:
         """Accept a job submitted here. It is led, and its log on a majority's disks, when this
         returns.
 
@@ -86,7 +86,7 @@ class HostedJobs:
             for ref in blobs:
                 self.store.pin(owner_of(job), ref.id)  # type: ignore[arg-type]
             held = self.jobs.host(job, signed, spec)
-            replica = await self.replicas.found(spec, signed, candidates, blobs=[(ref.id, ref.size) for ref in blobs])
+            replica = await self.replicas.found(spec, signed, candidates, blobs=[(ref.id, ref.size) for ref in blobs], key=key)
         except BaseException:
             self.jobs.release(job)
             self.store.unpin(owner_of(job))

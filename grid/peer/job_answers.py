@@ -17,10 +17,11 @@ import trio
 
 from dht.core.identity import PeerId
 from grid.api.client import ControlError
+from grid.peer.caretaker import Caretaker
 from grid.peer.jobs import HostedJob, JobRegistry, KnownJob
 from grid.protocol import codec, limits
 from grid.protocol.errors import RefusedError
-from grid.protocol.job import CANCELLED, FINAL, JobId, Outcome
+from grid.protocol.job import CANCELLED, FINAL, JobId, JobSpec, Outcome
 from grid.protocol.messages import Answer, Ask, Question
 from grid.protocol.transcript import digest as digest_of
 from grid.scheduler.job_run import JobRun
@@ -40,6 +41,8 @@ class JobAnswers:
     jobs: JobRegistry
     check_cancel: Callable[[JobRun, PeerId, bool], None]
     """Raises ControlError unless the member may cancel the run; True: it insists."""
+    refusing: Callable[[JobSpec], list[dict[str, Any]]] = lambda spec: []
+    """Returns which machines refuse a job, and why."""
 
     async def answer(self, job: JobId, method: str, params: dict[str, Any], asker: PeerId) -> Reply:
         """Return the answer to a member's question about a job. Raises ControlError."""
@@ -66,11 +69,15 @@ class JobAnswers:
                     await self._cancel(run)
                 return {"state": output.state}, b""
             case "explain":
-                names, here = self.jobs.names, self.jobs.names([self.jobs.me])
-                return {"reasons": explain(run, here, names) if run is not None else []}, b""
+                return {"reasons": self._explain(run) if run is not None else []}, b""
             case "outcome" if output.outcome is not None:  # for a replica that missed the end
                 return source.describe(), codec.encode(output.outcome)
         raise ControlError("unknown-method", f"a job has no {method!r}")
+
+    def _explain(self, run: JobRun) -> list[dict[str, Any]]:
+        if isinstance(run, Caretaker) and not run.is_ending:
+            return leaderless("the job waits for a machine that may run it", None) + self.refusing(run.spec)
+        return explain(run, self.jobs.names([self.jobs.me]), self.jobs.names) + self.refusing(run.spec)
 
     async def reply(self, peer: PeerId, message: Ask) -> Answer:
         """Return the answer to another peer's message. Raises ControlError, RefusedError."""

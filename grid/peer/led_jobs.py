@@ -11,6 +11,7 @@ import trio
 
 from dht.core.identity import Identity, PeerId
 from dht.faults import Nursery
+from grid.peer.caretaker import Caretaker
 from grid.peer.home import parse_address
 from grid.protocol.announcements import sign_announcement
 from grid.protocol.job import JobId, SignedSpec, job_id
@@ -20,6 +21,7 @@ from grid.scheduler.job_run import JobRun
 from grid.storage.copies import CopyHolder, CopyManager
 
 if TYPE_CHECKING:
+    from grid.peer.access import Access
     from grid.peer.gossip import Gossip
     from grid.peer.jobs import JobRegistry
     from grid.peer.profile import Profile
@@ -45,14 +47,25 @@ class LedJobs:
     verification: Verification
     copy_holder: CopyHolder
     nursery: Nursery
+    access: Access
 
     def new_run(self, replica: Replica, term: int, output: JobOutput) -> JobRun:
         """Return a run of the job whose log this peer leads in `term`."""
-        run = JobRun(replica.job, replica.spec, self.services, self.connect, term, replica, output)
+        kind = Caretaker if self.access.refusal(replica.spec) else JobRun
+        run = kind(replica.job, replica.spec, self.services, self.connect, term, replica, output)
+        if isinstance(run, Caretaker):
+            run.access = self.access
         wanted = run.spec.options.replicas
         run.copies = self._copies(run.job, replica.voters, max(1, min(wanted, len(replica.voters))), wanted)
         run.announce = lambda: self.announce(run, replica.info.signed)
         return run
+
+    def policy_changed(self) -> None:
+        """Stop the scripts that may run here no longer: they go on elsewhere."""
+        for run in self.jobs.led.values():
+            if run.replica is not None and not isinstance(run, Caretaker) and self.access.refusal(run.spec):
+                run.abandon()
+                run.replica.resign(self.access.runners(run.replica.voters, run.spec))
 
     def _copies(self, job: JobId, replicas: Sequence[PeerId], copies: int, result_copies: int) -> CopyManager:
         post, mesh, holder = self.outgoing.post, self.mesh, self.copy_holder

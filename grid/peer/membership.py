@@ -11,11 +11,10 @@ from __future__ import annotations
 import shutil
 import time
 from contextlib import suppress
-from typing import TYPE_CHECKING
 
-from dht.core.identity import Identity, PeerId
+from dht.core.identity import Identity
 from dht.core.invite import Invite, InviteError
-from dht.core.membership import Chain, Membership, MembershipError, Role
+from dht.core.membership import Chain, Membership, MembershipError
 from dht.core.roster import Roster
 from dht.core.statements import self_admitted
 from dht.network import Address, Network
@@ -27,11 +26,6 @@ from grid.replication import aside
 from grid.storage.disk import write_file
 from grid.transport.errors import JoinError
 from grid.transport.join import join
-
-if TYPE_CHECKING:
-    from grid.scheduler.job_run import JobRun
-    from grid.transport.mesh import Mesh
-
 
 # ---- joining and founding ----
 
@@ -187,23 +181,3 @@ def _invite(text: str) -> Invite:
     except InviteError as error:
         raise ControlError("invite", str(error)) from None
     return invite
-
-
-# ---- permissions ----
-
-
-def check_cancel(membership: Membership, mesh: Mesh, run: JobRun, by: PeerId, force: bool) -> None:
-    """Raise ControlError unless a job is the member's own, or it insists (force) and is an admin.
-    """
-    certificate = membership.certificate
-    if by != membership.identity.id:
-        hello = mesh.hello(by)
-        if hello is None:
-            raise ControlError("refused", "the peer that asks is not connected")
-        certificate = hello.chain[-1]
-    if bytes(certificate.owner) != run.spec.owner and not (force and certificate.roles & Role.ADMIN):
-        owner = run.spec.owner_name or run.spec.owner.hex()[:8]
-        mine = "if the machines are all yours, join them with what this prints: grid invite --same-owner"
-        admin = "this machine is no admin" if force else f"an admin may type: grid cancel --force {run.job.hex()[:8]}"
-        hint = f"{admin}; {mine}"
-        raise ControlError("not-owner", f"the job is {owner}'s", hint)

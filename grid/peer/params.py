@@ -22,6 +22,7 @@ TYPES: Final[dict[str, Any]] = {
     "shown": list[Span],
     **dict.fromkeys(("path", "keep"), list[str]),
     **dict.fromkeys(("key", "terms"), Hex),
+    "peers": list[str],
     "request": bytes,
     "submission": dict,
 }

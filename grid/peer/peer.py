@@ -27,6 +27,7 @@ from dht.network import Address, Network, RealNetwork
 from dht.node import Node
 from dht.protocol import is_loopback
 from grid.api.client import DISPLACED, DISPLACED_TEXT, ControlError
+from grid.peer.access import Access
 from grid.peer.commands import Commands
 from grid.peer.files import open_files, route_files
 from grid.peer.gossip import Gossip
@@ -39,7 +40,7 @@ from grid.peer.jobs import JobRegistry
 from grid.peer.led_jobs import LedJobs
 from grid.peer.machine import Machine
 from grid.peer.members.members import Members
-from grid.peer.membership import check_cancel, check_still_member, enrol, forget_grid, identity_of
+from grid.peer.membership import check_still_member, enrol, forget_grid, identity_of
 from grid.peer.presence import Presence
 from grid.peer.profile import Profile, count_slots
 from grid.peer.quarantine import Quarantine
@@ -48,6 +49,7 @@ from grid.peer.refusals import refusals
 from grid.peer.router import ABOUT_JOBS, JobMessages, MessageRouter
 from grid.peer.shares import sandbox_of
 from grid.peer.submission import Submissions
+from grid.peer.trust import TrustList
 from grid.peer.verification import Verification
 from grid.protocol import limits, messages
 from grid.protocol.job import FINAL, open_spec
@@ -115,6 +117,7 @@ class Peer:
     mesh: Mesh
     services: Services
     replicas: ReplicaManager
+    access: Access
     _profile: Profile
     _helper: Helper
     _hosted: HostedJobs
@@ -130,15 +133,17 @@ class Peer:
         pool = machine.pool(1 if total else 0)
         slots = Slots(pool, total, options.tags or (), options.memory_bytes or resources.machine_bytes()[0])
         self.jobs = JobRegistry(home.jobs, self.identity.id, self.board, store.unpin)
-        self._profile = Profile(options, membership, slots, self.jobs, self._started_s)
+        trust = TrustList(home.trusted, membership, machine.probe(), bool(options.allow_network))
+        self._profile = Profile(options, membership, slots, self.jobs, self._started_s, trust)
         self.router = MessageRouter(store)
         with self.stop:
             async with trio.open_nursery() as nursery:
                 overseer = Overseer(nursery)
                 node = await self._listen(nursery, membership, bootstrap)
+                self.access = Access(membership, lambda: trust.policy, self.mesh, self.jobs)
                 fetcher = Fetcher(store, self.mesh.read_blob, request=self.mesh.request, me=self.identity.id)
                 self.files = await open_files(
-                    home, options, membership, node, self.mesh, fetcher, self.board, machine, self._rng, overseer
+                    home, options, membership, node, self.mesh, fetcher, self.access, machine, self._rng, overseer
                 )
                 self.services = Services(
                     self.identity.id,
@@ -154,8 +159,9 @@ class Peer:
                     functools.partial(count_slots, node, self.identity.id, slots),
                     self.files.answer,
                     sandbox=sandbox_of(machine.probe(), home, options),
-                    no_sandbox=machine.probe().why,
                     relinked=self.files.relinked,
+                    refusal=self.access.refusal,
+                    trusts=self.access.trusts,
                 )
                 trees.remove(home.workspaces)  # an earlier peer was killed
                 pool.enclose_spare = self.services.enclosure
@@ -238,7 +244,7 @@ class Peer:
     ) -> None:
         """Build and start the parts that talk to other peers, and at last serve the user."""
         home, machine, services, mesh, jobs = self._home, self._machine, self.services, self.mesh, self.jobs
-        store, rng = services.store, self._rng
+        store, rng, access, trust = services.store, self._rng, self.access, self._profile.trust
         jobs.load()
         for archived in jobs.archived.values():
             for file in archived.output.outcome.files if archived.output.outcome else ():
@@ -267,8 +273,10 @@ class Peer:
         verification = Verification(
             membership, mesh, node, quarantine, presence.names, lambda chain: self.members.sync.roster.origin(chain)
         )
-        led = LedJobs(self.identity, self._profile, services, jobs, gossip, mesh, outgoing, verification, copy_holder, overseer)
-        answers = JobAnswers(jobs, functools.partial(check_cancel, membership, mesh))
+        led = LedJobs(
+            self.identity, self._profile, services, jobs, gossip, mesh, outgoing, verification, copy_holder, overseer, access
+        )
+        answers = JobAnswers(jobs, access.check_cancel, access.explain)
         queries = JobQueries(answers, mesh)
         hosted = self._hosted = HostedJobs(jobs, led, queries, helper, store, copy_holder, overseer)
         replicas = self.replicas = hosted.replicas = ReplicaManager(
@@ -283,6 +291,7 @@ class Peer:
             wall=machine.wall_s,
             entropy=machine.entropy,
             has_left=node.has_left,
+            runs=access.runs,
             at=machine.at,
         )
         jobs.why_leaderless = replicas.waiting
@@ -292,6 +301,9 @@ class Peer:
         )  # fmt: skip
 
         def up(peer: PeerId, hello: Hello) -> None:
+            access.up(peer, hello)
+            if trust.was_changed:  # perhaps during the handshake
+                outgoing.post(peer, messages.PolicyChanged(trust.policy))
             members.up(peer, hello)
             node.expect(hello.chain)
             gossip.up(peer)
@@ -302,10 +314,18 @@ class Peer:
             self.files.node.group.up()
 
         def down(peer: PeerId) -> None:
+            access.down(peer)
             members.sync.down(peer)
             helper.down(peer)
             self.files.node.group.down(peer)
             lost(peer)
+
+        def policy_changed() -> None:
+            for peer in mesh.connected():
+                outgoing.post(peer, messages.PolicyChanged(trust.policy))
+            led.policy_changed()
+            for job, entry in self.board.entries():
+                helper.heard(job, entry)
 
         def discard(peer: PeerId, message: messages.Discard) -> None:
             hosted.keep(peer, message)
@@ -314,7 +334,9 @@ class Peer:
         about_jobs = JobMessages(jobs, helper, outgoing)
         router = self.router
         router.admission, router.up, router.down = members.admission, up, down
+        router.check, trust.on_change = access.check, policy_changed
         router.messages = {
+            messages.PolicyChanged: access.changed,
             messages.Announcement: lambda peer, message: gossip.hear(message, peer),
             messages.JobsWanted: lambda peer, message: gossip.wanted(peer),
             messages.Evidence: quarantine.hear,
@@ -335,7 +357,7 @@ class Peer:
             **dict.fromkeys((messages.Enlist, messages.Survey, messages.Endorse), replicas.request),
         }
         job_list = JobList(jobs, node, mesh, presence)
-        submissions = Submissions(membership, store, node, mesh, replicas.choose, rng, verification.check_owners)
+        submissions = Submissions(membership, store, node, mesh, replicas.choose, rng, access, verification.check_owners)
         on_grid = GridCommands(
             membership.grid,
             node,
@@ -364,6 +386,10 @@ class Peer:
         if self._options.discovery and not is_loopback(self._profile.listening[0]):
             overseer.keep(Discovery(membership.grid, self._profile.listening, node, self.mesh.look_for_twin).run)
         await nursery.start(machine.control(home).serve, on_grid.table() | on_jobs.table() | on_files | members.commands)
+        if self._options.trust:
+            with trio.move_on_after(BOOTSTRAP_S):
+                await node.ready.wait()
+            await trust.add(self._options.trust, on_grid.names)
 
     # ---- while it runs ----
 
@@ -382,6 +408,7 @@ class Peer:
                 "peer": self.identity.id.hex(),
                 "address": self._profile.address,
                 "invite": invite,
+                "warning": self._profile.trust.warning,
             }
         )
 

@@ -8,18 +8,19 @@ import socket
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import Any, Final
+from typing import Any, Final, Literal, TypeAlias
 
 import trio
 
 import grid
 from dht.core.identity import PeerId
-from dht.core.membership import Membership
+from dht.core.membership import Membership, Role
 from dht.core.messages import Count
 from dht.network import Address
 from dht.node import Node, Unanswered
 from grid.peer.home import JoinOptions, format_address
 from grid.peer.jobs import JobRegistry
+from grid.peer.trust import TrustList
 from grid.protocol import codec
 from grid.protocol.codec import CodecError
 from grid.protocol.job import FINAL
@@ -33,6 +34,8 @@ IDLE_CHARS_MAX: Final = 200
 """A longer reason for being idle is cut: `info` has to fit into a datagram."""
 SLOTS_S: Final = 1.0
 """For all peers to say how many slots they have: a script waits for it."""
+Runs: TypeAlias = Literal["all", "trusted", "own"]
+"""Whose jobs a peer runs."""
 
 
 @dataclass
@@ -44,6 +47,7 @@ class Profile:
     slots: Slots
     jobs: JobRegistry
     started_s: float
+    trust: TrustList
     listening: Address = ("", 0)
     """Where it serves; set when it does."""
     leaving: bool = False
@@ -61,7 +65,7 @@ class Profile:
 
     def hello(self) -> HelloInfo:
         """Return what a peer is told when a connection to it begins."""
-        info = placement.hello_info(self.started_s)
+        info = placement.hello_info(self.started_s, self.trust.policy)
         return HelloInfo(address=self.address, name=self.name, version=grid.__version__, info=info)
 
     def info(self) -> bytes:
@@ -78,13 +82,21 @@ class Profile:
                 "leaving" if self.leaving else "alive",
                 user(),
                 self.idle_because()[:IDLE_CHARS_MAX],
+                self.trust.policy.sandbox,
+                self.trust.policy.network,
+                self._runs(),
             )
         )
+
+    def _runs(self) -> Runs:
+        if not self.membership.roles & Role.WORK:
+            return "own"
+        return "all" if self.trust.policy.sandbox or self.trust.policy.trusts_all else "trusted" if self.trust.names else "own"
 
 
 def read_info(info: bytes) -> dict[str, Any]:
     """Return what `Profile.info` encoded as `grid status --json` shows it. Raises CodecError."""
-    return row(*codec.decode(info, tuple[str, bytes, Count, Count, tuple[bytes, ...], str, str, str, str]))
+    return row(*codec.decode(info, tuple[str, bytes, Count, Count, tuple[bytes, ...], str, str, str, str, bool, bool, Runs]))
 
 
 def row(
@@ -97,6 +109,9 @@ def row(
     state: str = "",
     user: str = "",
     idle: str = "",
+    sandbox: bool | None = None,
+    network: bool | None = None,
+    runs: Runs | None = None,
 ) -> dict[str, Any]:
     """Return a peer's line of `grid status --json`, but for its id and address."""
     return {
@@ -108,6 +123,9 @@ def row(
         "leads": [job.hex() for job in leads],
         "version": version,
         "idle_because": idle,
+        "sandbox": sandbox,
+        "allows_network": network,
+        "runs": runs,
     }
 
 
@@ -118,7 +136,8 @@ async def count_slots(node: Node, me: PeerId, own: Slots) -> int:
     async def ask(contact: Any) -> None:
         nonlocal total
         with suppress(OSError, Unanswered, CodecError):
-            total += read_info(await node.ask_info(contact, SLOTS_S))["slots"]["total"]
+            info = read_info(await node.ask_info(contact, SLOTS_S))
+            total += info["slots"]["total"] if info["runs"] != "own" else 0
 
     with trio.move_on_after(SLOTS_S):
         async with trio.open_nursery() as nursery:

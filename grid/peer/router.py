@@ -2,6 +2,7 @@
 
 - A message that breaks a rule is counted and dropped. It never ends the connection, for the peer
   may be honest and merely late: the job has ended here, or the epoch is over.
+- `grid.peer.access` says who may send what.
 - Nothing is handled before this peer's parts are there (`ready`).
 """
 
@@ -14,6 +15,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, TypeAlias
 
 import trio
+from msgspec.structs import replace
 
 from dht.core.identity import BadSignature, PeerId
 from dht.core.membership import Chain, MembershipError
@@ -30,6 +32,7 @@ from grid.protocol.messages import (
     Completed,
     Drop,
     FindBlob,
+    Give,
     GrantChain,
     GrantTaken,
     Have,
@@ -68,6 +71,7 @@ class MessageRouter:
     """The mesh's handler (`grid.transport.handler`)."""
 
     admission: Admission
+    check: Callable[[PeerId, Message], None]
     messages: Mapping[type, Handler]
     requests: Mapping[type, Handler]
     up: Callable[[PeerId, Hello], None]
@@ -133,6 +137,7 @@ class MessageRouter:
         handler = table.get(type(message))
         if handler is None:
             raise RefusedError(f"{type(message).__name__} is not expected here")
+        self.check(peer, message)
         found = handler(peer, message)
         return await found if isinstance(found, Awaitable) else found
 
@@ -171,9 +176,9 @@ class JobMessages:
         job = JobId(message.job)
         run, helped = self.jobs.led.get(job), self.helper.jobs.get(job)
         if run is not None and run.helpers is not None:
-            return await run.helpers.steal(peer, message)
+            return _with_key(await run.helpers.steal(peer, message), run.key)
         if helped is not None and helped.remote is not None and helped.ready.is_set():
-            return await helped.remote.steal(peer, message)
+            return _with_key(await helped.remote.steal(peer, message), helped.key)
         return Nothing(state="final" if job in self.jobs.archived else "")
 
     async def find_blob(self, peer: PeerId, message: FindBlob) -> Holders:
@@ -183,3 +188,7 @@ class JobMessages:
             return Holders((), again=True)
         again = message.task is not None and run.runs_again(message.task, message.blob)
         return Holders(tuple(await run.find(message.blob)), again)
+
+
+def _with_key(answer: Message, key: bytes) -> Message:
+    return replace(answer, key=key) if key and isinstance(answer, Give) else answer

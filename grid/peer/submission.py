@@ -10,21 +10,23 @@ import os
 import random
 import secrets
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 import trio
+from msgspec.structs import replace
 
 from dht.core.identity import PeerId
 from dht.core.membership import Membership, Role
 from grid.api.client import ControlError
 from grid.peer.params import bad_request
 from grid.peer.profile import user
-from grid.protocol import limits
+from grid.protocol import limits, sealing
 from grid.protocol.job import BlobRef, JobOptions, JobSpec, SignedSpec, sign_spec
+from grid.protocol.policy import ALLOW_NETWORK, Refusal
 from grid.storage.blobs.blob import StoreFull
 from grid.storage.blobs.store import BlobStore
 from grid.transport.errors import TransportError
@@ -32,12 +34,16 @@ from grid.transport.errors import TransportError
 if TYPE_CHECKING:
     from dht.contact import Contact
     from dht.node import Node
+    from grid.peer.access import Access
     from grid.transport.mesh import Mesh
 
 CANDIDATES_ASKED: Final = 2
 """Peers to choose a job's replicas from, for each that is wanted: the oldest of so many."""
 CANDIDATES_S: Final = 0.5
 """For connections to them, when a job is submitted before there are enough."""
+SEARCHED_MAX: Final = 256
+SEARCH_S: Final = 3.0
+"""So many more peers are tried, for so long, before a job is refused that no connected one may run."""
 
 
 @dataclass
@@ -48,9 +54,10 @@ class Submissions:
     store: BlobStore
     node: Node
     mesh: Mesh
-    choose: Callable[[int], list[PeerId]]
-    """Returns so many of the connected peers to keep a job's log."""
+    choose: Callable[[JobSpec], list[PeerId]]
+    """Returns the peers to keep a job's log, this one first."""
     rng: random.Random
+    access: Access
     check_owners: Callable[[str], None] = lambda verify: None
 
     def check_allowed(self) -> None:
@@ -59,13 +66,15 @@ class Submissions:
             hint = "join with an invite of another role: grid invite --role member"
             raise ControlError("role", "this machine's membership doesn't let it submit jobs", hint)
 
-    async def accept(self, submission: dict[str, Any], pins: str) -> tuple[JobSpec, SignedSpec, list[BlobRef]]:
-        """Return the job's spec, plain and signed, and its pinned blobs. Raises ControlError."""
+    async def accept(self, submission: dict[str, Any], pins: str) -> tuple[JobSpec, SignedSpec, list[BlobRef], bytes]:
+        """Return the job's spec, plain and signed, its pinned blobs and its key. Raises ControlError."""
         self.check_allowed()
+        key = secrets.token_bytes(sealing.KEY_BYTES) if submission.get("env") else b""
         try:
-            spec, blobs = await self._make(submission, pins)
+            spec, blobs = await self._make(submission, pins, key)
+            spec = await self._place(spec, bool((submission.get("options") or {}).get("here")))
             self.check_owners(spec.options.verify)
-        except ControlError:
+        except (ControlError, trio.Cancelled):
             self.store.unpin(pins)
             raise
         except OSError as error:
@@ -77,27 +86,47 @@ class Submissions:
         except StoreFull as error:
             self.store.unpin(pins)
             raise ControlError("disk-full", str(error), "free space, or give the peer a home on a larger disk") from None
-        return spec, sign_spec(spec, self.membership.identity, self.membership.chain), blobs
+        return spec, sign_spec(spec, self.membership.identity, self.membership.chain), blobs, key
 
-    async def _candidates(self, count: int) -> list[PeerId]:
-        """Return peers to keep the job, this one first. Connects to some if too few are connected.
-        """
-        connected, me = set(self.mesh.connected()), self.membership.identity.id
-        others = [contact for contact in self.node.contacts() if contact.id != me and contact.id not in connected]
-        missing = min(len(others), CANDIDATES_ASKED * count - len(connected))
-        if missing > 0:
+    def notes(self, spec: JobSpec) -> list[str]:
+        """Return what a job's submitter should know about where it runs."""
+        notes = [reason["text"] for reason in self.access.explain(spec)]
+        if not self.access.own().sandbox and not self.access.refusal(spec):
+            notes.append("this machine has no sandbox: here the job has all your user's rights. See: grid doctor")
+        return notes
 
-            async def connect(contact: Contact) -> None:
-                with suppress(TransportError):
-                    await self.mesh.connect(contact.id, [contact.address])
+    async def _place(self, spec: JobSpec, here: bool) -> JobSpec:
+        """Return the spec with its replicas. Raises ControlError if no peer may run it, or (here) not this one."""
+        missing = CANDIDATES_ASKED * spec.options.replicas - len(self.access.runners(self.mesh.connected(), spec))
+        await self._connect(self.node.contacts(), missing, CANDIDATES_S)
+        if self.access.refusal(spec):  # of a peer's own job, that can only be for the network
+            if here:
+                text = "the database is asked from this machine, which doesn't allow jobs to use the network"
+                raise ControlError(Refusal.NETWORK.value, text, ALLOW_NETWORK)
+            if not self.access.runners(self.mesh.connected(), spec):
+                await self._connect(await self.node.crawl(), SEARCHED_MAX, SEARCH_S)
+            if not self.access.runners(self.mesh.connected(), spec):
+                text = "the job asks for the network, which no machine that would run it allows"
+                raise ControlError(Refusal.NETWORK.value, text, f"on this machine or another one: {ALLOW_NETWORK}")
+            spec = replace(spec, options=replace(spec.options, replicas=max(2, spec.options.replicas)))  # one to lead it
+        return replace(spec, replicas=tuple(self.choose(spec)))
 
-            with trio.move_on_after(CANDIDATES_S):
+    async def _connect(self, contacts: Iterable[Contact], count: int, timeout_s: float) -> None:
+        """Connect to so many more of these peers."""
+        connected = {self.membership.identity.id, *self.mesh.connected()}
+        others = [contact for contact in contacts if contact.id not in connected]
+
+        async def connect(contact: Contact) -> None:
+            with suppress(TransportError):
+                await self.mesh.connect(contact.id, [contact.address])
+
+        if others and count > 0:
+            with trio.move_on_after(timeout_s):
                 async with trio.open_nursery() as nursery:
-                    for contact in self.rng.sample(others, missing):
+                    for contact in self.rng.sample(others, min(count, len(others))):
                         nursery.start_soon(connect, contact)
-        return self.choose(count)
 
-    async def _make(self, submission: dict[str, Any], pins: str) -> tuple[JobSpec, list[BlobRef]]:
+    async def _make(self, submission: dict[str, Any], pins: str, key: bytes) -> tuple[JobSpec, list[BlobRef]]:
         store = self.store
         store.leave_free(limits.FREE_BYTES_MIN)
         options = submission.get("options") or {}
@@ -133,8 +162,8 @@ class Submissions:
             lock=await put(lock.encode()) if lock else None,
             inputs=await adopt(str(submission["manifest"])) if submission.get("manifest") else None,
             stdin=await put(await trio.Path(str(stdin)).read_bytes()) if stdin else None,
-            env=tuple(sorted((submission.get("env") or {}).items())),
-            replicas=tuple(await self._candidates(job_options(options).replicas)),
+            env=tuple(sorted((submission.get("locale") or {}).items())),
+            sealed_env=sealing.seal(submission.get("env") or {}, key),
             owner_name=user(),
             cwd=str(submission.get("cwd") or ""),
             left=tuple(submission.get("left") or ()),

@@ -14,7 +14,7 @@ import msgspec
 from blake3 import blake3
 
 from dht.core.identity import Identity, PeerId, peer_id, verify
-from dht.core.membership import Certificate, Chain
+from dht.core.membership import Certificate, Chain, Role
 from grid.protocol import codec
 from grid.protocol.errors import RefusedError
 
@@ -88,13 +88,14 @@ class JobSpec(msgspec.Struct, array_like=True, frozen=True):
     lock: BlobRef | None = None
     inputs: BlobRef | None = None
     stdin: BlobRef | None = None
-    env: tuple[tuple[str, str], ...] = ()
+    env: tuple[tuple[str, str], ...] = ()  # language and time zone
     replicas: tuple[bytes, ...] = ()
     owner_name: str = ""
     cwd: str = ""  # path inside the archive of the folder in which the script starts
     left: tuple[str, ...] = ()  # folders that the script may read and that did not come along, relative to `cwd`
     lay_out: bool = False  # all inputs are fetched before the first task; else where a task is given one
     unsent: BlobRef | None = None  # names of what else lies beside the script, as in the archive (JSON)
+    sealed_env: bytes = b""  # `--env`: see grid/protocol/sealing.py
 
 
 class SignedSpec(msgspec.Struct, array_like=True, frozen=True):
@@ -127,7 +128,7 @@ def open_spec(signed: SignedSpec, check: Callable[[Chain], Certificate], grid: b
         raise RefusedError("the job is not signed by its submitter")
     if certificate.owner != spec.owner:
         raise RefusedError("the job names an owner its submitter does not belong to")
-    if not certificate.roles & 1:
+    if not certificate.roles & Role.SUBMIT:
         raise RefusedError("its submitter may not submit")
     verify(spec.submitter, SPEC_DOMAIN, signed.payload, signed.signature)
     return job_id(signed.payload), spec

@@ -17,6 +17,7 @@ from grid import msgpack
 from grid.protocol import codec
 from grid.protocol.branches import Branch, Endorsement, LeaderProof
 from grid.protocol.job import SignedSpec
+from grid.protocol.policy import Policy
 from grid.protocol.signed import Signed
 from grid.protocol.transcript import SPANS_MAX, Span
 
@@ -70,6 +71,12 @@ class JobsWanted(Message, tag=2, frozen=True):
     """A new neighbour asks for the announcements of all live jobs."""
 
 
+class PolicyChanged(Message, tag=95, frozen=True):
+    """The sender's policy may no longer be the one in its hello."""
+
+    policy: Policy
+
+
 # ---- stealing ----
 
 
@@ -95,6 +102,7 @@ class Give(Message, tag=11, frozen=True):
     inline: tuple[bytes, ...]
     holders: tuple[tuple[bytes, tuple[bytes, ...]], ...] = ()
     chain: tuple[Signed, ...] = ()  # from a helper: the grants by which it holds these tasks
+    key: bytes = b""  # the job's: see grid/protocol/sealing.py
 
 
 class GrantChain(Message, tag=90, frozen=True):
@@ -328,6 +336,7 @@ class Enlist(Message, tag=50, frozen=True):
     spec: SignedSpec
     branch: Branch
     blobs: tuple[tuple[bytes, int], ...] = ()  # (blob, size) the job needs wherever it is led: fetched in the background
+    key: bytes = b""  # the job's: see grid/protocol/sealing.py
 
 
 class Enlisted(Message, tag=51, frozen=True):
@@ -445,6 +454,7 @@ class Discard(Message, tag=75, frozen=True):
 AnyMessage: TypeAlias = (
     Announcement
     | JobsWanted
+    | PolicyChanged
     | Steal
     | Give
     | Nothing

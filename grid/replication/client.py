@@ -15,6 +15,7 @@ from dht.core.identity import BadSignature, Identity, PeerId
 from dht.network import Address
 from grid.protocol.branches import Endorsement, LeaderProof, check_endorsement, endorse
 from grid.protocol.codec import CodecError
+from grid.protocol.job import JobSpec
 from grid.protocol.messages import Dismissed, Endorse, Endorsed, Enlist, Enlisted, Mail, Message, Survey, Surveyed, decode, encode
 from grid.replication import placement
 from grid.replication.raft.messages import NodeId
@@ -67,11 +68,13 @@ class ReplicaClient:
         clock: Callable[[], float],
         wall: Callable[[], float],
         has_left: Callable[[PeerId], bool],
+        runs: Callable[[PeerId, JobSpec], bool],
     ) -> None:
         """clock: counts suspend. wall: unix time. has_left: whether a peer that is gone has said
-        goodbye.
+        goodbye. runs: whether a peer may run a job.
         """
         self.started_s = wall()
+        self.runs = runs
         self._me = me
         self._links = links
         self._clock = clock
@@ -119,6 +122,10 @@ class ReplicaClient:
             if hello is not None:
                 ages[peer] = placement.started_s(hello.info, self._wall())
         return ages
+
+    def candidates(self, spec: JobSpec) -> dict[PeerId, float]:
+        """Return the `ages` of the peers that may run a job: any replica may come to lead it."""
+        return {peer: started_s for peer, started_s in self.ages().items() if self.runs(peer, spec)}
 
     def has_left(self, peer: PeerId) -> bool:
         """Return whether a peer has said goodbye and is not connected."""

@@ -1,7 +1,8 @@
 """Who holds a job's replicas: the peers that have been up for longest, which is the best predictor
 of who stays.
 
-Rules: the submitter's peer is always first. In small grids everybody is chosen. Ties are decided by
+Rules: the submitter's peer is always first. Of the others, only those that may run the job
+are offered here; in small grids all of them are chosen. Ties are decided by
 id, so that all who know the same peers choose alike. A peer's age is its own claim: lying about it
 gains work, but no rights. No I/O.
 """
@@ -16,17 +17,27 @@ import msgspec
 from dht.core.identity import PeerId
 from grid.protocol import codec
 from grid.protocol.codec import CodecError
+from grid.protocol.policy import Policy
 
 
 class _Info(codec.Struct, frozen=True):
     """The field `info` of a peer's hello. Fields are only added at the end, with a default."""
 
     started_s: Annotated[float, msgspec.Meta(ge=0)] = 0.0
+    policy: Policy = Policy()
 
 
-def hello_info(started_s: float) -> bytes:
+def hello_info(started_s: float, policy: Policy | None = None) -> bytes:
     """Return the `info` of a peer that has run since `started_s` (unix time)."""
-    return codec.encode(_Info(started_s))
+    return codec.encode(_Info(started_s, policy or Policy()))
+
+
+def policy(info: bytes) -> Policy:
+    """Return the policy of the peer with this hello; one that can't be read allows nothing."""
+    try:
+        return codec.decode(info, _Info).policy
+    except CodecError:
+        return Policy(sandbox=False)
 
 
 def started_s(info: bytes, now_s: float) -> float:

@@ -143,7 +143,7 @@ class GroupRepair:
     def _newcomers(self) -> list[PeerId]:
         now_s = self._clock()
         shunned = [peer for peer, until_s in self._shunned.items() if now_s < until_s]
-        return newcomers(self._client.ages(), self._replica.members, shunned)
+        return newcomers(self._client.candidates(self._replica.spec), self._replica.members, shunned)
 
     async def _grow(self) -> None:
         """Ask the best peer that is no member to become a learner."""
@@ -152,7 +152,7 @@ class GroupRepair:
             return
         self._shunned[found[0]] = self._clock() + SHUN_S
         info = self._replica.info
-        incarnation = await self._client.enlist(found[0], Enlist(info.signed, info.branch, info.blobs))
+        incarnation = await self._client.enlist(found[0], Enlist(info.signed, info.branch, info.blobs, self._replica.key))
         raft = self._replica.raft
         config = raft.log.config
         if incarnation is not None and self._replica.leads() and self._settled() and found[0] not in self._replica.members:

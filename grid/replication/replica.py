@@ -113,16 +113,18 @@ class Replica:
         settled: Callable[[Replica], object],
         found: Founding | None = None,
         enlister: PeerId | None = None,
+        key: bytes = b"",
     ) -> None:
         """collect: called once the first entry of a leadership is applied, and when members
         changed. It gets endorsements and calls `take_over`. settled: called when there is a state
         of the branch on the disk. found: given for a new group, which this member is to lead.
-        enlister: the peer that asked for this replica.
+        enlister: the peer that asked for this replica. key: the job's.
 
         Raises InvariantError if the journal contradicts itself.
         """
         self.info = journal.info
         self.spec = spec
+        self.key = key
         self.job_state = JobState()
         self.proof = LeaderProof()
         self.applied_index = 0
@@ -264,11 +266,11 @@ class Replica:
                 return
             await self.progress.park()
 
-    def resign(self) -> None:
+    def resign(self, among: Sequence[PeerId] = ()) -> None:
         """Stop leading, if it does, so that the job's script starts anew in another epoch, elsewhere if
-        there are other voters.
+        there are other voters. among: those to choose from; by default all.
         """
-        self.loop.push(fx.Resign())
+        self.loop.push(fx.Resign(tuple(among)))
 
     def change(self, config: Config) -> None:
         """Ask for another configuration. The core refuses what is not safe now."""

@@ -24,7 +24,7 @@ import trio
 
 from dht.core.identity import Identity, PeerId
 from dht.faults import Overseer
-from grid.protocol import codec
+from grid.protocol import codec, sealing
 from grid.protocol.branches import Branch, Standing, endorse
 from grid.protocol.codec import CodecError
 from grid.protocol.errors import GridError, RefusedError
@@ -80,18 +80,19 @@ class ReplicaManager:
         wall: Callable[[], float],
         entropy: Callable[[int], bytes],
         has_left: Callable[[PeerId], bool],
+        runs: Callable[[PeerId, JobSpec], bool] = lambda peer, spec: True,
         clock: Callable[[], float] = boot_time_s,
         at: FaultHook = no_fault,
     ) -> None:
         """check: `open_spec` of the grid. clock: counts suspend. wall: unix time. has_left:
-        whether a peer that is gone has said goodbye. at: for simulations.
+        whether a peer that is gone has said goodbye. runs: whether a peer may run a job. at: for simulations.
         """
         self.me = identity.id
         self.changed = trio.lowlevel.ParkingLot()
         """Woken when a replica comes or goes."""
         self._store = ReplicaStore(folder, disk, at)
         self._identity = identity
-        self._client = ReplicaClient(self.me, links, clock, wall, has_left)
+        self._client = ReplicaClient(self.me, links, clock, wall, has_left, runs)
         self._rng = rng
         self._hooks = hooks
         self._check = check
@@ -169,8 +170,9 @@ class ReplicaManager:
                 settled=lambda replica: self._branches.settle(replica, self._of(replica.job)),
                 found=found,
                 enlister=enlister,
+                key=self._key(journal.info),
             )
-        except (InvariantError, CodecError) as error:
+        except (InvariantError, CodecError, RefusedError) as error:
             await journal.close()
             raise JournalDamaged(f"this replica's journal contradicts itself: {error}") from error
         self._held.setdefault(replica.job, {})[replica.branch.name] = replica
@@ -260,14 +262,20 @@ class ReplicaManager:
         recovery = self._recoveries.get(replica)
         return recovery.waiting if recovery is not None else ""
 
-    def choose(self, count: int) -> list[PeerId]:
+    def choose(self, spec: JobSpec) -> list[PeerId]:
         """Return the peers that are to hold a job submitted here: this one, then the oldest."""
-        return placement.choose(self.me, self._client.ages(), count)
+        return placement.choose(self.me, self._client.candidates(spec), spec.options.replicas)
 
     # ---- founding ----------------------------------------------------------------------------------------------------
 
     async def found(
-        self, spec: JobSpec, signed: SignedSpec, candidates: Sequence[PeerId], *, blobs: Sequence[tuple[bytes, int]] = ()
+        self,
+        spec: JobSpec,
+        signed: SignedSpec,
+        candidates: Sequence[PeerId],
+        *,
+        blobs: Sequence[tuple[bytes, int]] = (),
+        key: bytes = b"",
     ) -> Replica:
         """Found a job's group with this peer as its first leader.
 
@@ -280,8 +288,9 @@ class ReplicaManager:
         if job in self._held:
             raise RefusedError("this peer holds a replica of the job already")
         others = [peer for peer in candidates if peer != self.me]
+        wrapped = sealing.wrap(key, job, self._identity)
         for asked in (others, others, []):
-            replica = await self._found(ReplicaInfo(job, Branch(), self._new_node(), signed, tuple(blobs)), asked)
+            replica = await self._found(ReplicaInfo(job, Branch(), self._new_node(), signed, tuple(blobs), wrapped), asked)
             if await self._stands(replica):
                 return replica
         raise GridError("the job's log can't be created", "see this peer's messages: its disk may be full")
@@ -324,10 +333,13 @@ class ReplicaManager:
         self, info: ReplicaInfo, candidates: Sequence[PeerId], state: bytes = b"", payloads: tuple[bytes, ...] = ()
     ) -> Replica:
         """Enlist members, which begin empty and get everything from the log; then begin to lead."""
-        members = await self._client.gather(candidates, Enlist(info.signed, info.branch, info.blobs))
+        members = await self._client.gather(candidates, Enlist(info.signed, info.branch, info.blobs, self._key(info)))
         config = config_of([info.node, *(NodeId(peer, incarnation) for peer, incarnation in members.items())])
         journal = await self._store.create(info)
         return await self._start(journal, Founding(config, state, payloads))
+
+    def _key(self, info: ReplicaInfo) -> bytes:
+        return sealing.unwrap(info.wrapped_key, info.job, self._identity)
 
     def _new_node(self) -> NodeId:
         """Return this peer's name under an incarnation that no journal ever had."""
@@ -338,8 +350,8 @@ class ReplicaManager:
     ) -> None:
         """Go on without the majority, with the peers that can be reached."""
         wanted = max(1, parent.spec.options.replicas)
-        others = placement.newcomers(self._client.ages(), [self.me, *survivors])
-        info = ReplicaInfo(parent.job, branch, self._new_node(), parent.info.signed, parent.info.blobs)
+        others = placement.newcomers(self._client.candidates(parent.spec), [self.me, *survivors])
+        info = ReplicaInfo(parent.job, branch, self._new_node(), parent.info.signed, parent.info.blobs, parent.info.wrapped_key)
         async with self._lock(parent.job):
             if parent.loop.hears_leader() or branch.name in self._held.get(parent.job, {}):
                 return
@@ -404,7 +416,11 @@ class ReplicaManager:
 
     async def _enlisted(self, peer: PeerId, enlist: Enlist) -> Enlisted:
         """Hold an empty replica, which is on the disk when this answers."""
-        job, _ = self._check(enlist.spec)
+        job, spec = self._check(enlist.spec)
+        if job not in self._held and not self._client.runs(self.me, spec):
+            raise RefusedError("this peer may not run the job")
+        sealing.unseal(spec, enlist.key)
+        wrapped = sealing.wrap(enlist.key, job, self._identity)
         async with self._lock(job):
             if self._knowledge.is_final(job):
                 raise RefusedError("the job is over")
@@ -419,7 +435,7 @@ class ReplicaManager:
             node = self._new_node()
             with trio.CancelScope(shield=True):  # the asker gets an answer, or there is nothing here
                 try:
-                    journal = await self._store.create(ReplicaInfo(job, enlist.branch, node, enlist.spec, enlist.blobs))
+                    journal = await self._store.create(ReplicaInfo(job, enlist.branch, node, enlist.spec, enlist.blobs, wrapped))
                     await self._start(journal, enlister=peer)
                 except OSError as error:
                     raise GridError(f"this machine's disk can't take a replica: {error.strerror or error}") from error

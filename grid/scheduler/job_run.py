@@ -87,6 +87,7 @@ class JobRun:
         self.spec = spec
         self.epoch = epoch
         self.replica = replica
+        self.key = replica.key if replica is not None else b""
         self.copies: CopyManager | None = None
         self.lost_blobs: LostBlobs | None = None
         self.abandoned = False
@@ -260,7 +261,7 @@ class JobRun:
             try:
                 data = JobData(self.job, self._services.store, self._services.fetcher, self.find)
                 async with open_workspace(
-                    self.job, spec, self._services, scheduler, data, self.epoch, nursery, self.caller, leads=True
+                    self.job, spec, self._services, scheduler, data, self.epoch, nursery, self.caller, leads=True, key=self.key
                 ) as place:
                     scheduler.runner = place.runner
                     scheduler.spool = place.spool

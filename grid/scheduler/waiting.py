@@ -39,7 +39,8 @@ def why_held(lead: JobRun, names: Callable[[Iterable[PeerId]], str], what: str =
     return f"{who} can't be reached and may be running the job, too: {what} once they are back, or after {wait}"
 
 
-def _some(peers: list[PeerId], names: Callable[[Iterable[PeerId]], str]) -> str:
+def some(peers: list[PeerId], names: Callable[[Iterable[PeerId]], str]) -> str:
+    """Return the names of a few machines, or the number of many."""
     return names(peers) if len(peers) <= NAMED_MAX else f"{len(peers)} other machines"
 
 
@@ -61,7 +62,7 @@ def explain(lead: JobRun, here: str, names: Callable[[Iterable[PeerId]], str]) -
         return [*reasons, {"code": "driver", "text": text, "tasks": 0}]
     installing = list(lead.helpers.installing) if lead.helpers is not None else []
     if installing:
-        text = f"installing the job's packages on {_some(installing, names)}, once per machine"
+        text = f"installing the job's packages on {some(installing, names)}, once per machine"
         reasons.append({"code": "installing", "text": text, "tasks": 0})
 
     def add(code: str, tasks: int, one: str, many: str) -> None:
@@ -81,7 +82,7 @@ def explain(lead: JobRun, here: str, names: Callable[[Iterable[PeerId]], str]) -
         claims = lead.scheduler.claims
         peers = [peer for peer in claims.peers() if claims.total(peer) and peer not in installing]
         if peers:
-            where = f"running or queued on {_some(peers, names)}"
+            where = f"running or queued on {some(peers, names)}"
             add("elsewhere", elsewhere, f"is {where}", f"are {where}")
         else:  # nobody has said yet that it has them, or what they read is being fetched here
             add("moving", elsewhere, "is on its way to a machine", "are on their way to a machine")

@@ -41,6 +41,7 @@ from grid.protocol.messages import (
     decode,
     encode,
 )
+from grid.protocol.sealing import unseal
 from grid.protocol.signed import check_grant
 from grid.storage.job_blobs import JobData, Task
 from grid.transport.errors import TransportError
@@ -86,7 +87,8 @@ class HelpedJob:
     branch: bytes
     epoch: int
 
-    def __init__(self, entry: Entry) -> None:
+    def __init__(self, entry: Entry, key: bytes) -> None:
+        self.key = key
         self.remote: RemoteScheduler | None = None
         self.follow(entry)
         self.scope = trio.CancelScope()
@@ -141,6 +143,9 @@ class Helper:
             self.over(job)
             return
         if job in self._retired or self._leads(job) or entry.leader == self._services.me:
+            return
+        if self._services.refusal(entry.spec):
+            self.over(job)
             return
         if job in self.unfit and trio.current_time() < self.unfit[job].until_s:
             self._tell_unfit(job, entry)
@@ -288,9 +293,9 @@ class Helper:
             if answer.fence > steal.epoch:
                 self._outgoing.post(ask.victim, JobsWanted())
             return _Answer(False, tuple(PeerId(hint) for hint in answer.hints[: limits.HINTS_MAX]), answer.parked)
-        if not isinstance(answer, Give) or ask.job in self._retired or self._leads(ask.job):
+        if not isinstance(answer, Give) or ask.job in self._retired or self._leads(ask.job) or self._services.refusal(entry.spec):
             return _Answer()
-        helped = self._open(ask.job, self._board.get(ask.job) or entry)
+        helped = self._open(ask.job, self._board.get(ask.job) or entry, answer.key)
         with trio.move_on_after(GRANT_AGE_S_MAX):
             await helped.ready.wait()
         if helped.remote is None or helped.leaving.is_set() or self.jobs.get(ask.job) is not helped:
@@ -310,10 +315,11 @@ class Helper:
 
     # ---- workspaces ----
 
-    def _open(self, job: JobId, entry: Entry) -> HelpedJob:
+    def _open(self, job: JobId, entry: Entry, key: bytes) -> HelpedJob:
         helped = self.jobs.get(job)
         if helped is None:
-            helped = self.jobs[job] = HelpedJob(entry)
+            unseal(entry.spec, key)  # a wrong key is its giver's fault, not the job's
+            helped = self.jobs[job] = HelpedJob(entry, key)
             self._nursery.start_soon(self._help, job, entry, helped)
         return helped
 
@@ -387,7 +393,7 @@ class Helper:
         remote = RemoteScheduler(job, epoch, leader, data, self._identity, services.me, self._outgoing, branch, verified)
         async with (
             trio.open_nursery() as nursery,
-            open_workspace(job, entry.spec, services, remote, data, epoch, nursery) as workspace,
+            open_workspace(job, entry.spec, services, remote, data, epoch, nursery, key=helped.key) as workspace,
         ):
             self.unfit.pop(job, None)
             self._told.pop(job, None)

@@ -28,6 +28,8 @@ from dht.faults import Nursery
 from grid.api import patterns, secrets, wire
 from grid.protocol.errors import RefusedError
 from grid.protocol.job import JobId, JobSpec, first_leader
+from grid.protocol.policy import Refusal
+from grid.protocol.sealing import unseal
 from grid.storage import payload as payloads
 from grid.storage import trees
 from grid.storage.exchange import Exchange
@@ -74,11 +76,13 @@ class Services:
     count_slots: Callable[[], Awaitable[int]] | None = None  # of the whole grid
     files: Callable[[JobId, Exchange, bytes], Awaitable[str]] | None = None
     """Answers a job's requests about grid://, given its spool folder."""
+    refusal: Callable[[JobSpec], Refusal | None] = lambda spec: None
+    """Why this peer doesn't run a job."""
+    trusts: Callable[[JobSpec], bool] = lambda spec: False
+    """Whether a job may read this peer's secrets."""
     installing: dict[JobId, str] = field(default_factory=dict)
     """The names of the jobs whose packages are being installed here."""
     sandbox: Sandbox | None = None
-    no_sandbox: str = ""
-    """Why this machine has none; a simulated one needs none."""
     relinked: Callable[[bytes, int, int], None] = lambda blob, before_ns, after_ns: None
     """See `Loans`."""
     _numbers: Iterator[int] = field(default_factory=itertools.count)
@@ -126,12 +130,16 @@ async def open_workspace(
     caller: Caller | None = None,
     *,
     leads: bool = False,
+    key: bytes = b"",
 ) -> AsyncIterator[Workspace]:
     """Set a job up here; on exit the workspace's folder and processes are gone.
 
-    leads: its driver runs here, too, so all its inputs lie at their places.
+    leads: its driver runs here, too, so all its inputs lie at their places. key: the job's.
     Raises EnvironmentFailed, WorkerStartError, GridError (a blob is not to be had), OSError.
     """
+    if (refusal := services.refusal(spec)) and (caller is None or services.slots.total):
+        raise RefusedError(refusal.reason)
+    sealed = unseal(spec, key)
     enclosure, spare = _enclose(spec, services, caller)
     folder = services.new_folder() if enclosure is None else enclosure.folder
     spool = payloads.Spool(folder / "held", folder / "spool", hostile=enclosure is not None)
@@ -169,7 +177,8 @@ async def open_workspace(
             inputs=str(folder / "inputs") if spec.inputs else "",
             left=spec.left,
             unsent=str(await data.lend(await data.path(spec.unsent.id, spec.unsent.size))) if spec.unsent else "",
-            env=variables | dict(spec.env),
+            env=variables | dict(spec.env) | sealed,
+            sealed=tuple(sealed),
             epoch=epoch,
             verify=bool(spec.options.verify),
             name=services.name,
@@ -230,7 +239,7 @@ def _enclose(spec: JobSpec, services: Services, caller: Caller | None) -> tuple[
     if services.sandbox is None:
         return None, None
     readable = [] if caller is None else [caller.workdir]
-    if spec.options.network:  # without it, a database's password is of no honest use
+    if spec.options.network and services.trusts(spec):  # without the network, a database's password is of no honest use
         kept = secrets.folder(services.jobs.parent)
         kept.mkdir(mode=0o700, exist_ok=True)  # so that the job sees those that are added while it waits
         readable.append(str(kept))

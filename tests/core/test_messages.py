@@ -43,6 +43,7 @@ from grid.protocol.messages import (
     Message,
     Nothing,
     Poke,
+    PolicyChanged,
     Printed,
     Relay,
     RelayClosed,
@@ -58,6 +59,7 @@ from grid.protocol.messages import (
     decode,
     encode,
 )
+from grid.protocol.policy import Policy
 from grid.protocol.signed import Signed
 from tests.core.material import announcement, signed_spec
 
@@ -93,6 +95,7 @@ EXAMPLES: list[Message] = [
     Discard(bytes(32), (bytes(32),)),
     FindBlob(J, b"b", (0, 1)),
     Holders((b"p",), again=True),
+    PolicyChanged(Policy(trusted=(b"p" * 20,))),
     Enlist(signed_spec(), BRANCH, ((b"b", 9),)),
     Enlisted(3),
     Mail(J, b"branch", 1, 2, b"data"),

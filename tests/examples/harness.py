@@ -48,6 +48,7 @@ class ThreePeers:
     """Three peers of one slot. Who was killed comes back for the next job."""
 
     def __init__(self, grid: Grid) -> None:
+        grid.options = ["--allow-network"]
         self.peers = survival.grow(grid, 3)
         for peer in self.peers:
             share_environments(peer)

@@ -51,7 +51,7 @@ class World:
         self.store = BlobStore(folder / "blobs", 1 << 30)
         self.slots = Slots(cast(Any, None), 0)
         services = SimpleNamespace(
-            me=THIEF.id, name="", store=self.store, fetcher=None, slots=self.slots, installing={}
+            me=THIEF.id, name="", store=self.store, fetcher=None, slots=self.slots, installing={}, refusal=lambda spec: None
         )
         self.folder = folder
         self.nursery = nursery
@@ -76,7 +76,7 @@ class World:
 
     @asynccontextmanager
     async def open_workspace(
-        self, job: JobId, known: Any, services: Any, scheduler: Any, data: Any, epoch: int, nursery: trio.Nursery
+        self, job: JobId, known: Any, services: Any, scheduler: Any, data: Any, epoch: int, nursery: trio.Nursery, key: bytes
     ) -> AsyncIterator[Any]:
         place = Place(nursery, self.folder / f"place{len(self.places)}", scheduler, slots=self.slots)
         self.places.append(place)
@@ -148,9 +148,9 @@ async def test_helper_that_still_fetches_the_jobs_files_gives_its_tasks_back(
     fetched = trio.Event()
 
     @asynccontextmanager
-    async def open_slowly(*arguments: Any) -> AsyncIterator[Any]:
+    async def open_slowly(*arguments: Any, key: bytes) -> AsyncIterator[Any]:
         await fetched.wait()
-        async with world.open_workspace(*arguments) as place:
+        async with world.open_workspace(*arguments, key=key) as place:
             yield place
 
     monkeypatch.setattr(helping_module, "open_workspace", open_slowly)
@@ -218,7 +218,7 @@ async def test_handing_over_while_the_place_is_being_opened(
     autojump_clock: Clock, world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     @asynccontextmanager
-    async def slow(*arguments: Any) -> AsyncIterator[Any]:
+    async def slow(*arguments: Any, key: bytes) -> AsyncIterator[Any]:
         await trio.sleep(5.0)
         yield None
 
@@ -233,11 +233,11 @@ async def test_leader_knows_who_installs_its_packages(
     autojump_clock: Clock, world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     @asynccontextmanager
-    async def installing(*arguments: Any) -> AsyncIterator[Any]:
+    async def installing(*arguments: Any, key: bytes) -> AsyncIterator[Any]:
         world.helper._services.installing[JOB] = "job"
         await trio.sleep(60.0)
         del world.helper._services.installing[JOB]
-        async with world.open_workspace(*arguments) as place:
+        async with world.open_workspace(*arguments, key=key) as place:
             yield place
 
     def reasons() -> dict[str, str]:
@@ -304,11 +304,11 @@ async def test_job_that_could_not_run_here_is_tried_again(
     tries: list[float] = []
 
     @asynccontextmanager
-    async def failing(*arguments: Any) -> AsyncIterator[Any]:
+    async def failing(*arguments: Any, key: bytes) -> AsyncIterator[Any]:
         tries.append(trio.current_time())
         if len(tries) < 3:
             raise OSError(errno.ENOSPC, "No space left on device")
-        async with world.open_workspace(*arguments) as place:
+        async with world.open_workspace(*arguments, key=key) as place:
             yield place
 
     monkeypatch.setattr(helping_module, "open_workspace", failing)

@@ -20,7 +20,8 @@ from tests.core.material import LEADER, MEMBERSHIP
 
 def submissions(store: BlobStore) -> Submissions:
     mesh, node = SimpleNamespace(connected=list), SimpleNamespace(contacts=list)
-    return Submissions(MEMBERSHIP, store, cast(Any, node), cast(Any, mesh), lambda count: [LEADER.id], Random(1))
+    access: Any = SimpleNamespace(runners=lambda peers, spec: [], refusal=lambda spec: None)
+    return Submissions(MEMBERSHIP, store, cast(Any, node), cast(Any, mesh), lambda spec: [LEADER.id], Random(1), access)
 
 
 def submission(folder: Path) -> dict[str, Any]:
@@ -40,7 +41,7 @@ def submission(folder: Path) -> dict[str, Any]:
 
 async def test_blobs_of_a_submission_are_pinned_together(tmp_path: Path) -> None:
     store = BlobStore(tmp_path / "blobs", 1 << 30)
-    spec, _, blobs = await submissions(store).accept(submission(tmp_path), "submit:1")
+    spec, _, blobs, _ = await submissions(store).accept(submission(tmp_path), "submit:1")
     assert spec.options == job_options({"retries": 2, "timeout": 9.5})
     names = [BlobId(ref.id) for ref in blobs]
     assert len(store) == len(set(names)) == 3  # all that the job needs wherever it is led

@@ -57,7 +57,7 @@ class Story:
             assert replicas is not None
             try:
                 with trio.fail_after(30):
-                    await replicas.found(spec, signed, replicas.choose(5))
+                    await replicas.found(spec, signed, replicas.choose(spec))
             except (GridError, trio.TooSlowError):
                 continue
             return

@@ -310,7 +310,7 @@ class World:
         spec, signed = self.spec(**options)
         replicas = self[1].replicas
         assert replicas is not None
-        chosen = [self[number].id for number in candidates] if candidates is not None else replicas.choose(spec.options.replicas)
+        chosen = [self[number].id for number in candidates] if candidates is not None else replicas.choose(spec)
         await replicas.found(spec, signed, chosen)
         return job_id(signed.payload)
 

@@ -5,6 +5,9 @@ A job's code lies in another folder on each peer, and Python may, too. So a path
 function (its file name, `__file__`, a captured `HERE = Path(__file__).parent`) travels as
 "{script}/data.txt" and is loaded as a path of the machine that loads it. A function's bytes are the
 same everywhere.
+
+Values of `--env` travel as references in the same way, so that `TOKEN = os.environ["TOKEN"]` at the top
+of a script doesn't put the token into the job's log.
 """
 
 from __future__ import annotations
@@ -90,6 +93,16 @@ def resolve(text: str) -> str:
 
 _code = ""
 _code_bytes = b""
+SEALED_CHARS_MIN = 8
+"""A shorter value is no secret, and would be found by chance in many pickles, each of which is then parsed."""
+_sealed: list[str] = []
+_sealed_bytes: list[bytes] = []
+
+
+def set_sealed(values: list[str]) -> None:
+    """Set the texts that all processes of the job have, and that no pickle shall hold."""
+    _sealed[:] = sorted((value for value in values if len(value) >= SEALED_CHARS_MIN), key=len, reverse=True)
+    _sealed_bytes[:] = [value.encode("utf-8", "surrogatepass") for value in _sealed]
 
 
 def set_code(folder: str) -> None:
@@ -105,6 +118,8 @@ def _reduce_path(path: pathlib.Path) -> tuple[Any, ...]:
 
 def relocatable(data: bytes) -> bytes:
     """Return a pickle whose texts name the job's folders as the process that loads it has them."""
+    if _sealed and any(map(data.__contains__, _sealed_bytes)):
+        return _placed(data)
     return _placed(data) if _code_bytes and _code_bytes in data else data
 
 
@@ -120,8 +135,8 @@ def _placed(data: bytes) -> bytes:
     ends = [at for _, _, at in operations[1:]]
     parts: list[bytes] = []
     for (operation, argument, start), end in zip(operations, [*ends, len(data)], strict=True):
-        if operation.name in _TEXTS and _code in argument:  # type: ignore[operator]
-            parts += (b"cgrid.api.pickling.paths\njoined\n(", *map(_text, argument.split(_code)), b"tR")  # type: ignore[union-attr]
+        if operation.name in _TEXTS:
+            parts.append(_text(str(argument)))
         elif operation.name != "FRAME":  # which tells lengths; a pickle does without
             parts.append(data[start:end])
     return b"".join(parts)
@@ -131,8 +146,18 @@ _TEXTS = frozenset({"SHORT_BINUNICODE", "BINUNICODE", "BINUNICODE8"})
 
 
 def _text(text: str) -> bytes:
+    if _code and _code in text:
+        return b"cgrid.api.pickling.paths\njoined\n(%btR" % b"".join(map(_text, text.split(_code)))
+    for number, value in enumerate(_sealed):
+        if value in text:
+            return b"cgrid.api.pickling.paths\nunsealed\n(I%d\n%btR" % (number, b"".join(map(_text, text.split(value))))
     data = text.encode("utf-8", "surrogatepass")
     return b"X" + len(data).to_bytes(4, "little") + data
+
+
+def unsealed(number: int, *pieces: str) -> str:
+    """Called by pickles: join the pieces with a value of `--env`."""
+    return _sealed[number].join(pieces)
 
 
 def joined(*pieces: str) -> str:

@@ -91,6 +91,7 @@ def _pack_environment(value: Environment, base: Environment) -> Any:
             name, text, known = os.fsdecode(key), os.fsdecode(value.get(key, b"")), os.fsdecode(base.get(key, b""))
             pieces = text.split(known) if known and name in MACHINES_OWN else [text]
             parts = [[paths.portable(part) for part in re.split(f"({os.pathsep})", piece)] for piece in pieces]
+            parts = [["".join(each)] if all(type(part) is str for part in each) else each for each in parts]  # see `set_sealed`
             packed[name] = parts if key in value else None
     return packed
 

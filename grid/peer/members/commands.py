@@ -26,6 +26,7 @@ if TYPE_CHECKING:
     from grid.peer.members.admission import Admission
     from grid.peer.members.directory import Directory
     from grid.peer.members.sync import RosterSync
+    from grid.peer.trust import TrustList
 
 
 @dataclass
@@ -37,6 +38,7 @@ class MemberCommands:
     sync: RosterSync
     admission: Admission
     directory: Directory
+    trust: TrustList
 
     def table(self) -> dict[str, Handler]:
         """Return the methods by the names that the command line uses."""
@@ -51,6 +53,8 @@ class MemberCommands:
             float(params.get("expires_s", 86_400.0)),
             bool(params.get("same_owner", False)),
         )
+        if params.get("same_owner"):
+            self.trust.add_owner()
         return {"invite": text}
 
     async def invites(self, call: Call) -> Any:

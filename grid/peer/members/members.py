@@ -70,7 +70,7 @@ class Members:
         self.admission = Admission(member, self.node, sync, home.invites, lambda: profile.address, self.invite_used)
         self.renewal = Renewal(member, profile.name, mesh, sync, lambda: save(home, member, self.bootstrap), self.rng)
         self.directory = Directory(home, profile.name, member, roster)
-        self.commands = MemberCommands(member, self.node, sync, self.admission, self.directory).table()
+        self.commands = MemberCommands(member, self.node, sync, self.admission, self.directory, profile.trust).table()
         self.messages: dict[type, Callable[[PeerId, Any], Any]] = {messages.RosterDigest: sync.heard}
         self.requests: dict[type, Callable[[PeerId, Any], Any]] = {
             messages.RosterWanted: sync.answer,

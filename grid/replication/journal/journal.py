@@ -66,7 +66,7 @@ class JournalTooNew(GridError):
 class ReplicaInfo(codec.Struct, frozen=True):
     """Who a replica is: a member of a branch of a job's group.
 
-    blobs: (blob, size) of what the job needs wherever it is led.
+    blobs: (blob, size) of what the job needs wherever it is led. wrapped_key: see `grid.protocol.sealing`.
     """
 
     job: bytes
@@ -74,6 +74,7 @@ class ReplicaInfo(codec.Struct, frozen=True):
     node: NodeId
     signed: SignedSpec
     blobs: tuple[tuple[bytes, int], ...] = ()
+    wrapped_key: bytes = b""
 
 
 class _Format(codec.Struct, array_like=True, frozen=True):

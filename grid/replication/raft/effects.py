@@ -98,6 +98,9 @@ class Change(_Value, frozen=True):
 class Resign(_Value, frozen=True):
     """Stop leading at once. Another voter is told to stand now, if there is one."""
 
+    among: tuple[bytes, ...] = ()
+    """The peers to choose it from; (): any."""
+
 
 class Compacted(_Value, frozen=True):
     """The serialised state after committed entry `index`. The log up to there may go."""

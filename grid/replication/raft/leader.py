@@ -108,14 +108,14 @@ class LeaderRole(RaftBase):
         if self.role is Role.LEADER and self._now_s >= self.quorum_until_s():
             self._become_follower(self.term, None, Why.LOST_QUORUM)
 
-    def _resign(self) -> None:
+    def _resign(self, among: tuple[bytes, ...] = ()) -> None:
         """Step down, and tell the voter that has most of the log to stand now (3.10).
 
         If it can't win, the next election timeout decides.
         """
         if self.role is not Role.LEADER:
             return
-        voters = [node for node in self.log.config.voters if node in self.progress]
+        voters = [node for node in self.log.config.voters if node in self.progress and (not among or node.peer in among)]
         if voters:
             successor = max(voters, key=lambda node: (self.progress[node].match, self.progress[node].contact_s))
             self._send(Point.SEND_TIMEOUT_NOW, successor, TimeoutNow(self.term))

@@ -125,8 +125,8 @@ class Raft(CandidateRole, FollowerRole):
                 self._propose(event.payloads)
             case Change():
                 self._change(event.config)
-            case Resign():
-                self._resign()
+            case Resign(among):
+                self._resign(among)
             case Compacted():
                 self._compacted(event.index, event.data)
             case Disconnected():

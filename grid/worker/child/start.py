@@ -24,6 +24,7 @@ def start_child(channel: Channel) -> wire.Setup:
     assert isinstance(setup, wire.Setup)
     os.environ.clear()
     os.environ.update(setup.env)
+    paths.set_sealed([setup.env[name] for name in setup.sealed])
     time.tzset()
     with contextlib.suppress(_locale.Error):  # type: ignore[attr-defined]  # this machine may not have the submitter's
         _locale.setlocale(_locale.LC_CTYPE, "")

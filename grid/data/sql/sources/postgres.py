@@ -57,8 +57,14 @@ class Postgres:
         try:
             return {"password": (secrets.folder(home_folder(home)) / name).read_text("utf-8")}
         except FileNotFoundError:
-            if not home and name in os.environ:  # a job on peers has its variables in its record
+            if not home and name in os.environ:  # on peers, the task goes to the machine that has the secret
                 return {"password": os.environ[name]}
+            setup = current().setup
+            if setup.walls and not setup.walls.network:
+                raise SqlError(f"reading {self} needs grid submit --network, or grid.connect(network=True)") from None
+            if setup.walls and not secrets.folder(home).exists():
+                how = f"There, type: grid trust {setup.origin[:16]}"
+                raise SqlError(f"{setup.name} shows its secret {name} only to machines that it trusts. {how}") from None
             raise SqlError(f"this machine has no secret {name}. Type: grid secret {name}") from None
 
     def connect(self) -> Any:

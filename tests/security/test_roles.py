@@ -1,0 +1,125 @@
+"""The receiver checks the sender's role, for every message about jobs, blobs and files."""
+
+from __future__ import annotations
+
+import random
+import typing
+from types import SimpleNamespace
+from typing import Any, cast
+
+import pytest
+from msgspec.structs import replace
+
+from dht.core.identity import PeerId
+from dht.core.membership import ROLES
+from grid.api.client import ControlError
+from grid.data.sql.sources.views import FOLDER
+from grid.filesystem import access as files
+from grid.filesystem import events
+from grid.filesystem import messages as asked
+from grid.peer.access import RULES, Access
+from grid.peer.router import MessageRouter
+from grid.protocol import messages, signed
+from grid.protocol.errors import RefusedError
+from grid.protocol.job import job_id, open_spec, sign_spec
+from grid.protocol.job_board import JobBoard
+from grid.protocol.policy import Policy
+from grid.replication import placement
+from grid.storage.blobs.blob import BlobId
+from grid.transport.hello import Hello
+from simulations.nonsense import Nonsense
+from tests.core.material import LEADER, MEMBERSHIP, NOW_S, OTHER, ROOT, THIEF, announcement, signed_spec, spec
+
+JOB = job_id(signed_spec().payload)
+REPLIES = {"Give", "Nothing", "Answer", "Holders", "Renewed", "Enlisted", "Surveyed", "Endorsed", "Chunks", "RosterPage"}
+FOR_ALL = {"Announcement", "JobsWanted", "PolicyChanged", "Ask", "Renew", "Fetching", "Files", "RosterDigest", "RosterWanted"}
+FOR_ALL |= {"Evidence"}
+
+
+def meeting(role: str, policy: Policy | None = None, owner: bytes = b"") -> Access:
+    """The peer that leads JOB, when THIEF has connected in this role."""
+    board = JobBoard()
+    board.hear(JOB, spec(), announcement(), 0.0)
+    parts: Any = SimpleNamespace(me=LEADER.id, board=board, get=lambda job: None, hello=lambda peer: None)
+    access = Access(MEMBERSHIP, Policy, parts, parts)
+    chain = MEMBERSHIP.admit(THIEF.public, ROLES[role], owner, NOW_S)
+    access.up(THIEF.id, Hello(THIEF.public, b"", chain, "", info=placement.hello_info(1.0, policy)))
+    return access
+
+
+async def handled(access: Access) -> set[str]:
+    """Send one message of each type about JOB; return the types that reach a handler."""
+    router, reached = MessageRouter(cast(Any, None)), set()
+    router.check = access.check
+    kinds = typing.get_args(messages.AnyMessage)
+    router.messages = dict.fromkeys(kinds, lambda peer, message: reached.add(type(message).__name__))
+    nonsense = Nonsense(random.Random(1), THIEF, [JOB])
+    completion = signed.sign(replace(nonsense.message(signed.Completion), job=JOB), signed.COMPLETION_DOMAIN, THIEF)
+    meant = {"job": JOB, "spec": signed_spec(), "signed": completion, "sizes": (1,)}
+    for kind in kinds:
+        message = replace(nonsense.message(kind), **{name: meant[name] for name in kind.__struct_fields__ if name in meant})
+        try:
+            await router._handle(router.messages, THIEF.id, message)
+        except RefusedError:
+            assert kind.__name__ not in reached
+    return reached
+
+
+def test_every_verb_has_a_rule() -> None:
+    assert {kind.__name__ for kind in typing.get_args(messages.AnyMessage) if kind not in RULES} == REPLIES
+    assert {*typing.get_args(asked.Request), *typing.get_args(events.Operation)} - {asked.Commit} == set(files.RULES)
+
+
+async def test_a_submitter_neither_works_for_nor_leads_anothers_job() -> None:
+    assert await handled(meeting("submitter")) == FOR_ALL
+    assert await handled(meeting("worker")) == {kind.__name__ for kind in RULES}
+
+
+async def test_a_peer_that_will_not_run_a_job_gets_neither_work_nor_key() -> None:
+    access = meeting("member", Policy(sandbox=False))
+    assert "Steal" not in await handled(access)
+    access.changed(THIEF.id, messages.PolicyChanged(Policy(sandbox=False, trusted=(LEADER.id,))))
+    assert "Steal" in await handled(access)
+
+
+@pytest.mark.parametrize(("role", "owner", "why"), [("worker", THIEF.id, "may not submit"), ("member", LEADER.id, "an owner")])
+def test_a_job_of_a_worker_or_in_anothers_name_is_refused(role: str, owner: bytes, why: str) -> None:
+    job = sign_spec(replace(spec(submitter=THIEF), owner=owner), THIEF, MEMBERSHIP.admit(THIEF.public, ROLES[role], b"", NOW_S))
+    with pytest.raises(RefusedError, match=why):
+        open_spec(job, lambda chain: MEMBERSHIP.check(chain, NOW_S), ROOT.public)
+
+
+def test_only_its_owner_or_an_admin_who_insists_cancels_a_job() -> None:
+    run: Any = SimpleNamespace(job=JOB, spec=spec())
+    meeting("submitter", owner=LEADER.id).check_cancel(run, THIEF.id, False)
+    meeting("admin").check_cancel(run, THIEF.id, True)
+    for access, force in ((meeting("worker", owner=LEADER.id), True), (meeting("member"), True), (meeting("admin"), False)):
+        with pytest.raises(ControlError):
+            access.check_cancel(run, THIEF.id, force)
+
+
+async def test_a_worker_changes_files_only_for_a_running_job_and_never_views() -> None:
+    leaders = {LEADER.id: OTHER.id, THIEF.id: THIEF.id}
+
+    async def survey() -> dict[PeerId, Any]:
+        return {peer: SimpleNamespace(standing=SimpleNamespace(history=b"h", leader=leader)) for peer, leader in leaders.items()}
+
+    async def allows(access: Access, what: Any, job: bytes = JOB) -> bool:
+        request = asked.Commit(events.Event(b"", what), job) if isinstance(what, events.Operation) else what
+        return await files.allows(THIEF.id, request, access.may_write, cast(Any, SimpleNamespace(me=LEADER.id, survey=survey)))
+
+    worker, remove, views = meeting("worker"), events.Remove(("data",)), FOLDER.removeprefix("grid://").rstrip("/")
+    for what in (
+        *(events.Confirmed(), events.Merge(b"", 0, 0, b""), asked.Found(anyway=True), asked.Release((), 0.0)),
+        *(events.Remove(("",), True), events.Rename("data", views), events.Write(((f"{views}/v", BlobId(b"")),), (), 0.0)),
+    ):
+        assert not await allows(worker, what), what
+        assert await allows(meeting("member"), what), what
+    assert not await allows(meeting("admin"), events.Collected(()))
+    assert await allows(worker, remove)
+    assert not await allows(worker, remove, b"")
+    assert not await allows(meeting("worker", Policy(sandbox=False)), remove)
+    worker.jobs.board.close(JOB)
+    assert not await allows(worker, remove)
+    leaders[LEADER.id] = THIEF.id
+    assert await allows(worker, asked.Release((), 0.0))
