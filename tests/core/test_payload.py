@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -12,11 +13,12 @@ from grid.storage.payload import FileSlice, SharedFile
 
 
 class World:
-    """A spool, a file that stands for a child's memory, and what the child was told."""
+    """A spool, a child's memory, and what the child was told."""
 
     def __init__(self, folder: Path) -> None:
         self.spool = payloads.Spool(folder / "spool")
-        self.path = folder / "memory"
+        self.memory = open(os.memfd_create("page"), "rb")  # noqa: SIM115
+        self.path = Path(f"/proc/{os.getpid()}/fd/{self.memory.fileno()}")
         self.path.write_bytes(b"page")
         self.told: list[tuple[str, bool]] = []
 
@@ -27,13 +29,15 @@ class World:
 
 
 @pytest.fixture
-def world(tmp_path: Path) -> World:
-    return World(tmp_path)
+def world(tmp_path: Path) -> Iterator[World]:
+    made = World(tmp_path)
+    with made.memory:
+        yield made
 
 
 def test_shared_memory_outlives_its_child(world: World) -> None:
     body, _ = world.share()
-    world.path.unlink()
+    world.memory.close()
     assert (payloads.read(body), body.whole, payloads.size_of(body), payloads.memory_of(body)) == (b"page", True, 4, 0)
     path = body.file.path
     payloads.release(body)
@@ -63,10 +67,11 @@ def test_shared_memory_that_a_worker_kept_is_not_reusable(world: World) -> None:
 
 
 def test_what_is_no_memory_is_refused(world: World) -> None:
-    world.path.unlink()
-    os.mkfifo(world.path)
-    with pytest.raises(OSError, match="is no memory"):
-        world.share()
+    with open(__file__, "rb") as file:
+        for path in (__file__, f"/proc/{os.getpid()}/fd/{file.fileno()}"):
+            world.path = Path(path)
+            with pytest.raises(OSError, match="is no memory"):
+                world.share()
     assert not world.told
 
 

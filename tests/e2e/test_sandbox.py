@@ -36,6 +36,8 @@ def task():
         socket.create_connection(server.getsockname()).close()
     (pathlib.Path.home() / ".cache" / "tool").mkdir(parents=True)
     tempfile.mkstemp()
+    os.replace(tempfile.mkdtemp(), "whole")
+    os.rmdir("whole")
     os.openpty()
     subprocess.run("echo | awk 1 >/dev/null", shell=True, check=True)
     return pwd.getpwuid(os.getuid()).pw_name

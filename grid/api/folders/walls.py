@@ -64,6 +64,8 @@ def note(error: BaseException, setup: wire.Setup, session: bool) -> str:
     if not setup.walls.network and re.search(_OFFLINE, text):
         how = "grid.connect(network=True)" if session else "grid submit --network"
         return f"the sandbox has no network: ask for it with {how}, on machines that allow it (grid join --allow-network)"
+    if isinstance(error, OSError) and error.errno == errno.EXDEV:
+        return "the sandbox has these two folders on different mounts: use shutil.move or shutil.copy"
     if name is None and re.search(r"(?i)no such|not found|no files|not exist|non-existent|read-only|open", text):
         name = next(iter(re.findall(r"""(?:^|[\s'"])(/[^\s'":,*]+)""", text)), None)
     path = os.fsdecode(name) if isinstance(name, str | bytes | os.PathLike) else ""

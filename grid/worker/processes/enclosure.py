@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import importlib.util
 import os
 import re
 from collections.abc import Sequence
-from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -58,11 +58,14 @@ class Enclosure:
     readable: tuple[str, ...] = ()
     gpu: bool = False
 
-    def command(self, argv: Sequence[str], environment: Environment) -> AbstractContextManager[Command]:
+    def command(self, argv: Sequence[str], environment: Environment) -> contextlib.AbstractContextManager[Command]:
         """See `Sandbox.command`."""
         writable = [self.folder / name for name in WRITABLE]
         for folder in writable:
             folder.mkdir(parents=True, exist_ok=True)
+        temporary = self.folder / "work" / ".tmp"  # scripts rename temporary files into place, which works within one mount
+        with contextlib.suppress(FileExistsError):
+            os.mkdir(temporary)
         if environment.path:  # of this user's own process
             programs = [environment.python]
             imported = [*environment.path, *visible.editable(environment.sites)]
@@ -80,4 +83,5 @@ class Enclosure:
             programs=programs,
             network=self.network,
             gpu=self.gpu,
+            temporary=temporary,
         )

@@ -76,17 +76,19 @@ class Sandbox:
         programs: Iterable[str] = (),
         network: bool = False,
         gpu: bool = False,
+        temporary: Path | None = None,
     ) -> Iterator[Command]:
         """Yield the command that runs `argv` in a new sandbox; start it within the block. Raises OSError.
 
         `folder` is shown read-only, and what is written to /tmp and the home lands in its subfolder
         `private`. `programs` are shown with their libraries. They and `protected` are read-only even
-        in a writable share.
+        in a writable share. TMPDIR leads to `temporary`, if that is given.
         """
         mounts = [*self._mounts, *self._private(folder), *show([folder, *protected, *(visible.NETWORK if network else ())])]
         mounts += show(dict.fromkeys(path for program in programs for path in visible.program(program)))
         gpus = visible.matching(visible.GPU_DEVICES) if gpu and self.has_gpus else []
         mounts += show(visible.matching(visible.GPU_FILES) if gpus else ())
+        mounts += [] if temporary is None else [Mount(TMPDIR, Kind.LINK, str(temporary))]
         layout = lay_out([*mounts, *show(readable, Kind.READABLE), *show(writable, Kind.WRITABLE)])
         devices = [*visible.DEVICES, *gpus] if os.geteuid() == 0 else []
         launcher = [sys.executable, "-I", "-S", str(LAUNCHER), *devices, "--"] if devices or network else []
