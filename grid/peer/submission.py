@@ -107,7 +107,9 @@ class Submissions:
                 await self._connect(await self.node.crawl(), SEARCHED_MAX, SEARCH_S)
             if not self.access.runners(self.mesh.connected(), spec):
                 text = "the job asks for the network, which no machine that would run it allows"
-                raise ControlError(Refusal.NETWORK.value, text, f"on this machine or another one: {ALLOW_NETWORK}")
+                wary = [each["text"] for each in self.access.explain(spec) if each["code"] == Refusal.TRUST.value]
+                hint = ". ".join([f"on this machine or another one, type: {ALLOW_NETWORK}", *wary])
+                raise ControlError(Refusal.NETWORK.value, text, hint)
             spec = replace(spec, options=replace(spec.options, replicas=max(2, spec.options.replicas)))  # one to lead it
         return replace(spec, replicas=tuple(self.choose(spec)))
 

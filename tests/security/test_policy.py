@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import pickle
 from pathlib import Path
 
@@ -11,6 +12,7 @@ from msgspec.structs import replace
 from dht.core.membership import ROLES, Membership
 from grid.api.client import ControlError
 from grid.api.pickling import paths
+from grid.api.pickling.pickler import cloud_dumps
 from grid.peer.trust import TrustList
 from grid.protocol import codec, sealing
 from grid.protocol.errors import RefusedError
@@ -91,3 +93,10 @@ def test_values_travel_in_pickles_as_references() -> None:
         assert pickle.loads(data) == value
     finally:
         paths.set_sealed([])
+
+
+def test_a_function_that_names_environ_does_not_carry_the_callers_variables(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("DECOY", "open sesame")
+    data = cloud_dumps((os.environ, os.environb, os.environ.get))
+    assert b"sesame" not in data
+    assert pickle.loads(data)[0] is os.environ

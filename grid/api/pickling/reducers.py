@@ -179,6 +179,17 @@ MATCHED_MAX = 64 << 10
 """Characters of a text that goes along with each match in it."""
 
 
+def _reduce_environment(variables: Any) -> Reduced:
+    """By value, `from os import environ` would send all secrets of a notebook's shell to other machines."""
+    if variables is not os.environ and variables is not os.environb:  # a copy that the script made
+        return dict, (dict(variables),)
+    return _environment, (variables is os.environb,)
+
+
+def _environment(as_bytes: bool) -> Any:
+    return os.environb if as_bytes else os.environ
+
+
 def _reduce_match(match: re.Match[Any]) -> Reduced:
     """As the call that finds it again."""
     if len(match.string) > MATCHED_MAX:
@@ -363,6 +374,7 @@ TABLE |= {
     threading.local: lambda local: (type(local), (), dict(vars(local))),
     contextvars.ContextVar: _reduce_context_variable,
     os.DirEntry: lambda entry: (DirEntry, (entry.path,)),
+    type(os.environ): _reduce_environment,
     re.Match: _reduce_match,
     ctypes.CDLL: _reduce_library,
     weakref.WeakKeyDictionary: lambda mapping: (type(mapping), (dict(mapping.items()),)),
