@@ -56,6 +56,13 @@ def join(
         int | None, typer.Option(metavar="N", min=1, max=4096, help="How many tasks to run at once (default: one per CPU core).")
     ] = None,
     memory: Annotated[str | None, typer.Option(metavar="SIZE", help="Memory that all tasks together may use, e.g. 8G.")] = None,
+    cores: Annotated[int | None, typer.Option(metavar="N", min=1, help="Keep all jobs to so many CPU cores.")] = None,
+    scratch: Annotated[
+        str | None, typer.Option(metavar="SIZE", help="Disk for each job's working files. Default: 90% of what is free.")
+    ] = None,
+    processes: Annotated[
+        int | None, typer.Option(metavar="N", min=16, help="Processes and threads of each job. Default: 4096 + 128 a core.")
+    ] = None,
     storage: Annotated[
         str | None, typer.Option(metavar="SIZE", help="Disk for grid://, e.g. 500G, or 0. Default: 40% of what is free.")
     ] = None,
@@ -104,6 +111,9 @@ def join(
         listen=_checked_address(listen),
         advertise=_checked_address(advertise),
         slots=slots,
+        cores=cores,
+        processes=processes,
+        scratch_bytes=parse_size(scratch) if scratch else None,
         storage_bytes=0 if storage == "0" else parse_size(storage) if storage else None,
         memory_bytes=parse_size(memory) if memory else None,
         tags=tuple(tag) if tag else None,
@@ -209,6 +219,7 @@ def _tell_started(ready: Mapping[str, Any], how: str) -> None:
 def _as_arguments(options: JoinOptions) -> list[str]:
     """Return the command line that says the same; the invite goes by stdin, out of sight of other users' `ps`."""
     values = {"--listen": options.listen, "--advertise": options.advertise, "--slots": options.slots, "--name": options.name}
+    values |= {"--scratch": options.scratch_bytes, "--processes": options.processes, "--cores": options.cores}
     values |= {"--memory": options.memory_bytes, "--storage": options.storage_bytes}
     words = [word for option, value in values.items() if value is not None for word in (option, str(value))]
     words += [word for tag in options.tags or () for word in ("--tag", tag)]

@@ -28,6 +28,7 @@ Description=peergrid: runs jobs of the grid this machine belongs to
 
 [Service]
 ExecStart={command}
+Delegate=cpu memory pids
 Restart=on-failure
 RestartSec=10
 RestartPreventExitStatus=3

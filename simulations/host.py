@@ -31,6 +31,7 @@ from grid.peer.machine import Machine
 from grid.peer.peer import Peer
 from grid.storage.blobs.disk import Disk
 from grid.storage.disk import write_file
+from grid.worker.processes.watch import Limits
 from grid.worker.sandbox.probe import Probe
 from simulations.directory import DirectoryNode
 from simulations.disk import LifeDisk, MemoryDisk, Pace
@@ -144,6 +145,10 @@ class Host(Machine):
             self.rng, mains, lambda: self.slow, lambda error: self.setting.violation(f"a child on {self.name} broke", error)
         )
         return self._pool
+
+    def limit(self, limits: Limits) -> Limits:
+        """Simulated processes take nothing."""
+        return limits
 
     def control(self, home: Home) -> Any:
         return LocalControl(self)

@@ -88,6 +88,9 @@ class JoinOptions:
     advertise: str | None = None  # HOST:PORT
     slots: int | None = None
     memory_bytes: int | None = None
+    scratch_bytes: int | None = None
+    processes: int | None = None
+    cores: int | None = None
     storage_bytes: int | None = None  # for grid://
     tags: tuple[str, ...] | None = None
     shares: tuple[str, ...] | None = None  # PATH or PATH:rw
@@ -100,6 +103,7 @@ class JoinOptions:
 
 
 SAVED = (
+    *("scratch_bytes", "processes", "cores"),
     *("listen", "advertise", "slots", "memory_bytes", "storage_bytes", "tags", "name", "no_work", "discovery"),
     *("allow_network", "shares"),
 )
@@ -210,7 +214,7 @@ class Home:
             write_file(self.settings, json.dumps(known, default=list).encode())
         known["tags"] = tuple(known.get("tags", ()))
         known.setdefault("listen", f"0.0.0.0:{DEFAULT_PORT}")
-        known.setdefault("slots", resources.cpus())
+        known.setdefault("slots", min(resources.cpus(), known.get("cores") or resources.cpus()))
         known.setdefault("name", socket.gethostname().split(".")[0] or "peer")
         known.setdefault("no_work", False)
         known.setdefault("discovery", True)

@@ -15,6 +15,7 @@ from grid.peer.control import Control
 from grid.peer.home import Home
 from grid.storage.blobs.disk import Disk, RealDisk
 from grid.worker.processes.pool import WorkerPool
+from grid.worker.processes.watch import Limits, take_limits
 from grid.worker.sandbox.probe import Probe, probe
 
 
@@ -36,6 +37,10 @@ class Machine:
     def probe(self) -> Probe:
         """Return whether jobs can be sandboxed here."""
         return probe()
+
+    def limit(self, limits: Limits) -> Limits:
+        """See `take_limits`."""
+        return take_limits(limits)
 
     def control(self, home: Home) -> Control:
         """Return the server for this machine's commands."""

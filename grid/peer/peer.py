@@ -64,6 +64,7 @@ from grid.transport.mesh import Mesh
 from grid.transport.outgoing import OutgoingQueue
 from grid.worker.helper import Helper
 from grid.worker.processes import resources
+from grid.worker.processes.watch import Limits
 from grid.worker.slots import Slots
 from grid.worker.workspace import Services
 
@@ -130,6 +131,8 @@ class Peer:
         quota = max(STORE_BYTES_MIN, int(shutil.disk_usage(home.blobs).free * STORE_SHARE))
         store = BlobStore(home.blobs, quota)
         total = 0 if options.no_work else (options.slots or 1)
+        given = Limits(options.name or "", options.memory_bytes, options.scratch_bytes, options.processes, options.cores)
+        allowed = machine.limit(given)
         pool = machine.pool(1 if total else 0)
         slots = Slots(pool, total, options.tags or (), options.memory_bytes or resources.machine_bytes()[0])
         self.jobs = JobRegistry(home.jobs, self.identity.id, self.board, store.unpin)
@@ -159,6 +162,8 @@ class Peer:
                     functools.partial(count_slots, node, self.identity.id, slots),
                     self.files.answer,
                     sandbox=sandbox_of(machine.probe(), home, options),
+                    limits=allowed,
+                    allows_network=bool(options.allow_network),
                     relinked=self.files.relinked,
                     refusal=self.access.refusal,
                     trusts=self.access.trusts,

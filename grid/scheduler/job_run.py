@@ -164,7 +164,7 @@ class JobRun:
             outcome = await self._drive(place, scheduler, nursery)
         except BaseException:  # Cancelled, as a rule in a group
             ending = self._ending if self._scope.cancel_called and not self.abandoned else None
-            if ending is None or ending[3] == "disk":  # which the place's end gives room again
+            if ending is None or ending[3] in ("disk", "limit"):  # which the place's end gives room again
                 raise
             with trio.CancelScope(deadline=trio.current_time() + LEFT_S, shield=True):
                 outcome = Outcome(FAILED, None, files=(await self._keep_files(place))[0])
@@ -266,6 +266,7 @@ class JobRun:
                     scheduler.runner = place.runner
                     scheduler.spool = place.spool
                     self.place = place
+                    place.processes.on_exceeded = lambda error: self.end(FAILED, None, str(error), error.code)
                     if self.replica is not None:
                         self._record(self.replica, scheduler, place, nursery)
                     self.helpers = self._reach(self, place, nursery)

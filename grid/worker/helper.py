@@ -24,7 +24,7 @@ from dht.core.identity import BadSignature, Identity, PeerId
 from dht.faults import Nursery
 from grid.protocol import limits
 from grid.protocol.codec import CodecError
-from grid.protocol.errors import BlobLostError, GridError, RefusedError, in_one_line
+from grid.protocol.errors import BlobLostError, GridError, RefusedError, cause_of, in_one_line
 from grid.protocol.job import JobId, first_leader
 from grid.protocol.job_board import Entry, JobBoard
 from grid.protocol.messages import (
@@ -45,6 +45,7 @@ from grid.protocol.sealing import unseal
 from grid.protocol.signed import check_grant
 from grid.storage.job_blobs import JobData, Task
 from grid.transport.errors import TransportError
+from grid.worker.processes.watch import LimitError
 from grid.worker.remote_scheduler import RemoteScheduler
 from grid.worker.steal_policy import Ask, StealPolicy
 from grid.worker.workspace import Services, open_workspace
@@ -56,6 +57,8 @@ if TYPE_CHECKING:
 GRANT_AGE_S_MAX = 1.0
 """A grant waits so long for its workspace. Then it is declined: while files or packages are on their
 way here, others can run its tasks."""
+RETRY_LIMIT_S = 4.0
+"""After a job took too much here. A task that no other machine takes fails at its fourth try."""
 RETRY_S_MIN = 30.0
 RETRY_S_MAX = 3600.0
 """A job that can't run here is tried again after the one, then twice as long, up to the other."""
@@ -337,12 +340,13 @@ class Helper:
                 await self._serve(job, entry, helped)
         except Exception as error:  # the job's own trouble here: its leader is told, this peer goes on
             reason = in_one_line(error)
-            log.warning("job %s can't run here: %s", job.hex()[:8], reason, exc_info=error)
+            log.warning("job %s can't run here: %s", job.hex()[:8], reason, exc_info=not isinstance(cause_of(error), GridError))
             if _passing(error):
                 self._refuse(job, entry, reason)
             else:
                 before = self.unfit.pop(job, None)
-                pause_s = min(2 * before.pause_s, RETRY_S_MAX) if before is not None else RETRY_S_MIN
+                first_s = RETRY_LIMIT_S if isinstance(cause_of(error), LimitError) else RETRY_S_MIN
+                pause_s = min(2 * before.pause_s, RETRY_S_MAX) if before is not None else first_s
                 self.unfit[job] = Unfit(reason, pause_s, trio.current_time() + pause_s)
                 while len(self.unfit) > limits.JOBS_KNOWN_MAX:
                     self._told.pop(next(iter(self.unfit)), None)

@@ -134,8 +134,11 @@ class Slots:
             now_s = trio.current_time()
             if now_s - rested_s >= REST_CHECK_S:
                 rested_s = now_s
-                for runner in self.runners:
-                    _guarded(runner, runner.rest, now_s)
+                self._rest(now_s)
+
+    def _rest(self, now_s: float) -> None:
+        for runner in self.runners:  # as a variable of `watch`, it would keep the last job in memory
+            _guarded(runner, runner.rest, now_s)
 
 
 def _guarded(runner: Runner, work: Callable[P, int | None], *arguments: P.args, **options: P.kwargs) -> int:

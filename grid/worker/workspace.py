@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import itertools
 import logging
+import math
 import os
 import shutil
 import tarfile
@@ -28,6 +29,7 @@ from dht.faults import Nursery
 from grid.api import patterns, secrets, wire
 from grid.protocol.errors import RefusedError
 from grid.protocol.job import JobId, JobSpec, first_leader
+from grid.protocol.limits import HEARTBEAT_S
 from grid.protocol.policy import Refusal
 from grid.protocol.sealing import unseal
 from grid.storage import payload as payloads
@@ -36,6 +38,7 @@ from grid.storage.exchange import Exchange
 from grid.storage.job_blobs import JobData
 from grid.storage.loans import Loans
 from grid.worker.processes.enclosure import Enclosure, asks_for_gpu
+from grid.worker.processes.watch import Limits
 from grid.worker.runner import TaskRunner
 from grid.worker.sandbox import visible
 from grid.worker.sandbox.sandbox import Sandbox
@@ -83,6 +86,8 @@ class Services:
     installing: dict[JobId, str] = field(default_factory=dict)
     """The names of the jobs whose packages are being installed here."""
     sandbox: Sandbox | None = None
+    limits: Limits = field(default=Limits(""))
+    allows_network: bool = False
     relinked: Callable[[bytes, int, int], None] = lambda blob, before_ns, after_ns: None
     """See `Loans`."""
     _numbers: Iterator[int] = field(default_factory=itertools.count)
@@ -93,7 +98,7 @@ class Services:
 
     def enclosure(self, network: bool = False, readable: tuple[str, ...] = ()) -> Enclosure | None:
         """Return the sandbox for a new workspace, if this machine has one."""
-        return None if self.sandbox is None else Enclosure(self.sandbox, self.new_folder(), network, readable)
+        return None if self.sandbox is None else Enclosure(self.sandbox, self.new_folder(), network, readable, limits=self.limits)
 
 
 @dataclass
@@ -200,6 +205,7 @@ async def open_workspace(
         if services.count_slots is not None:
             data.count_slots = services.count_slots
         runner = TaskRunner(services.slots, processes, spool, scheduler, nursery, partial(fetch_segment, data), data.serve)
+        processes.on_exceeded = lambda error: nursery.start_soon(_give_up, error)
         services.slots.runners.append(runner)
         yield Workspace(job, folder, spool, data, processes, runner, setup)
     finally:
@@ -217,6 +223,12 @@ async def open_workspace(
             spool.close()
             await trio.to_thread.run_sync(trees.remove, folder)
         services.slots.fill()
+
+
+async def _give_up(error: Exception) -> None:
+    """Close the workspace, once the leader has heard how its tasks died."""
+    await trio.sleep(HEARTBEAT_S)
+    raise error
 
 
 async def fetch_segment(data: JobData, held: HeldSegment) -> None:
@@ -250,13 +262,16 @@ def _enclose(spec: JobSpec, services: Services, caller: Caller | None) -> tuple[
 
 async def _environment(spec: JobSpec, services: Services, data: JobData) -> Environment:
     from grid.worker.processes import environment
+    from grid.worker.processes.installer import Installer
 
     if spec.lock is None and spec.python == environment.python_minor():
         return environment.Environment.bare()
     lock = (await data.read(spec.lock)).decode() if spec.lock is not None else ""
+    builds = services.allows_network or services.trusts(spec)
+    installer = Installer(services.sandbox, services.limits, builds) if services.sandbox is not None else None
     services.installing[data.job] = spec.name
     try:
-        return await environment.ensure(lock, spec.python, services.environments, services.nursery)
+        return await environment.ensure(lock, spec.python, services.environments, services.nursery, installer)
     finally:
         services.installing.pop(data.job, None)
 
@@ -268,6 +283,7 @@ async def _inputs(spec: JobSpec, services: Services, data: JobData, folder: Path
 
     data.manifest = await data.path(spec.inputs.id, spec.inputs.size)
     data.inputs = await InputTree.open(services.store, data, data.manifest, folder / "inputs")
+    data.inputs.room_bytes = min(services.limits.scratch_bytes or math.inf, services.store.quota_bytes)
     place = partial(_place, folder / "code", os.path.dirname(spec.script))
     await data.inputs.lay_out(place, fetch=leads or spec.lay_out)
 

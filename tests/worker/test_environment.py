@@ -16,8 +16,9 @@ import uv
 
 from grid.api import wire
 from grid.worker.processes import environment as module
-from grid.worker.processes.environment import Environment, EnvironmentFailed, ensure, python_minor, telling_lines
+from grid.worker.processes.environment import Environment, EnvironmentFailed, ensure, python_minor
 from grid.worker.processes.pool import WorkerPool
+from grid.worker.processes.tools import MESSAGE_LINES_MAX, telling_lines
 from tests import PATIENCE_S
 from tests.worker.conftest import Tasks, poll
 
@@ -135,7 +136,7 @@ async def test_failure_says_what_uv_says(tmp_path: Path, lock: str, cache: Path)
             await ensure(text, python_minor(), cache)
         message = str(caught.value)
         assert words in message
-        assert len(message.splitlines()) <= module.MESSAGE_LINES_MAX + 1
+        assert len(message.splitlines()) <= MESSAGE_LINES_MAX + 1
         assert not list(cache.glob("*.tmp"))
     with pytest.raises(EnvironmentFailed, match=r"needs Python 3\.99"):
         await ensure(lock, "3.99", cache)

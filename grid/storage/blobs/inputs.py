@@ -13,6 +13,7 @@ Rules this file keeps:
 
 from __future__ import annotations
 
+import math
 import os
 import stat
 from collections.abc import Awaitable, Callable, Sequence
@@ -41,6 +42,8 @@ class InputTree:
     def __init__(self, store: BlobStore, blobs: BlobPaths, manifest: Manifest, folder: Path) -> None:
         self.manifest = manifest
         self.folder = folder
+        self.room_bytes = math.inf
+        """For more files. A manifest can cut any number out of the same few bytes."""
         self._store = store
         self._blobs = blobs
         self._done: set[BlobId] = set()  # packs extracted by this process: what stood there before is not trusted
@@ -98,7 +101,11 @@ class InputTree:
         async with self._locks.setdefault(pack.blob, trio.Lock()):
             if pack.blob in self._done and self._present(file):
                 return
+            size = 0 if pack.blob in self._done else sum(each.size for each in pack.files)
+            if size > self.room_bytes:
+                raise StoreFull(self.folder, size, "the job's input files take more than it may: see grid join --scratch")
             path = await self._blobs.path(pack.blob, pack.size)
+            self.room_bytes -= size
             try:
                 await self._store.disk.run(_extract, self.folder, path, pack.files)
             except OSError as error:

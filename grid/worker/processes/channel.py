@@ -45,6 +45,7 @@ class ChildChannel:
     def __init__(self, channel: socket.socket, cell: mmap.mmap | None) -> None:
         channel.setblocking(False)
         self.exited = trio.Event()
+        self.received_bytes = 0
         self._socket = channel
         self._reader = frames.FrameReader(wire.from_child_decoder)
         self._frames: deque[tuple[Any, bytes]] = deque()
@@ -168,6 +169,7 @@ class ChildChannel:
             return
         except OSError:
             size = 0
+        self.received_bytes += size
         self._drained = 0 < size < RECEIVE_BYTES
         if not size:
             self._ended = True

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Final
 
 from grid.worker.processes.environment import Environment
+from grid.worker.processes.watch import Limits
 from grid.worker.sandbox import visible
 from grid.worker.sandbox.sandbox import Command, Sandbox
 
@@ -57,6 +58,7 @@ class Enclosure:
     network: bool = False
     readable: tuple[str, ...] = ()
     gpu: bool = False
+    limits: Limits | None = None
 
     def command(self, argv: Sequence[str], environment: Environment) -> contextlib.AbstractContextManager[Command]:
         """See `Sandbox.command`."""

@@ -14,22 +14,26 @@ import fcntl
 import getpass
 import os
 import platform
+import re
 import secrets
-import shutil
-import signal
 import stat
 import sys
 import sysconfig
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import IO, Final
+from typing import IO, TYPE_CHECKING, Final
 
 import trio
 from blake3 import blake3
 
 from dht.faults import Nursery
-from grid.protocol.errors import GridError
+from grid.storage import trees
+from grid.worker.processes.tools import EnvironmentFailed as EnvironmentFailed
+from grid.worker.processes.tools import run_uv
+
+if TYPE_CHECKING:
+    from grid.worker.processes.installer import Installer
 
 ENVIRONMENTS_MAX: Final = 16
 """Kept in one folder; the longest unused go first. uv's cache makes building one again cheap."""
@@ -43,13 +47,6 @@ LOCK_POLL_S: Final = 0.1
 """Between two looks at a lock that another process holds for the time of a build."""
 REFUSED: Final = "# refused: "
 """What a lock begins with that nobody can install; the rest of the line says why."""
-MESSAGE_LINES_MAX: Final = 6
-"""Of uv's explanation, shown to the job's author."""
-OUTPUT_BYTES_KEPT: Final = 64 << 10
-
-
-class EnvironmentFailed(GridError):
-    """The environment can't be had; the text is for the job's author."""
 
 
 class _Lease:
@@ -126,14 +123,18 @@ def environment_key(lock_text: str, python: str = "") -> str:
     return blake3(os.fsencode("\0".join(map(str, parts)))).hexdigest()[:32]
 
 
-async def ensure(lock_text: str, python: str, cache_dir: Path, nursery: Nursery | None = None) -> Environment:
+async def ensure(
+    lock_text: str, python: str, cache_dir: Path, nursery: Nursery | None = None, installer: Installer | None = None
+) -> Environment:
     """Return the environment of a lock (pip's requirements format, pinned, with hashes), built if
     it is not there.
 
     `python` is the job's minor version, such as "3.11"; where it is not this peer's, uv finds or
     installs it. Raises EnvironmentFailed. Cancelling kills the build, unless it has begun in a
-    `nursery`, which lasts longer than the caller.
+    `nursery`, which lasts longer than the caller. Without an `installer` the lock is trusted.
     """
+    if not re.fullmatch(r"3\.[0-9]{1,2}", python):  # uv would run a path
+        raise EnvironmentFailed(f"{python[:40]!r} is no version of Python")
     if lock_text.startswith(REFUSED):
         raise EnvironmentFailed(lock_text.removeprefix(REFUSED).strip())
     cache_dir = _folder(cache_dir)
@@ -148,7 +149,7 @@ async def ensure(lock_text: str, python: str, cache_dir: Path, nursery: Nursery 
     async def install() -> None:
         with held:
             try:
-                found.append(await _install(lock_text, python, cache_dir, key))
+                found.append(await _install(lock_text, python, cache_dir, key, installer))
             except Exception as error:  # it is the caller's, who may have gone
                 found.append(error)
             done.set()
@@ -163,11 +164,11 @@ async def ensure(lock_text: str, python: str, cache_dir: Path, nursery: Nursery 
     return found[0]
 
 
-async def _install(lock_text: str, python: str, cache_dir: Path, key: str) -> Environment:
+async def _install(lock_text: str, python: str, cache_dir: Path, key: str, installer: Installer | None) -> Environment:
     """Return the environment, built if it is not there by now. Called with the build lock held."""
     environment = _open(cache_dir, key, python)
     if environment is None:
-        await _build(lock_text, python, cache_dir, key)
+        await _build(lock_text, python, cache_dir, key, installer)
         environment = _open(cache_dir, key, python)
     await trio.to_thread.run_sync(_evict, cache_dir, key)
     assert environment is not None
@@ -213,7 +214,7 @@ async def _locked(path: Path) -> IO[bytes]:
         raise
 
 
-async def _build(lock_text: str, python: str, cache_dir: Path, key: str) -> None:
+async def _build(lock_text: str, python: str, cache_dir: Path, key: str, installer: Installer | None) -> None:
     """Build under a temporary name and publish. Called with the build lock held."""
     await trio.to_thread.run_sync(_remove_stale, cache_dir)
     work = cache_dir / f"{key}-{secrets.token_hex(4)}.tmp"
@@ -224,37 +225,38 @@ async def _build(lock_text: str, python: str, cache_dir: Path, key: str) -> None
         lock.write_text(lock_text, encoding="utf-8")
         with trio.move_on_after(BUILD_S_MAX) as scope:
             interpreter = base_python() if python == python_minor() else await _interpreter(work, python)
-            await _uv(work, "venv", "--relocatable", "--no-project", "--python", interpreter, str(venv))
-            if lock_text.strip():
-                # Everything is in the lock: nothing is resolved, and nothing comes whose hash is not there.
-                # Compiled now, since nobody can write to it later: each process would compile all that it imports.
-                options = ("--no-deps", "--require-hashes", "--compile-bytecode", "--python", str(venv / "bin" / "python"))
-                await _uv(work, "pip", "install", *options, "-r", str(lock))
-            if python != python_minor():
+            await run_uv(work, "venv", "--relocatable", "--no-project", "--python", interpreter, str(venv))
+            install = ("pip", "install", "--no-deps", "--python", str(venv / "bin" / "python"))
+            if python != python_minor():  # first: uv starts that Python, which will run what the lock's packages say
                 from importlib import metadata  # it would take each start of a peer ten milliseconds
 
-                missing = [name for name in OWN_PACKAGES if f"\n{name}==" not in f"\n{lock_text}"]
-                own = [f"{name}=={metadata.version(name)}" for name in missing]
-                await _uv(work, "pip", "install", "--no-deps", "--python", str(venv / "bin" / "python"), *own)
+                own = [f"{name}=={metadata.version(name)}" for name in OWN_PACKAGES]
+                await run_uv(work, *install, "--link-mode", "copy", *own)
+            if lock_text.strip() and installer is not None:
+                await installer.install(lock_text, venv)
+            elif lock_text.strip():
+                # Everything is in the lock: nothing is resolved, and nothing comes whose hash is not there.
+                # Compiled now, since nobody can write to it later: each process would compile all that it imports.
+                await run_uv(work, *install, "--require-hashes", "--compile-bytecode", "-r", str(lock))
         if scope.cancelled_caught:
             raise EnvironmentFailed(f"building the job's environment took longer than {BUILD_S_MAX:.0f} s")
         await trio.to_thread.run_sync(_freeze, venv)
         venv.chmod(0o755)  # a folder can be renamed into another only if it can be written to
-        await trio.to_thread.run_sync(_remove, cache_dir / key)  # one that broke, since its interpreter went, say
+        await trio.to_thread.run_sync(trees.remove, cache_dir / key)  # one that broke, since its interpreter went, say
         os.rename(venv, cache_dir / key)
         (cache_dir / key).chmod(0o555)
     except OSError as error:
         raise EnvironmentFailed(f"the job's environment can't be built here: {error.strerror or error}") from error
     finally:
         with trio.CancelScope(shield=True):
-            await trio.to_thread.run_sync(_remove, work)
+            await trio.to_thread.run_sync(trees.remove, work)
 
 
 async def _interpreter(folder: Path, python: str) -> str:
     """Return another Python of this machine, installed if need be. Raises EnvironmentFailed."""
     find = ("python", "find", "--no-project", "--system", python)
     try:
-        return (await _uv(folder, *find)).strip()
+        return (await run_uv(folder, *find)).strip()
     except EnvironmentFailed:
         pass
     advice = f"the job needs Python {python}, this peer runs {python_minor()}: install it there with: uv python install {python}"
@@ -262,60 +264,11 @@ async def _interpreter(folder: Path, python: str) -> str:
         raise EnvironmentFailed(advice)
     with trio.move_on_after(INSTALL_S_MAX):
         try:
-            await _uv(folder, "python", "install", "--no-bin", python, downloads=True)
-            return (await _uv(folder, *find)).strip()
+            await run_uv(folder, "python", "install", "--no-bin", python, downloads=True)
+            return (await run_uv(folder, *find)).strip()
         except EnvironmentFailed as error:
             raise EnvironmentFailed(f"{advice} ({error})") from None
     raise EnvironmentFailed(f"{advice} (to fetch it took longer than {INSTALL_S_MAX:.0f} s)")
-
-
-async def _uv(folder: Path, *arguments: str, downloads: bool = False) -> str:
-    """Run uv and return its stdout. Raises EnvironmentFailed with what it said."""
-    import uv
-
-    env = {name: value for name, value in os.environ.items() if name not in ("VIRTUAL_ENV", "CONDA_PREFIX")}
-    env |= {"UV_PYTHON_DOWNLOADS": "manual" if downloads else "never", "UV_NO_PROGRESS": "1", "NO_COLOR": "1"}
-    try:
-        result = await trio.run_process(
-            [uv.find_uv_bin(), *arguments],
-            env=env,
-            cwd=folder,
-            stdin=b"",
-            capture_stdout=True,
-            capture_stderr=True,
-            check=False,
-            start_new_session=True,
-            deliver_cancel=_kill_group,
-        )
-    except FileNotFoundError as error:
-        raise EnvironmentFailed("this peer's uv is not installed properly: its program is missing") from error
-    if result.returncode:
-        text = (result.stderr or result.stdout)[-OUTPUT_BYTES_KEPT:].decode(errors="replace")
-        raise EnvironmentFailed("the job's environment can't be built: " + telling_lines(text))
-    return result.stdout.decode(errors="replace")
-
-
-async def _kill_group(process: trio.Process) -> None:
-    with contextlib.suppress(ProcessLookupError):
-        os.killpg(process.pid, signal.SIGKILL)
-
-
-def telling_lines(text: str) -> str:
-    """Reduce uv's stderr to what it complains of."""
-    raw = text.splitlines()
-    start = next((i for i, line in enumerate(raw) if line.lstrip().startswith(("error", _CROSS))), 0)
-    lines = [line.strip(_ORNAMENT) for line in raw[start:]]
-    kept = [line.removeprefix("error: ") for line in lines if line and not line.startswith(_NOISE)]
-    if not kept:
-        return "uv failed and did not say why"
-    more = len(kept) - MESSAGE_LINES_MAX
-    return "\n".join(kept[:MESSAGE_LINES_MAX]) + (f"\n({more} more lines)" if more > 0 else "")
-
-
-_CROSS: Final = "\u00d7"
-_ORNAMENT: Final = f" \t\u2502\u2570\u2500\u25b6\u251c{_CROSS}"
-"""The frame that uv draws around its explanations."""
-_NOISE = ("Using ", "Resolved ", "Prepared ", "Downloading ", "Downloaded ", "Creating ", "Activate with")
 
 
 def _freeze(folder: Path) -> None:
@@ -333,17 +286,10 @@ def _walk_up(folder: Path) -> Iterator[Path]:
     yield folder
 
 
-def _remove(folder: Path) -> None:
-    """Remove a tree that may be read-only."""
-    for parent, _, _ in os.walk(folder):
-        os.chmod(parent, 0o755)
-    shutil.rmtree(folder, ignore_errors=True)
-
-
 def _remove_stale(cache_dir: Path) -> None:
     """Remove what processes that were killed left. Called with the build lock held."""
     for folder in cache_dir.glob("*.tmp"):
-        _remove(folder)
+        trees.remove(folder)
 
 
 def _evict(cache_dir: Path, keep: str) -> None:
@@ -372,6 +318,6 @@ def _evict_one(cache_dir: Path, marker: Path) -> bool:
         grave = cache_dir / f"{marker.stem}.tmp"
         (cache_dir / marker.stem).chmod(0o755)
         os.rename(cache_dir / marker.stem, grave)
-        _remove(grave)
+        trees.remove(grave)
         marker.unlink(missing_ok=True)
         return True

@@ -27,6 +27,7 @@ from grid.worker.processes.enclosure import Enclosure
 from grid.worker.processes.environment import Environment
 from grid.worker.processes.fork_server import CHANNEL_BUFFER_BYTES, ForkServer, WorkerStartError
 from grid.worker.processes.process import Child
+from grid.worker.processes.watch import LimitError, Watch, shrink
 
 __all__ = ["Child", "ChildGone", "JobProcesses", "WorkerPool", "WorkerStartError"]
 
@@ -102,6 +103,7 @@ class WorkerPool:
             spare = None
         job = JobProcesses(self, setup, environment, memory_bytes_max or 0, ends, enclosure, spare)
         self._jobs.add(job)
+        self._parts.start_soon(job.watch)  # at once: the job's packages run while its fork server starts
         try:
             await self._nursery.start(job.run)
         except BaseException:
@@ -206,6 +208,10 @@ class JobProcesses:
         """The workers' end of the socket for direct results, and the driver's if it is here."""
         self._pool = pool
         self._setup = setup
+        self.on_exceeded: Callable[[LimitError], None] = lambda error: None
+        """Told when they have been killed for taking too much. None starts after that."""
+        self._exceeded = ""
+        self._watching = trio.CancelScope()
         self._roots = 0
         self._removals = trio.CapacityLimiter(1)
         self._memory_bytes_max = memory_bytes_max
@@ -232,10 +238,34 @@ class JobProcesses:
                     await self._server.gone.wait()
             for child in self._opened:
                 child.close()
+                child.printed = lambda message, data: None
+            self.on_exceeded = lambda error: None  # these two would keep all of the job's tables alive
             for end in self._direct:
                 end.close()
+            self._watching.cancel()
             self._pool.forget(self)
             self._closed.set()
+
+    async def watch(self) -> None:
+        """Started by the pool: holds them to their limits until they are gone."""
+
+        def exceeded(error: LimitError) -> None:
+            self._exceeded = str(error)
+            for child in self.children:
+                child.kill(self._exceeded)
+            self.on_exceeded(error)
+
+        if self._enclosure is not None and self._enclosure.limits is not None:
+            with self._watching:
+                await Watch(self._enclosure.limits, self, self._enclosure.folder).run(exceeded)
+        if self._exceeded:
+            await self._closed.wait()
+            await shrink()
+
+    @property
+    def pid(self) -> int:
+        """The ancestor of all of them; 0: there is none now."""
+        return self._server.pid if self._server is not None and not self._server.gone.is_set() else 0
 
     async def start_worker(self) -> Child:
         """Fork a worker and return it when it is ready for frames. Raises WorkerStartError."""
@@ -254,6 +284,8 @@ class JobProcesses:
     async def _ready_server(self) -> ForkServer:
         """The job's fork server, started anew if it was lost."""
         async with self._server_lock:
+            if self._exceeded:
+                raise WorkerStartError(self._exceeded)
             if self._server is not None and not self._server.gone.is_set():
                 return self._server
             if self._closing.is_set():

@@ -103,6 +103,12 @@ class Sandbox:
         finally:
             os.close(fd)
 
+    def read_only(self, writable: Paths) -> list[str]:
+        """Return the words before a trusted program that reads hostile data: it sees all, and can write only there."""
+        binds = [word for path in map(os.path.realpath, writable) for word in ("--bind", path, path)]
+        system = "--ro-bind", "/", "/", "--dev", "/dev", "--proc", "/proc", "--remount-ro", "/proc"
+        return [self._bwrap, *ISOLATION, "--share-net", *system, *binds, "--"]
+
     def _private(self, folder: Path) -> Iterator[Mount]:
         (folder / "private").mkdir(parents=True, exist_ok=True)
         own = Path(tempfile.mkdtemp(dir=folder / "private"))

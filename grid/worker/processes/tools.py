@@ -1,0 +1,104 @@
+"""Running uv and the other programs that build an environment, and telling why they failed."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import signal
+import subprocess
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from functools import partial
+from io import FileIO
+from pathlib import Path
+from typing import Final
+
+import trio
+
+from grid.protocol.errors import GridError
+from grid.worker.processes.watch import LimitError, Limits, Watch
+
+MESSAGE_LINES_MAX: Final = 6
+"""Of uv's explanation, shown to the job's author."""
+OUTPUT_BYTES_KEPT: Final = 64 << 10
+CANT_BUILD: Final = "the job's environment can't be built: "
+
+
+class EnvironmentFailed(GridError):
+    """The environment can't be had; the text is for the job's author."""
+
+
+def uv_program() -> str:
+    """Return the path of uv. Raises EnvironmentFailed."""
+    import uv
+
+    try:
+        return uv.find_uv_bin()
+    except FileNotFoundError as error:
+        raise EnvironmentFailed("this peer's uv is not installed properly: its program is missing") from error
+
+
+def uv_variables(downloads: bool = False) -> dict[str, str]:
+    """Return the environment variables for uv. downloads: it may fetch a Python."""
+    env = {name: value for name, value in os.environ.items() if name not in ("VIRTUAL_ENV", "CONDA_PREFIX")}
+    return env | {"UV_PYTHON_DOWNLOADS": "manual" if downloads else "never", "UV_NO_PROGRESS": "1", "NO_COLOR": "1"}
+
+
+async def run_uv(folder: Path, *arguments: str, downloads: bool = False) -> str:
+    """Run uv with all of the user's rights and return its stdout. Raises EnvironmentFailed, OSError."""
+    return await run([uv_program(), *arguments], folder, uv_variables(downloads))
+
+
+async def run(
+    argv: Sequence[str], folder: Path, env: Mapping[str, str], fds: Sequence[int] = (), limits: Limits | None = None
+) -> str:
+    """Run a program in a folder and return its stdout. Raises EnvironmentFailed with what it said, OSError."""
+    exceeded: list[LimitError] = []
+    with FileIO(os.memfd_create("stdout")) as out, FileIO(os.memfd_create("stderr")) as err:
+        # Not trio's, which starts it in a thread: a sandbox dies with the thread that started it.
+        start = partial(subprocess.Popen, cwd=folder, env=env, pass_fds=fds, start_new_session=True)
+        process = start(argv, stdin=subprocess.DEVNULL, stdout=out, stderr=err)
+        try:
+            watch = Watch(limits, _Running(process.pid), folder) if limits else None
+            async with trio.open_nursery() as nursery:
+                if watch is not None:
+                    nursery.start_soon(watch.run, exceeded.append)
+                await trio.to_thread.run_sync(process.wait, abandon_on_cancel=True)
+                nursery.cancel_scope.cancel()
+        finally:
+            if process.returncode is None:
+                with contextlib.suppress(ProcessLookupError):
+                    os.killpg(process.pid, signal.SIGKILL)
+                process.wait()
+        stdout, stderr = _tail(out.fileno()), _tail(err.fileno())
+    if exceeded or process.returncode:
+        raise EnvironmentFailed(CANT_BUILD + (str(exceeded[0]) if exceeded else telling_lines(stderr or stdout)))
+    return stdout
+
+
+@dataclass
+class _Running:
+    pid: int
+    children: tuple[()] = ()
+
+
+def _tail(fd: int) -> str:
+    return os.pread(fd, OUTPUT_BYTES_KEPT, max(0, os.fstat(fd).st_size - OUTPUT_BYTES_KEPT)).decode(errors="replace")
+
+
+def telling_lines(text: str) -> str:
+    """Reduce uv's stderr to what it complains of."""
+    raw = text.splitlines()
+    start = next((i for i, line in enumerate(raw) if line.lstrip().startswith(("error", _CROSS))), 0)
+    lines = [line.strip(_ORNAMENT) for line in raw[start:]]
+    kept = [line.removeprefix("error: ") for line in lines if line and not line.startswith(_NOISE)]
+    if not kept:
+        return "uv failed and did not say why"
+    more = len(kept) - MESSAGE_LINES_MAX
+    return "\n".join(kept[:MESSAGE_LINES_MAX]) + (f"\n({more} more lines)" if more > 0 else "")
+
+
+_CROSS: Final = "\u00d7"
+_ORNAMENT: Final = f" \t\u2502\u2570\u2500\u25b6\u251c{_CROSS}"
+"""The frame that uv draws around its explanations."""
+_NOISE = ("Using ", "Resolved ", "Prepared ", "Downloading ", "Downloaded ", "Creating ", "Activate with")

@@ -1,0 +1,127 @@
+"""What a tree of processes takes of this machine, as /proc and the disk tell it.
+
+Rules: nothing that the job says is asked; what vanishes meanwhile counts as nothing; no count goes
+far beyond its limit. All of it blocks.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import stat
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from pathlib import Path
+from typing import Final, TypeAlias
+
+from grid.storage import trees
+
+Threads: TypeAlias = dict[int, list[int]]
+"""The threads of each process, parents first."""
+FILE_BYTES_MIN: Final = 16 << 10
+"""What any file counts as: ext4 has one inode for so many bytes."""
+_NUMBER: Final = re.compile(rb"^(\w+):\s+(\d+)", re.MULTILINE)
+
+
+def read(path: str | Path) -> bytes:
+    """Return a file of the kernel; b"" if it is gone."""
+    with suppress(OSError), open(path, "rb", buffering=0) as file:
+        return file.readall()
+    return b""
+
+
+def total(path: str, *keys: bytes) -> int:
+    """Return the sum of these numbers in a file of lines "key: number"."""
+    return sum(int(number) for key, number in _NUMBER.findall(read(path)) if key in keys)
+
+
+def threads_below(root: int, count_max: int) -> Threads:
+    """Return a process and its descendants, until they have more than `count_max` threads."""
+    found: Threads = {}
+    pending = [root] if root else []
+    while pending and count_max >= 0:
+        pid = pending.pop()
+        with suppress(OSError):
+            found[pid] = threads = [int(name) for name in os.listdir(f"/proc/{pid}/task")]
+            count_max -= len(threads)
+            for thread in threads if count_max >= 0 else ():
+                pending += map(int, read(f"/proc/{pid}/task/{thread}/children").split())
+    return found
+
+
+def _folders(threads: Threads) -> list[str]:
+    """Return each process's folder in /proc: its last thread's, since the first may have ended."""
+    return [f"/proc/{pid}/task/{own[-1]}" for pid, own in threads.items() if own]
+
+
+def memory_bytes(threads: Threads, exact_above: int) -> int:
+    """Return the memory that can't be dropped, or any number up to `exact_above` if it is no more."""
+    folders = _folders(threads)
+    own = sum(total(f"{folder}/status", b"RssAnon", b"VmSwap", b"VmPTE") for folder in folders) << 10
+    if own + (total("/proc/meminfo", b"Shmem") << 10) <= exact_above:
+        return own
+    # Forks share pages. To count these once takes the kernel some 10 ms for each GB.
+    own = mapped = 0
+    for folder in folders:
+        kib = {key: int(number) for key, number in _NUMBER.findall(read(f"{folder}/status") + read(f"{folder}/smaps_rollup"))}
+        own += kib.get(b"Pss_Anon", kib.get(b"RssAnon", 0)) + kib.get(b"SwapPss", kib.get(b"VmSwap", 0)) + kib.get(b"VmPTE", 0)
+        mapped += kib.get(b"Pss_Shmem", kib.get(b"RssShmem", 0))
+    return (own << 10) + max(mapped << 10, _memory_file_bytes(folders))
+
+
+def _memory_file_bytes(folders: list[str]) -> int:
+    """Return the bytes of open files that lie in memory, and of the sandbox's own /dev/shm."""
+    with open(os.memfd_create("probe"), "rb") as probe:
+        size = _size(_nameless(folders, os.fstat(probe.fileno()).st_dev))
+    for folder in folders:
+        with suppress(OSError):
+            if not os.path.samefile(f"{folder}/root/dev/shm", "/dev/shm"):
+                shm = os.statvfs(f"{folder}/root/dev/shm")
+                return size + (shm.f_blocks - shm.f_bfree) * shm.f_frsize + ((shm.f_files - shm.f_ffree) << 10)
+    return size
+
+
+def disk_bytes(folder: Path, threads: Threads, bytes_max: int, skipped: str) -> int:
+    """Return what a folder takes, but for its part `skipped`, with the files that were removed and are
+    still open. Raises TooDeepError, OSError.
+    """
+    with trees.opened(folder, "") as top:
+        size = _size(_nameless(_folders(threads), os.fstat(top).st_dev))
+        for name, status in trees.walk(top):
+            if not name.startswith(f"{skipped}/"):
+                names = 1 if stat.S_ISDIR(status.st_mode) else max(1, status.st_nlink)
+                size += max(FILE_BYTES_MIN, status.st_blocks * 512 // names)
+            if size > bytes_max:
+                break
+    return size
+
+
+def _nameless(folders: list[str], device: int) -> Iterator[os.stat_result]:
+    for folder in folders:
+        with suppress(OSError):
+            for number in os.listdir(f"{folder}/fd"):
+                with suppress(OSError):
+                    status = os.stat(f"{folder}/fd/{number}")
+                    if status.st_dev == device and not status.st_nlink:
+                        yield status
+
+
+def _size(files: Iterable[os.stat_result]) -> int:
+    return sum({status.st_ino: status.st_blocks * 512 for status in files}.values())
+
+
+def written_bytes(threads: Threads) -> int:
+    """Return what they and their ended children have written to any disk, wherever it is now."""
+    return sum(total(f"/proc/{pid}/io", b"write_bytes") for pid in threads)
+
+
+def free_bytes(folder: Path) -> tuple[int, int]:
+    """Return the room on a folder's disk: in its blocks, and in its inodes. Raises OSError."""
+    disk = os.statvfs(folder)
+    return disk.f_bavail * disk.f_frsize, disk.f_favail * FILE_BYTES_MIN
+
+
+def running(threads: Threads) -> int:
+    """Return how many of the threads want a core now."""
+    states = (read(f"/proc/{pid}/task/{thread}/stat").rpartition(b") ")[2] for pid, own in threads.items() for thread in own)
+    return sum(state.startswith(b"R") for state in states)

@@ -1,0 +1,253 @@
+"""The watch over one sandbox: memory, processes, cores and disk of all that runs in it.
+
+Rules:
+- it looks from outside, in threads, and needs no help from the sandbox, not even to end it;
+- a job is over its limit for as long as one look takes, except where the kernel holds it;
+- what costs much to measure is measured only when the machine's own totals say that it may matter.
+"""
+
+from __future__ import annotations
+
+import gc
+import math
+import os
+import signal
+import time
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Final, Protocol
+
+import trio
+
+from grid.protocol.errors import GridError
+from grid.storage import trees
+from grid.worker.processes import kernel, resources, usage
+from grid.worker.processes.process import Child
+
+LOOK_S: Final = 0.25
+LOOK_S_MAX: Final = 1.0
+"""Between two looks; in that range a hundredth of a core is spent on them."""
+WALK_S: Final = 30.0
+"""Between two counts of a job's files at most: others may free as much as it takes."""
+RELIEF_S: Final = 2.0
+"""For a process that was ended to give its memory back."""
+MEMORY_SHARE: Final = 0.9
+DISK_SHARE: Final = 0.9
+"""Of the machine's memory, and of the disk's free space as the job begins, unless the user says."""
+AVAILABLE_SHARE_MIN: Final = 0.03
+"""The pool ends large workers before that: the memory is elsewhere."""
+OVERHEAD_BYTES: Final = 256 << 20
+"""Beyond what tasks may use: the fork server and a small script."""
+PEER_BYTES: Final = 512 << 20
+"""By so much, and half of the job's limit, a job may make the peer itself grow."""
+GROWTH_PER_BYTE_MAX: Final = 500
+"""Two bytes of a frame can declare a segment, which takes the peer about a thousand."""
+FREE_BYTES_MIN: Final = 1 << 30
+WRITTEN_BYTES_MAX: Final = 64 << 20
+"""What a job may write while the disk is nearly full. That also stops files which it hides."""
+RUNNING_PER_CORE_MAX: Final = 16
+"""A job with more busy threads gets the lowest priority, or the peer would miss its heartbeats."""
+
+
+class LimitError(GridError):
+    """A job took more of this machine than it may."""
+
+    code = "limit"
+
+
+@dataclass(frozen=True)
+class Limits:
+    """What each job may take of the machine of this name. None: the default."""
+
+    name: str
+    memory_bytes: int | None = None
+    scratch_bytes: int | None = None
+    processes: int | None = None
+    """Threads count, too."""
+    cores: int | None = None
+    cgroup: Path | None = None
+
+
+def take_limits(limits: Limits) -> Limits:
+    """Keep this process, and all that it starts, to its cores. Return the limits with its cgroup, if it has one."""
+    if limits.cores:
+        cores = sorted(os.sched_getaffinity(0))[-limits.cores :]
+        for thread in os.listdir("/proc/self/task"):
+            with suppress(ProcessLookupError):
+                os.sched_setaffinity(int(thread), cores)
+    return replace(limits, cgroup=kernel.take_cgroup(kernel.own_cgroup()))
+
+
+class Watched(Protocol):
+    """The processes in a sandbox."""
+
+    @property
+    def pid(self) -> int:
+        """Their ancestor; 0: there is none now."""
+
+    @property
+    def children(self) -> Sequence[Child]:
+        """Those that talk to the peer."""
+
+
+class Watch:
+    """folder: holds all that the processes can write to."""
+
+    def __init__(self, limits: Limits, watched: Watched, folder: Path) -> None:
+        self._limits = limits
+        self._watched = watched
+        self._folder = folder
+        self._free = usage.free_bytes(folder)
+        self._free_min = min(FREE_BYTES_MIN, self._free[0] // 20)
+        self._disk_max = limits.scratch_bytes or max(WRITTEN_BYTES_MAX, int(DISK_SHARE * self._free[0]))
+        given = limits.memory_bytes
+        self._memory_max = given + OVERHEAD_BYTES if given else int(MEMORY_SHARE * resources.machine_bytes()[0])
+        self._threads_max = limits.processes or 4096 + 128 * resources.cpus()
+        # The kernel's limits are a little higher, so that the watch can tell the user what happened.
+        higher = self._memory_max * 17 // 16, self._threads_max + 16
+        self._cgroup = kernel.Cgroup(limits.cgroup, *higher) if limits.cgroup else None
+        self._threads: usage.Threads = {}
+        self._limiter = trio.CapacityLimiter(2)
+        self._pause_s = LOOK_S
+        self._written: int | None = None
+
+    async def run(self, exceeded: Callable[[LimitError], None]) -> None:
+        """Watch until a limit is exceeded; then kill all of the processes and say so."""
+        async with trio.open_nursery() as nursery:
+
+            async def until(loop: Callable[[], Awaitable[None]]) -> None:
+                try:
+                    await loop()
+                except (LimitError, OSError) as error:
+                    if not nursery.cancel_scope.cancel_called:
+                        nursery.cancel_scope.cancel()
+                        self._kill()
+                        exceeded(error if isinstance(error, LimitError) else LimitError(f"the job can't be watched: {error}"))
+
+            for loop in (self._watch_processes, self._watch_disk, self._watch_peer):
+                nursery.start_soon(until, loop)
+
+    def _kill(self) -> None:
+        for pid in usage.threads_below(self._watched.pid, 1):  # with the sandbox's first process, the kernel ends all
+            with suppress(OSError):
+                os.kill(pid, signal.SIGKILL)
+
+    def _error(self, what: str, option: str) -> LimitError:
+        return LimitError(f"the job {what} on {self._limits.name}: to allow more there, use grid join {option}")
+
+    async def _watch_processes(self) -> None:
+        await trio.lowlevel.checkpoint()  # the sandbox starts
+        relieved_s = math.inf
+        while True:
+            used = await trio.to_thread.run_sync(self._look, self._watched.pid, limiter=self._limiter, abandon_on_cancel=True)
+            if used <= (allowed := self._memory_allowed()):
+                relieved_s = math.inf
+            elif relieved_s == math.inf and self._relieve(used - allowed):
+                relieved_s = trio.current_time()
+            elif not 0 <= trio.current_time() - relieved_s < RELIEF_S:
+                raise self._error(f"used more than {_size(allowed)} of memory", "--memory SIZE")
+            await trio.sleep(self._pause_s)
+
+    def _relieve(self, excess_bytes: int) -> bool:
+        """End one process, a worker if possible, if that is enough. Its task fails, and the job may go on."""
+        enough = [child for child in self._watched.children if child.used_bytes >= max(excess_bytes, self._memory_max // 4)]
+        if enough:
+            max(enough, key=lambda child: (child.role == "worker", child.used_bytes)).kill("memory")
+        return bool(enough)
+
+    def _memory_allowed(self) -> int:
+        total, available = resources.machine_bytes()
+        return min(self._memory_max, total // 4) if available < AVAILABLE_SHARE_MIN * total else self._memory_max
+
+    def _look(self, root: int) -> int:
+        """Return their memory. Raises LimitError."""
+        began_s = time.thread_time()
+        before, threads = self._threads, usage.threads_below(root, self._threads_max)
+        if sum(map(len, threads.values())) > self._threads_max:
+            raise self._error(f"had more than {self._threads_max} processes and threads", "--processes N")
+        self._threads = threads
+        for pid in threads:
+            if pid not in before:
+                kernel.restrict(pid, self._disk_max, self._threads_max + 16)
+        if self._cgroup is not None:
+            self._cgroup.add(list(threads))
+        self._check_cores(threads)
+        self._check_free_disk(threads)
+        used = usage.memory_bytes(threads, self._memory_allowed())
+        self._pause_s = min(max(LOOK_S, 100 * (time.thread_time() - began_s)), LOOK_S_MAX)
+        return used
+
+    def _check_cores(self, threads: usage.Threads) -> None:
+        every, cores = [thread for own in threads.values() for thread in own], os.sched_getaffinity(0)
+        running_max = RUNNING_PER_CORE_MAX * len(cores)
+        crowds = len(every) > running_max and usage.running(threads) > running_max
+        for thread in every:
+            with suppress(OSError):
+                if crowds:
+                    os.setpriority(os.PRIO_PROCESS, thread, 19)
+                if self._limits.cores and not os.sched_getaffinity(thread) <= cores:
+                    raise self._error(f"took other cores than the {len(cores)} that it may use", "--cores N")
+
+    def _check_free_disk(self, threads: usage.Threads) -> None:
+        if usage.free_bytes(self._folder)[0] >= self._free_min:
+            self._written = None
+        elif self._written is None:
+            self._written = usage.written_bytes(threads)
+        elif usage.written_bytes(threads) - self._written > WRITTEN_BYTES_MAX:
+            raise LimitError(f"the job went on writing when the disk of {self._limits.name} was nearly full: free some space")
+
+    async def _watch_disk(self) -> None:
+        at_most, due_s = 0, trio.current_time() + LOOK_S_MAX
+        while True:
+            await trio.sleep(LOOK_S)
+            before, self._free = self._free, usage.free_bytes(self._folder)
+            at_most += sum(max(0, old - new) for old, new in zip(before, self._free, strict=True))
+            if at_most > self._disk_max or trio.current_time() > due_s:
+                began_s = trio.current_time()
+                at_most = await trio.to_thread.run_sync(self._count_files, limiter=self._limiter, abandon_on_cancel=True)
+                due_s = began_s + min(max(LOOK_S_MAX, 200 * (trio.current_time() - began_s)), WALK_S)
+
+    def _count_files(self) -> int:
+        try:
+            used = usage.disk_bytes(self._folder, self._threads, self._disk_max, "lent")
+        except trees.TooDeepError as error:
+            raise LimitError(f"the job's {error} on {self._limits.name}") from None
+        except OSError:  # count again at once
+            return self._disk_max + 1
+        if used > self._disk_max:
+            raise self._error(f"had more than {_size(self._disk_max)} of files", "--scratch SIZE")
+        return used
+
+    async def _watch_peer(self) -> None:
+        """Charge the job with the peer's own growth, as far as what it has sent lately can explain that.
+
+        This bounds every table that its frames can fill: functions, stages, pages, answers that it doesn't read.
+        """
+        charged, credit, size = 0, 0, resources.own_bytes(os.getpid())
+        allowed = PEER_BYTES + self._memory_max // 2
+        while charged <= allowed:
+            before = {child: child.received_bytes for child in self._watched.children}
+            await trio.sleep(LOOK_S)
+            before = dict.fromkeys(self._watched.children, 0) | before
+            sent = sum(child.received_bytes - count for child, count in before.items())
+            grown = resources.own_bytes(os.getpid()) - size
+            size, credit = size + grown, credit // 2 + GROWTH_PER_BYTE_MAX * sent
+            charged = max(0, charged + min(grown, credit))
+        raise self._error(f"sent calls and requests that took more than {_size(allowed)} of memory", "--memory SIZE")
+
+
+async def shrink() -> None:
+    """Give back the memory that a job made this process take, as its tables go. The next job could add to it."""
+    import ctypes
+
+    for pause_s in (1, 4, 16):
+        await trio.sleep(pause_s)
+        gc.collect()
+        with suppress(AttributeError):  # only glibc has it
+            ctypes.CDLL(None).malloc_trim(0)
+
+
+def _size(count: int) -> str:
+    return f"{count / (1 << 30):.1f} GiB" if count >= 1 << 30 else f"{count >> 20} MiB"
