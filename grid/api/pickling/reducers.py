@@ -374,11 +374,11 @@ TABLE |= {
     threading.local: lambda local: (type(local), (), dict(vars(local))),
     contextvars.ContextVar: _reduce_context_variable,
     os.DirEntry: lambda entry: (DirEntry, (entry.path,)),
-    type(os.environ): _reduce_environment,
     re.Match: _reduce_match,
     ctypes.CDLL: _reduce_library,
     weakref.WeakKeyDictionary: lambda mapping: (type(mapping), (dict(mapping.items()),)),
     weakref.WeakValueDictionary: lambda mapping: (type(mapping), (dict(mapping.items()),)),
 }
+TABLE[type(os.environ)] = _reduce_environment
 if sys.version_info >= (3, 12):
     TABLE[typing.TypeAliasType] = _reduce_alias
