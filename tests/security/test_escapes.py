@@ -166,16 +166,17 @@ open("/proc/self/fd/0", "w").write("evil")
 @pytest.mark.full
 def test_print_flood_is_cut_short(victim: Victim) -> None:
     text = """
-import os, grid
+import os, time, grid
 def shout(fd):
     for _ in range(64):
         os.write(fd, (b"x" * 1023 + b"\\n") * 1024)
+    time.sleep(300 * (fd == 1))
 grid.submit(shout, 2).result()
 grid.submit(shout, 1).result()
 """
     done = victim.job(text)
     assert done.status != 0
-    assert "File too large" in done.err or DISK in done.err
+    assert DISK in done.err
     victim.check_unharmed()
 
 

@@ -170,7 +170,7 @@ class Watch:
         self._threads = threads
         for pid in threads:
             if pid not in before:
-                kernel.restrict(pid, self._disk_max, self._threads_max + 16)
+                kernel.restrict(pid, max(self._disk_max, self._memory_max), self._threads_max + 16)  # a memfd is a file, too
         if self._cgroup is not None:
             self._cgroup.add(list(threads))
         self._check_cores(threads)
