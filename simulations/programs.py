@@ -163,6 +163,12 @@ async def arrivals(script: Script) -> None:
         script.say(f"{value}")
 
 
+async def eager(script: Script) -> None:
+    """An unordered map: it uses each value as soon as the grid lets it."""
+    values = script.map(Function("mix", script.mean_s), range(script.tasks), ordered=False)
+    script.say(f"sum {sum([value or 0 async for value in values])}")
+
+
 async def threads(script: Script) -> None:
     """Calls submitted one by one from two threads."""
     function = Function("call", script.mean_s)
@@ -242,6 +248,7 @@ PROGRAMS: dict[str, Callable[[Script], Awaitable[None]]] = {
     "bulk": bulk,
     "chain": chain,
     "arrivals": arrivals,
+    "eager": eager,
     "threads": threads,
     "shuffle": shuffle,
     "nested": nested,

@@ -108,7 +108,7 @@ class _World(world.World):
 
 def run(kind: str, seed: int, peers: int, tasks: int) -> world.Report:
     """Run one world. Its counter "late runs" is of the second half of the job that finished."""
-    job = scenario.Job(tasks=tasks, mean_s=0.01, submitter=0, replicas=3, verify="quorum:2")
+    job = scenario.Job("eager", tasks=tasks, mean_s=0.01, submitter=0, replicas=3, verify="quorum:2")
     of = scenario.Scenario("sabotage", "", peers, slots=1, faults_s=3600, followers=1, job=(job,))
     return world.run(of, seed, make=partial(_World, KINDS[kind]))
 

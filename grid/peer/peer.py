@@ -296,7 +296,7 @@ class Peer:
             wall=machine.wall_s,
             entropy=machine.entropy,
             has_left=node.has_left,
-            runs=access.runs,
+            runs=lambda peer, spec: access.runs(peer, spec) and not quarantine.bars(spec.owner, peer),
             at=machine.at,
         )
         jobs.why_leaderless = replicas.waiting
