@@ -37,7 +37,6 @@ for window in grid.windows("{source}", parse, size=60, until=3600, {options}):
 @pytest.fixture(scope="module")
 def three(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ThreePeers]:
     with Grid(tmp_path_factory.mktemp("three")) as grid:
-        grid.options = ["--allow-network"]
         yield ThreePeers(grid)
 
 
