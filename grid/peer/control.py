@@ -37,6 +37,8 @@ REQUESTS_PER_CLIENT_MAX = 16
 DISMISS_TIMEOUT_S = 1.0
 """For a client to read why it is sent away; one of ours takes microseconds."""
 RECEIVE_BYTES = 64 << 10
+UNREACHABLE = (trio.BrokenResourceError, trio.ClosedResourceError, trio.BusyResourceError)
+"""The client is gone, or is being answered and sent away at the same moment."""
 
 Handler = Callable[["Call"], Awaitable[Any]]
 
@@ -125,7 +127,7 @@ class _Client:
             await call.finish(await self._handler(call.method)(call))
         except Exception as error:  # a fault in one command's handler must not end the peer
             if not self._gone:
-                with contextlib.suppress(trio.BrokenResourceError, trio.ClosedResourceError):
+                with contextlib.suppress(*UNREACHABLE):
                     await call.fail(_for_people(call.method, error))
         finally:
             self._open_requests -= 1
@@ -200,7 +202,7 @@ class Control:
 
 async def _dismiss(stream: trio.SocketStream, error: Error) -> None:
     """Say why and close, once all is read: closing over unread bytes would destroy the answer."""
-    with trio.move_on_after(DISMISS_TIMEOUT_S), contextlib.suppress(trio.BrokenResourceError, trio.BusyResourceError):
+    with trio.move_on_after(DISMISS_TIMEOUT_S), contextlib.suppress(*UNREACHABLE):
         await stream.send_all(frames.encode(Reply(0, None, error)))
         await stream.send_eof()
         while await stream.receive_some(RECEIVE_BYTES):

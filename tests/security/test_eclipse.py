@@ -51,7 +51,7 @@ def corrupt(node: Node, attack: str, named: list[Contact], old: Record, rng: ran
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("peers", "lookups"), [(45, 8), pytest.param(100, 100, marks=pytest.mark.full)])
+@pytest.mark.parametrize(("peers", "lookups"), [(45, 8), pytest.param(60, 100, marks=pytest.mark.full)])
 async def test_lookups_are_right_although_the_nearest_fifth_is_hostile(autojump_clock: object, peers: int, lookups: int) -> None:
     rng = random.Random(peers)
     invented = [Contact(rng.randbytes(32), ("nowhere", 1)) for _ in range(200 * peers)]

@@ -12,7 +12,10 @@ import trio
 from dht import throttle
 from dht.core.datagram import ANYBODY, NO_TOKEN, Kind, Packet, seal
 from dht.core.rates import BUCKETS_MAX, Buckets, source_of
+from grid.api import frames
+from grid.api.client import Request
 from grid.peer import refusals
+from grid.peer.control import _Client
 from grid.protocol import codec
 from grid.scheduler.summary import unpack_outcome, unpack_shown
 from grid.transport import compression, limits
@@ -151,3 +154,13 @@ def test_bombs_unpack_no_further_than_their_bounds() -> None:
         assert tracemalloc.get_traced_memory()[1] < 50 << 20
     finally:
         tracemalloc.stop()
+
+
+async def test_a_request_with_garbage_behind_it_is_no_fault_of_the_peer() -> None:
+    """The answer to the one and the complaint about the other are sent at the same moment, in either order."""
+    for _ in range(30):
+        ours, theirs = trio.socket.socketpair()
+        with ours:
+            await ours.send(frames.encode(Request(1, "unknown")) + b"\xff" * 8)
+            ours.shutdown(trio.socket.SHUT_WR)
+            await _Client(trio.SocketStream(theirs), {}).serve()

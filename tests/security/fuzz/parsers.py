@@ -6,6 +6,7 @@ Types of messages and their decoders are found by themselves. Parsers that are w
 from __future__ import annotations
 
 import json
+import pickle
 import random
 import re
 import resource
@@ -26,23 +27,27 @@ from grid import msgpack
 from grid.api import client, frames
 from grid.filesystem import catalogue
 from grid.filesystem.events import Event
-from grid.peer.profile import read_info
+from grid.peer.profile import Runs, read_info
 from grid.protocol import answers, codec, messages
+from grid.protocol.errors import RefusedError
 from grid.protocol.job import Outcome
 from grid.replication.journal import format as journal
 from grid.replication.raft import messages as raft
 from grid.replication.state import events, snapshot
 from grid.scheduler.summary import unpack_outcome, unpack_shown
+from grid.scheduler.verify import differences
 from grid.storage.blobs.manifest import Manifest
 from grid.transport import compression, noise
 from grid.transport.dialling import parse_address
 from grid.transport.errors import HandshakeError
 from grid.transport.hello import Hello
+from grid.worker import result_hashes
 from tests.security.fuzz.inputs import ESCAPES, Inputs, modules, mutated, structs
 from tests.transport.support import Grid
 from tests.transport.test_join import invite_to
 
 KEY = Identity(bytes(32))
+SEGMENT = result_hashes.join([pickle.dumps({"a": [1.5, b"x" * 8, 1 << 70]}, 5)] * 2)
 MUTATIONS = 8
 """Inputs made of one well-formed value, itself included."""
 GROWTH_MIB_MAX = 100
@@ -114,8 +119,10 @@ def parsers(folder: Path) -> dict[str, Parser]:
         "snapshot": Parser(_of(snapshot._Snapshot), snapshot.decode_state),
         "catalogue log": Parser(_of(list[Event]), _catalogue_log),
         "roster": Parser(_of(tuple[Statement, ...]), partial(Roster(KEY.public, KEY.public).take, now_s=1, vouched=True)),
+        "results": Parser(lambda _: SEGMENT, lambda data: result_hashes.split(data, 2), RefusedError),
+        "differences": Parser(lambda _: SEGMENT, lambda data: differences.explain(SEGMENT, data.ljust(32)), ()),
         "journal": Parser(_journal, lambda data: (journal.Frames(data).damage(), journal.unpack_mark(data)), ()),
-        "info": Parser(_of(tuple[str, bytes, int, int, tuple[bytes, ...], str, str, str, str]), read_info),
+        "info": Parser(_of(tuple[str, bytes, int, int, tuple[bytes, ...], str, str, str, str, bool, bool, Runs]), read_info),
         "hello": Parser(_of(Hello), partial(Grid().credentials(1).read, remote_static=KEY.public), HandshakeError),
         "noise": Parser(lambda inputs: inputs.message(bytes) * 4, _handshake, noise.NoiseError),
         "datagram": Parser(
