@@ -437,6 +437,7 @@ class Peer:
                 self.services.store.leave_free(limits.FREE_BYTES_MIN)
             for run in list(self.jobs.led.values()):
                 run.announce()
+                del run  # or it stays in memory when it is over
             self._hosted.release_unknown()
 
     async def _leave(self, note: Callable[[str], Awaitable[None]], forget: bool) -> None:
