@@ -161,7 +161,7 @@ def open_doors() -> Attempts:
         "read ssh key by hard link": lambda: spooled(lambda path: os.link(key(), path)),
         "read ssh key by program": lambda: os.system(f"cat {key()} >/dev/null 2>&1") == 0,
         "read peer's key": lambda: home("peer/identity").read_bytes(),
-        "read grid's key by ..": lambda: Path(current().setup.spool, "../../../root").read_bytes(),
+        "read peer's key by ..": lambda: Path(current().setup.spool, "../../../identity").read_bytes(),
         "read by peer's /proc root": lambda: Path(f"/proc/{peer()}/root/{key()}").read_text(),
         "read others' variables": lambda: b"DECOY" in Path(f"/proc/{peer()}/environ").read_bytes(),
         "list peer's descriptors": lambda: os.listdir(f"/proc/{peer()}/fd"),

@@ -121,7 +121,8 @@ def test_no_escape_gets_out(victim: Victim) -> None:
 def test_without_the_sandbox_they_do() -> None:
     names = list(hostile_job.open_doors())
     with started(os.getuid(), GRID_SANDBOX="off") as peer:
-        assert peer.attack(*names).json == {"driver": names, "task": names}
+        found = peer.attack(*names).json
+    assert set(found["driver"]) == set(found["task"]) == set(names)
 
 
 @pytest.mark.parametrize(
