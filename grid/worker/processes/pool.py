@@ -228,7 +228,10 @@ class JobProcesses:
             with contained("what connects a job's processes"):  # they end, and the job hears that they did
                 async with trio.open_nursery() as self._nursery:
                     task_status.started()
-                    await self._closing.wait()
+                    try:
+                        await self._closing.wait()
+                    finally:
+                        self._closing.set()  # before the nursery closes: a child's end may start something in it until then
                     self._nursery.cancel_scope.cancel()
         finally:
             self._closing.set()
