@@ -24,12 +24,13 @@ from dht.core.membership import ANY_TIME, Certificate, Chain, verify_chain
 from grid.protocol import limits
 from grid.protocol.announcements import check_announcement
 from grid.protocol.branches import wins
-from grid.protocol.job import FINAL, JobId, job_id, open_spec
+from grid.protocol.job import FINAL, JobId, JobSpec, job_id, open_spec
 from grid.protocol.job_board import Entry, JobBoard, standing
 from grid.protocol.messages import Announcement, JobsWanted
 
 if TYPE_CHECKING:
     from dht.node import Node
+    from grid.peer.witnesses import Witnesses
     from grid.transport.mesh import Mesh
     from grid.transport.outgoing import OutgoingQueue
 
@@ -56,6 +57,7 @@ class Gossip:
     check: Callable[[Chain], Certificate]
     rng: random.Random
     heard: Callable[[JobId, Entry], None]
+    witnesses: Witnesses
     _kept: set[PeerId] = field(default_factory=set, init=False)
     _corrected: OrderedDict[tuple[PeerId, JobId], float] = field(default_factory=OrderedDict, init=False)
 
@@ -73,8 +75,6 @@ class Gossip:
         """
         job = job_id(announcement.spec.payload)
         spec = self.board.spec(job)
-        before = self.board.get(job)
-        end = before.announcement if before is not None and before.announcement.state in FINAL else None
         if spec is None:
             ending = by is None or announcement.state in FINAL  # a revoked member's job must be able to end
             check = partial(verify_chain, self.grid, now_s=ANY_TIME) if ending else self.check
@@ -82,6 +82,13 @@ class Gossip:
         if by is not None and (self.board.is_newer(job, announcement) or self.board.is_conflict(job, announcement)):
             known = self.board.get(job)
             check_announcement(announcement, spec, known.voters if known else (), known.announcement if known else None)
+            self.witnesses.check(job, spec, announcement, by, partial(self._believe, job, spec, by))
+        else:
+            self._believe(job, spec, by, announcement)
+
+    def _believe(self, job: JobId, spec: JobSpec, by: PeerId | None, announcement: Announcement) -> None:
+        before = self.board.get(job)
+        end = before.announcement if before is not None and before.announcement.state in FINAL else None
         fresh = self.board.hear(job, spec, announcement, trio.current_time())
         entry = self.board.get(job)
         if entry is None:  # the table is full of jobs that matter more

@@ -51,6 +51,7 @@ from grid.peer.shares import sandbox_of
 from grid.peer.submission import Submissions
 from grid.peer.trust import TrustList
 from grid.peer.verification import Verification
+from grid.peer.witnesses import Witnesses
 from grid.protocol import limits, messages
 from grid.protocol.job import FINAL, open_spec
 from grid.protocol.job_board import JobBoard
@@ -271,8 +272,9 @@ class Peer:
         self._profile.idle_because = helper.idle_because
         assert services.fetcher is not None
         copy_holder = CopyHolder(jobs.me, store, services.fetcher, outgoing.post, int(KEPT_SHARE * store.quota_bytes))
+        witnesses = Witnesses(jobs.me, self.board, lambda *asked: self.replicas.survey(*asked), overseer)
         gossip = Gossip(
-            jobs.me, membership.grid, self.board, node, mesh, outgoing, check, rng, lambda job, entry: hosted.heard(job, entry)
+            jobs.me, membership.grid, self.board, node, mesh, outgoing, check, rng, lambda *news: hosted.heard(*news), witnesses
         )
         quarantine = Quarantine(home.path / "quarantine", membership, machine.wall_s, outgoing.post, mesh.connected)
         verification = Verification(

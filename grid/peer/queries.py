@@ -24,7 +24,7 @@ import trio
 from dht.core.identity import PeerId
 from grid.api.client import ControlError
 from grid.peer.job_answers import JobAnswers, Reply
-from grid.protocol import answers, codec, limits
+from grid.protocol import announcements, answers, codec, limits
 from grid.protocol.job import FINAL, JobId
 from grid.protocol.job_board import Entry
 from grid.protocol.messages import Answer, Ask, JobsWanted, decode, encode
@@ -91,10 +91,14 @@ class JobQueries:
 
     def holders(self, job: JobId) -> list[PeerId]:
         """Return the other peers that may have something of a job, the likeliest first."""
+        return list(dict.fromkeys((*self.replicas(job), *self.mesh.connected())))
+
+    def replicas(self, job: JobId) -> list[PeerId]:
+        """Return the other peers that are known to keep a job's log, or to have kept it."""
         jobs = self.local.jobs
         entry, hosted = jobs.board.get(job), jobs.hosted.get(job)
         voters = hosted.replica.voters if hosted is not None and hosted.replica is not None else ()
-        found = dict.fromkeys((*voters, *(entry.holders if entry is not None else ()), *self.mesh.connected()))
+        found = dict.fromkeys((*voters, *(entry.holders if entry is not None else ())))
         return [PeerId(peer) for peer in found if peer != jobs.me]
 
     def just_started(self) -> bool:
@@ -159,7 +163,7 @@ class _Question:
         known = self._situation()
         places = [self._here, self._leader]
         if self._method != "cancel":
-            places += [self._own_replica, self._holders]
+            places += [self._own_replica, self._replicas, self._anybody]
         for place in places:
             answer = await place()
             if answer is not None or self._situation() != known:
@@ -193,11 +197,20 @@ class _Question:
         answer = await self._attempt(lambda: self._answer_here(self._now(RETRY_S)))
         return answer if answer is not None and self._useful(answer) else None
 
-    async def _holders(self) -> Reply | None:
+    async def _replicas(self) -> Reply | None:
+        return await self._holders(self._queries.replicas(self._job)[:HOLDERS_ASKED])
+
+    async def _anybody(self) -> Reply | None:
+        """Ask peers that may have become replicas unannounced. They come last, as anybody can say so."""
+        entry, known = self._jobs.board.get(self._job), self._queries.replicas(self._job)
+        if entry is not None and entry.live and trio.current_time() - entry.heard_s < limits.JOB_FORGET_S:
+            return None
+        return await self._holders([peer for peer in self._queries.holders(self._job) if peer not in known][:HOLDERS_ASKED])
+
+    async def _holders(self, holders: list[PeerId]) -> Reply | None:
         """Ask other peers that may have a replica or the outcome; return the first useful answer.
         """
         waits_here = self._method == "poll" and self._job in self._jobs.hosted and self._error.code != "not-here"
-        holders = self._queries.holders(self._job)[:HOLDERS_ASKED]
         if waits_here or not holders:
             return None
         params = self._now(HOLDER_POLL_S)
@@ -291,4 +304,4 @@ class _Question:
 
 
 def _leadership(entry: Entry | None) -> tuple[Any, ...]:
-    return () if entry is None else (entry.leader, entry.announcement.branch.name, entry.announcement.epoch)
+    return () if entry is None else announcements.leadership(entry.announcement)

@@ -3,6 +3,7 @@
 In epoch 1 of the root branch that is the submitter's peer, whose key the spec names. A later
 leader, or that of another branch, shows a leader proof: a majority of its replicas, at least one of
 which is known here as a replica of the job, or is tied to one by earlier proofs (the lineage).
+Whether those are the right replicas, no signature shows: `grid.peer.witnesses` asks the known ones.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ import msgspec
 
 from dht.core.identity import Identity, PeerId, peer_id, verify
 from grid.protocol import codec
-from grid.protocol.branches import DEPTH_MAX, Branch, check_leader_proof
+from grid.protocol.branches import DEPTH_MAX, Branch, check_leader_proof, path
 from grid.protocol.errors import FencedError, RefusedError
 from grid.protocol.job import JobSpec, first_leader, job_id
 from grid.protocol.job_board import LINEAGE_MAX
@@ -74,7 +75,7 @@ def check_announcement(
     if not announcement.key or peer_id(announcement.key) != announcement.leader:
         raise RefusedError("the announcement is not signed with its leader's key")
     verify(announcement.key, ANNOUNCEMENT_DOMAIN, _signed(announcement), announcement.signature)
-    if believed is None or _proof_of(believed) != _proof_of(announcement):
+    if believed is None or (leadership(believed), believed.proof) != (leadership(announcement), announcement.proof):
         _check_leader_proof(announcement, spec, known)
 
 
@@ -94,9 +95,10 @@ def _check_branch(branch: Branch) -> None:
     names = (branch.name, *branch.ancestors)
     if len(branch.ancestors) > DEPTH_MAX or any(len(name) > NAME_BYTES_MAX for name in names):
         raise RefusedError("a branch that is named beyond measure")
-    if bool(branch.name) != bool(branch.ancestors) or branch.name in branch.ancestors:
-        raise RefusedError("a branch without ancestors, or the root with some")
+    if path(branch)[0] or branch.name in branch.ancestors:
+        raise RefusedError("a branch that doesn't come from the root, or that comes from itself")
 
 
-def _proof_of(announcement: Announcement) -> tuple[object, ...]:
-    return announcement.branch.name, announcement.epoch, announcement.leader, announcement.proof
+def leadership(announcement: Announcement) -> tuple[bytes, int, bytes]:
+    """Return the branch's name, the epoch and the leader."""
+    return announcement.branch.name, announcement.epoch, announcement.leader

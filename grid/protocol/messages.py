@@ -366,18 +366,21 @@ class Dismissed(Message, tag=53, frozen=True):
 class Survey(Message, tag=54, frozen=True):
     """Request: what do you have of this job? Asked when no leader was heard for a while.
 
-    term, index: of the last entry that the sender knows to be final.
+    term, index: of the last entry that the sender knows to be final. incarnation: the receiver's, as
+    the sender knows it.
     """
 
     job: bytes
     branch: bytes
     term: int = 0
     index: int = 0
+    incarnation: int = 0
 
 
 class Surveyed(Message, tag=55, frozen=True):
     """Reply to Survey. `led`: the sender hears a leader of a history that has all that is final.
-    incarnation 0: it has no replica.
+    incarnation 0: it has no replica; 1: another than was asked for. It isn't given away, because
+    whoever knows it can write to the replica.
     """
 
     incarnation: int
@@ -388,6 +391,9 @@ class Surveyed(Message, tag=55, frozen=True):
     final: bool = False
     overtaken: bool = False
     """The sender follows a branch of this history that has been confirmed."""
+    leader: bytes = b""
+    steady: bool = False
+    """The job goes on in this history, and the sender saw no gap in which a branch was due."""
 
 
 class Endorse(Message, tag=56, frozen=True):

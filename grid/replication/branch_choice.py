@@ -8,6 +8,7 @@ here may be the last copy.
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable
+from typing import Final
 
 import msgspec
 import trio
@@ -15,11 +16,15 @@ import trio
 from dht.core.identity import PeerId
 from grid.protocol.branches import Branch, Standing, precedes, wins
 from grid.protocol.errors import RefusedError
+from grid.protocol.job import JobId, first_leader
 from grid.protocol.messages import Survey, Surveyed
 from grid.replication.client import ReplicaClient
 from grid.replication.recovery import SURVEY_TIMEOUT_S, Knowledge, standing
 from grid.replication.replica import Replica
 from grid.replication.survey import RECOVERY_S
+
+ORPHANED_S: Final = RECOVERY_S - 1.0
+"""Without a leader. Who opens a branch has waited RECOVERY_S, but may have missed the last heartbeats."""
 
 
 class BranchChoice:
@@ -33,12 +38,31 @@ class BranchChoice:
         self._in_doubt: set[Replica] = set()
 
     def may_end(self, peer: PeerId, replica: Replica) -> bool:
-        """Return whether a peer may end a living replica here: its members may, and its announced
-        leader.
+        """Return whether a peer may end a living replica here: its leader may, and its other members
+        once no leader has been heard for long.
         """
-        known = self._knowledge.standing(replica.job)
-        named = known is not None and known[1] == peer and known[0][0].name == replica.branch.name
-        return replica.knows(peer) or named
+        if peer == replica.leader or self._is_announced(peer, replica.job, replica.branch):
+            return True
+        return replica.knows(peer) and (replica.empty or peer == first_leader(replica.spec) or self._is_orphaned(replica))
+
+    def may_write(self, peer: PeerId, replica: Replica) -> bool:
+        """Return whether a peer's mail is taken. Without a leader anybody's is who knows the replica's
+        incarnation: it may be a member of which this log has not heard yet.
+        """
+        return peer in replica.members or not replica.loop.hears_leader() or self.may_end(peer, replica)
+
+    def _is_announced(self, peer: PeerId, job: JobId, branch: Branch) -> bool:
+        known = self._knowledge.standing(job)
+        return known is not None and known[1] == peer and known[0][0].name == branch.name
+
+    def _is_orphaned(self, replica: Replica) -> bool:
+        return not replica.loop.was_led or self._clock() - replica.loop.heard_s >= ORPHANED_S
+
+    def check_first_enlist(self, peer: PeerId, job: JobId) -> None:
+        """Raise RefusedError if a peer may not have this one hold a job of which it has nothing yet."""
+        known = self._knowledge.standing(job)
+        if known is not None and known[1] != peer and known[2] < RECOVERY_S:
+            raise RefusedError("another peer leads the job")
 
     def check_enlist(self, peer: PeerId, branch: Branch, replica: Replica) -> None:
         """Raise RefusedError if a peer's request to hold a replica may not end the one that is
@@ -48,9 +72,11 @@ class BranchChoice:
             return
         if replica.branch.name == branch.name:
             if replica.leads() or not self.may_end(peer, replica):
-                raise RefusedError("only members of its group may replace the replica here")
+                raise RefusedError("only its leader may replace the replica here")
         elif replica.loop.hears_leader():
             raise RefusedError("this peer hears the leader of another branch of the job")
+        elif not (self._is_announced(peer, replica.job, branch) or (replica.knows(peer) and self._is_orphaned(replica))):
+            raise RefusedError("only a member may open a branch, and only when the job has lost its leader")
         elif branch.lacks(replica.branch.name, *replica.final_end):
             raise RefusedError("the branch lacks entries that are final here")
         elif replica.branch.name not in branch.ancestors and self._clock() - replica.loop.heard_s < RECOVERY_S:
@@ -110,9 +136,9 @@ class BranchChoice:
             self._in_doubt.discard(replica)
 
 
-def surveyed(held: Collection[Replica], asked: Survey, final: bool) -> Surveyed:
+def surveyed(held: Collection[Replica], asked: Survey, final: bool, steady: bool) -> Surveyed:
     """Return what a peer answers about one history of a job. held: its replicas of that job. final:
-    it keeps the outcome.
+    it keeps the outcome. steady: see `QuorumRecovery.steady`.
     """
     branch = asked.branch
     replica = next((each for each in held if each.branch.name == branch), None)
@@ -129,7 +155,9 @@ def surveyed(held: Collection[Replica], asked: Survey, final: bool) -> Surveyed:
     raft = replica.raft
     return msgspec.structs.replace(
         about,
-        incarnation=replica.node.incarnation,
+        incarnation=asked.incarnation if asked.incarnation == replica.node.incarnation else 1,
+        leader=replica.leader or b"",
+        steady=steady,
         term=raft.term,
         last_term=raft.log.last_term,
         last_index=raft.log.last_index,

@@ -41,7 +41,9 @@ Post = Callable[[PeerId, Mail], object]
 
 
 class RaftLoop:
-    """heard_s: when a leader was last heard, or led here. led_term: the last term with one."""
+    """heard_s: when a leader was last heard, or led here. led_term: the last term with one.
+    was_led: there was one since this member started.
+    """
 
     def __init__(
         self, raft: Raft, first: list[fx.Effect], journal: Journal, batch: Batch, post: Post, clock: Callable[[], float]
@@ -51,6 +53,7 @@ class RaftLoop:
         """
         self.raft = raft
         self.heard_s = clock()
+        self.was_led = False
         self.led_term = raft.log.last_term
         self._first = first
         self._journal = journal
@@ -142,7 +145,7 @@ class RaftLoop:
         if now_s + CLOCK_SLACK_S >= self._batch.due_s():
             effects += self._propose(now_s)
         if self.hears_leader():
-            self.led_term = self.raft.term
+            self.led_term, self.was_led = self.raft.term, True
             self.heard_s = now_s if self.raft.role is Role.LEADER else max(self.heard_s, self.raft.leader_heard_s)
         return effects
 

@@ -8,6 +8,7 @@ waiting begins anew. A strict job waits for its majority, and `waiting` says for
 from __future__ import annotations
 
 import logging
+import math
 from collections.abc import Awaitable, Callable, Sequence
 from typing import TYPE_CHECKING, Final, Protocol
 
@@ -40,6 +41,8 @@ SURVEY_S: Final = 1.0
 EMPTY_S: Final = 45.0
 """A replica that nothing ever reached is forgotten: its group was never founded, or goes on without
 it."""
+STEADY_S: Final = 60.0
+"""After a gap, a replica denies no branch for so long: those who went on meanwhile are yet to be heard."""
 log = logging.getLogger(__name__)
 
 
@@ -84,20 +87,32 @@ class QuorumRecovery:
         self._ask = ask
         self._open = open_branch
         self._knowledge = knowledge
-        self._awake_s = clock()
+        self._awake_s = self._looked_s = clock()
+        self._gap_s = clock() if found else -math.inf
         self._open_after_s = clock() + (RESTART_S if found else 0.0)
+
+    @property
+    def steady(self) -> bool:
+        """Whether the job goes on here, and has lately had no gap in which a branch was due."""
+        replica, now_s = self._replica, self._clock()
+        goes_on = not replica.empty and replica.job_state.outcome is None
+        return goes_on and not self._in_gap(now_s) and now_s - self._gap_s > STEADY_S
+
+    def _in_gap(self, now_s: float) -> bool:
+        return now_s - min(self._replica.loop.heard_s, self._looked_s) >= RECOVERY_S
 
     async def run(self) -> None:
         """Run until cancelled."""
-        last_s = self._clock()
         while True:
             await trio.sleep(LOOK_S)
             now_s = self._clock()
-            if now_s - last_s > LOOK_S + SLEPT_S:
+            if now_s - self._looked_s > LOOK_S + SLEPT_S:
                 self._awake_s = now_s
                 self.missed_news = True
+            if self._in_gap(now_s):
+                self._gap_s = now_s
             await self._look(now_s)
-            last_s = self._clock()
+            self._looked_s = self._clock()
 
     async def _look(self, now_s: float) -> None:
         replica = self._replica
@@ -128,7 +143,7 @@ class QuorumRecovery:
         answers: dict[NodeId, Surveyed] = {}
 
         async def ask(node: NodeId) -> None:
-            survey = Survey(replica.job, replica.branch.name, *replica.final_end)
+            survey = Survey(replica.job, replica.branch.name, *replica.final_end, node.incarnation)
             answer = await self._ask(PeerId(node.peer), survey, SURVEY_TIMEOUT_S)
             if answer is not None:
                 answers[node] = answer

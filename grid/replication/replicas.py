@@ -6,8 +6,8 @@ Rules:
 - at most one branch of a job goes on here (`grid.replication.branch_choice`);
 - a replica that ended for good (`Replica.fate` says why) leaves no files, and comes back only under
   a new incarnation;
-- a peer is judged by the identity of its session. Only members of its own group may replace or
-  dismiss a living replica.
+- a peer is judged by the identity of its session. Only its leader may replace or dismiss a replica
+  whose group works.
 """
 
 from __future__ import annotations
@@ -29,14 +29,14 @@ from grid.protocol.branches import Branch, Standing, endorse
 from grid.protocol.codec import CodecError
 from grid.protocol.errors import GridError, RefusedError
 from grid.protocol.job import JobId, JobSpec, SignedSpec, job_id
-from grid.protocol.messages import Dismissed, Endorse, Endorsed, Enlist, Enlisted, Mail, Message, Survey
+from grid.protocol.messages import Dismissed, Endorse, Endorsed, Enlist, Enlisted, Mail, Message, Survey, Surveyed
 from grid.replication import aside, placement
 from grid.replication.branch_choice import BranchChoice, surveyed
 from grid.replication.client import Links, ReplicaClient, collect_endorsements
 from grid.replication.journal.journal import FaultHook, Journal, JournalDamaged, JournalTooNew, ReplicaInfo, no_fault
 from grid.replication.raft.log import InvariantError
 from grid.replication.raft.messages import NodeId, config_of
-from grid.replication.recovery import Knowledge, QuorumRecovery
+from grid.replication.recovery import SURVEY_TIMEOUT_S, Knowledge, QuorumRecovery
 from grid.replication.repair import GroupRepair
 from grid.replication.replica import Founding, Hooks, Replica, boot_time_s
 from grid.replication.store import ReplicaStore
@@ -382,9 +382,10 @@ class ReplicaManager:
             case Dismissed(job=job, branch=branch, incarnation=incarnation):
                 replica = self._held.get(JobId(job), {}).get(branch)
                 if replica is not None and replica.node.incarnation == incarnation:
-                    if not self._branches.may_end(peer, replica):
+                    if self._branches.may_end(peer, replica):
+                        replica.stop("dismissed")
+                    elif not replica.knows(peer):  # a leader that isn't known here as such says it again
                         raise RefusedError("only members of its group may dismiss a replica")
-                    replica.stop("dismissed")
             case _:
                 raise RefusedError(f"{type(message).__name__} is no message to replicas")
 
@@ -398,7 +399,7 @@ class ReplicaManager:
         raft_log = replica.raft.log
         if replica.leads() and sender not in raft_log.config.members and raft_log.config_index <= replica.raft.commit:
             self._client.dismiss(mail.job, mail.branch, sender)
-        else:
+        elif self._branches.may_write(peer, replica):
             replica.loop.mail(sender, mail.data)
 
     async def request(self, peer: PeerId, message: Message) -> Message:
@@ -407,12 +408,22 @@ class ReplicaManager:
         match message:
             case Enlist():
                 return await self._enlisted(peer, message)
-            case Survey(job=job):
-                return surveyed(self._of(JobId(job)), message, self._knowledge.is_final(JobId(job)))
+            case Survey():
+                return self._surveyed(message)
             case Endorse():
                 return self._endorse(peer, message)
             case _:
                 raise RefusedError(f"{type(message).__name__} is no request to replicas")
+
+    async def survey(self, peer: PeerId, survey: Survey) -> Surveyed | None:
+        """Return what a peer, which may be this one, has of a job; None if it doesn't say."""
+        return self._surveyed(survey) if peer == self.me else await self._client.survey(peer, survey, SURVEY_TIMEOUT_S)
+
+    def _surveyed(self, survey: Survey) -> Surveyed:
+        job = JobId(survey.job)
+        replica = self._held.get(job, {}).get(survey.branch)
+        steady = replica in self._recoveries and self._recoveries[replica].steady
+        return surveyed(self._of(job), survey, self._knowledge.is_final(job), steady)
 
     async def _enlisted(self, peer: PeerId, enlist: Enlist) -> Enlisted:
         """Hold an empty replica, which is on the disk when this answers."""
@@ -426,6 +437,8 @@ class ReplicaManager:
                 raise RefusedError("the job is over")
             if len(self.all()) >= REPLICAS_HELD_MAX:
                 raise RefusedError("this peer holds as many replicas as it can")
+            if all(replica.empty for replica in self._of(job)):
+                self._branches.check_first_enlist(peer, job)
             for replica in self._of(job):
                 self._branches.check_enlist(peer, enlist.branch, replica)
                 if replica.branch.name == enlist.branch.name or replica.empty:

@@ -288,7 +288,9 @@ class Helper:
             steal = Steal(ask.job, entry.announcement.epoch, ask.slots, tags, memory_bytes=slots.memory_bytes)
         answer = decode(await self._mesh.request(ask.victim, encode(steal), limits.STEAL_TIMEOUT_S))
         if isinstance(answer, Nothing):
-            if answer.state == "final" and ask.victim in entry.holders and not self._leads(ask.job):
+            silent = trio.current_time() - entry.heard_s > 2 * limits.ANNOUNCE_S  # until then only the leader is believed
+            believed = entry.holders if silent else (entry.leader,)
+            if answer.state == "final" and ask.victim in believed and not self._leads(ask.job):
                 self._board.close(ask.job)
                 self.over(ask.job)
                 return _Answer()

@@ -50,6 +50,7 @@ class Peer:
             lambda chain: MEMBERSHIP.check(chain, NOW_S),
             random.Random(1),
             lambda job, entry: None,
+            cast(Any, SimpleNamespace(check=lambda job, spec, claim, by, believe: believe(claim))),
         )
 
     def told(self, peer: PeerId) -> list[tuple[int, int, str]]:
