@@ -298,6 +298,7 @@ class Peer:
             wall=machine.wall_s,
             entropy=machine.entropy,
             has_left=node.has_left,
+            revoked=lambda: self.members.out,
             runs=lambda peer, spec: access.runs(peer, spec) and not quarantine.bars(spec.owner, peer),
             at=machine.at,
         )

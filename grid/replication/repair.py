@@ -18,7 +18,7 @@ Rules:
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
@@ -61,7 +61,10 @@ class GroupRepair:
     It runs on every member, and acts while that member leads.
     """
 
-    def __init__(self, replica: Replica, clock: Callable[[], float], client: ReplicaClient) -> None:
+    def __init__(
+        self, replica: Replica, clock: Callable[[], float], client: ReplicaClient, revoked: Callable[[], Iterable[bytes]]
+    ) -> None:
+        self._revoked = revoked
         self._replica = replica
         self._clock = clock
         self._client = client
@@ -89,7 +92,7 @@ class GroupRepair:
     def _confirm(self, provisional: Provisional) -> None:
         replica = self._replica
         if replica.leads() and (
-            provisional.met(replica.voters) or self._alone_s >= replica.spec.options.alone_after_s
+            provisional.met(replica.voters, self._revoked()) or self._alone_s >= replica.spec.options.alone_after_s
         ):
             with suppress(NotLeadingError):
                 replica.propose([Confirmed()])

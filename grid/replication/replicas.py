@@ -15,7 +15,7 @@ from __future__ import annotations
 import logging
 import random
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
@@ -81,11 +81,13 @@ class ReplicaManager:
         entropy: Callable[[int], bytes],
         has_left: Callable[[PeerId], bool],
         runs: Callable[[PeerId, JobSpec], bool] = lambda peer, spec: True,
+        revoked: Callable[[], Iterable[bytes]] = tuple,
         clock: Callable[[], float] = boot_time_s,
         at: FaultHook = no_fault,
     ) -> None:
         """check: `open_spec` of the grid. clock: counts suspend. wall: unix time. has_left:
-        whether a peer that is gone has said goodbye. runs: whether a peer may run a job. at: for simulations.
+        whether a peer that is gone has said goodbye. runs: whether a peer may run a job. revoked: returns
+        the peers that were thrown out. at: for simulations.
         """
         self.me = identity.id
         self.changed = trio.lowlevel.ParkingLot()
@@ -93,6 +95,7 @@ class ReplicaManager:
         self._store = ReplicaStore(folder, disk, at)
         self._identity = identity
         self._client = ReplicaClient(self.me, links, clock, wall, has_left, runs)
+        self._revoked = revoked
         self._rng = rng
         self._hooks = hooks
         self._check = check
@@ -189,7 +192,7 @@ class ReplicaManager:
 
     async def _run(self, replica: Replica, loaded: bool) -> None:
         """Run one replica, with what looks after it, to its end."""
-        repair = GroupRepair(replica, self._clock, self._client)
+        repair = GroupRepair(replica, self._clock, self._client, self._revoked)
         recovery = QuorumRecovery(replica, self._clock, self._client.survey, self._open_branch, self._knowledge, loaded)
         self._recoveries[replica] = recovery
         try:

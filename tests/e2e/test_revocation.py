@@ -45,6 +45,18 @@ def test_revoked_leader_loses_its_own_job_and_others_finish(grid: Grid, tmp_path
     assert bad.start(good.invite).id != revoked_id
 
 
+def test_job_does_not_wait_for_a_revoked_replica(grid: Grid, tmp_path: Path) -> None:
+    founder = grid.found()
+    other = grid.home().start(founder.invite)
+    until(lambda: len(founder.status()["peers"]) == 2, "both are there")
+    gate = Gate(tmp_path / "gate")
+    job = founder.detached(JOB, "--alone-after", "1h", *gate.options)
+    until(lambda: len(founder("show", "--json", job).json["replicas"]) == 2, "both keep the job")
+    other.end(lambda process: founder("revoke", "--json", other.home.name).json)
+    gate.open()
+    assert founder("wait", job).status == 0
+
+
 def test_secrets_are_in_no_arguments_log_or_readable_file(grid: Grid) -> None:
     founder, other = grid.home(), grid.home()
     line = founder.begin("join", "--listen", "127.0.0.1:0").lines_until("stdout", "grid join").strip()

@@ -47,10 +47,13 @@ class Provisional(msgspec.Struct, array_like=True, frozen=True):
     lengths: tuple[int, int]
     groups: tuple[tuple[bytes, ...], ...]
 
-    def met(self, voters: Iterable[bytes]) -> bool:
-        """Return whether most of each old group are among these: then nobody else has a majority."""
-        now = {*voters}
-        return all(2 * len(now.intersection(group)) > len(group) for group in self.groups)
+    def met(self, voters: Iterable[bytes], revoked: Iterable[bytes] = ()) -> bool:
+        """Return whether most of each old group are among these: then nobody else has a majority.
+
+        Revoked peers don't count, for no member follows them.
+        """
+        now, out = {*voters}, {*revoked}
+        return all(2 * len(now.intersection(group)) > len({*group} - out) for group in self.groups)
 
 
 class Dropped(msgspec.Struct, array_like=True):
