@@ -63,7 +63,6 @@ async def serve_driver(
     def release(path: str, reusable: bool) -> None:
         post(wire.Released(path, reusable))
 
-    pid = driver.pid if place.setup.lent else None
     checkpoints = checkpoints or Checkpoints(scheduler, place)
     producer = Producer(scheduler, partial(post_body, place.spool, post), nested=False, replayer=scheduler.replayer)
     try:
@@ -73,6 +72,7 @@ async def serve_driver(
                 case wire.Page() if not message.path:
                     producer.handle(message, data)
                 case wire.Page(path=path, shared=shared):
+                    pid = driver.pid if place.setup.lent else None
                     try:
                         body = place.spool.share(path, release, pid) if shared else place.spool.take(path)
                     except OSError as error:

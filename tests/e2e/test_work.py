@@ -238,6 +238,7 @@ def test_dependency_that_does_not_exist(three: list[Peer]) -> None:
     assert "no-such-package-of-ours" in done.error
 
 
+@pytest.mark.long
 def test_numpy_arrays_arrive_as_they_were(three: list[Peer]) -> None:
     script = """
 # /// script
