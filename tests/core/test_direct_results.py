@@ -200,7 +200,7 @@ async def test_driver_is_heard_after_the_worker_it_heard(world: World, monkeypat
     async def frames() -> AsyncIterator[tuple[wire.Message, bytes]]:
         yield wire.Page(7, 1, (), (), final=True), b""
 
-    driver = cast(Any, SimpleNamespace(frames=frames(), post=lambda *_: None))
+    driver = cast(Any, SimpleNamespace(frames=frames(), why="", post=lambda *_: None))
     async with trio.open_nursery() as nursery:
         await serve_driver(driver, world.scheduler, cast(Any, world.place), nursery)
     assert ears.heard == [[(0, 1)]]
@@ -214,7 +214,7 @@ async def test_driver_that_ends_is_heard_after_the_worker_it_heard(world: World)
             yield frame
 
     async with trio.open_nursery() as nursery:
-        await serve_driver(cast(Any, SimpleNamespace(frames=frames())), world.scheduler, cast(Any, world.place), nursery)
+        await serve_driver(cast(Any, SimpleNamespace(frames=frames(), why="")), world.scheduler, cast(Any, world.place), nursery)
     assert world.driver.results(7) == [(0, 1)]
 
 

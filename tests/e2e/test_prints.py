@@ -114,6 +114,7 @@ print(list(grid.map(work, range(4), return_exceptions=True)))
 """
 
 
+@pytest.mark.long
 def test_what_is_told_of_tasks_that_failed_or_printed_nothing(grid: Grid) -> None:
     first = grid.found()
     second = grid.join(first)
