@@ -44,6 +44,7 @@ RULES: Final[dict[type[messages.Message], Who]] = {
     messages.JobsWanted: Who.MEMBER,
     messages.PolicyChanged: Who.MEMBER,
     messages.Ask: Who.MEMBER,  # reads, but for "cancel": see `check_cancel`
+    messages.Survey: Who.MEMBER,  # anybody checks claims to lead a job
     messages.Renew: Who.MEMBER,
     messages.RosterDigest: Who.MEMBER,
     messages.RosterWanted: Who.MEMBER,
@@ -73,7 +74,6 @@ RULES: Final[dict[type[messages.Message], Who]] = {
     messages.Enlist: Who.WORKER,
     messages.Mail: Who.WORKER,
     messages.Dismissed: Who.WORKER,
-    messages.Survey: Who.WORKER,
     messages.Endorse: Who.WORKER,
 }
 
