@@ -147,12 +147,13 @@ class Dispatcher:
         options: StageOptions,
         parent: tuple[int, int] | None,
         index: int | None = None,
+        submitted: bool = False,
     ) -> StageState:
-        """Return a new stage, or the recorded one of this index, which goes on."""
+        """Return a new stage, or the recorded one of this index, which goes on. submitted: it is no map."""
         size = payloads.size_of(function.body)
         stage = self.ledger.open_stage(name, ordered, options, function.same, size, parent, index)
         if index is None:
-            self.recorder.stage(stage)
+            self.recorder.stage(stage, submitted)
         self._owners[stage.index] = owner
         self.runner.store.add_stage(stage.index, options, self.runner.store.add_function(function.digest, function.body))
         self.changed()

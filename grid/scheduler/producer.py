@@ -138,14 +138,14 @@ class Producer:
         parent = (message.parent_stage, message.parent_index) if self._nested else None
         options = merged(self._scheduler.defaults, message.options)
         name = message.name or function.name
-        index = None
+        index, submitted = None, message.kind == wire.CALLS
         if self._replayer is not None:
             index = self._replayer.open(function.same, name, message.ordered, parent, options, first)
-        stage = self._scheduler.open_stage(self, function, name, message.ordered, options, parent, index)
+        stage = self._scheduler.open_stage(self, function, name, message.ordered, options, parent, index, submitted)
         if self._replayer is not None and index is None:
             self._replayer.opened(stage)
         self._stages[message.stage] = stage
-        if message.kind == wire.CALLS and not self._nested:
+        if submitted and not self._nested:
             self._submitted.add(message.stage)
         self._numbers[stage.index] = message.stage
         self._deliveries[stage.index] = Delivery(message.ordered)

@@ -95,7 +95,7 @@ class Recorder:
     async def flushed(self) -> None:
         """Return when all events so far are on a majority's disks. Raises NotLeadingError."""
 
-    def stage(self, stage: StageState) -> None:
+    def stage(self, stage: StageState, submitted: bool) -> None:
         """A stage was opened."""
 
     def segments(self, stage: int, first: int, pieces: Sequence[tuple[int, int, bytes]], data: bytes | None) -> None:
@@ -211,10 +211,9 @@ class EventRecorder(Recorder):
         self._inline_bytes += len(data)
         return data
 
-    def stage(self, stage: StageState) -> None:
-        self._say(
-            StageOpened(stage.index, stage.function, stage.function_size, stage.name, stage.ordered, stage.options, stage.parent)
-        )
+    def stage(self, stage: StageState, submitted: bool) -> None:
+        function = stage.function, stage.function_size
+        self._say(StageOpened(stage.index, *function, stage.name, stage.ordered, stage.options, stage.parent, submitted))
 
     def segments(self, stage: int, first: int, pieces: Sequence[tuple[int, int, bytes]], data: bytes | None) -> None:
         short = tuple((count, size, digest[:DIGEST_BYTES]) for count, size, digest in pieces)

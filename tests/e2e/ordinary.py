@@ -142,8 +142,9 @@ for value in grid.map_unordered(work, range(20)):
     last = grid.submit(after, f"after-{value}-{last}", last).result()  # depends on the order of all before it
     last = last * 31 % 1009 + value
     found.append(value)
+found += grid.map_unordered(work, range(20, 30))  # its stage has the name of the submitted calls'
 half()
-found += [value for value in grid.map_unordered(work, range(20, 40))]
+found += grid.map_unordered(work, range(30, 40))
 print(sorted(found) == list(range(40)))
 """,
         "True\n",

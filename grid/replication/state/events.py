@@ -40,6 +40,7 @@ class StageOpened(Event, tag=1, frozen=True):
     ordered: bool
     options: StageOptions
     parent: tuple[int, int] | None = None
+    submitted: bool = False  # one call at a time: it is no map
 
 
 class SegmentsCut(Event, tag=2, frozen=True):

@@ -20,14 +20,12 @@ import trio
 
 from grid.api import replay as cuts
 from grid.api import wire
-from grid.api.pickling.serialize import CALL
 from grid.protocol import limits
 from grid.protocol.job import Stored
 from grid.protocol.ranges import RangeSet, TaskRange
 from grid.replication.state.events import DIGEST_BYTES, RangeDone, Redo, TaskFailed, Where
 from grid.scheduler.dispatcher import Dispatcher, Item
 from grid.scheduler.lost_blobs import DISCARDED_NEEDED
-from grid.scheduler.replay.items import kind_of
 from grid.scheduler.replay.matching import RecordMatcher, Reuse
 from grid.storage import payload as payloads
 from grid.storage.payload import FileSlice, Payload
@@ -110,10 +108,7 @@ class Replayer:
         found: list[cuts.StageCuts] = []
         for _, stage in sorted(job_state.stages.items()):
             pieces = list(stage.segments.all())
-            calls = not stage.ordered and any(
-                isinstance(piece.arguments, bytes) and kind_of(piece.arguments) == CALL for piece in pieces
-            )
-            if stage.parent is None and pieces and not calls:
+            if stage.parent is None and pieces and not stage.opened.submitted:
                 found.append(cuts.StageCuts(stage.name, stage.ordered, tuple(piece.count for piece in pieces)))
         cuts.write(path, found)
 
