@@ -74,16 +74,21 @@ class Roster:
         return [each for each in self.statements.values() if isinstance(each, kind)]
 
     def origin(self, chain: Chain) -> Chain:
-        """Return a member's certificate after those of its inviters, whoever has signed them since."""
+        """Return a member's certificate after those of its inviters, whoever has signed them since.
+
+        Return () if the admissions go in a circle: one of them is a lie, and nothing shows which.
+        """
         found: list[Certificate] = []
         followed: set[bytes] = set()
         while chain:
             name = digest(chain[-1:])
-            admitted = None if name in followed else self.statements.get(name)
+            if name in followed:
+                return ()
             followed.add(name)
-            if not found or found[-1].key != chain[-1].key:
+            if not found or found[-1].subject != chain[-1].subject:
                 found.append(chain[-1])
-            chain = admitted.sponsor if isinstance(admitted, Admitted) else chain[:-1]
+            admitted = self.statements.get(name)
+            chain = admitted.sponsor if isinstance(admitted, Admitted) and admitted.sponsor[-1] != chain[-1] else chain[:-1]
         return tuple(reversed(found))
 
     # ---- invites ----

@@ -13,7 +13,7 @@ import msgspec
 from msgspec.structs import replace
 
 from dht.core.codec import Bytes32, Seconds, Struct, encode
-from dht.core.identity import BadSignature, Identity, verify
+from dht.core.identity import BadSignature, Identity, peer_id, verify
 from dht.core.invite import USES_MAX, Grant, Invite, check_grant, digest
 from dht.core.membership import ANY_TIME, Chain, MembershipError, Role, Subject, verify_chain
 
@@ -134,6 +134,7 @@ def _verify_admission(grid: bytes, admitted: Admitted) -> None:
         grant = replace(admitted.grant, chain=admitted.sponsor)
         check_grant(grid, grant, ANY_TIME)
         verify(grant.key, INVITE_USE_DOMAIN, leaf.key, claim.invite_signature)
-        fits = claim.terms == grant.terms and leaf.roles == grant.roles and not admitted.grant.chain
+        offered = leaf.key, grant.roles, grant.owner or peer_id(leaf.key)
+        fits = claim.terms == grant.terms and leaf.subject == offered and not admitted.grant.chain
     if not fits or claim.key != leaf.key:
         raise MembershipError("the newcomer asked for something else")

@@ -67,5 +67,5 @@ class Verification:
 
     def _chain_of(self, peer: PeerId) -> Chain:
         if peer == self.membership.identity.id:
-            return self.origin(self.membership.chain)
+            return self.origin(self.membership.chain) or self.membership.chain
         return self.origin(hello.chain) if (hello := self.mesh.hello(peer)) else ()

@@ -53,7 +53,7 @@ class Assignment:
         return [TaskRange(stage, *part) for stage, tasks in self._validator.open.items() for part in tasks]
 
     def _room(self, peer: PeerId, stage: int, slots: int) -> int:
-        if self.verifier.is_barred(peer):
+        if not self.verifier.counts(peer):
             return 0
         if self.verifier.why_own(self._scheduler.ledger.stage(stage)):
             return limits.TASKS_MAX * self.verifier.is_own(peer)

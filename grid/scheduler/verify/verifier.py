@@ -46,7 +46,7 @@ class Members:
     owner: bytes
     """The job's."""
     chain_of: Callable[[PeerId], Chain]
-    """Of this peer or a connected one, else empty."""
+    """Of this peer or a connected one whose inviters can be told, else empty."""
     is_barred: Callable[[PeerId], bool]
     """Whether it is quarantined from all jobs of that owner."""
     accuse: Callable[[int, tuple[Signed, Signed, Signed]], None]
@@ -79,6 +79,10 @@ class Verifier:
         if peer not in self._known and (chain := self._members.chain_of(peer)):
             self._known[peer] = self._owners.of(chain)
         return b"" if self.is_barred(peer) else self._known.get(peer, b"")
+
+    def counts(self, peer: PeerId) -> bool:
+        """Return whether the peer's results are of any use."""
+        return bool(self._owner_of(peer))
 
     def is_barred(self, peer: PeerId) -> bool:
         """Return whether the peer is quarantined."""
@@ -175,7 +179,7 @@ class Verifier:
         self._scheduler.tallies[peer].executed += len(votes)
         ballots = self.validator.ballots.setdefault(stage.index, {})
         decisions: list[Decision] = []
-        counts, why = bool(self._owner_of(peer)), self.why_own(stage)
+        counts, why = self.counts(peer), self.why_own(stage)
         if counts and not why:
             decisions = self.validator.take(stage.index, votes, self.conditions(stage))
         elif counts and self.is_own(peer):
