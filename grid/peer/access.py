@@ -16,6 +16,7 @@ from dht.core.identity import PeerId
 from dht.core.membership import Certificate, Membership, Role
 from grid.api.client import ControlError
 from grid.filesystem.group import CATALOGUE
+from grid.filesystem.peers import NoAnswer
 from grid.protocol import codec, messages, policy
 from grid.protocol.errors import RefusedError
 from grid.protocol.job import JobId, JobSpec
@@ -158,11 +159,18 @@ class Access:
         return known.spec if known is not None else self.jobs.board.spec(JobId(about.job))
 
     def may_write(self, peer: PeerId, job: bytes) -> bool:
-        """Return whether a peer may change grid://: by its own right, or by that of a job that it may run."""
+        """Return whether a peer may change grid://: by its own right, or by that of a job that it may run.
+
+        Raises NoAnswer, on which the writer asks again, if news of the job has not come here yet.
+        """
         known, entry = self._of(peer), self.jobs.board.get(JobId(job))
         if known is not None and known[0].roles & Role.SUBMIT:
             return True
-        return entry is not None and entry.live and self.runs(peer, entry.spec)
+        if entry is None:
+            if job:
+                raise NoAnswer("this peer has not heard of the job")
+            return False
+        return entry.live and not self.membership.amendments.is_revoked(entry.chain) and self.runs(peer, entry.spec)
 
     def check_cancel(self, run: JobRun, by: PeerId, force: bool) -> None:
         """Raise ControlError unless a job is the member's own, or it insists (force) and is an admin."""

@@ -31,6 +31,8 @@ def _signed(announcement: Announcement) -> bytes:
     return codec.encode(
         (
             job_id(announcement.spec.payload),
+            announcement.spec.signature,
+            announcement.spec.chain,  # any inviter can make another one, whose revocation would end the job
             announcement.epoch,
             announcement.leader,
             announcement.leader_address,

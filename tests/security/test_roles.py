@@ -10,16 +10,18 @@ from typing import Any, cast
 import pytest
 from msgspec.structs import replace
 
-from dht.core.identity import PeerId
-from dht.core.membership import ROLES
+from dht.core.identity import BadSignature, PeerId
+from dht.core.membership import ROLES, Amendments, Membership
 from grid.api.client import ControlError
 from grid.data.sql.sources.views import FOLDER
 from grid.filesystem import access as files
 from grid.filesystem import events
 from grid.filesystem import messages as asked
+from grid.filesystem.peers import NoAnswer
 from grid.peer.access import RULES, Access
 from grid.peer.router import MessageRouter
 from grid.protocol import messages, signed
+from grid.protocol.announcements import check_announcement, sign_announcement
 from grid.protocol.errors import RefusedError
 from grid.protocol.job import job_id, open_spec, sign_spec
 from grid.protocol.job_board import JobBoard
@@ -124,3 +126,24 @@ async def test_a_worker_changes_files_only_for_a_running_job_and_never_views() -
     assert not await allows(worker, remove)
     leaders[LEADER.id] = THIEF.id
     assert await allows(worker, asked.Release((), 0.0))
+
+
+def test_a_worker_writes_nothing_for_a_revoked_members_job() -> None:
+    worker = meeting("worker")
+    worker.membership = Membership(ROOT.public, LEADER, MEMBERSHIP.chain, Amendments(revoked={LEADER.public}))
+    assert not worker.may_write(THIEF.id, JOB)
+
+
+def test_a_write_that_overtakes_the_news_of_its_job_is_asked_for_again() -> None:
+    with pytest.raises(NoAnswer):
+        meeting("worker").may_write(THIEF.id, bytes(32))
+
+
+def test_who_passes_news_on_can_not_make_the_job_depend_on_itself() -> None:
+    thief = Membership(ROOT.public, THIEF, MEMBERSHIP.admit(THIEF.public, ROLES["member"], b"", NOW_S))
+    news = sign_announcement(announcement(), LEADER)
+    check_announcement(news, spec())
+    chain = thief.admit(LEADER.public, ROLES["member"], b"", NOW_S)
+    for altered in (replace(news.spec, chain=chain), replace(news.spec, signature=bytes(64))):
+        with pytest.raises(BadSignature):
+            check_announcement(replace(news, spec=altered), spec())
