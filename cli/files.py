@@ -29,10 +29,12 @@ from grid.protocol import limits
 OUTPUT_PREFIX = "output/"
 STARTUP_NAMES = re.compile(
     r"\.(git|hg|svn|jj|github|husky|ssh|gnupg|config|local|venv|tox|vscode|idea|ipython|jupyter|gitconfig|pre-commit-config\.yaml"
-    r"|env|z?login|z?logout|zshenv|[rxz]?profile|bash_\w+|gdbinit|\w+rc)|site-packages|(site|user)customize\.py",
+    r"|env|z?login|z?logout|zshenv|[rxz]?profile|bash_\w+|gdbinit|\w+rc)|site-packages|__pycache__|(site|user)customize\.py",
     re.IGNORECASE,
 )
 """Files and folders whose content other programs run unasked. In the home folder, all hidden ones count."""
+STARTUP_MARKS = "pyvenv.cfg", "conda-meta", "control.sock"
+"""What a Python environment or a peer's home holds, whatever its name is."""
 PACK_BYTES_MAX = 16 << 20
 """Kept in memory. An honest peer's packs have half of that."""
 LINK_BYTES_MAX = 4096
@@ -85,6 +87,11 @@ def _fetch(
     written: list[Mapping[str, Any]] = []
     refused: list[str] = []
     startup: list[str] = []
+
+    def may_lead_to(target: Path) -> bool:
+        """The bounds are the target's own: a link at a `../` path that the script names must not open up its neighbours."""
+        return target.is_relative_to(_real(bounds(os.path.relpath(target, _real(into)))))
+
     try:
         for name, file in files.items():
             path = _target(into, name, bounds(name))
@@ -94,7 +101,7 @@ def _fetch(
                 continue
             if not fresh and _runs_unasked(path, into):
                 startup.append(clean(name))
-            elif _place(path, mode, int(file.get("time_ns") or 0), packs.bodies(file), bounds(name)):
+            elif _place(path, mode, int(file.get("time_ns") or 0), packs.bodies(file), may_lead_to):
                 written.append({"name": name, "size": file.get("size")})
             else:
                 refused.append(clean(name))
@@ -149,12 +156,14 @@ def _target(into: Path, name: str, bounds: Path) -> Path | None:
 
 
 def _runs_unasked(path: Path, into: Path) -> bool:
-    """Whether a file is or lies in one of STARTUP_NAMES, other than those that `into` lies in."""
+    """Whether a file is or lies in one of STARTUP_NAMES or a folder with STARTUP_MARKS, other than those that `into` lies in."""
     for place, base in ((path, into), (_real(path.parent) / path.name, _real(into))):
         for part in (place, *place.parents):
             if base.is_relative_to(part):
                 break
             if STARTUP_NAMES.fullmatch(part.name) or (part.name.startswith(".") and part.parent == _home()):
+                return True
+            if (part.name == "bin" and part.parent == _home()) or any(os.path.lexists(part / mark) for mark in STARTUP_MARKS):
                 return True
     return False
 
@@ -167,7 +176,7 @@ def _home() -> Path:
     return _real(Path(os.path.expanduser("~")))
 
 
-def _place(path: Path, mode: int, time_ns: int, bodies: Iterable[bytes], bounds: Path) -> bool:
+def _place(path: Path, mode: int, time_ns: int, bodies: Iterable[bytes], may_lead_to: Callable[[Path], bool]) -> bool:
     """Make a file, link or empty folder. False: the link leads out of the bounds. Raises OSError."""
     path.parent.mkdir(parents=True, exist_ok=True)
     if stat.S_ISDIR(mode):
@@ -177,7 +186,7 @@ def _place(path: Path, mode: int, time_ns: int, bodies: Iterable[bytes], bounds:
         # With ".." in its middle, a later link could make it lead elsewhere.
         leads = os.path.normpath(os.fsdecode(b"".join(body[:LINK_BYTES_MAX] for body in bodies)))
         target = _real(path.parent / leads)
-        if not target.is_relative_to(_real(bounds)) or _runs_unasked(target, path.parent):
+        if not may_lead_to(target) or _runs_unasked(target, path.parent):
             return False
         path.unlink(missing_ok=True)
         path.symlink_to(leads)

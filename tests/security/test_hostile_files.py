@@ -117,6 +117,27 @@ def test_nothing_comes_home_that_would_run_unasked(home: Path, name: str) -> Non
     files.fetch(*offered({name: (0o644, "evil")}), home / "new")
 
 
+@pytest.mark.parametrize("name", ["bin/ls", "env/bin/activate", "conda/bin/python", "peer/machine.json", "__pycache__/a.pyc"])
+def test_nothing_comes_home_into_programs_or_a_peers_home(home: Path, name: str) -> None:
+    for mark in ("env/pyvenv.cfg", "conda/conda-meta", "peer/control.sock"):
+        (home / mark).parent.mkdir()
+        (home / mark).touch()
+    with pytest.raises(Failure, match="would run or obey"):
+        files.bring_home(*offered({name: (0o755, "evil"), "project/bin/tool": (0o755, "")}), home / "job.py", [])
+    assert not (home / name).exists()
+    assert (home / "project/bin/tool").exists()
+
+
+def test_link_in_a_named_folder_opens_no_neighbour(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(home / "project")
+    (home / "other").mkdir()
+    links = {"../out/way": (stat.S_IFLNK, "../other"), "../out/latest": (stat.S_IFLNK, "run-1")}
+    with pytest.raises(Failure, match="not written"):
+        files.bring_home(*offered(links | {"../out/way/main.py": (0o644, "evil")}), Path("job.py"), ["../out"])
+    assert not list((home / "other").iterdir())
+    assert (home / "out/latest").is_symlink()
+
+
 def test_files_come_home_plain(home: Path) -> None:
     modes = {"setuid": 0o6777, "device": stat.S_IFBLK | 0o666}
     links = {"up": "later/..", "later": ".", "loop": "loop", "hooks": "project/.git", "etc": "/etc"}
