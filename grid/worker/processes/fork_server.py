@@ -7,6 +7,7 @@ trio's own thread: PR_SET_PDEATHSIG counts the end of the thread that started th
 from __future__ import annotations
 
 import contextlib
+import math
 import os
 import signal
 import socket
@@ -27,6 +28,9 @@ START_S_MAX = 60.0
 """A cold start imports from a cold disk; anything slower is broken."""
 END_S_MAX = 2.0
 """For a zygote that was told to end, before it is killed."""
+KILL_S_MAX = 30.0
+"""From the order to kill a child to the report of its end. Then the whole sandbox is ended: a job can
+stop its zygote. The kernel takes seconds to free a large process."""
 STDERR_BYTES_MAX = 1 << 20
 """Of what a zygote wrote: far more than the reason why it could not start."""
 CHANNEL_BUFFER_BYTES = 1 << 20
@@ -65,6 +69,8 @@ class ForkServer:
         self._last = 0
         self._forks: dict[int, tuple[trio.Event, list[orders.Forked]]] = {}
         self._on_exit: dict[int, Callable[[int | None], None]] = {}
+        self._kills_due_s: dict[int, float] = {}
+        self._waiting = trio.CancelScope()
         self._closed = False
         self.ready = trio.Event()
         """Set when it takes orders, and when it is gone."""
@@ -181,6 +187,9 @@ class ForkServer:
 
     def kill(self, number: int) -> None:
         """SIGKILL a child and its process group."""
+        if self.enclosure is not None and number in self._on_exit:
+            self._kills_due_s.setdefault(number, trio.current_time() + KILL_S_MAX)
+            self._waiting.cancel()
         try:
             orders.send_order(self._socket, orders.Kill(number), [])
         except BlockingIOError:
@@ -205,7 +214,10 @@ class ForkServer:
             try:
                 data = self._socket.recv(4 << 10)
             except BlockingIOError:
-                await trio.lowlevel.wait_readable(self._socket)
+                if trio.current_time() >= self._due_s():
+                    return
+                with trio.move_on_at(self._due_s()) as self._waiting:
+                    await trio.lowlevel.wait_readable(self._socket)
                 continue
             except OSError:
                 return
@@ -216,7 +228,14 @@ class ForkServer:
                     self._handle(report)
             except frames.FrameError:
                 return
+            if trio.current_time() >= self._due_s():
+                return
             await trio.lowlevel.checkpoint()  # it may never stop talking
+
+    def _due_s(self) -> float:
+        """Return by when the zygote must have reported the next end of a child."""
+        self._kills_due_s = {number: due_s for number, due_s in self._kills_due_s.items() if number in self._on_exit}
+        return min(self._kills_due_s.values(), default=math.inf)
 
     def _handle(self, report: orders.Report) -> None:
         if isinstance(report, orders.Hello):

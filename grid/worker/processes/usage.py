@@ -81,14 +81,14 @@ def _memory_file_bytes(folders: list[str]) -> int:
     return size
 
 
-def disk_bytes(folder: Path, threads: Threads, bytes_max: int, skipped: str) -> int:
-    """Return what a folder takes, but for its part `skipped`, with the files that were removed and are
-    still open. Raises TooDeepError, OSError.
+def disk_bytes(folder: Path, threads: Threads, bytes_max: int, skipped: tuple[str, ...]) -> int:
+    """Return what a folder takes, but for names that begin as in `skipped`, with the files that were
+    removed and are still open. Raises TooDeepError, OSError.
     """
     with trees.opened(folder, "") as top:
         size = _size(_nameless(_folders(threads), os.fstat(top).st_dev))
         for name, status in trees.walk(top):
-            if not name.startswith(f"{skipped}/"):
+            if not name.startswith(skipped):
                 names = 1 if stat.S_ISDIR(status.st_mode) else max(1, status.st_nlink)
                 size += max(FILE_BYTES_MIN, status.st_blocks * 512 // names)
             if size > bytes_max:

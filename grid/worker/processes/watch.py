@@ -31,6 +31,8 @@ LOOK_S_MAX: Final = 1.0
 """Between two looks; in that range a hundredth of a core is spent on them."""
 WALK_S: Final = 30.0
 """Between two counts of a job's files at most: others may free as much as it takes."""
+DENIALS_MAX: Final = 8
+"""Counts in a row that fail because a job locks a folder again just after it was unlocked."""
 RELIEF_S: Final = 2.0
 """For a process that was ended to give its memory back."""
 MEMORY_SHARE: Final = 0.9
@@ -112,6 +114,7 @@ class Watch:
         self._limiter = trio.CapacityLimiter(2)
         self._pause_s = LOOK_S
         self._written: int | None = None
+        self._denials = 0
 
     async def run(self, exceeded: Callable[[LimitError], None]) -> None:
         """Watch until a limit is exceeded; then kill all of the processes and say so."""
@@ -210,12 +213,18 @@ class Watch:
                 due_s = began_s + min(max(LOOK_S_MAX, 200 * (trio.current_time() - began_s)), WALK_S)
 
     def _count_files(self) -> int:
+        # The default is a share of what was free with the inputs in place.
+        skipped = ("lent/",) if self._limits.scratch_bytes else ("lent/", "inputs/")
         try:
-            used = usage.disk_bytes(self._folder, self._threads, self._disk_max, "lent")
+            used = usage.disk_bytes(self._folder, self._threads, self._disk_max, skipped)
         except trees.TooDeepError as error:
             raise LimitError(f"the job's {error} on {self._limits.name}") from None
-        except OSError:  # count again at once
-            return self._disk_max + 1
+        except OSError as error:
+            self._denials += isinstance(error, PermissionError)
+            if self._denials >= DENIALS_MAX:
+                raise LimitError(f"the job kept its files on {self._limits.name} from being counted by locking folders") from None
+            return self._disk_max + 1  # count again at once
+        self._denials = 0
         if used > self._disk_max:
             raise self._error(f"had more than {_size(self._disk_max)} of files", "--scratch SIZE")
         return used
