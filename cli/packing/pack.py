@@ -16,6 +16,7 @@ import os
 import shlex
 import sys
 from collections.abc import Iterable, Mapping
+from fnmatch import fnmatch
 from pathlib import Path
 from typing import Any
 
@@ -171,9 +172,9 @@ def _check_hidden(collector: FileCollector, env: Mapping[str, str], notes: list[
 
 def _check_outside(collector: FileCollector, inputs: Mapping[str, int], notes: list[str]) -> None:
     """Tell what is named but lies outside: where the script only looks for it, it finds nothing."""
-    for head in dict.fromkeys(map(file_collector.fixed, collector.outside)):
+    for head in collector.outside:
         name = os.path.relpath(head, collector.cwd)
-        if not any(Path(sent).is_relative_to(head) for sent in inputs):
+        if not any(Path(sent).is_relative_to(head) or fnmatch(sent, head) for sent in inputs):
             notes.append(f"not sent, for it lies outside the script's folder: {name}; to send it, add --file {shlex.quote(name)}")
 
 

@@ -328,6 +328,15 @@ def test_folder_outside_that_the_script_reads_is_told(desk: Path, text: str) -> 
     assert notes == ["not sent, for it lies outside the script's folder: ../data; to send it, add --file ../data"]
 
 
+def test_pattern_in_the_folder_above_is_told(desk: Path) -> None:
+    write(desk.parent, "a.csv")
+    text = 'import glob\nprint(glob.glob("../*.csv"), glob.glob("../*.none"))'
+    assert packed(desk, text).notes == [
+        "not sent, for it lies outside the script's folder: ../*.csv; to send it, add --file '../*.csv'"
+    ]
+    assert packed(desk, text, files=["../*.csv"]).notes == []
+
+
 def test_file_outside_and_variables_of_the_shell_are_told(desk: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     write(desk.parent, "a.csv")
     for name in ("SITE", "RATE", "PLACE", "TZ"):

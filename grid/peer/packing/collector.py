@@ -98,7 +98,11 @@ class FileCollector:
             group.is_input &= is_input
             group.is_listed |= text.startswith(ROOTED) and patterns.has_magic(text)
         if not found:
-            self.outside.update(dict.fromkeys(path for path in self._places(text, near) if self._is_outside(fixed(path))))
+            for path in self._places(text, near):
+                if self._is_outside(fixed(path)):
+                    self.outside[fixed(path)] = None
+                elif self._matches_above(path):
+                    self.outside[path] = None
             self._take_folder(os.path.dirname(text), near)
             if _is_hidden(text.lstrip(ROOTED)):
                 self.hidden.update(dict.fromkeys(path for path in self._places(text, near) if os.path.isfile(path)))
@@ -192,6 +196,13 @@ class FileCollector:
     def _is_outside(self, path: str) -> bool:
         within = any(Path(path).is_relative_to(folder) for folder in (self.cwd, self.script.parent, *self.asked))
         return not within and not self._is_above(path) and os.path.exists(path)
+
+    def _matches_above(self, path: str) -> bool:
+        """Return whether a pattern such as ../*.csv finds anything in a folder above both."""
+        folder, pattern = os.path.split(path)
+        if not patterns.has_magic(pattern) or not self._is_above(folder) or self._allowed(folder):
+            return False
+        return any(self._is_outside(os.path.join(folder, name)) for name in glob.iglob(pattern, root_dir=folder))
 
     def _is_above(self, path: str) -> bool:
         """Return whether the path is the working folder, the script's, or above one of them."""
