@@ -123,6 +123,7 @@ def join(
         discovery=discovery,
         allow_network=allow_network,
         trust=tuple(trust or ()),
+        next_invite=not (as_service or console.json),
         throwaway=throwaway,
     )
     place = Home.open(home, create=True)

@@ -99,6 +99,7 @@ class JoinOptions:
     discovery: bool | None = None  # whether to find members on the local network
     allow_network: bool | None = None  # whether to run jobs that ask for the network
     trust: tuple[str, ...] = ()  # as for `grid trust`, which remembers them
+    next_invite: bool = False  # whether to report a new invite after one was used: only if somebody will see it
     throwaway: bool = False  # lives as long as the command that started it; nothing of it is kept
 
 

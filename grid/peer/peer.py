@@ -422,7 +422,7 @@ class Peer:
 
     async def _tell_invite(self) -> None:
         """The last invite was used: show another one."""
-        if invite := await self._new_invite():
+        if self._options.next_invite and (invite := await self._new_invite()):
             self._report({"event": "invite", "invite": invite})
 
     async def _new_invite(self) -> str:

@@ -217,3 +217,13 @@ async def test_worse_certificate_is_not_adopted(lab: Lab) -> None:
     assert victim.member.chain == before
     await lab.soon(lambda: len(victim.member.chain) == 2)
     assert [each.key for each in founder.members.sync.roster.origin(victim.member.chain)] == [each.key for each in before]
+
+
+@simulated
+async def test_no_invite_is_made_that_nobody_sees_or_that_gives_too_much(lab: Lab) -> None:
+    founder = await lab.join()
+    before = await founder.ask("invites", {})
+    member = await lab.join(await founder.invite())
+    assert await founder.ask("invites", {}) == before
+    with pytest.raises(ControlError, match="is no admin"):
+        await member.invite(role="admin")

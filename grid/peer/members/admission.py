@@ -81,6 +81,8 @@ class Admission:
             raise ControlError("usage", f"{role!r} is no role", f"one of: {', '.join(ROLES)}")
         if not member.roles & Role.INVITE:
             raise ControlError("refused", "this machine may not invite", "type it on one that joined as a member or an admin")
+        if ROLES[role] & ~member.roles:
+            raise ControlError("refused", f"this machine is no {role}, so it can't invite one", "type it on an admin's machine")
         if len(still_open := self._open()) >= INVITES_MAX:
             raise ControlError("refused", f"this machine has {INVITES_MAX} open invites", "end some: grid invite --list")
         lifetime_s = int(min(max(expires_s, 1.0), INVITE_LIFETIME_S_MAX))
