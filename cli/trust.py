@@ -34,4 +34,5 @@ def trust(
     whose = "its own jobs and those of:" if found["trusted"] else "its own jobs"
     what = "runs all jobs in a sandbox. It shows its secrets only to" if found["sandbox"] else "has no sandbox. It runs only"
     console.say(f"This machine {what} {whose}")
-    console.lines([[(f"{each['id']}  {each['name']}", "")] for each in found["trusted"]])
+    if found["trusted"]:
+        console.lines([[(f"{each['id']}  {each['name']}", "")] for each in found["trusted"]])

@@ -15,6 +15,7 @@ from grid.peer import refusals
 from grid.peer.control import Call, Handler
 from grid.peer.home import format_address
 from grid.peer.profile import read_info, row
+from grid.peer.shares import shares_in_environment
 from grid.protocol.codec import CodecError
 from grid.protocol.job import FINAL
 
@@ -152,7 +153,8 @@ class GridCommands:
         if not others:
             text, hint = "no other member found", "start them; if they run, paste one's invite here: grid join - <<<INVITE"
         reach = {"name": "reach", "ok": connected > 0 if others else None, "text": text, "hint": hint}
-        return {"checks": [reach, *self.profile.trust.checks(), refusals.check(self.refused())]}
+        shares = [*(self.profile.options.shares or ()), *shares_in_environment()]
+        return {"checks": [reach, *self.profile.trust.checks(shares), refusals.check(self.refused())]}
 
 
 def _unanswered(peer: PeerId, state: str, presence: Presence) -> dict[str, Any]:

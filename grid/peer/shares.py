@@ -29,11 +29,16 @@ def parse_shares(texts: Iterable[str]) -> tuple[str, ...]:
     return tuple(shares)
 
 
+def shares_in_environment() -> list[str]:
+    """Return each "PATH[:rw]" of GRID_SHARE, as it is written."""
+    return [text for text in re.split(":(?!r[ow](?::|$))", os.environ.get("GRID_SHARE", "")) if text]
+
+
 def sandbox_of(probe: Probe, home: Home, options: JoinOptions) -> Sandbox | None:
     """Return how a peer makes sandboxes, if it can. Raises ConfigError."""
     if not probe.bwrap:
         return None
-    shares = [*(options.shares or ()), *parse_shares(re.split(":(?!r[ow](?::|$))", os.environ.get("GRID_SHARE", "")))]
+    shares = [*(options.shares or ()), *parse_shares(shares_in_environment())]
     for path in (share.removesuffix(":rw") for share in shares):
         if is_within(os.path.realpath(path), os.path.realpath(home.path)):
             raise ConfigError("usage", f"{path} is the peer's own, which no job may see", "share another folder")

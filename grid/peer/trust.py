@@ -94,9 +94,11 @@ class TrustList:
         why = self._sandbox.why
         return why and f"no sandbox ({why}): this machine runs {self.whose}, with all your user's rights"
 
-    def checks(self) -> list[dict[str, Any]]:
+    def checks(self, shares: Sequence[str]) -> list[dict[str, Any]]:
         """Return the lines of `grid doctor` about what jobs may do here."""
         sandbox: dict[str, Any] = {"ok": True, "text": f"jobs run in bubblewrap ({self._sandbox.bwrap})"}
+        if shares:
+            sandbox["text"] += f" and see {', '.join(shares)}"
         if self.warning:
             sandbox = {"ok": None, "text": self.warning, "hint": f"{self._sandbox.hint}; or: grid trust PEER"}
         network = "may use it" if self._network else f"don't run here (to allow them: {ALLOW_NETWORK})"

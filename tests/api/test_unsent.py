@@ -62,3 +62,11 @@ def test_session_has_no_command_to_type() -> None:
     error = FileNotFoundError(2, "No such file or directory", "a.csv")
     unsent.explain(error, msgspec.structs.replace(SETUP, script=f"{DESK}/session"))
     assert error.__notes__ == ["a.csv is not on peer red: files stay with the session, so give tasks what is in them"]
+
+
+def test_hidden_file_is_not_said_to_be_absent() -> None:
+    missing, nameless = FileNotFoundError(2, "No such file", "/nowhere/a.csv"), Exception("unable to open database file")
+    for error in (missing, nameless):
+        unsent.explain(error, msgspec.structs.replace(SETUP, walls=wire.Walls(("/",), (), False)))
+        assert "grid join --share" in error.__notes__[-1]
+    assert missing.__notes__[0].startswith("/nowhere/a.csv is out of reach on peer red")

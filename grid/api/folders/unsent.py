@@ -74,7 +74,8 @@ def _note(error: BaseException, setup: wire.Setup) -> str:
         how = "use a relative path: what lies beside the script is sent, and what is written there comes home"
         if is_session(setup):
             how = "files stay with the session, so use grid:// (grid put PATH grid://)"
-        return f"{text} is not on peer {setup.name}: {how}"
+        state = "out of reach" if setup.walls is not None and walls.hides(text, setup.walls) else "not"
+        return f"{text} is {state} on peer {setup.name}: {how}"
     note = f"{path} {_not_sent(path, setup)}"
     return f"{note}; if the script writes it: close it before the call" if setup.role == "worker" and "--file" in note else note
 

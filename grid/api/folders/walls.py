@@ -68,6 +68,8 @@ def note(error: BaseException, setup: wire.Setup, session: bool) -> str:
         return "the sandbox has these two folders on different mounts: use shutil.move or shutil.copy"
     if name is None and re.search(r"(?i)no such|not found|no files|not exist|non-existent|read-only|open", text):
         name = next(iter(re.findall(r"""(?:^|[\s'"])(/[^\s'":,*]+)""", text)), None)
+    if name is None and "unable to open database file" in text:  # SQLite doesn't say which
+        return f"the sandbox on {setup.name} hides the machine's files: use a relative path, or {how_to_share('FOLDER')}"
     path = os.fsdecode(name) if isinstance(name, str | bytes | os.PathLike) else ""
     if os.strerror(errno.EROFS) in text:
         how = "write to a relative path, which comes home"
