@@ -63,7 +63,7 @@ class Submissions:
     def check_allowed(self) -> None:
         """Raise ControlError unless this member may submit jobs."""
         if not self.membership.roles & Role.SUBMIT:
-            hint = "join with an invite of another role: grid invite --role member"
+            hint = "to change its role, type grid leave --forget, then join with an invite from: grid invite --role member"
             raise ControlError("role", "this machine's membership doesn't let it submit jobs", hint)
 
     async def accept(self, submission: dict[str, Any], pins: str) -> tuple[JobSpec, SignedSpec, list[BlobRef], bytes]:
