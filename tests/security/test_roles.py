@@ -35,8 +35,7 @@ from tests.core.material import LEADER, MEMBERSHIP, NOW_S, OTHER, ROOT, THIEF, a
 JOB = job_id(signed_spec().payload)
 REPLIES = {"Give", "Nothing", "Answer", "Holders", "Renewed", "Enlisted", "Surveyed", "Endorsed", "Chunks", "RosterPage"}
 FOR_ALL = {"Announcement", "JobsWanted", "PolicyChanged", "Ask", "Renew", "Fetching", "Files", "RosterDigest", "RosterWanted"}
-FOR_ALL |= {"Survey"}  # to check who leads a job
-FOR_ALL |= {"Evidence"}
+FOR_ALL |= {"Evidence", "Survey"}
 
 
 def meeting(role: str, policy: Policy | None = None, owner: bytes = b"") -> Access:
