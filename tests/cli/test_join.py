@@ -80,6 +80,7 @@ def test_invite_from_stdin_reaches_the_background_unseen(grid: Grid) -> None:
     assert grid("leave").returncode == 0
 
 
+@pytest.mark.long
 def test_settings_are_remembered_from_the_join_that_worked(grid: Grid) -> None:
     def settled() -> list[object]:
         assert grid("leave").returncode == 0

@@ -285,6 +285,7 @@ def test_local_grid_of_three(grid: Grid) -> None:
     assert nothing_is_left(grid)
 
 
+@pytest.mark.long
 def test_local_grid_beside_a_joined_one(peer: Grid) -> None:
     done = peer("submit", "--local", "1", peer.script(["stdout", "out\n"], FINISHED))
     assert done.stdout == "out\n"
@@ -292,6 +293,7 @@ def test_local_grid_beside_a_joined_one(peer: Grid) -> None:
     assert not (peer.home / "last").exists()
 
 
+@pytest.mark.long
 def test_local_grid_is_put_away_on_errors(grid: Grid) -> None:
     assert "no such script" in error_line(grid("submit", "--local", "1", "nosuch.py"))
     assert nothing_is_left(grid)

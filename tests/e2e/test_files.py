@@ -231,6 +231,7 @@ print(sum(name.startswith("own") for name in os.listdir()))
     assert (done.status, done.out) == (0, "True 29\n31\n"), done.err
 
 
+@pytest.mark.long
 def test_a_large_file_is_fetched_for_who_reads_it(three: list[Peer]) -> None:
     script = """
 import os

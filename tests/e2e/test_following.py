@@ -106,6 +106,7 @@ def test_logs_follow_a_running_job_to_its_end(three: list[Peer], gate: Gate) -> 
     assert state(three[1], job) == "finished"
 
 
+@pytest.mark.long
 def test_job_cancelled_from_another_machine(three: list[Peer], gate: Gate) -> None:
     """One person's machines: joined with --same-owner they may cancel each other's jobs."""
     owner = three[0]
@@ -199,6 +200,7 @@ def test_explain_says_why_tasks_wait(three: list[Peer]) -> None:
         three[0]("cancel", job)
 
 
+@pytest.mark.long
 def test_tagged_tasks_run_where_the_tag_is(grid: Grid) -> None:
     first = grid.found()
     tagged = grid.join(first, "--tag", "gpu")
@@ -211,6 +213,7 @@ print(set(grid.options(tags=("gpu",)).map(where, range(10))))
     assert (done.status, done.out) == (0, f"{{{tagged.id!r}}}\n"), done.err
 
 
+@pytest.mark.long
 def test_peer_that_only_submits(grid: Grid) -> None:
     first = grid.found()
     lazy = grid.join(first, "--no-work")

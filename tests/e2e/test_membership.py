@@ -79,6 +79,7 @@ def test_others_say_that_a_machine_left(grid: Grid) -> None:
     assert next(row["left"] for row in first.status()["peers"] if row["id"] == second.id)
 
 
+@pytest.mark.long
 def test_peer_comes_back_to_its_grid_by_itself(grid: Grid) -> None:
     first = grid.found()
     second = grid.join(first)

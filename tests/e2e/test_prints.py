@@ -94,6 +94,7 @@ def test_prints_of_calls_come_when_they_are_asked_for_or_at_the_end(run: Run) ->
     runs(run(SUBMITS), "".join(f"{line}\n" for line in (*asked, *(f"task {x}" for x in (0, 2, 4, 10, 11)))))
 
 
+@pytest.mark.long
 def test_detached_job_has_the_prints_of_its_tasks(three: list[Peer]) -> None:
     job = three[0].detached(SUBMITS)
     assert three[1]("wait", job).status == 0

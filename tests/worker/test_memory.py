@@ -60,6 +60,7 @@ async def test_memory_of_subprocesses_counts(pool: WorkerPool, setup: wire.Setup
     assert (tasks.child.status, tasks.child.why) == (-signal.SIGKILL, "memory")
 
 
+@pytest.mark.long
 async def test_shared_arguments_do_not_count(pool: WorkerPool, setup: wire.Setup) -> None:
     """They are another process' memory: with a subprocess' own they would be over the limit."""
 
