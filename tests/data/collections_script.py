@@ -56,13 +56,19 @@ with dask.config.set(scheduler=grid.dask):
     frame.to_parquet("written", overwrite=True)
     assert dd.read_parquet("written").id.sum().compute() == table.id.sum()
 
+
+def process() -> tuple[str, int]:
+    """Each sandbox numbers its processes anew."""
+    return os.readlink("/proc/self/ns/pid"), os.getpid()
+
+
 puts, put = [], grid.put
 grid.put = lambda value: puts.append(type(value)) or put(value)
 with joblib.parallel_config(backend="grid"):
     rows = Parallel()(delayed(lambda row, data: data["x"][row].sum())(row, data={"x": matrix}) for row in range(50))
     assert np.allclose(rows, matrix[:50].sum(axis=1))
     assert puts == [np.ndarray]
-    assert os.getpid() not in Parallel()(delayed(os.getpid)() for _ in range(3))
+    assert process() not in Parallel()(delayed(process)() for _ in range(3))
     assert Parallel(n_jobs=2)(delayed(np.max)(np.full(10_000, n)) for n in range(20)) == list(range(20))
     prepared = Parallel(initializer=exec, initargs=("import math; math.ready = True", {}))
     assert prepared([delayed(eval)("__import__('math').ready", {})]) == [True]

@@ -14,8 +14,8 @@ pytestmark = pytest.mark.real
 
 COUNT = 120
 OUT = printed(COUNT)
-USUAL = re.compile(r"job [0-9a-f]{64}|\w+ +\d+ tasks +in .*")
-"""What an attached submit says of a job that nothing happens to."""
+USUAL = re.compile(r"job [0-9a-f]{64}|(\d+ )?\w+ +(\d+ tasks +in |[█░]).*")
+"""What an attached submit says of a job that nothing happens to. A slow stage gets a line of its own."""
 LINES_MAX = 3
 """Where the job went, that it ended, and how to get its output."""
 AT = 10
