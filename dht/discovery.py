@@ -6,6 +6,7 @@ Rules this file keeps:
 - strangers learn that a peer is here and its port, not whose it is: the grid is named by a hash that
   takes the grid's id to compute, the machine not at all;
 - what is found is an address, no more: the DHT asks who is there, and believes members only;
+- anybody can announce anything, so only addresses in private networks, or the machine's own, are asked;
 - zeroconf runs in a thread of its own, with its own event loop; nothing here awaits anything of it;
 - only a peer that is alone, and once was not, asks around: one address at a time, in private networks
   that its machine is in.
@@ -17,7 +18,8 @@ import hashlib
 import logging
 import secrets
 from collections.abc import Awaitable, Callable, Iterator
-from ipaddress import IPv4Interface, IPv4Network
+from contextlib import suppress
+from ipaddress import IPv4Address, IPv4Interface, IPv4Network
 from typing import TYPE_CHECKING, Final
 
 import trio
@@ -30,10 +32,13 @@ if TYPE_CHECKING:
     from dht.node import Node
 
 SERVICE: Final = "_peergrid._udp.local."
+PRIVATE: Final = IPv4Network("10.0.0.0/8"), IPv4Network("172.16.0.0/12"), IPv4Network("192.168.0.0/16")
 LOOK_S: Final = 5.0
 """Between two looks at this machine's own addresses: they change with the network it is in."""
 FOUND_MAX: Final = 256
-"""Announced peers that are remembered."""
+"""Announced peers that are remembered: the newest, so that a stranger's flood has no lasting effect."""
+ADDRESSES_MAX: Final = 16
+"""Of one announced peer. A machine with containers has a dozen."""
 MEET_S: Final = 30.0
 """Between two tries to meet announced peers that did not answer."""
 ALONE_S: Final = 30.0
@@ -60,6 +65,7 @@ class Discovery:
         self._host, self._port = listening
         self._node = node
         self._tag = hashlib.blake2b(SERVICE.encode(), key=grid, digest_size=10).hexdigest()
+        self._own: list[IPv4Interface] = []
         self._found: dict[str, list[Address]] = {}
         self._news = trio.Event()
 
@@ -69,7 +75,7 @@ class Discovery:
             nursery.start_soon(self._meet)
             nursery.start_soon(self._ask_around)
             while True:
-                own = self._own_addresses()
+                own = self._own = self._own_addresses()
                 zeroconf = await self._announce([str(each.ip) for each in own]) if own else None
                 try:
                     while self._own_addresses() == own:  # noqa: ASYNC110 - nobody tells: it is a look at interfaces
@@ -91,16 +97,19 @@ class Discovery:
 
     async def _announce(self, addresses: list[str]) -> Zeroconf | None:
         """Announce this peer and note others, until what is returned is closed."""
-        from zeroconf import Error, ServiceBrowser, ServiceInfo, Zeroconf
+        from zeroconf import Error, IPVersion, ServiceBrowser, ServiceInfo, ServiceStateChange, Zeroconf
 
         token, own = trio.lowlevel.current_trio_token(), f"{self._tag}-{secrets.token_hex(6)}"
 
         def changed(zeroconf: Zeroconf, service_type: str, name: str, state_change: object) -> None:
-            """Called in zeroconf's thread."""
+            """Called in zeroconf's thread, which an error would end and a question to the network hold up."""
             if name.startswith(self._tag) and not name.startswith(own):
-                info = zeroconf.get_service_info(service_type, name)
-                found = [(host, info.port or 0) for host in info.parsed_addresses()] if info is not None else []
-                token.run_sync_soon(self._note, name, found)
+                with suppress(Error):  # an illegal name
+                    info = ServiceInfo(service_type, name)
+                    if state_change is not ServiceStateChange.Removed:
+                        info.load_from_cache(zeroconf)
+                    hosts = [*filter(self._is_near, info.parsed_addresses(IPVersion.V4Only))][:ADDRESSES_MAX]
+                    token.run_sync_soon(self._note, name, [(host, info.port) for host in hosts if info.port])
 
         def start() -> Zeroconf:
             """Takes a second."""
@@ -120,10 +129,16 @@ class Discovery:
             log.debug("this peer can't be announced in its network: %s", error)
             return None
 
+    def _is_near(self, host: str) -> bool:
+        address = IPv4Address(host)
+        return any(address in network for network in (*PRIVATE, *(own.network for own in self._own)))
+
     def _note(self, name: str, addresses: list[Address]) -> None:
         """Take in where an announced peer is; no addresses: it has gone."""
         self._found.pop(name, None)
-        if addresses and len(self._found) < FOUND_MAX:
+        if addresses:
+            if len(self._found) == FOUND_MAX:
+                del self._found[next(iter(self._found))]
             self._found[name] = addresses
             self._news.set()
 
@@ -131,8 +146,11 @@ class Discovery:
         """Ask announced peers that aren't known here who they are."""
         while True:
             self._news = trio.Event()
-            for addresses in list(self._found.values()):
-                for address in addresses:
+            asked: set[str] = set()
+            # The newest first, also if it comes meanwhile: a stranger's false ones take a second each.
+            while name := next((name for name in reversed(self._found) if name not in asked), ""):
+                asked = asked.intersection(self._found) | {name}
+                for address in (addresses := self._found[name]):
                     known = {contact.address for contact in self._node.contacts()}
                     if not known.intersection(addresses) and await self._node.add(address) is None:
                         await self._unknown(address)
