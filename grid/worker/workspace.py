@@ -13,8 +13,6 @@ import itertools
 import logging
 import math
 import os
-import shutil
-import tarfile
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field, replace
@@ -37,6 +35,7 @@ from grid.storage import trees
 from grid.storage.exchange import Exchange
 from grid.storage.job_blobs import JobData
 from grid.storage.loans import Loans
+from grid.worker.archive import below, unpack
 from grid.worker.processes.enclosure import Enclosure, asks_for_gpu
 from grid.worker.processes.watch import Limits
 from grid.worker.runner import TaskRunner
@@ -56,8 +55,6 @@ if TYPE_CHECKING:
 
 
 log = logging.getLogger(__name__)
-
-COPY_BYTES = 1 << 20
 
 
 @dataclass(frozen=True)
@@ -161,7 +158,7 @@ async def open_workspace(
         if enclosure is not None and any(map(visible.is_personal, environment.path)):
             caller = None
         code = folder / "code"
-        await trio.to_thread.run_sync(_unpack, await data.path(spec.code.id, spec.code.size), code)
+        await trio.to_thread.run_sync(unpack, await data.path(spec.code.id, spec.code.size), code)
         if enclosure is not None and enclosure.sandbox.has_gpus:
             is_session = os.path.basename(spec.script) == "session"  # of grid.connect, whose code is yet to be typed
             enclosure = replace(enclosure, gpu=is_session or await trio.to_thread.run_sync(asks_for_gpu, spec.options.tags, code))
@@ -175,9 +172,9 @@ async def open_workspace(
             job_name=spec.name,
             peer=services.me.hex(),
             seed=spec.seed,
-            script=caller.script if caller is not None else str(_below(code, spec.script)),
+            script=caller.script if caller is not None else str(below(code, spec.script)),
             argv=spec.argv,
-            workdir=str(_below(code, spec.cwd)),
+            workdir=str(below(code, spec.cwd)),
             spool=str(spool.exchange.folder),
             inputs=str(folder / "inputs") if spec.inputs else "",
             left=spec.left,
@@ -292,38 +289,7 @@ def _place(code: Path, script_folder: str, name: str) -> Path | None:
     """Return where the job's folders have the input of this name, if they do."""
     plain = patterns.plain_name(name)
     place = os.path.normpath(os.path.join(script_folder, plain))
-    return None if plain.startswith(("/", patterns.STDLIB)) or place.startswith("../") else _below(code, place)
-
-
-def _unpack(archive: Path, folder: Path) -> None:
-    """Lay the archive out, with modes and times."""
-    shutil.rmtree(folder, ignore_errors=True)
-    folder.mkdir(parents=True)
-    with tarfile.open(archive, "r:") as tar:
-        for member in tar:
-            if member.issparse() or member.size < 0:  # like compression, it would make much of few bytes
-                raise RefusedError(f"the job's archive has a file that is not stored plainly: {member.name!r}")
-            _extract(tar, member, _below(folder, member.name))
-
-
-def _extract(tar: tarfile.TarFile, member: tarfile.TarInfo, path: Path) -> None:
-    """Extract a file or folder. A job's archive has no links that could lead elsewhere."""
-    if member.isdir():
-        path.mkdir(parents=True, exist_ok=True)
-    source = tar.extractfile(member) if member.isreg() else None
-    if source is not None:
-        path.parent.mkdir(parents=True, exist_ok=True)
-        with source, path.open("xb") as target:
-            shutil.copyfileobj(source, target, COPY_BYTES)
-        path.chmod(member.mode & 0o777)
-        os.utime(path, (member.mtime, member.mtime))
-
-
-def _below(folder: Path, name: str) -> Path:
-    """Return the path of a name from another machine. Raises RefusedError if it leads outside."""
-    if name.startswith("/") or ".." in name.split("/"):
-        raise RefusedError(f"the job's archive has a path that leads out of it: {name!r}")
-    return folder / name
+    return None if plain.startswith(("/", patterns.STDLIB)) or place.startswith("../") else below(code, place)
 
 
 __all__ = ["Segment", "Services", "Workspace", "open_workspace"]

@@ -18,7 +18,7 @@ from grid.protocol.errors import RefusedError
 from grid.scheduler import output_files
 from grid.storage import payload, trees
 from grid.storage.blobs.store import BlobStore
-from grid.worker import workspace
+from grid.worker import archive, workspace
 
 
 @pytest.fixture
@@ -87,8 +87,16 @@ def test_script_with_an_absolute_name_places_no_input(tmp_path: Path, secret: Pa
 def test_compressed_archive_is_not_unpacked(tmp_path: Path) -> None:
     with tarfile.open(tmp_path / "bomb", "w:gz") as tar:
         tar.addfile(tarfile.TarInfo("job.py"), io.BytesIO())
-    with pytest.raises(tarfile.ReadError):
-        workspace._unpack(tmp_path / "bomb", tmp_path / "code")
+    with pytest.raises(RefusedError, match="damaged"):
+        archive.unpack(tmp_path / "bomb", tmp_path / "code")
+
+
+def test_archive_with_a_huge_header_is_not_parsed(tmp_path: Path) -> None:
+    member = tarfile.TarInfo("job.py")
+    member.pax_headers = {"comment": "x" * (1 << 20)}
+    (tmp_path / "bomb").write_bytes(member.tobuf())
+    with pytest.raises(RefusedError, match="a header is too long"):
+        archive.unpack(tmp_path / "bomb", tmp_path / "code")
 
 
 def offered(contents: dict[str, tuple[int, str]]) -> tuple[Any, str, list[dict[str, Any]]]:

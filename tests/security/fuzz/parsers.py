@@ -10,6 +10,8 @@ import pickle
 import random
 import re
 import resource
+import stat
+import tarfile
 import zlib
 from collections.abc import Callable
 from functools import partial
@@ -41,7 +43,7 @@ from grid.transport import compression, noise
 from grid.transport.dialling import parse_address
 from grid.transport.errors import HandshakeError
 from grid.transport.hello import Hello
-from grid.worker import result_hashes
+from grid.worker import archive, result_hashes
 from tests.security.fuzz.inputs import ESCAPES, Inputs, modules, mutated, structs
 from tests.transport.support import Grid
 from tests.transport.test_join import invite_to
@@ -94,6 +96,29 @@ def _journal(inputs: Inputs) -> bytes:
     return b"".join(chain.frame(inputs.message(bytes)) for _ in range(3))
 
 
+def _archive(inputs: Inputs) -> bytes:
+    """Return odd headers with the right checksums, which damaged bytes never have."""
+    choose, data = inputs._rng.choice, b""
+    for _ in range(3):
+        member = tarfile.TarInfo(choose(("a", "a/b", "c", "", "../out", "ü" * 99, "ü\0")))
+        member.type, member.linkname = choose((b"0", bytes([choose(b"1234567LKSxg")]))), ".."
+        member.size, member.mode = choose((0, 9, 512, 1 << 32)), choose((0o644, 0o6755))
+        field = choose(("mtime", "size", "path", "hdrcharset", "GNU.sparse.map", "GNU.sparse.size", "GNU.sparse.realsize"))
+        member.pax_headers = {field: choose(("1", "-1536", "nan", "1e400", "9" * 30, "0,9", "../out"))}
+        data += member.tobuf() + bytes(512 * bool(member.size))
+    return data
+
+
+def _unpack(folder: Path, data: bytes) -> None:
+    (folder / "archive").write_bytes(data)
+    try:
+        archive.unpack(folder / "archive", folder / "job" / "code")
+    finally:
+        assert [path.name for path in (folder / "job").iterdir()] == ["code"]
+        for status in (path.lstat() for path in (folder / "job").rglob("*")):
+            assert stat.S_ISDIR(status.st_mode) or (status.st_mode & ~0o777 == stat.S_IFREG and status.st_size <= len(data))
+
+
 def parsers(folder: Path) -> dict[str, Parser]:
     """Return all parsers by name."""
 
@@ -138,6 +163,7 @@ def parsers(folder: Path) -> dict[str, Parser]:
         "invite": Parser(lambda _: invite, lambda data: Invite.decode(data.decode("latin-1")), InviteError),
         "address": Parser(lambda _: b"[::1]:4743", lambda data: parse_address(data.decode("latin-1")), ()),
         "manifest": Parser(_json(list[tuple[str, int, answers.Hash, int, tuple[int, float]]]), manifest, ValueError),
+        "archive": Parser(_archive, partial(_unpack, folder), (RefusedError, OSError)),
         "chunk": Parser(lambda _: zlib.compress(bytes(9_999)), partial(compression.decompress, length=999), ()),
         "outcome": Parser(lambda inputs: zlib.compress(inputs.encoded(Outcome)), unpack_outcome),
         "shown": Parser(lambda inputs: zlib.compress(_json(answers.Shown)(inputs)), unpack_shown, ()),
