@@ -139,7 +139,7 @@ class Host(Machine):
     def probe(self) -> Probe:
         return Probe("")  # there are no processes, so no sandbox is missing
 
-    def pool(self, spare_zygotes: int) -> Any:
+    def pool(self, keeps_spares: bool) -> Any:
         mains = self.setting.mains
         self._pool = SimPool(
             self.rng, mains, lambda: self.slow, lambda error: self.setting.violation(f"a child on {self.name} broke", error)

@@ -83,7 +83,7 @@ async def _serve(
 ) -> None:
     job = JobId(secrets.token_bytes(32))
     store = BlobStore(folder / "blobs", int(shutil.disk_usage(folder).free * STORE_SHARE))
-    pool = WorkerPool(spare_zygotes=0)
+    pool = WorkerPool(keeps_spares=False)
     slots = Slots(pool, int(os.environ.get("GRID_SLOTS") or resources.cpus()), memory_bytes=resources.machine_bytes()[0])
     slots.tags = EveryTag()
     await nursery.start(pool.run)

@@ -30,9 +30,9 @@ class Machine:
         """Secret random bytes."""
         return os.urandom(count)
 
-    def pool(self, spare_zygotes: int) -> WorkerPool:
+    def pool(self, keeps_spares: bool) -> WorkerPool:
         """Return the pool that the peer's child processes come from."""
-        return WorkerPool(spare_zygotes=spare_zygotes)
+        return WorkerPool(keeps_spares=keeps_spares)
 
     def probe(self) -> Probe:
         """Return whether jobs can be sandboxed here."""

@@ -134,7 +134,7 @@ class Peer:
         total = 0 if options.no_work else (options.slots or 1)
         given = Limits(options.name or "", options.memory_bytes, options.scratch_bytes, options.processes, options.cores)
         allowed = machine.limit(given)
-        pool = machine.pool(1 if total else 0)
+        pool = machine.pool(keeps_spares=total > 0)
         slots = Slots(pool, total, options.tags or (), options.memory_bytes or resources.machine_bytes()[0])
         self.jobs = JobRegistry(home.jobs, self.identity.id, self.board, store.unpin)
         trust = TrustList(home.trusted, membership, machine.probe(), bool(options.allow_network))
@@ -170,7 +170,8 @@ class Peer:
                     trusts=self.access.trusts,
                 )
                 trees.remove(home.workspaces)  # an earlier peer was killed
-                pool.enclose_spare = self.services.enclosure
+                if self.services.sandbox is not None:
+                    pool.spares.kinds = self.services.usual_enclosures
                 nursery.start_soon(self._stop_if_displaced, node)
                 await nursery.start(pool.run)
                 overseer.keep(slots.watch)

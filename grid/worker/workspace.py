@@ -56,6 +56,9 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
+STAT_S_MAX = 10.0
+"""A shared folder's server may be down. The sandbox then doesn't start, which the job is told."""
+
 
 @dataclass(frozen=True)
 class Services:
@@ -88,14 +91,31 @@ class Services:
     relinked: Callable[[bytes, int, int], None] = lambda blob, before_ns, after_ns: None
     """See `Loans`."""
     _numbers: Iterator[int] = field(default_factory=itertools.count)
+    _stats: trio.CapacityLimiter = field(default_factory=lambda: trio.CapacityLimiter(1))
 
     def new_folder(self) -> Path:
         """Return a name for a workspace's folder that no other one has."""
         return self.workspaces / str(next(self._numbers))
 
-    def enclosure(self, network: bool = False, readable: tuple[str, ...] = ()) -> Enclosure | None:
+    async def enclosure(self, network: bool = False, trusted: bool = False, readable: tuple[str, ...] = ()) -> Enclosure | None:
         """Return the sandbox for a new workspace, if this machine has one."""
-        return None if self.sandbox is None else Enclosure(self.sandbox, self.new_folder(), network, readable, limits=self.limits)
+        if self.sandbox is None:
+            return None
+        if network and trusted:  # without the network, a database's password is of no honest use
+            kept = secrets.folder(self.jobs.parent)
+            kept.mkdir(mode=0o700, exist_ok=True)  # so that the job sees those that are added while it waits
+            readable += (str(kept),)
+        inodes: tuple[tuple[int, int], ...] = ()
+        with trio.move_on_after(STAT_S_MAX):
+            inodes = await trio.to_thread.run_sync(self.sandbox.inodes, abandon_on_cancel=True, limiter=self._stats)
+        return Enclosure(self.sandbox, self.new_folder(), network, readable, limits=self.limits, inodes=inodes)
+
+    async def usual_enclosures(self) -> list[Enclosure | None]:
+        """Return one of each kind of sandbox that submitted jobs get here."""
+        found = [await self.enclosure()]
+        if self.allows_network:
+            found += [await self.enclosure(network=True, trusted=trusted) for trusted in (True, False)]
+        return found
 
 
 @dataclass
@@ -142,7 +162,7 @@ async def open_workspace(
     if (refusal := services.refusal(spec)) and (caller is None or services.slots.total):
         raise RefusedError(refusal.reason)
     sealed = unseal(spec, key)
-    enclosure, spare = _enclose(spec, services, caller)
+    enclosure, spare = await _enclose(spec, services, caller)
     folder = services.new_folder() if enclosure is None else enclosure.folder
     spool = payloads.Spool(folder / "held", folder / "spool", hostile=enclosure is not None)
     for made in (spool.folder, spool.exchange.folder):
@@ -241,20 +261,14 @@ async def fetch_segment(data: JobData, held: HeldSegment) -> None:
         log.debug("job %s: a segment can't be fetched: %s", data.job.hex()[:8], error)
 
 
-def _enclose(spec: JobSpec, services: Services, caller: Caller | None) -> tuple[Enclosure | None, ForkServer | None]:
+async def _enclose(spec: JobSpec, services: Services, caller: Caller | None) -> tuple[Enclosure | None, ForkServer | None]:
     """Return the job's sandbox, and the fork server that waits in it if there is one."""
-    from grid.worker.processes.environment import Environment, python_minor
+    from grid.worker.processes.environment import python_minor
 
-    if services.sandbox is None:
-        return None, None
-    readable = [] if caller is None else [caller.workdir]
-    if spec.options.network and services.trusts(spec):  # without the network, a database's password is of no honest use
-        kept = secrets.folder(services.jobs.parent)
-        kept.mkdir(mode=0o700, exist_ok=True)  # so that the job sees those that are added while it waits
-        readable.append(str(kept))
-    is_plain = caller is None and not spec.options.network and spec.lock is None and spec.python == python_minor()
-    spare = services.slots.pool.take_server(Environment.bare()) if is_plain else None
-    return services.enclosure(spec.options.network, tuple(readable)) if spare is None else spare.enclosure, spare
+    enclosure = await services.enclosure(spec.options.network, services.trusts(spec), () if caller is None else (caller.workdir,))
+    is_bare = enclosure is not None and caller is None and spec.lock is None and spec.python == python_minor()
+    spare = services.slots.pool.spares.take(enclosure) if is_bare else None
+    return enclosure if spare is None else spare.enclosure, spare
 
 
 async def _environment(spec: JobSpec, services: Services, data: JobData) -> Environment:

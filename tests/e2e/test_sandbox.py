@@ -10,9 +10,10 @@ from pathlib import Path
 
 import pytest
 
+from grid.worker.processes.resources import children
 from grid.worker.sandbox.probe import probe
 from tests.e2e.grids import Command, Grid, Peer, runs
-from tests.program import ROOT
+from tests.program import ROOT, until
 
 pytestmark = pytest.mark.real
 
@@ -106,6 +107,43 @@ def test_shares_are_remembered_until_they_are_ended(grid: Grid, tmp_path: Path) 
     done = peer.start("--share", "").job(script)
     assert done.status == 1
     assert f"grid join --share {data}" in done.err
+
+
+def waiting_sandboxes(peer: Peer, count: int) -> set[str]:
+    """Return the mount namespaces of an idle peer's fork servers, once so many have started."""
+    assert peer.process is not None
+    pid = peer.process.pid
+
+    def look() -> set[str] | None:
+        servers = [server for bwrap in children(pid) for init in children(bwrap) for server in children(init)]
+        return {os.readlink(f"/proc/{each}/ns/mnt") for each in servers} if len(servers) == count else None
+
+    return until(look, "the spare fork servers have started")
+
+
+@pytest.mark.long
+def test_jobs_with_and_without_the_network_find_their_sandbox_waiting(grid: Grid) -> None:
+    peer = grid.home().start("--allow-network")
+    waiting = waiting_sandboxes(peer, 3)
+    script = "import os\nfor kind in 'mnt', 'net': print(os.readlink(f'/proc/self/ns/{kind}'))"
+    for words in (["--network"], []):
+        mounts, network = peer.job(script, *words).out.split()
+        assert mounts in waiting
+        waiting.remove(mounts)  # the kernel uses its number again
+        assert (network == os.readlink("/proc/self/ns/net")) == bool(words)
+
+
+@pytest.mark.long
+def test_share_that_was_replaced_while_the_peer_was_idle_is_seen_as_it_is_now(grid: Grid, tmp_path: Path) -> None:
+    grid.wrapper = ["env", "GRID_SHARE="]
+    (data := tmp_path / "data").mkdir()
+    peer = grid.home().start("--share", str(data))
+    waiting_sandboxes(peer, 1)
+    [outdated] = peer.home.glob("workspaces/*")
+    data.rename(tmp_path / "yesterday")
+    (data / "today").mkdir(parents=True)
+    runs(peer.job(f"import os; print(os.listdir('{data}'))"), "['today']\n")
+    until(lambda: not outdated.exists(), "the outdated spare is gone")
 
 
 @pytest.mark.long

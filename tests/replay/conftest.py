@@ -21,7 +21,7 @@ Play = Callable[..., Awaitable[Run]]
 @pytest.fixture
 async def play(nursery: trio.Nursery, tmp_path: Path) -> Play:
     """Play a script in a home of its own; `earlier`: as a new leader would, with the record of that run."""
-    pool = WorkerPool(spare_zygotes=0)
+    pool = WorkerPool(keeps_spares=False)
     await nursery.start(pool.run)
     homes = iter(("a", "another/home/much/longer", "c/d"))
 

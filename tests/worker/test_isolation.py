@@ -11,7 +11,7 @@ import pytest
 import trio
 
 from grid.api import wire
-from grid.worker.processes import pool as pool_module
+from grid.worker.processes import spares
 from grid.worker.processes.environment import Environment
 from grid.worker.processes.pool import JobProcesses, WorkerPool
 from tests import PATIENCE_S
@@ -136,19 +136,19 @@ async def test_next_spare_server_leaves_the_machine_to_the_job_that_starts(
     setup: wire.Setup, nursery: trio.Nursery, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It is there again after the job, or when that has long begun."""
-    monkeypatch.setattr(pool_module, "SPARE_PAUSE_S", (PATIENCE_S, PATIENCE_S))
+    monkeypatch.setattr(spares, "PAUSE_S", (PATIENCE_S, PATIENCE_S))
     pool = WorkerPool()
     with trio.fail_after(PATIENCE_S):
         await nursery.start(pool.run)
         await trio.testing.wait_all_tasks_blocked()
         job = await pool.open_job(setup=setup)
         assert await Tasks(await job.start_worker()).call(lambda: 1) == 1
-        assert pool._spares == []
+        assert not pool.spares._servers
         await job.aclose()
-        await poll(lambda: pool._spares)
-        monkeypatch.setattr(pool_module, "SPARE_PAUSE_S", (0.0, 0.0))
+        await poll(lambda: pool.spares._servers)
+        monkeypatch.setattr(spares, "PAUSE_S", (0.0, 0.0))
         job = await pool.open_job(setup=setup)
-        await poll(lambda: pool._spares)
+        await poll(lambda: pool.spares._servers)
         assert not job._closed.is_set()
 
 

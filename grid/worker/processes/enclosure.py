@@ -8,7 +8,7 @@ import importlib.util
 import os
 import re
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
@@ -51,14 +51,16 @@ def asks_for_gpu(tags: Sequence[str], code: Path) -> bool:
 
 @dataclass(frozen=True)
 class Enclosure:
-    """folder: the workspace's. readable: what else the job may see."""
+    """folder: the workspace's. readable: what else the job may see. Equal ones can stand in for each other."""
 
     sandbox: Sandbox
-    folder: Path
+    folder: Path = field(compare=False)
     network: bool = False
     readable: tuple[str, ...] = ()
     gpu: bool = False
     limits: Limits | None = None
+    inodes: tuple[tuple[int, int], ...] = ()
+    """See `Sandbox.inodes`."""
 
     def command(self, argv: Sequence[str], environment: Environment) -> contextlib.AbstractContextManager[Command]:
         """See `Sandbox.command`."""

@@ -9,7 +9,6 @@ from __future__ import annotations
 import contextlib
 import functools
 import os
-import random
 import socket
 from collections.abc import AsyncIterator, Callable, Mapping
 from pathlib import Path
@@ -27,6 +26,7 @@ from grid.worker.processes.enclosure import Enclosure
 from grid.worker.processes.environment import Environment
 from grid.worker.processes.fork_server import CHANNEL_BUFFER_BYTES, ForkServer, WorkerStartError
 from grid.worker.processes.process import Child
+from grid.worker.processes.spares import Spares
 from grid.worker.processes.watch import LimitError, Watch, shrink
 
 __all__ = ["Child", "ChildGone", "JobProcesses", "WorkerPool", "WorkerStartError"]
@@ -39,24 +39,15 @@ AVAILABLE_SHARE_MIN: Final = 0.04
 """Of the machine's memory. Below it we end the largest child, before the kernel ends the peer."""
 RELIEF_S: Final = 1.0
 """Between two such kills, so that the memory of the first is back before a second is chosen."""
-SPARE_PAUSE_S: Final = 2.0, 10.0
-"""From a job's start here to that of the next spare server, unless a job ends before: its imports
-take a tenth of a second of a core, which the job's first workers need more. Drawn from this range:
-peers that share a machine start together."""
 
 
 class WorkerPool:
     """Owns all child processes of this peer."""
 
-    def __init__(self, *, spare_zygotes: int = 1) -> None:
-        """`spare_zygotes`: how many fork servers of the bare environment are kept warm."""
-        self.enclose_spare: Callable[[], Enclosure | None] = lambda: None
-        """A sandbox's mounts are fixed when it starts, so a spare has the folder of a future workspace."""
-        self._spares_wanted = spare_zygotes
-        self._spares: list[ForkServer] = []
+    def __init__(self, *, keeps_spares: bool = True) -> None:
+        self.spares = Spares(self.start_server)
+        self._keeps_spares = keeps_spares
         self._compiled = False
-        self._spare_taken = trio.Event()
-        self._job_ended = trio.Event()
         self._jobs: set[JobProcesses] = set()
         self._nursery: trio.Nursery | None = None
         self._parts: Overseer
@@ -66,7 +57,8 @@ class WorkerPool:
         async with trio.open_nursery() as self._nursery:
             try:
                 self._parts = Overseer(self._nursery)
-                self._parts.keep(self._keep_spares)
+                if self._keeps_spares:
+                    self._parts.keep(self.spares.run)
                 self._parts.keep(self._watch_memory)
                 task_status.started()
                 await trio.sleep_forever()
@@ -89,14 +81,14 @@ class WorkerPool:
         `setup` is what its workers get. No `environment`: the bare standard library.
         `memory_bytes_max`: a worker's. `direct`: the workers' end of a datagram socket to a driver
         that is not one of these processes; it is theirs from now on. `enclosure`: their sandbox.
-        `spare`: from `take_server`, in that sandbox.
+        `spare`: from `spares`, in that sandbox.
         """
         if self._nursery is None:
             raise WorkerStartError("the pool does not run")
         ends = (direct,) if direct is not None else socket.socketpair(socket.AF_UNIX, socket.SOCK_DGRAM)
         environment = environment or Environment.bare()
         if enclosure is None:
-            spare = self.take_server(environment)
+            spare = self.spares.take(None) if environment == Environment.bare() else None
         elif spare is not None and spare.enclosure is not None and spare.enclosure.gpu != enclosure.gpu:
             spare.close()
             await spare.gone.wait()
@@ -115,18 +107,6 @@ class WorkerPool:
         """All that live."""
         return [child for job in self._jobs for child in job.children]
 
-    def take_server(self, environment: Environment) -> ForkServer | None:
-        """A spare fork server if one fits."""
-        if environment != Environment.bare():
-            return None
-        while self._spares:
-            server = self._spares.pop(0)
-            self._job_ended = trio.Event()
-            self._spare_taken.set()
-            if not server.gone.is_set():
-                return server
-        return None
-
     def start_server(self, environment: Environment, enclosure: Enclosure | None = None) -> ForkServer:
         """Start a fork server, which runs in the pool's nursery. Raises WorkerStartError."""
         server = ForkServer.start(environment, enclosure)
@@ -139,28 +119,7 @@ class WorkerPool:
     def forget(self, job: JobProcesses) -> None:
         """The job has closed."""
         self._jobs.discard(job)
-        self._job_ended.set()
-
-    async def _keep_spares(self) -> None:
-        pause_s = 1.0
-        while True:
-            if self._spare_taken.is_set():
-                self._spare_taken = trio.Event()
-                with trio.move_on_after(random.uniform(*SPARE_PAUSE_S)):
-                    await self._job_ended.wait()
-            self._spares = [server for server in self._spares if not server.gone.is_set()]
-            if len(self._spares) >= self._spares_wanted:
-                await self._spare_taken.wait()
-                continue
-            try:
-                server = self.start_server(Environment.bare(), self.enclose_spare())
-                self._spares.append(server)  # a job may take it before it is ready: then they wait together
-                await server.wait_ready()
-            except WorkerStartError:  # each job will be told; perhaps it is a passing lack of memory
-                await trio.sleep(pause_s)
-                pause_s = min(60.0, 2 * pause_s)
-                continue
-            pause_s = 1.0
+        self.spares.job_ended.set()
 
     async def _watch_memory(self) -> None:
         total, _ = resources.machine_bytes()

@@ -55,6 +55,15 @@ class Sandbox:
         for share in shares:
             self._mounts += resolve(share.removesuffix(":rw"), Kind.WRITABLE if share.endswith(":rw") else Kind.READ_ONLY)
 
+    def inodes(self) -> tuple[tuple[int, int], ...]:
+        """Return what the machine's paths lead to now. A sandbox goes on showing a file or folder that was replaced."""
+        found = []
+        for path in (*visible.NETWORK, *(mount.path for mount in self._mounts)):
+            with contextlib.suppress(OSError):
+                status = os.stat(path)
+                found.append((status.st_dev, status.st_ino))
+        return tuple(found)
+
     def variables(self, outside: dict[str, str], python: str) -> dict[str, str]:
         """Return a job's environment variables as they must be inside. python: its interpreter."""
         path = [os.path.dirname(python) if visible.is_shims(each) else each for each in outside["PATH"].split(os.pathsep)]
