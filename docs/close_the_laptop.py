@@ -184,6 +184,7 @@ def join(folder: str, name: str, invite: str = "") -> tuple[subprocess.Popen[str
     """Start a machine's peer; return it and an invite for the next one."""
     home = str(Path(folder) / name)
     command = [str(GRID), "join", "--listen", "127.0.0.1:0", "--slots", "2", "--name", name, *filter(None, [invite])]
+    command += ["--trust", "all"]  # this machine may have no sandbox
     environment = {**os.environ, "GRID_HOME": home}
     peer = subprocess.Popen(
         command, env=environment, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True, start_new_session=True

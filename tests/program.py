@@ -173,7 +173,8 @@ def _template(path: str) -> socket.socket:
 def shell(path: str = str(ROOT), **more: str) -> dict[str, str]:
     """What a user's shell exports, of what this process has: nothing that only concerns the tests. And this PYTHONPATH."""
     kept = {name: value for name, value in os.environ.items() if not name.startswith(DROPPED_PREFIXES)}
-    return {**kept, "GRID_SHARE": os.environ.get("GRID_SHARE", ""), "PYTHONPATH": path, **more}
+    kept |= {name: os.environ.get(name, "") for name in ("GRID_SHARE", "GRID_SANDBOX")}
+    return {**kept, "PYTHONPATH": path, **more}
 
 
 # ---- the process that forks --------------------------------------------------------------------------------------------

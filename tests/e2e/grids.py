@@ -17,6 +17,7 @@ from types import TracebackType
 from typing import Any
 
 from grid.api.client import Client
+from grid.worker.sandbox.probe import probe
 from tests import PATIENCE_S
 from tests.program import PROGRAM, Program, shell, until
 
@@ -81,6 +82,7 @@ class Peer:
         self.ready: dict[str, Any] = {}
         self.process: Command | None = None
         self.wrapper = list(grid.wrapper)  # words before the command that runs the peer: to run it in another network, say
+        self.trusts_all = bool(probe().why)  # without a sandbox it would run only its own jobs
         self._grid = grid
 
     # ---- life ----
@@ -89,6 +91,7 @@ class Peer:
         """Run `grid join` and wait until it serves."""
         command = [*self.wrapper, *PROGRAM, "join", "--json", "--listen", listen]
         command += ["--slots", str(slots), "--name", self.home.name, *self._grid.options, *words]
+        command += ["--trust", "all"] if self.trusts_all else []
         self.process = self._command(command, log=self.log)
         self.ready = json.loads(self.process.lines_until("stdout", '"ready"'))
         return self

@@ -43,7 +43,7 @@ def shown(peer: Peer, job: str, key: str) -> list[str] | str:
 
 def test_without_a_sandbox_only_trusted_jobs_run_also_after_a_takeover(grid: Grid, tmp_path: Path) -> None:
     desk, bare, gate = grid.home("desk").start(), grid.home("bare"), Gate(tmp_path / "gate")
-    bare.wrapper = ["env", "GRID_SANDBOX=off"]
+    bare.wrapper, bare.trusts_all = ["env", "GRID_SANDBOX=off"], False
     assert "only its own jobs" in bare.start(desk.invite).ready["warning"]
     survival.see_each_other([desk, bare])
     assert "no sandbox" in bare("doctor").out

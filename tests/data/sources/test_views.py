@@ -61,8 +61,9 @@ def test_password_stays_on_its_machine_and_rows_outlive_it(postgres: Server, thr
     runs(first("secret", "shop", stdin=PASSWORD + "\n"), "")
     runs(first("view", "total", query, "--table", f"c={url}?secret=shop"), "")
     postgres.run("INSERT INTO clients VALUES (5)")
-    assert f"grid trust {second.id[:16]}" in second("sql", "SELECT n FROM total").err
-    assert first("trust", second.id).status == 0
+    if not first.trusts_all:
+        assert f"grid trust {second.id[:16]}" in second("sql", "SELECT n FROM total").err
+        assert first("trust", second.id).status == 0
     runs(second("sql", "SELECT n FROM total"), "n\n15\n")
     assert "grid secret" in first.job("import grid\ngrid.sql('FROM c', c='postgresql://ada:sesame@db/shop/c')").error
     job = survival.submit(first, three_peers.peers, GATE + TWICE, "--network")
