@@ -80,6 +80,7 @@ async def test_failing_adopt_loses_no_file(
     assert store.used_bytes == 0
     if operation == "replace":
         assert spool.exists()
+    spool.unlink(missing_ok=True)  # it may be read-only by now
     spool.write_bytes(bytes_of(BIG))
     await store.adopt(spool, durable=True)
 

@@ -290,7 +290,8 @@ with grid.connect() as connection:
         timeout=60,
         check=False,
     )
-    assert (done.returncode, done.stdout, done.stderr) == (0, "45 64\n", "")
+    assert (done.returncode, done.stdout) == (0, "45 64\n"), done.stderr
+    assert ["has no sandbox" in line for line in done.stderr.splitlines()] == [True] * peer.trusts_all
 
 
 @pytest.mark.long

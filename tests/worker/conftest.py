@@ -10,7 +10,7 @@ import pytest
 import trio
 
 from grid.api import wire
-from grid.api.pickling import serialize
+from grid.api.pickling import paths, serialize
 from grid.api.pickling.functions import dump_function
 from grid.worker.processes.pool import Child, JobProcesses, WorkerPool
 from tests import PATIENCE_S
@@ -137,6 +137,7 @@ class Tasks:
 @pytest.fixture
 def setup(tmp_path: Path) -> wire.Setup:
     """A worker's Setup: its script lies in tmp_path/code."""
+    paths.set_folders("", "")  # an earlier test's session has set them, which changes the file names in pickles
     for name in ("code", "work", "spool"):
         (tmp_path / name).mkdir()
     return wire.Setup(
