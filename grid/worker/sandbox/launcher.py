@@ -4,6 +4,8 @@
   whole machine, and bubblewrap's own read-only mounts make a device unusable.
 - Abstract Unix sockets (X11, D-Bus) belong to the network namespace, which a job with `--network`
   shares. Landlock keeps it from them, from Linux 6.12 on.
+- Process ids begin at a random number. Scripts name files and seed generators by them, and each
+  sandbox would count from 1.
 """
 
 import ctypes
@@ -14,6 +16,7 @@ CLONE_NEWNS, CLONE_NEWUSER = 0x20000, 0x10000000
 MS_RDONLY, MS_NOSUID, MS_NOEXEC, MS_REMOUNT, MS_BIND, MS_REC, MS_SLAVE = 1, 2, 8, 32, 1 << 12, 1 << 14, 1 << 19
 LANDLOCK_CREATE_RULESET, LANDLOCK_RESTRICT_SELF, LANDLOCK_SCOPE_ABSTRACT_UNIX_SOCKET = 444, 446, 1
 PR_SET_NO_NEW_PRIVS = 38
+NS_GET_USERNS = 0xB701
 
 libc = ctypes.CDLL(None, use_errno=True)
 
@@ -53,9 +56,39 @@ def scope_sockets() -> None:
         check(libc.syscall(LANDLOCK_RESTRICT_SELF, ruleset, 0), "use Landlock")
 
 
+def randomize_pids() -> list[str]:
+    """Start a process that does it from outside. Return the options that hold the sandbox back until that has ended."""
+    (info, tell), (wait, hold) = os.pipe(), os.pipe()
+    if os.fork() == 0:
+        try:
+            os.close(tell)
+            with open(info, "rb") as file:
+                set_last_pid(int(file.read().split(b'"child-pid":')[1].split(b",")[0].strip(b"}\n ")))
+        finally:
+            os._exit(0)  # where the kernel refuses, ids count from 1
+    os.close(hold)
+    os.set_inheritable(tell, True)
+    os.set_inheritable(wait, True)
+    return ["--info-fd", str(tell), "--block-fd", str(wait)]
+
+
+def set_last_pid(init: int) -> None:
+    """Only a process in that PID namespace can, with the capabilities of its owner. It is gone when this returns."""
+    pids = os.open(f"/proc/{init}/ns/pid", os.O_RDONLY)
+    if libc.setns(libc.ioctl(pids, NS_GET_USERNS), CLONE_NEWUSER) < 0 or libc.setns(pids, 0) < 0:
+        return
+    if os.fork():
+        os.wait()
+    elif os.getppid() == 0:  # its parent is outside, so these are not the machine's own numbers
+        with open("/proc/sys/kernel/pid_max", "rb") as most, open("/proc/sys/kernel/ns_last_pid", "wb") as last:
+            last.write(b"%d" % (int.from_bytes(os.urandom(4)) % int(most.read())))
+
+
 if __name__ == "__main__":
     end = sys.argv.index("--")
     if end > 1:
         protect(sys.argv[1:end])
-    scope_sockets()
-    os.execv(sys.argv[end + 1], sys.argv[end + 1 :])
+    bwrap, *options = sys.argv[end + 1 :]
+    if "--share-net" in options:
+        scope_sockets()
+    os.execv(bwrap, [bwrap, *randomize_pids(), *options])
