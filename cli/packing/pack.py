@@ -118,7 +118,7 @@ def pack(
     _check_outside(collector, placed, notes)
     if collector.elsewhere:
         places = ", ".join(collector.elsewhere)
-        notes.append(f"each machine has its own {places}: what the script writes there is not brought home; relative paths are")
+        notes.append(f"each machine has its own {places}: what the script writes there doesn't reach yours; relative paths do")
     given = {*merged.get("env", {}), *locale.variables(), *GIVEN_VARIABLES}
     named = [name for word in collector.variables for name in sorted(os.environ) if name == word or _begins(word, name)]
     if unsent := [name for name in dict.fromkeys(named) if name not in given]:

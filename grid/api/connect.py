@@ -13,7 +13,7 @@ from grid.api.callers import Callers
 from grid.api.channel.channel import Channel
 from grid.api.client import Client, ControlError, home_folder
 from grid.api.errors import GridError
-from grid.api.folders import folder
+from grid.api.folders import folder, outside
 from grid.api.launch import greet, origin
 from grid.api.session import Session
 from grid.api.settings import modules, process
@@ -43,6 +43,7 @@ class Connection:
                     self._session.finish()
             finally:
                 current.leave(self._session)
+                outside.current.bring_home()
 
     def __enter__(self) -> Connection:
         return self

@@ -12,6 +12,7 @@ from typing import Any
 
 from grid.api import current, prints
 from grid.api.errors import GridError
+from grid.api.folders import outside
 
 
 def finish() -> None:
@@ -33,6 +34,11 @@ def finish() -> None:
         _fail()
     finally:
         current.leave(session)
+    try:
+        outside.current.bring_home()
+    except GridError as error:
+        print(f"grid: {error}", file=sys.stderr)
+        _fail()
 
 
 def _fail() -> None:

@@ -84,6 +84,8 @@ class Walls(Message, frozen=True):
     facades: tuple[str, ...]  # folders that hold only the way to what is shown
     private: tuple[str, ...]  # the job's own, in place of the machine's: /tmp, the home
     network: bool
+    mounted: tuple[str, ...] = ()  # what lies in private folders, but is no part of them
+    id: str = ""  # which no other sandbox has
 
 
 # ---- peer → child --------------------------------------------------------------------------------

@@ -136,7 +136,7 @@ def test_calls_are_known_by_what_their_caller_wrote_not_by_results_that_came_bef
 
 
 def test_without_a_watch_of_the_kernel_everything_is_looked_at(folder: Folder, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(folder.copy._watch, "_fd", -1)
+    monkeypatch.setattr(folder.copy.watch, "_fd", -1)
     Path(folder.copy.root, "new").write_text("x")
     assert folder.touched()
     assert [change.name for change in folder.take()] == ["new"]

@@ -70,3 +70,19 @@ def test_hidden_file_is_not_said_to_be_absent() -> None:
         unsent.explain(error, msgspec.structs.replace(SETUP, walls=wire.Walls(("/",), (), False)))
         assert "grid join --share" in error.__notes__[-1]
     assert missing.__notes__[0].startswith("/nowhere/a.csv is out of reach on peer red")
+
+
+@pytest.mark.parametrize(
+    ("error", "advice"),
+    [
+        (FileNotFoundError("/nowhere/a.parquet"), "--share /nowhere "),
+        (Exception('No files found that match the pattern "~/a.csv"'), "--share /nowhere/home "),
+        (Exception('expanded paths were empty (paths: [{ inner: "/nowhere/*.csv" }])'), "--share /nowhere/ "),
+        (Exception("/bin/sh: cannot open /nowhere/a.txt"), "--share /nowhere "),
+        (Exception('Failed to download extension "httpfs"'), "--network"),
+    ],
+)
+def test_error_of_a_library_gets_advice(error: Exception, advice: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("HOME", "/nowhere/home")
+    unsent.explain(error, msgspec.structs.replace(SETUP, walls=wire.Walls(("/",), (), False)))
+    assert advice in error.__notes__[-1]

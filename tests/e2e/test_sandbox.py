@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gzip
 import os
 import pwd
 import ssl
@@ -10,9 +11,9 @@ from pathlib import Path
 
 import pytest
 
-from grid.worker.processes.resources import children
+from grid.worker.processes.resources import children, inner_pid
 from grid.worker.sandbox.probe import probe
-from tests.e2e.grids import Command, Grid, Peer, runs
+from tests.e2e.grids import NO_PACKAGES, Command, Grid, Peer, runs
 from tests.program import ROOT, until
 
 pytestmark = pytest.mark.real
@@ -67,15 +68,17 @@ def test_script_is_told_what_to_type_at_each_wall(one: Peer) -> None:
     for code in WALLS:
         script += f"error = grid.submit(lambda: {code}).exception(); print(error, *getattr(error, '__notes__', ()))\n"
     script += """
-grid.submit(lambda: os.path.exists("/lab/settings.json") or os.system("echo > ~/result.txt")).result()
-open("/var/tmp/result.txt", "w").close()
+grid.submit(lambda: os.path.exists("/lab/settings.json") or os.system("cat /lab/in/*.csv | wc -l >&2")).result()
+subprocess.run(["false", "https://lab.invalid/a.csv"])
+subprocess.run("sed '/lab/d' job.py >/tmp/a; rm /tmp/a", shell=True)
 """
     done = one.job(script)
     assert done.status == 0, done.err
     for line, advice in zip(done.out.splitlines(), WALLS.values(), strict=True):
         assert advice in line
-    for warning in ("hides /lab/settings.json", f"wrote to {Path.home().resolve()} is in its sandbox", "wrote to /var/tmp is"):
+    for warning in ("hides /lab/settings.json", "hides /lab/in:", "hides /lab/a.csv", "grid submit --network"):
         assert done.err.count(warning) == 1, done.err
+    assert done.err.count("grid: the sandbox") == 4, done.err
 
 
 def test_job_sees_only_its_own_blobs_and_changes_none(one: Peer) -> None:
@@ -115,7 +118,8 @@ def waiting_sandboxes(peer: Peer, count: int) -> set[str]:
     pid = peer.process.pid
 
     def look() -> set[str] | None:
-        servers = [server for bwrap in children(pid) for init in children(bwrap) for server in children(init)]
+        inits = [init for bwrap in children(pid) for init in children(bwrap) if inner_pid(init) == 1]
+        servers = [server for init in inits for server in children(init)]
         return {os.readlink(f"/proc/{each}/ns/mnt") for each in servers} if len(servers) == count else None
 
     return until(look, "the spare fork servers have started")
@@ -167,3 +171,43 @@ def test_gpus_go_to_the_jobs_that_ask(grid: Grid, tmp_path: Path) -> None:
     runs(peer.job(script.format(""), "--tag", "gpu"), "True\n")
     runs(peer.job(script.format("tags=['gpu']")), "True\n")
     runs(peer.job(script.format("")), "False\n")
+
+
+LEAVES = """
+import glob, gzip, os, tempfile
+from pathlib import Path
+import grid
+
+def task(number):
+    Path(f"/var/tmp/part{number}").write_text("part")
+    os.system("echo program >~/said; mkdir -p ~/.cache; echo >~/.cache/a")
+    tempfile.mkstemp()
+
+unclosed = gzip.open(Path.home() / "own.gz", "wt")
+unclosed.write("script")
+list(grid.options(tags=["far"]).map(task, range(2)))
+try:
+    glob.glob("/var/tmp/part*")
+except grid.GridError:
+    print("not here")
+"""
+
+
+@pytest.mark.long
+def test_files_left_in_tmp_or_the_home_come_home_or_fail_the_job(grid: Grid) -> None:
+    desk = grid.found()
+    grid.join(desk, "--tag", "far", slots=2)
+    done, folder = desk.job(LEAVES), desk.folder / "grid-outside"
+    runs(done, "not here\n")
+    assert "what the job left there is in grid-outside/" in done.err
+    found = {str(path.relative_to(folder)): path.read_bytes() for path in folder.rglob("*") if path.is_file()}
+    assert gzip.decompress(found.pop("home/own.gz")) == b"script"
+    assert found == {"var/tmp/part0": b"part", "var/tmp/part1": b"part", "home/said": b"program\n"}
+
+    done = desk.job("import grid, os; grid.options(tags=['far']).submit(os.system, 'truncate -s 200M ~/large')")
+    assert done.status == 120
+    assert "~/large stayed in a sandbox" in done.err
+
+    script = desk.script(f"import grid, os\n{NO_PACKAGES}with grid.connect(): grid.submit(os.system, 'echo >~/cell')")
+    runs(Command([sys.executable, script], desk.environment(), desk.folder).finish(), "")
+    assert (folder / "home" / "cell").exists()

@@ -176,3 +176,19 @@ def test_numbers_are_those_of_the_kernel(column: int, header: str) -> None:
     known = {name: int(number) for name, number in re.findall(r"#define __NR(?:3264)?_(\w+)\s+(\d+)", path.read_text())}
     for name, numbers in seccomp.NUMBERS.items():
         assert known.get(name, numbers[0] if numbers[0] > 423 else None) == numbers[column], name  # new ones are alike everywhere
+
+
+@pytest.mark.parametrize("network", [False, True])
+def test_sandboxes_dont_all_have_the_same_process_ids(bwrap: str, tmp_path: Path, network: bool) -> None:
+    if not os.path.exists("/proc/sys/kernel/ns_last_pid"):
+        pytest.skip("this kernel can't be told where process ids begin")
+    ids = (inside(Sandbox(bwrap), tmp_path, "print(os.getpid())", network=network) for _ in range(6))
+    first = next(ids)
+    assert any(other != first for other in ids)
+
+
+def test_own_name_is_known_without_a_name_server(bwrap: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    system, _, *rest = os.uname()
+    monkeypatch.setattr(os, "uname", lambda: os.uname_result((system, "only-in-dns", *rest)))
+    code = "import socket; print(*map(socket.gethostbyname, ['only-in-dns', 'localhost']))"
+    assert inside(Sandbox(bwrap), tmp_path, code) == ["127.0.1.1", "127.0.0.1"]

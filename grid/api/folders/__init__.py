@@ -5,4 +5,6 @@
 changes and applies them. `watch.py` asks the kernel whether there were any. `unsent.py` explains
 errors about files that were never sent, and `questions.py` raises them where Python would only say
 that there is no such file. `outside.py` tells of files that stay where a task has written them.
+In a sandbox, `walls.py` and `programs.py` explain what is hidden, and `private.py` and `leftovers.py`
+bring home what is left in its /tmp and home.
 """

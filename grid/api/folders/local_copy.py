@@ -28,15 +28,14 @@ class LocalCopy:
         self.since_call: Events = {}
         """What has happened since the last task, or the last call, was seen to."""
         self._worker = worker
-        self._watch = watch.Watch(root, watch.ALL if worker else watch.FINISHED)
-        self.quiet = self._watch.quiet
-        self.notice = self._watch.notice
+        self.watch = watch.Watch(root, watch.ALL if worker else watch.FINISHED)
+        self.quiet = self.watch.quiet
         self.follow(self.first)
         self.settle()
 
     def settle(self) -> None:
         """Take the folder as it is for what the next task finds."""
-        self._watch.take()
+        self.watch.take()
         watch.forget()
         self.since_task = self.since_call = {}
         self.since_ns = changes.now_ns()
@@ -45,11 +44,11 @@ class LocalCopy:
 
     def follow(self, states: dict[str, State]) -> None:
         """Watch the folders among these, too."""
-        self._watch.follow(["", *(name for name, state in states.items() if state.is_folder)])
+        self.watch.follow(["", *(name for name, state in states.items() if state.is_folder)])
 
     def look(self) -> None:
         """Take in what the kernel tells."""
-        events = self._watch.take()
+        events = self.watch.take()
         self.since_call = _together(self.since_call, events)
         if self._worker:
             self.since_task = _together(self.since_task, events)

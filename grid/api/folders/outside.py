@@ -4,28 +4,29 @@ They stay there, so the script says so: one line for each folder and machine. On
 is seen. Temporary files may well stay, as may what libraries keep beside their code and in folders
 such as ~/.cache.
 
-In a sandbox, /tmp and the home are the job's own and end with it. Whatever is left there is told of,
-on any machine and whoever wrote it.
+In a sandbox, /tmp and the home are the job's own and end with it. What is left there comes home
+(`private.py`, `leftovers.py`).
 """
 
 from __future__ import annotations
 
-import contextlib
 import os
 import sys
+import threading
 from collections.abc import Iterable
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from grid.api import wire
-from grid.api.folders import walls
-from grid.api.folders.changes import OUTSIDE, Change
+from grid.api.folders.changes import LEFT, OUTSIDE, Change
+
+if TYPE_CHECKING:  # imported when needed: `python job.py` has no sandbox, and most jobs leave nothing
+    from grid.api.folders.leftovers import Leftovers
+    from grid.api.folders.private import Journal, Private
+    from grid.api.folders.watch import Watch
 
 FOLDERS_MAX: Final = 5
 """Told of by one process: who has read so many lines knows."""
-_LOST: Final = "what the job wrote to"
 _SYSTEM: Final = ("/dev/", "/proc/", "/sys/")
-_NO_RESULTS: Final = (".", "hsperfdata_")
-"""How the names begin that programs leave by themselves; the second is Java's."""
 
 
 class Outside:
@@ -36,47 +37,73 @@ class Outside:
         """In a worker: what the caller of its tasks hasn't heard."""
         self._known: set[Change] = set()
         self._setup: wire.Setup | None = None
-        self._private: dict[str, set[str]] = {}
-        """What the sandbox's private folders held at first."""
+        self._private: Private | None = None
+        self._journal: Journal | None = None
+        self._leftovers: Leftovers | None = None
+        self._lock = threading.Lock()
 
-    def begin(self, setup: wire.Setup) -> None:
-        """This process is a job's."""
+    def begin(self, setup: wire.Setup, watch: Watch | None) -> None:
+        """This process is a job's. watch: of its copy of the job's folders."""
         self._setup = setup
-        self._private = {folder: _names(folder) for folder in (setup.walls.private if setup.walls else ())}
+        if setup.walls is not None:
+            from grid.api.folders.private import Journal, Private
+
+            self._private = Private(setup, setup.walls)
+            self._journal = Journal(self._private, watch) if watch is not None and setup.role == "worker" else None
 
     def tell(self, text: str) -> None:
         """Have the script print this warning, once."""
         self._add(Change(text, OUTSIDE, data=""))
 
-    def tell_left(self) -> None:
-        """Tell of files that will go with the sandbox."""
-        for folder, first in self._private.items():
-            if _names(folder) - first:
-                how = f"write to a relative path, which comes home, or use {walls.how_to_share('FOLDER', ':rw')}"
-                self.tell(f"{_LOST} {folder} is in its sandbox, and is deleted when it ends: {how}")
-
     def note(self, file: Any) -> None:
         """A task has opened this file for writing."""
-        if self._setup is None or not self._setup.away or isinstance(file, int):
+        if self._setup is None or isinstance(file, int):
             return
-        import tempfile
-
         path = os.path.abspath(os.fsdecode(file))
-        own = (f"{folder}/" for folder in (self._setup.code, self._setup.spool, tempfile.gettempdir(), sys.prefix))
-        if "/." not in path and not path.startswith((*own, *_SYSTEM)) and not self._is_private(path):
-            self._add(Change(os.path.dirname(path), OUTSIDE, data=self._setup.name))
+        if path.startswith((f"{self._setup.code}/", f"{self._setup.spool}/", f"{sys.prefix}/", *_SYSTEM)) or "/." in path:
+            return
+        if self._private is not None and self._journal is not None and self._private.name(path):
+            self._journal.hold(path)
+        elif self._setup.away:
+            import tempfile
 
-    def _is_private(self, path: str) -> bool:
-        return any(
-            path.startswith(f"{folder}/") and path[len(folder) :].split("/")[1] not in first
-            for folder, first in self._private.items()
-        )
+            if not path.startswith(f"{tempfile.gettempdir()}/"):
+                self._add(Change(os.path.dirname(path), OUTSIDE, data=self._setup.name))
 
     def take(self) -> list[Change]:
-        """Return what the caller hasn't heard."""
-        self.tell_left()
+        """Return what the caller hasn't heard, as of the last look at the job's folders."""
         new, self.new = self.new, []
-        return new
+        return new if self._journal is None else new + self._journal.take()
+
+    def elsewhere(self, path: str) -> bool:
+        """Return whether tasks have left something at or below this absolute path that only other machines have."""
+        if self._leftovers is None or self._private is None or not (name := self._private.name(path)):
+            return False
+        below = (each[len(name) :] for each in self._leftovers.names() if f"{each}/".startswith(f"{name}/"))
+        return not all(os.access(path + rest, os.F_OK) for rest in below)
+
+    def left(self) -> list[str]:
+        """Return the names of the files that would come home now."""
+        return [*self._own(), *(self._leftovers.names() if self._leftovers else ())]
+
+    def bring_home(self) -> None:
+        """The script ends: put what is left in sandboxes into its working folder. Raises GridError."""
+        if (own := self._own()) or self._leftovers is not None:
+            leftovers, self._leftovers = self._gathered(), None
+            leftovers.deliver(own, os.getcwd() if self._setup is None else self._setup.workdir)
+
+    def _own(self) -> dict[str, str]:
+        private = self._private
+        return {} if private is None else {private.name(path): path for root in private.roots for path in private.files(root)}
+
+    def _gathered(self) -> Leftovers:
+        from grid.api.folders.leftovers import FOLDER, Leftovers
+
+        with self._lock:
+            if self._setup is None:  # a notebook may go on for days
+                self.tell(f"what tasks leave in their sandbox's /tmp or ~ is put into {FOLDER}/ when the connection closes")
+            self._leftovers = self._leftovers or Leftovers()
+            return self._leftovers
 
     def arrive(self, found: Iterable[Change]) -> list[Change]:
         """Take in what a task brought along, and return all else of it."""
@@ -84,12 +111,16 @@ class Outside:
         for change in found:
             if change.kind == OUTSIDE:
                 self._add(change)
-            else:
+            elif change.kind != LEFT:
                 rest.append(change)
+            elif self._setup is not None and self._setup.role == "worker":
+                self.new.append(change)
+            else:
+                self._gathered().arrive(change, self._private.walls.id if self._private else "")
         return rest
 
     def _add(self, place: Change) -> None:
-        if place in self._known or (len(self._known) >= FOLDERS_MAX and not place.name.startswith(_LOST)):
+        if place in self._known or len(self._known) >= FOLDERS_MAX:
             return
         self._known.add(place)
         if self._setup is not None and self._setup.role == "worker":
@@ -98,12 +129,6 @@ class Outside:
             print(f"grid: {place.name}", file=sys.stderr)
         else:
             print(f"grid: what tasks wrote to {place.name} stays on {place.data}: only relative paths come home", file=sys.stderr)
-
-
-def _names(folder: str) -> set[str]:
-    with contextlib.suppress(OSError):
-        return {name for name in os.listdir(folder) if not name.startswith(_NO_RESULTS)}
-    return set()
 
 
 current = Outside()

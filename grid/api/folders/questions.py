@@ -19,7 +19,7 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from grid.api import patterns, wire
-from grid.api.folders import outside, unsent, walls, watch
+from grid.api.folders import outside, programs, unsent, walls, watch
 
 _TASKS: Final = "grid.worker.child.tasks"
 """The module that calls a task's function, which may be `os.path.exists` itself."""
@@ -36,6 +36,7 @@ def guard(setup: wire.Setup) -> None:
     """Have errors raised from now on."""
     if setup.walls is not None:
         lookups = walls.Lookups(setup, setup.walls, outside.current.tell)
+        programs.guard(setup, lookups, outside.current.tell)
         _replace(os.stat, lookups.looking(os.stat))
         _replace(os.listdir, lookups.listing(os.listdir))
         _replace(os.scandir, lookups.listing(os.scandir))

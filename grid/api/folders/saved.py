@@ -17,9 +17,10 @@ import weakref
 from typing import Final, NamedTuple, TypeAlias
 
 from grid.api.channel import requests
-from grid.api.folders import changes
+from grid.api.folders import changes, outside
 from grid.api.folders.changes import FOLDER, LINK, PART, WHOLE, Change, State
 from grid.api.folders.folder import Folder
+from grid.api.folders.leftovers import listed
 from grid.api.folders.local_copy import open_inodes, removals
 
 CHUNK_BYTES: Final = 1 << 20
@@ -52,6 +53,8 @@ class SavedFiles:
 
     def obstacle(self) -> str:
         """Return why the files can't be saved now, or ""."""
+        if names := outside.current.left():
+            return f"{listed(names)} would be lost when the script resumes; use a relative path, or tempfile"
         for name, stream in self._open():
             if stream is None:
                 return f"{os.path.basename(name)} is open for writing and is no plain text file; close it first"

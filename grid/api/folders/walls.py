@@ -18,25 +18,34 @@ from typing import Any, Final
 
 from grid.api import wire
 from grid.api.errors import GridError
+from grid.api.folders import outside
 
 _OFFLINE: Final = (
     r"(?i)network is unreachable|name resolution|name or service not known|connection refused|connect call failed"
-    r"|(resolve|translate) host|dns error|broker transport failure"
+    r"|(resolve|translate) host|dns error|broker transport failure|failed to download"
 )
 """In the messages of Python and of libraries."""
+_MISSING: Final = r"(?i)no such|not ?found|no files|not exist|non-existent|read-only|open|were empty|find|not a (file|dir)"
+_NAMELESS: Final = "unable to open database file|no such table"
+"""SQLite doesn't say which file it means, and makes an empty one where it can."""
 _SEARCHING: Final = "glob", "walk", "select"
 """In the names of the functions that take a folder that they can't list for an empty one."""
 _ASKING: Final = "exists", "isdir", "isfile", "is_dir", "is_file"
-_ON_BEHALF: Final = "os", "genericpath", "glob", "pathlib"
+_ON_BEHALF: Final = "os", "genericpath", "glob", "pathlib", "subprocess"
 
 
 def hides(path: str, walls: wire.Walls) -> bool:
     """Return whether the machine may have something else at this path than the job sees."""
+    return bool(hidden_by(path, walls))
+
+
+def hidden_by(path: str, walls: wire.Walls) -> str:
+    """Return the facade or private folder that hides a path, or ""."""
     path = os.path.abspath(path)
     while path != "/" and not os.access(path, os.F_OK):
         path = os.path.dirname(path)
     path = os.path.realpath(path)
-    return path in walls.facades or path in walls.private
+    return path if path in walls.facades or path in walls.private else ""
 
 
 def how_to_share(folder: str, mode: str = "") -> str:
@@ -47,9 +56,27 @@ def how_to_share(folder: str, mode: str = "") -> str:
 
 def not_shown(path: str, setup: wire.Setup) -> str:
     """Return a line about a path that is hidden."""
+    if outside.current.elsewhere(path):
+        return f"the sandbox on {setup.name} lacks what tasks on other machines wrote to {path}: use a relative path"
     is_file = "." in os.path.basename(path)[1:] and os.path.dirname(path) != "/"
-    how = how_to_share(os.path.dirname(path) if is_file else path)
+    is_alone = setup.walls is not None and os.path.dirname(path) in setup.walls.private  # never suggest the whole home
+    how = how_to_share(os.path.dirname(path) if is_file and not is_alone else path)
     return f"the sandbox on {setup.name} hides {path}: if that machine has it, start its peer with {how}"
+
+
+def read_only(path: str, setup: wire.Setup) -> str:
+    """Return a line about a path that can't be written."""
+    how = "write to a relative path, which comes home"
+    if not os.path.isabs(path) or path.startswith(os.path.dirname(setup.spool)):
+        return f"the sandbox keeps inputs and the machine's files read-only: {how}, under a new name"
+    folder = os.path.dirname(path).rstrip("/") or path
+    return f"the sandbox on {setup.name} is read-only there: {how}, or start its peer with {how_to_share(folder, ':rw')}"
+
+
+def no_network(session: bool) -> str:
+    """Return a line about the network. session: of `grid.connect`."""
+    how = "grid.connect(network=True)" if session else "grid submit --network"
+    return f"the sandbox has no network: ask for it with {how}, on machines that allow it (grid join --allow-network)"
 
 
 def note(error: BaseException, setup: wire.Setup, session: bool) -> str:
@@ -62,22 +89,19 @@ def note(error: BaseException, setup: wire.Setup, session: bool) -> str:
     except Exception:  # a class of the script's
         return ""
     if not setup.walls.network and re.search(_OFFLINE, text):
-        how = "grid.connect(network=True)" if session else "grid submit --network"
-        return f"the sandbox has no network: ask for it with {how}, on machines that allow it (grid join --allow-network)"
+        return no_network(session)
     if isinstance(error, OSError) and error.errno == errno.EXDEV:
         return "the sandbox has these two folders on different mounts: use shutil.move or shutil.copy"
-    if name is None and re.search(r"(?i)no such|not found|no files|not exist|non-existent|read-only|open", text):
-        name = next(iter(re.findall(r"""(?:^|[\s'"])(/[^\s'":,*]+)""", text)), None)
-    if name is None and "unable to open database file" in text:  # SQLite doesn't say which
+    if name is None and re.search(_MISSING, f"{type(error).__name__} {text}"):
+        named = [*map(os.path.expanduser, re.findall(r"""(?:^|[\s'"]|file://)(~?/[^\s'":,*\0]+)""", text))]
+        name = next((each for each in named if hides(each, setup.walls)), next(iter(named), None))
+    if name is None and re.search(_NAMELESS, text) and ("table" not in text or outside.current.left()):
         return f"the sandbox on {setup.name} hides the machine's files: use a relative path, or {how_to_share('FOLDER')}"
     path = os.fsdecode(name) if isinstance(name, str | bytes | os.PathLike) else ""
     if os.strerror(errno.EROFS) in text:
-        how = "write to a relative path, which comes home"
-        if not os.path.isabs(path) or path.startswith(os.path.dirname(setup.spool)):
-            return f"the sandbox keeps inputs and the machine's files read-only: {how}, under a new name"
-        folder = os.path.dirname(path).rstrip("/") or path
-        return f"the sandbox on {setup.name} is read-only there: {how}, or start its peer with {how_to_share(folder, ':rw')}"
-    return not_shown(path, setup) if os.path.isabs(path) and "\0" not in path and hides(path, setup.walls) else ""
+        return read_only(path, setup)
+    is_hidden = os.path.isabs(path) and "\0" not in path and (hides(path, setup.walls) or outside.current.elsewhere(path))
+    return not_shown(path, setup) if is_hidden else ""
 
 
 class Lookups:
@@ -110,9 +134,11 @@ class Lookups:
         return listing
 
     def _check(self, name: Any) -> None:
-        if not isinstance(name, str | bytes | os.PathLike) or (through := self._asked_through()) is None:
+        if not isinstance(name, str | bytes | os.PathLike) or (through := self.asked_through(2)) is None:
             return
         path = os.path.normpath(os.fsdecode(name))
+        if outside.current.elsewhere(path) and "makedirs" not in through:
+            raise GridError(not_shown(path, self._setup)) from None
         if not os.path.isabs(path) or not hides(path, self._walls):
             return
         if path in self._walls.private:  # the job may be looking for files of its own
@@ -122,13 +148,13 @@ class Lookups:
         elif through and through[-1] in _ASKING:
             self._tell(not_shown(path, self._setup))
 
-    def _asked_through(self) -> list[str] | None:
+    def asked_through(self, depth: int) -> list[str] | None:
         """Return the standard library's functions through which the job's own code asks; None if it doesn't."""
-        frame: Any = sys._getframe(2)
+        frame: Any = sys._getframe(depth)
         through = []
         while frame is not None:
             module, function = str(frame.f_globals.get("__name__")), frame.f_code.co_name
-            if module.partition(".")[0] in _ON_BEHALF:
+            if module.partition(".")[0] in _ON_BEHALF or module == "grid.worker.child.prints":  # which wraps os.system
                 through.append(function)
             elif not (module.startswith("grid.api.folders.") and function in ("stat", "listing", "globbing")):
                 folders = self._setup.code + "/", os.path.dirname(self._setup.script) + "/"

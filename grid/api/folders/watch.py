@@ -42,6 +42,10 @@ class Watch:
         self._root = root
         self._kinds = kinds
         self._folders: dict[int, str] = {}
+        self._noticed: dict[int, str] = {}
+        self._unwatched: dict[str, bool] = {}
+        self.elsewhere: dict[str, bool] = {}
+        """Paths that have changed in the folders given to `notice`; True: anything below may have."""
         self._libc = ctypes.CDLL(None, use_errno=True)
         start = getattr(self._libc, "inotify_init1", None)  # macOS has none
         self._fd = -1 if start is None else start(os.O_NONBLOCK | os.O_CLOEXEC)
@@ -61,18 +65,22 @@ class Watch:
                 os.close(self._fd)
                 self._fd = -1
 
-    def notice(self, folders: Iterable[str]) -> None:
-        """Don't be `quiet` after something was added to one of these, which lie elsewhere."""
-        for folder in folders if self._fd >= 0 else ():
-            self._libc.inotify_add_watch(self._fd, os.fsencode(folder), CREATE | MOVED)
+    def notice(self, folder: str) -> None:
+        """Watch a folder that lies elsewhere, too."""
+        number = self._libc.inotify_add_watch(self._fd, os.fsencode(folder), FINISHED | MODIFY) if self._fd >= 0 else -1
+        if number >= 0:
+            self._noticed[number] = folder
+        elif os.access(folder, os.R_OK):
+            self._unwatched[folder] = True
 
     def quiet(self) -> bool:
         """Whether nothing has changed for certain."""
-        return self._fd >= 0 and not self._poll(self._polled, 1, 0)
+        return self._fd >= 0 and not (self.elsewhere or self._unwatched or self._poll(self._polled, 1, 0))
 
     def take(self) -> dict[str, int]:
         """What happened: relative name → kinds of event."""
         found: dict[str, int] = {} if self._fd >= 0 else {FOLDERS: 0}
+        missed = self._fd < 0
         while self._fd >= 0:
             try:
                 data = os.read(self._fd, _READ_BYTES)
@@ -83,6 +91,14 @@ class Watch:
                 number, mask, _, length = _EVENT.unpack_from(data, at)
                 at += _EVENT.size + length
                 name = os.fsdecode(data[at - length : at].rstrip(b"\0"))
+                missed |= bool(mask & _OVERFLOW)
+                if number in self._noticed:
+                    if mask & _IGNORED:
+                        del self._noticed[number]
+                    elif name:
+                        path = f"{self._noticed[number]}/{name}"
+                        self.elsewhere[path] = self.elsewhere.get(path) or bool(mask & _FOLDER and mask & (MOVED | DELETE))
+                    continue
                 if mask & _OVERFLOW or (mask & _FOLDER and mask & ~(_FOLDER | READ)):
                     found[FOLDERS] = 0
                 if mask & _IGNORED:
@@ -90,6 +106,7 @@ class Watch:
                 elif name and number in self._folders:
                     path = os.path.join(self._folders[number], name)
                     found[path] = found.get(path, READ_FIRST if mask & READ else 0) | mask
+        self.elsewhere |= self._unwatched | dict.fromkeys(self._noticed.values() if missed else (), True)
         return found
 
 

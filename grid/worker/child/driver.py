@@ -20,7 +20,7 @@ from typing import Any
 
 from grid.api import completion, current, wire
 from grid.api.channel.channel import Channel
-from grid.api.folders import folder, outside, unsent
+from grid.api.folders import folder, unsent
 from grid.api.seeds import stage_seed
 from grid.worker.child.prints import errors_of
 from grid.worker.child.seeding import Seeder
@@ -42,7 +42,6 @@ def main(sock: socket.socket, direct_fd: int | None = None) -> int:
     module = types.ModuleType("__main__")
     module.__dict__.update(__file__=setup.script, __builtins__=__builtins__, __cached__=None)
     sys.modules["__main__"] = module
-    atexit.register(outside.current.tell_left)
     atexit.register(folder.tell_removed, os.getcwd())
     try:
         with io.open_code(setup.script) as file:

@@ -149,7 +149,7 @@ class Reporter:
         had."""
         assert self._folder is not None
         with self._lock:  # else the clock might see an unchanged folder, and report the result without its files
-            files = [*outside.current.take(), *self._folder.take()]
+            files = [*self._folder.take(), *outside.current.take()]
             self._attach(index, files)
         return bool(files)
 
@@ -260,7 +260,8 @@ class Reporter:
             if changes.size_of(files) > FAILED_BYTES_MAX:
                 text = f"grid: the task failed, and {len(files)} files that it left are too large to come with its error\n"
                 self._session.channel.send(wire.Print(self._run.stage, index, 2), text.encode())
-                files = [change for change in files if not change.name]
+                named = [change._replace(data=b"") for change in files if change.kind == changes.LEFT]
+                files = [change for change in files if not change.name] + named
             body = serialize.dump_exception(error, files)
             now_ns = time.monotonic_ns()
             elapsed_us = (now_ns - self._since_ns) // 1000

@@ -43,8 +43,6 @@ def start_child(channel: Channel) -> wire.Setup:
         exceptions.name_files_as_at_home(setup.code)
     process.PROCESS.begin(setup.inherited)
     questions.guard(setup)
-    outside.current.begin(setup)
-    if setup.walls is not None and setup.role == "worker" and folder.current is not None:
-        folder.current.copy.notice(setup.walls.private)
+    outside.current.begin(setup, None if folder.current is None else folder.current.copy.watch)
     channel.send(wire.Ready(os.getpid(), platform.python_version()))
     return setup

@@ -27,7 +27,7 @@ from typing import NoReturn
 from grid.api import frames
 from grid.worker.child import orders as control
 
-API_MODULES = ("calls", "context", "errors", "files", "refs")
+API_MODULES = ("calls", "context", "errors", "files", "refs", "folders.private")
 """What scripts and tasks are likely to use of grid.api."""
 PR_SET_PDEATHSIG = 1
 PR_SET_CHILD_SUBREAPER = 36

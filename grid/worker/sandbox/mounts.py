@@ -47,6 +47,7 @@ class Layout(NamedTuple):
     options: list[str]
     facades: tuple[str, ...]
     private: tuple[str, ...]
+    mounted: tuple[str, ...]
 
 
 def resolve(path: str, kind: Kind, source: str = "") -> list[Mount]:
@@ -101,7 +102,9 @@ def lay_out(mounts: Iterable[Mount]) -> Layout:
     hidden, private = ([mount.path for mount in made.values() if mount.kind is kind] for kind in (Kind.HIDDEN, Kind.PRIVATE))
     options = [word for mount in made.values() if mount.path != "/" for word in _options(mount)]
     options += [word for path in hidden for word in ("--remount-ro", path)]
-    return Layout(options, tuple(facades | dict.fromkeys(hidden)), tuple(private))
+    inside = tuple(f"{folder}/" for folder in private)
+    mounted = tuple(path for path in made if path.startswith(inside))
+    return Layout(options, tuple(facades | dict.fromkeys(hidden)), tuple(private), mounted)
 
 
 def _is_needed(kind: Kind, outer: Kind) -> bool:

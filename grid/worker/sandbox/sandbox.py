@@ -26,7 +26,7 @@ Paths: TypeAlias = Iterable[str | os.PathLike[str]]
 
 LAUNCHER: Final = Path(__file__).with_name("launcher.py")
 TMPDIR: Final = "/grid-tmp"
-"""Not /tmp, where a script may mean a file to stay, and is told that it doesn't."""
+"""Not /tmp, where a script may mean a file to stay, so that it is brought home."""
 SHARED_MEMORY_SHARE: Final = 0.25
 """Of the machine's memory, for /dev/shm."""
 ISOLATION: Final = "--unshare-all", "--unshare-user", "--cap-drop", "ALL", "--new-session", "--die-with-parent"
@@ -71,6 +71,8 @@ class Sandbox:
         home = os.path.realpath(os.path.expanduser("~"))
         if home == "/" or any(mount.kind is Kind.READ_ONLY and is_within(home, mount.path) for mount in self._mounts):
             found |= {"XDG_CACHE_HOME": f"{TMPDIR}/cache", "MPLCONFIGDIR": f"{TMPDIR}/matplotlib"}
+        if os.geteuid() == 0:  # tar would give files to their owners, who don't exist inside
+            found["TAR_OPTIONS"] = "--no-same-owner"
         return found
 
     @contextlib.contextmanager
@@ -93,14 +95,16 @@ class Sandbox:
         `private`. `programs` are shown with their libraries. They and `protected` are read-only even
         in a writable share. TMPDIR leads to `temporary`, if that is given.
         """
-        mounts = [*self._mounts, *self._private(folder), *show([folder, *protected, *(visible.NETWORK if network else ())])]
+        settings = self._accounts | ({} if network else visible.hosts())
+        mounts = [mount for mount in self._mounts if mount.path != "/etc/hosts" or "hosts" not in settings]
+        mounts += [*self._private(folder, settings), *show([folder, *protected, *(visible.NETWORK if network else ())])]
         mounts += show(dict.fromkeys(path for program in programs for path in visible.program(program)))
         gpus = visible.matching(visible.GPU_DEVICES) if gpu and self.has_gpus else []
         mounts += show(visible.matching(visible.GPU_FILES) if gpus else ())
         mounts += [] if temporary is None else [Mount(TMPDIR, Kind.LINK, str(temporary))]
         layout = lay_out([*mounts, *show(readable, Kind.READABLE), *show(writable, Kind.WRITABLE)])
         devices = [*visible.DEVICES, *gpus] if os.geteuid() == 0 else []
-        launcher = [sys.executable, "-I", "-S", str(LAUNCHER), *devices, "--"] if devices or network else []
+        launcher = [sys.executable, "-I", "-S", str(LAUNCHER), *devices, "--"]
         fd = os.memfd_create("seccomp")
         try:
             os.pwrite(fd, seccomp.program(os.uname().machine), 0)
@@ -108,7 +112,8 @@ class Sandbox:
             options += [*_dev(gpus), *_proc(bool(gpus)), *layout.options, "--remount-ro", "/dev"]
             private = tuple(path for path in layout.private if path != TMPDIR)
             facades = tuple(path for path in layout.facades if not path.startswith(("/dev", "/sys")))
-            yield Command([*launcher, self._bwrap, *options, "--", *argv], (fd,), wire.Walls(facades, private, network))
+            walls = wire.Walls(facades, private, network, layout.mounted, os.urandom(8).hex())
+            yield Command([*launcher, self._bwrap, *options, "--", *argv], (fd,), walls)
         finally:
             os.close(fd)
 
@@ -118,13 +123,13 @@ class Sandbox:
         system = "--ro-bind", "/", "/", "--dev", "/dev", "--proc", "/proc", "--remount-ro", "/proc"
         return [self._bwrap, *ISOLATION, "--share-net", *system, *binds, "--"]
 
-    def _private(self, folder: Path) -> Iterator[Mount]:
+    def _private(self, folder: Path, settings: dict[str, str]) -> Iterator[Mount]:
         (folder / "private").mkdir(parents=True, exist_ok=True)
         own = Path(tempfile.mkdtemp(dir=folder / "private"))
         for number, path in enumerate((TMPDIR, *visible.TEMPORARY, os.path.expanduser("~"))):
             (own / str(number)).mkdir()
             yield from resolve(path, Kind.PRIVATE, str(own / str(number)))
-        for name, text in self._accounts.items():
+        for name, text in settings.items():
             (own / name).write_bytes(os.fsencode(text))
             yield Mount(f"/etc/{name}", Kind.READ_ONLY, str(own / name))
 

@@ -12,6 +12,7 @@ import grp
 import json
 import os
 import pwd
+import re
 import urllib.parse
 from collections.abc import Iterable, Iterator
 from typing import Final
@@ -26,7 +27,7 @@ SYSTEM: Final = (
 SETTINGS: Final = (
     "alternatives", "ld.so.cache", "ld-musl-*", "localtime", "timezone", "locale.alias", "os-release", "machine-id", "hosts",
     "nsswitch.conf", "services", "protocols", "mime.types", "fonts", "java*", "R", "texmf", "ImageMagick*", "matplotlibrc",
-    "ghostscript", "libreoffice", "octave*", "openmpi", "OpenCL", "crypto-policies",
+    "ghostscript", "libreoffice", "octave*", "openmpi", "OpenCL", "crypto-policies", "hostname", "debian_version",
 )
 """In /etc."""
 CERTIFICATES: Final = (
@@ -113,6 +114,14 @@ def editable(sites: Iterable[str]) -> Iterator[str]:
             origin = json.load(file)
             if origin["dir_info"]["editable"]:
                 yield urllib.parse.unquote(urllib.parse.urlsplit(origin["url"]).path)
+
+
+def hosts() -> dict[str, str]:
+    """Return /etc/hosts with this machine's own name, if only a name server knows that; else nothing."""
+    name, text = os.uname().nodename, ""
+    with contextlib.suppress(OSError), open("/etc/hosts", "rb") as file:
+        text = os.fsdecode(file.read())
+    return {} if name in re.sub("#.*", "", text).split() else {"hosts": f"{text}\n127.0.1.1 {name}\n"}
 
 
 def accounts() -> dict[str, str]:

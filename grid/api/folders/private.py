@@ -1,0 +1,194 @@
+"""A sandbox's own /tmp and home, and how what tasks leave there travels to the script (`leftovers.py`).
+
+All workers of a sandbox share these folders, and the kernel doesn't say who wrote a file. So they
+keep one journal. Rules:
+
+- a task's result names each file that changed while it ran, so that the script knows what it lacks;
+- the first worker to see new bytes sends them, unless another one's running task has opened the file;
+- what libraries keep for themselves stays.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import functools
+import json
+import os
+import re
+import stat
+import zlib
+from collections.abc import Callable, Iterator
+from typing import Final, NamedTuple
+
+from grid.api import wire
+from grid.api.folders import changes
+from grid.api.folders.changes import LEFT, Change
+from grid.api.folders.watch import Watch
+
+SENT_BYTES_MAX: Final = 512 << 20
+"""By one sandbox: it may be temporary files. One file gets a quarter of the rest, so that small ones still fit."""
+SMALL_BYTES: Final = 4 << 10
+"""So small a file goes whole with each result that names it, and isn't counted."""
+HELD_MAX: Final = 1000
+"""Files that one task marks as its own; the kernel keeps locks in a list."""
+_CACHES: Final = (
+    r"\.cache|\.git|__pycache__|site-packages|conda-meta|pyvenv\.cfg|(hsperfdata|torchinductor)_.*|(ompi|pmix)\..*"
+    r"|(scikit_learn|nltk|nilearn|mne|seaborn|gensim)[-_]data|tensorflow_datasets|tfhub_modules"
+)
+
+
+class Version(NamedTuple):
+    """A file as a worker saw it."""
+
+    sandbox: str
+    name: str
+    number: int  # grows within a sandbox
+    base: int  # the number of the version since which it has only grown
+    size: int = -1  # -1: it was removed
+    start: int = 0  # of the bytes that are new
+    checksum: int = -1  # -1: it is too large to be sent
+    mode: int = 0
+    time_ns: int = -1  # of its last change; -1: it may change again within the same tick of the clock
+
+
+class Private:
+    """The folders. A file's name is the same on all machines: "tmp/a.csv", "home/a.csv"."""
+
+    def __init__(self, setup: wire.Setup, walls: wire.Walls) -> None:
+        self.setup = setup
+        self.walls = walls
+        self.roots = {path: path[1:] if path in ("/tmp", "/var/tmp") else "home" for path in walls.private}
+
+    def name(self, path: str) -> str:
+        """Return the name of what is at an absolute path; "" if that isn't private."""
+        for folder in sorted((*self.roots, *self.walls.mounted), key=len, reverse=True):
+            if f"{path}/".startswith(f"{folder}/"):
+                return self.roots[folder] + path[len(folder) :] if folder in self.roots else ""
+        return ""
+
+    def files(self, path: str, enter: Callable[[str], object] = id) -> Iterator[str]:
+        """Yield the paths of the job's own files at or below a path. `enter` gets each folder before it is listed."""
+        left = [path] if path in self.roots or self._is_own(path) else []
+        while left:
+            with contextlib.suppress(OSError):
+                mode = os.lstat(path := left.pop()).st_mode
+                if stat.S_ISREG(mode):
+                    yield path
+                elif stat.S_ISDIR(mode):
+                    enter(path)
+                    left += filter(self._is_own, (f"{path}/{name}" for name in os.listdir(path)))
+
+    def _is_own(self, path: str) -> bool:
+        name = os.path.basename(path)
+        if path in self.walls.mounted or (name.startswith(".") and name not in self._spelled):
+            return False
+        return not re.fullmatch(_CACHES, name)
+
+    @functools.cached_property
+    def _spelled(self) -> set[str]:
+        """The hidden names that the script, or its arguments, spell out."""
+        text = " /".join(("", *self.setup.argv))
+        with contextlib.suppress(OSError), open(self.setup.script, encoding="utf-8", errors="replace") as file:
+            text += f" {file.read()}"
+        return set(re.findall(r"""["'/](\.[\w.-]+)""", text))
+
+
+class Journal:
+    """One worker's view of it. A lock on byte 0 guards the file; locks on other bytes stand for paths."""
+
+    def __init__(self, private: Private, watch: Watch) -> None:
+        self._private = private
+        self._watch = watch
+        self._versions: dict[str, Version] = {}
+        self._told: dict[str, int] = {}
+        self._held: set[str] = set()
+        self._pid = os.getpid()
+        self._read = 0
+        self._room_bytes = SENT_BYTES_MAX
+        for root in private.roots:
+            list(private.files(root, watch.notice))
+
+    @functools.cached_property
+    def _fd(self) -> int:
+        path = os.path.join(self._private.setup.spool, f"left-{self._private.walls.id}")
+        return os.open(path, os.O_RDWR | os.O_CREAT | os.O_APPEND, 0o600)
+
+    def hold(self, path: str) -> None:
+        """The running task writes this file: other workers leave it alone, as it may yet be removed."""
+        if len(self._held) < HELD_MAX and os.getpid() == self._pid:  # a forked process would never let go
+            self._held.add(path)
+            self._try_lock(path, fcntl.LOCK_SH | fcntl.LOCK_NB)
+
+    def _try_lock(self, path: str, kind: int) -> bool:
+        try:
+            fcntl.lockf(self._fd, kind, 1, 1 + hash(path) % (1 << 62))  # all workers hash alike
+        except OSError:
+            return False
+        return True
+
+    def take(self) -> list[Change]:
+        """Return what has changed since the last time."""
+        touched, self._watch.elsewhere = self._watch.elsewhere, {}
+        if not touched and not self._held:
+            return []
+        fcntl.lockf(self._fd, fcntl.LOCK_EX, 1)
+        try:
+            self._catch_up()
+            paths = {file: None for path in touched for file in self._private.files(path, self._watch.notice)}
+            paths.update((path, None) for path in touched if path in self._versions)
+            if folders := tuple(f"{path}/" for path, is_folder in touched.items() if is_folder):
+                paths.update((path, None) for path in self._versions if path.startswith(folders))
+            return [change for path in paths if self._is_free(path) for change in self._look(path)]
+        finally:
+            self._held.clear()
+            fcntl.lockf(self._fd, fcntl.LOCK_UN)
+
+    def _is_free(self, path: str) -> bool:
+        """Whether no other task has it to itself."""
+        if path in self._held or path in self._told:
+            return True
+        return self._try_lock(path, fcntl.LOCK_EX | fcntl.LOCK_NB) and self._try_lock(path, fcntl.LOCK_UN)
+
+    def _catch_up(self) -> None:
+        data = os.pread(self._fd, os.fstat(self._fd).st_size - self._read, self._read)
+        self._read += len(data)
+        for line in data.splitlines():
+            path, *fields = json.loads(line)
+            version = self._versions[path] = Version(*fields)
+            if version.checksum >= 0 and version.size > SMALL_BYTES:
+                self._room_bytes -= version.size - version.start
+
+    def _look(self, path: str) -> Iterator[Change]:
+        old = self._versions.get(path)
+        new, data = self._compare(path, old)
+        if new is not old and (old is not None or new.size >= 0):
+            os.write(self._fd, json.dumps([path, *new]).encode() + b"\n")
+            self._catch_up()
+        if path in self._versions and self._told.get(path) != new.number:
+            self._told[path] = new.number
+            yield Change(new.name, LEFT, data=data, before=json.dumps(new).encode())
+
+    def _compare(self, path: str, old: Version | None) -> tuple[Version, bytes]:
+        """Return a file's version, which may be the old one, and as much of its end as is to be sent."""
+        new = Version(self._private.walls.id, self._private.name(path), self._read, self._read)
+        now_ns, state = changes.now_ns(), changes.state_of(path)
+        if state is None or not stat.S_ISREG(state.mode):
+            return old if old is not None and old.size < 0 else new, b""
+        new = new._replace(size=state.size, mode=state.mode, time_ns=state.changed_ns if state.changed_ns < now_ns else -1)
+        start = old.size if old is not None and old.checksum >= 0 and old.size < state.size else 0
+        if old is not None and (old.size, old.time_ns) == (state.size, state.changed_ns) and state.size > SMALL_BYTES:
+            return old, b""
+        bytes_max = max(SMALL_BYTES, self._room_bytes // 4)
+        if state.size - start > bytes_max:
+            return new, b""
+        try:
+            with open(path, "rb") as file:
+                data = file.read(state.size)
+        except OSError:
+            return new, b""
+        if old is not None and SMALL_BYTES < start < len(data) and zlib.crc32(memoryview(data)[:start]) == old.checksum:
+            new = new._replace(base=old.base, start=start)
+        if len(data) - new.start > bytes_max:
+            return new, b""
+        return new._replace(size=len(data), checksum=zlib.crc32(data)), data[new.start :]

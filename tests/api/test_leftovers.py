@@ -1,0 +1,84 @@
+"""What workers find in their sandbox's home reaches the script whole, or its loss is an error."""
+
+from __future__ import annotations
+
+import os
+import shutil
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+
+import pytest
+
+from grid.api import wire
+from grid.api.errors import GridError
+from grid.api.folders import private
+from grid.api.folders.changes import Change
+from grid.api.folders.leftovers import Leftovers
+from grid.api.folders.watch import Watch
+
+LINE = b"x" * 5000 + b"\n"
+
+
+class Worker:
+    """Workers with the same `home` are in one sandbox."""
+
+    def __init__(self, home: Path) -> None:
+        home.mkdir(exist_ok=True)
+        self.home, self.watch = home, Watch(str(home))
+        setup = wire.Setup("worker", "", "", "", 0, "", ("~/.mine",), "", str(home.parent))
+        walls = wire.Walls((), (str(home),), False, (f"{home}/shared",), home.name)
+        self.journal = private.Journal(private.Private(setup, walls), self.watch)
+
+    def task(self, *names: str, data: bytes = LINE) -> list[Change]:
+        """Append to these files; return what goes with the result."""
+        for path in map(self.home.joinpath, names):
+            path.parent.mkdir(parents=True, exist_ok=True)
+            with path.open("ab") as file:
+                file.write(data)
+            os.utime(path, (1, 1))  # not within the clock's present tick
+        self.watch.take()
+        return self.journal.take()
+
+
+@pytest.fixture
+def workers(tmp_path: Path) -> Iterator[list[Worker]]:
+    made = [Worker(tmp_path / name) for name in ("desk", "desk", "lap")]
+    yield made
+    for fd in (fd for worker in made for fd in (worker.watch._fd, worker.journal._fd) if fd >= 0):
+        os.close(fd)
+
+
+def delivered(found: Iterable[Change], folder: Path) -> dict[str, bytes]:
+    leftovers = Leftovers()
+    for change in found:
+        leftovers.arrive(change, "")
+    leftovers.deliver({}, str(folder))
+    return {path.name: path.read_bytes() for path in folder.glob("grid-outside/home/**/*") if path.is_file()}
+
+
+def test_log_travels_once_and_each_machines_is_kept(workers: list[Worker], tmp_path: Path) -> None:
+    found = [change for worker in workers * 2 for change in worker.task("logs/a")]
+    assert sum(len(change.data) for change in found) == 6 * len(LINE)
+    assert delivered(reversed(found), tmp_path) == {"a": LINE * 4, "a.~1~": LINE * 2}
+
+
+def test_what_a_neighbour_saw_and_its_task_then_removed_stays_away(workers: list[Worker], tmp_path: Path) -> None:
+    neighbour, owner, _ = workers
+    found = neighbour.task("work/a", "b", "c")
+    shutil.rmtree(owner.home / "work")
+    (owner.home / "b").rename(owner.home / "d")
+    (owner.home / "c").unlink()
+    assert delivered(owner.task("c", data=b"new") + found, tmp_path) == {"c": b"new", "d": LINE}
+
+
+def test_caches_and_shared_folders_stay(workers: list[Worker], tmp_path: Path) -> None:
+    found = workers[0].task(".cache/a", ".keras/b", "nltk_data/c", "repo/.git/d", "shared/e", ".mine")
+    assert delivered(found, tmp_path) == {"_.mine": LINE}
+
+
+def test_file_that_went_with_a_lost_result_is_missed(workers: list[Worker], tmp_path: Path) -> None:
+    workers[0].task("a")
+    named = workers[1].task()
+    with pytest.raises(GridError, match="~/a stayed in a sandbox"):
+        delivered(named, tmp_path)
+    assert delivered(named + workers[2].task("a"), tmp_path) == {"a": LINE}
