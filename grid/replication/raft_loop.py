@@ -27,6 +27,7 @@ from grid.replication.raft.base import Role
 from grid.replication.raft.limits import ELECTION_S, ELECTION_SPREAD_S
 from grid.replication.raft.messages import NodeId, decode, encode
 from grid.replication.raft.raft import Raft
+from grid.replication.stickiness import Stickiness
 
 INBOX_EVENTS_MAX: Final = 8_192
 """Events that wait for a slow disk. More mail is dropped, as the network would, and the sender
@@ -36,6 +37,8 @@ ROUND_EVENTS_MAX: Final = 512
 """Handled before anything is written: what shares one fsync."""
 CLOCK_SLACK_S: Final = 1e-6
 """A timer may fire this much too early, because times are sums of floats."""
+STEPPED_DOWN: Final = b""
+"""In place of a message: its sender leads no more, so nobody need stick to it."""
 
 Post = Callable[[PeerId, Mail], object]
 
@@ -56,6 +59,7 @@ class RaftLoop:
         self.was_led = False
         self.led_term = raft.log.last_term
         self._first = first
+        self._stickiness = Stickiness(raft)
         self._journal = journal
         self._batch = batch
         self._post = post
@@ -77,6 +81,10 @@ class RaftLoop:
 
         The message is dropped when too much waits, as the network would.
         """
+        if data == STEPPED_DOWN:
+            if waited := self._stickiness.release(sender):
+                self.push(waited)
+            return
         message = decode(data)
         if len(self._inbox) < INBOX_EVENTS_MAX and self._inbox_bytes + len(data) <= INBOX_BYTES_MAX:
             self.push(fx.Receive(sender, self.raft.node, message), len(data))
@@ -109,13 +117,19 @@ class RaftLoop:
     async def _do(self, effect: fx.Effect, take: Callable[[fx.Effect], Awaitable[None]]) -> None:
         if isinstance(effect, fx.Send):
             self._journal.at(f"before {effect.point}")
-            info, to = self._journal.info, effect.to
-            mail = Mail(info.job, info.branch.name, info.node.incarnation, to.incarnation, encode(effect.message))
-            self._post(PeerId(to.peer), mail)
+            self._send(effect.to, encode(effect.message))
         elif isinstance(effect, fx.WakeAt):
             self._wake_s = effect.time_s
         else:
+            if isinstance(effect, fx.SteppedDown) and effect.why is not fx.Why.LOST_QUORUM:
+                for node in self.raft.log.config.members:
+                    if node != self.raft.node:
+                        self._send(node, STEPPED_DOWN)
             await take(effect)
+
+    def _send(self, to: NodeId, data: bytes) -> None:
+        info = self._journal.info
+        self._post(PeerId(to.peer), Mail(info.job, info.branch.name, info.node.incarnation, to.incarnation, data))
 
     async def _until_due(self) -> None:
         """Return when something is to be done.
@@ -139,7 +153,8 @@ class RaftLoop:
         for _ in range(min(len(self._inbox), ROUND_EVENTS_MAX)):
             event, size = self._inbox.popleft()
             self._inbox_bytes -= size
-            effects += self.raft.handle(event, now_s)
+            if not isinstance(event, fx.Receive) or self._stickiness.admits(event, now_s):
+                effects += self.raft.handle(event, now_s)
         if now_s >= self._wake_s:
             effects += self.raft.handle(fx.Tick(), now_s)
         if now_s + CLOCK_SLACK_S >= self._batch.due_s():
