@@ -16,7 +16,6 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-import msgspec
 import trio
 
 from dht.core.identity import PeerId
@@ -65,8 +64,7 @@ class Gossip:
 
     def tell(self, announcement: Announcement) -> None:
         """Tell the neighbours of a job that this peer leads."""
-        lineage = self.board.lineage(job_id(announcement.spec.payload), announcement)
-        self.hear(msgspec.structs.replace(announcement, lineage=lineage), None)
+        self.hear(announcement, None)
 
     def hear(self, announcement: Announcement, by: PeerId | None) -> None:
         """Take in an announcement and pass it on if it is new. by: the neighbour; None: this peer.

@@ -137,7 +137,7 @@ class HostedJobs:
 
     def enlisted(self, replica: Replica) -> None:
         """A replica is here: founded by this peer, at another's request, or found on the disk."""
-        held = self.jobs.host(replica.job, replica.info.signed, replica.spec)
+        held = self.jobs.host(replica.job, replica.info.signed, replica.spec, replica.info.lineage)
         held.replica = replica
         for blob, _ in replica.info.blobs:
             self._keep(replica.job, blob)
@@ -240,7 +240,7 @@ class HostedJobs:
                 output.filling = None
 
     async def _fill_from(self, job: JobId, output: JobOutput, history: bytes, fd: int, name: str, at: int) -> bool:
-        """Fetch one piece from whichever peer has it; return whether one has."""
+        """Fetch one piece from whichever replica has it; return whether one has."""
         params = {"stdout": -1, "stderr": -1, "print": -1, "seen": -1, "replica": True, "held": True, name: at}
         for peer in self.queries.holders(job)[:HOLDERS_ASKED]:
             with suppress(ControlError):

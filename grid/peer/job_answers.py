@@ -49,6 +49,8 @@ class JobAnswers:
         run, source = self.jobs.running(job), self.jobs.get(job)
         if source is None:
             raise ControlError("unknown-job", f"no job {job.hex()[:12]} is kept here", "list jobs with: grid jobs")
+        if method == "credentials":
+            return None, self.jobs.credentials(job)
         if isinstance(source, HostedJob) and source.output.outcome is None:
             if not params.get("replica"):
                 raise ControlError("not-leader", f"this peer does not run job {job.hex()[:12]}")

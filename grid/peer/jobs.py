@@ -17,6 +17,7 @@ from itertools import islice
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
+import msgspec
 import trio
 
 from dht.core.identity import PeerId
@@ -24,6 +25,7 @@ from grid.protocol import answers, codec, limits
 from grid.protocol.errors import in_one_line
 from grid.protocol.job import FAILED, FINAL, PENDING, RUNNING, JobId, JobSpec, Outcome, SignedSpec, job_id
 from grid.protocol.job_board import JobBoard
+from grid.protocol.lineage import Lineage
 from grid.protocol.messages import Announcement
 from grid.replication import aside
 from grid.scheduler.job_run import JobRun
@@ -46,6 +48,8 @@ ALONE: Final = "alone"
 """A file in the folder of a job that lives in this peer only."""
 END: Final = "end"
 """A file with the announcement of the job's outcome."""
+LINEAGE: Final = "lineage"
+"""A file that proves that this peer was made a replica, if the spec doesn't."""
 HISTORY: Final = "branch"
 """A file that names the branch of which the folder has the output; none: the root."""
 JOURNALS: Final = "raft-*"
@@ -188,7 +192,7 @@ class JobRegistry:
         write_file(run.folder / "spec", codec.encode(signed))
         self.led[job] = run
 
-    def host(self, job: JobId, signed: SignedSpec, spec: JobSpec) -> HostedJob:
+    def host(self, job: JobId, signed: SignedSpec, spec: JobSpec, lineage: Lineage = ()) -> HostedJob:
         """Return the job as hosted here, from now on if it was not yet."""
         hosted = self.hosted.get(job)
         if hosted is None:
@@ -197,6 +201,8 @@ class JobRegistry:
                 folder.mkdir(parents=True, exist_ok=True)
                 if not (folder / "spec").exists():
                     write_file(folder / "spec", codec.encode(signed))
+                if lineage:
+                    write_file(folder / LINEAGE, codec.encode(lineage))
             except OSError as error:  # the log's own record has it, too
                 log.warning("the folder of %s can't be written: %s", spec.name, error)
             hosted = self.hosted[job] = HostedJob(job, spec, folder, self.me)
@@ -281,6 +287,11 @@ class JobRegistry:
             ]
         return found
 
+    def credentials(self, job: JobId) -> bytes:
+        """Return the encoded pair of a job's SignedSpec and this peer's Lineage."""
+        folder = self.folder / job.hex()
+        return codec.encode([msgspec.Raw(_read(folder / name) or codec.encode(())) for name in ("spec", LINEAGE)])
+
     def error_of(self, job: JobId, stage: int, index: int) -> str:
         """Return the traceback of a task that failed; "" if it didn't, or if that isn't known."""
         if job in self.archived:
@@ -348,7 +359,7 @@ def _read(path: Path) -> bytes:
 
 def _forget_records(folder: Path) -> None:
     """Remove what was written to answer questions about a job, and its folder if it is empty."""
-    for name in ("spec", "stdout", "stderr", HISTORY):
+    for name in ("spec", "stdout", "stderr", HISTORY, LINEAGE):
         (folder / name).unlink(missing_ok=True)
     with contextlib.suppress(OSError):
         folder.rmdir()

@@ -6,8 +6,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-import msgspec
 import trio
+from msgspec.structs import replace
 
 from dht.core.identity import Identity, PeerId
 from dht.faults import Nursery
@@ -125,7 +125,7 @@ class LedJobs:
             signed, epoch, self.identity.id, parse_address(self.profile.address), self._version(job, epoch), state, work
         )
         if replica is not None:
-            news = msgspec.structs.replace(news, branch=replica.standing_branch, proof=replica.proof)
+            news = replace(news, branch=replica.standing_branch, proof=replica.proof, lineage=replica.info.lineage)
         self.gossip.tell(sign_announcement(news, self.identity))
 
     def _version(self, job: JobId, epoch: int) -> int:

@@ -285,7 +285,7 @@ class Peer:
             self.identity, self._profile, services, jobs, gossip, mesh, outgoing, verification, copy_holder, overseer, access
         )
         answers = JobAnswers(jobs, access.check_cancel, access.explain)
-        queries = JobQueries(answers, mesh)
+        queries = JobQueries(answers, mesh, membership.grid)
         hosted = self._hosted = HostedJobs(jobs, led, queries, helper, store, copy_holder, overseer)
         replicas = self.replicas = hosted.replicas = ReplicaManager(
             home.jobs,

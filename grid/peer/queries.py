@@ -7,6 +7,7 @@ was announced last.
   again when a newer one is announced.
 - Meanwhile, and for a job that has ended, replicas may answer, this peer's own first. What they say
   is committed.
+- A peer that isn't known here as a replica is asked nothing before it has proved that it is or was one.
 - After GIVE_UP_S without an answer there is an error. Polls of a job that has a replica here never
   give up.
 """
@@ -17,16 +18,20 @@ import json
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 import trio
 
-from dht.core.identity import PeerId
+from dht.core.identity import BadSignature, PeerId
+from dht.core.membership import ANY_TIME, MembershipError, verify_chain
 from grid.api.client import ControlError
 from grid.peer.job_answers import JobAnswers, Reply
 from grid.protocol import announcements, answers, codec, limits
-from grid.protocol.job import FINAL, JobId
+from grid.protocol.errors import RefusedError
+from grid.protocol.job import FINAL, JobId, SignedSpec, open_spec
 from grid.protocol.job_board import Entry
+from grid.protocol.lineage import Lineage, prove
 from grid.protocol.messages import Answer, Ask, JobsWanted, decode, encode
 from grid.transport.errors import RemoteError, TransportError
 
@@ -59,6 +64,7 @@ class JobQueries:
 
     local: JobAnswers
     mesh: Mesh
+    grid: bytes
     announced: trio.lowlevel.ParkingLot = field(default_factory=trio.lowlevel.ParkingLot, init=False)
     """Wakes those who wait for an announcement of a job."""
     _began_s: float = field(default_factory=trio.current_time, init=False)
@@ -74,7 +80,22 @@ class JobQueries:
         return await _Question(self, job, method, params).put()
 
     async def request(self, peer: PeerId, job: JobId, method: str, params: dict[str, Any]) -> Reply:
-        """Return one peer's answer. Raises ControlError."""
+        """Return the answer of one of the job's replicas. Raises ControlError, also if the peer is none."""
+        if peer not in self.replicas(job) and not await self._proves(peer, job):
+            raise _unknown(job)
+        return await self._request(peer, job, method, params)
+
+    async def _proves(self, peer: PeerId, job: JobId) -> bool:
+        try:
+            _, credentials = await self._request(peer, job, "credentials", {})
+            signed, lineage = codec.decode(credentials, tuple[SignedSpec, Lineage])
+            named, spec = open_spec(signed, partial(verify_chain, self.grid, now_s=ANY_TIME), self.grid)
+            prove(lineage, job, spec, peer)
+        except (ControlError, codec.CodecError, RefusedError, BadSignature, MembershipError):
+            return False
+        return named == job
+
+    async def _request(self, peer: PeerId, job: JobId, method: str, params: dict[str, Any]) -> Reply:
         wait_s = float(params.get("wait_s", 0.0)) + limits.CONTROL_TIMEOUT_S
         question = encode(Ask(method, json.dumps({**params, "job": job.hex()}).encode()))
         name = self.local.jobs.names([peer])
@@ -114,7 +135,7 @@ class _Question:
         self._job, self._method, self._params = job, method, params
         self._until_s = trio.current_time() + min(float(params.get("wait_s", 0.0)), limits.POLL_S_MAX)
         self._unreached: dict[tuple[Any, ...], float] = {}  # leaderships that did not answer, and when
-        self._error = ControlError("unknown-job", f"no job {job.hex()[:12]} is known here", "list jobs with: grid jobs")
+        self._error = _unknown(job)
 
     async def put(self) -> Reply:
         """Ask until there is an answer. Raises ControlError."""
@@ -163,7 +184,7 @@ class _Question:
         known = self._situation()
         places = [self._here, self._leader]
         if self._method != "cancel":
-            places += [self._own_replica, self._replicas, self._anybody]
+            places += [self._own_replica, self._replicas, self._unannounced]
         for place in places:
             answer = await place()
             if answer is not None or self._situation() != known:
@@ -200,8 +221,8 @@ class _Question:
     async def _replicas(self) -> Reply | None:
         return await self._holders(self._queries.replicas(self._job)[:HOLDERS_ASKED])
 
-    async def _anybody(self) -> Reply | None:
-        """Ask peers that may have become replicas unannounced. They come last, as anybody can say so."""
+    async def _unannounced(self) -> Reply | None:
+        """Ask peers that may have become replicas unannounced."""
         entry, known = self._jobs.board.get(self._job), self._queries.replicas(self._job)
         if entry is not None and entry.live and trio.current_time() - entry.heard_s < limits.JOB_FORGET_S:
             return None
@@ -301,6 +322,10 @@ class _Question:
         if self._method != "poll":
             return True
         return bool(answer[1]) or answer[0]["state"] in FINAL or trio.current_time() >= self._until_s
+
+
+def _unknown(job: JobId) -> ControlError:
+    return ControlError("unknown-job", f"no job {job.hex()[:12]} is known here", "list jobs with: grid jobs")
 
 
 def _leadership(entry: Entry | None) -> tuple[Any, ...]:

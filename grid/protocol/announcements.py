@@ -2,7 +2,7 @@
 
 In epoch 1 of the root branch that is the submitter's peer, whose key the spec names. A later
 leader, or that of another branch, shows a leader proof: a majority of its replicas, at least one of
-which is known here as a replica of the job, or is tied to one by earlier proofs (the lineage).
+which is known here as a replica of the job, or shows by its lineage that it is one.
 Whether those are the right replicas, no signature shows: `grid.peer.witnesses` asks the known ones.
 """
 
@@ -18,7 +18,7 @@ from grid.protocol import codec
 from grid.protocol.branches import DEPTH_MAX, Branch, check_leader_proof, path
 from grid.protocol.errors import FencedError, RefusedError
 from grid.protocol.job import JobSpec, first_leader, job_id
-from grid.protocol.job_board import LINEAGE_MAX
+from grid.protocol.lineage import prove
 from grid.protocol.messages import Announcement
 
 ANNOUNCEMENT_DOMAIN: Final = "grid/news/1"
@@ -27,7 +27,7 @@ NAME_BYTES_MAX: Final = 32
 
 
 def _signed(announcement: Announcement) -> bytes:
-    """The signed part: all but the lineage, whose proofs stand for themselves."""
+    """The signed part: all but the lineage, which stands for itself."""
     return codec.encode(
         (
             job_id(announcement.spec.payload),
@@ -84,10 +84,9 @@ def check_announcement(
 def _check_leader_proof(announcement: Announcement, spec: JobSpec, known: Iterable[bytes]) -> None:
     job = job_id(announcement.spec.payload)
     trusted = {first_leader(spec), *spec.replicas, *known}
-    if trusted.isdisjoint(peer_id(endorsement.key) for endorsement in announcement.proof.endorsements):
-        for link in announcement.lineage[:LINEAGE_MAX]:
-            check_leader_proof(link.proof, job, link.branch, link.epoch, PeerId(link.leader), trusted)
-            trusted.update(link.proof.voters)
+    if announcement.lineage and announcement.leader not in trusted:
+        prove(announcement.lineage, job, spec, announcement.leader)
+        trusted.add(announcement.leader)
     check_leader_proof(
         announcement.proof, job, announcement.branch.name, announcement.epoch, PeerId(announcement.leader), trusted
     )

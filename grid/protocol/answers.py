@@ -174,6 +174,7 @@ _SHAPES: Final[dict[str, Any]] = {
     "outcome": Shown,
     "poll": Poll,
     "files": list[File],
+    "credentials": None,
     "cancel": State,
     "explain": Reasons,
     "task_log": dict[str, Any],

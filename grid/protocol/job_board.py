@@ -13,12 +13,12 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
-from dht.core.identity import PeerId, peer_id
+from dht.core.identity import PeerId
 from dht.core.membership import Chain
 from grid.protocol import limits
 from grid.protocol.branches import Standing, wins
 from grid.protocol.job import FINAL, JobId, JobSpec, first_leader
-from grid.protocol.messages import Announcement, Elected
+from grid.protocol.messages import Announcement
 
 CONFLICTS_MAX: Final = 4
 """Outcomes of other branches remembered per job; each cost a majority lost and found again."""
@@ -26,8 +26,6 @@ ENDS_TOLD_MAX: Final = 64
 """Ends of branches that a neighbour is told when it connects."""
 VOTERS_KNOWN_MAX: Final = 64
 """Peers remembered as replicas of one job: two groups of the largest size."""
-LINEAGE_MAX: Final = 16
-"""Leader proofs between a job's first replicas and its present ones."""
 
 
 def standing(announcement: Announcement) -> Standing:
@@ -52,7 +50,6 @@ class Entry:
     announcement: Announcement
     heard_s: float
     voters: tuple[bytes, ...] = ()
-    lineage: tuple[Elected, ...] = ()
     conflicts: tuple[Conflict, ...] = ()
     over: bool = False
     """A peer that has the outcome said so; nobody may be left to sign an announcement of it."""
@@ -130,12 +127,7 @@ class JobBoard:
         """
         known = self._entries.get(job)
         if known is None:
-            fresh = self._add(
-                job,
-                Entry(
-                    spec, announcement, now_s, announcement.proof.voters[:VOTERS_KNOWN_MAX], announcement.lineage[:LINEAGE_MAX]
-                ),
-            )
+            fresh = self._add(job, Entry(spec, announcement, now_s, announcement.proof.voters[:VOTERS_KNOWN_MAX]))
         elif self.is_newer(job, announcement):
             fresh = True
             self._replace(job, known, announcement, now_s)
@@ -159,26 +151,8 @@ class JobBoard:
         if not known.live and announcement.branch.name != known.announcement.branch.name:
             _remember(known, known.announcement)
         known.conflicts = tuple(each for each in known.conflicts if each.branch != announcement.branch.name)
-        known.lineage = (announcement.lineage or self.lineage(job, announcement))[:LINEAGE_MAX]
         known.voters = tuple(dict.fromkeys((*announcement.proof.voters, *known.voters)))[:VOTERS_KNOWN_MAX]
         known.announcement, known.heard_s, known.over = announcement, now_s, False
-
-    def lineage(self, job: JobId, announcement: Announcement) -> tuple[Elected, ...]:
-        """Return the shortest chain of proofs by which a newcomer can check this announcement."""
-        known = self._entries.get(job)
-        if known is None:
-            return announcement.lineage
-        backers = {peer_id(endorsement.key) for endorsement in announcement.proof.endorsements}
-        if not backers or not backers.isdisjoint((first_leader(known.spec), *known.spec.replicas)):
-            return ()
-        last = known.announcement
-        if announcement.proof == last.proof:
-            return known.lineage
-        chain = [*known.lineage, Elected(last.branch.name, last.epoch, last.leader, last.proof)]
-        for at, link in enumerate(chain[:LINEAGE_MAX]):
-            if not backers.isdisjoint(link.proof.voters):
-                return tuple(chain[: at + 1])
-        return ()
 
     def close(self, job: JobId) -> None:
         """The job is over, whatever its last announcement says, until there is a newer one."""

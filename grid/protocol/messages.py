@@ -17,6 +17,7 @@ from grid import msgpack
 from grid.protocol import codec
 from grid.protocol.branches import Branch, Endorsement, LeaderProof
 from grid.protocol.job import SignedSpec
+from grid.protocol.lineage import Lineage
 from grid.protocol.policy import Policy
 from grid.protocol.signed import Signed
 from grid.protocol.transcript import SPANS_MAX, Span
@@ -34,23 +35,13 @@ Position: TypeAlias = Annotated[int, msgspec.Meta(ge=-1, le=1 << 62)]
 # ---- gossip ----
 
 
-class Elected(msgspec.Struct, array_like=True, frozen=True):
-    """Somebody led a branch in an epoch, by this leader proof."""
-
-    branch: bytes
-    epoch: int
-    leader: bytes
-    proof: LeaderProof
-
-
 class Announcement(Message, tag=1, frozen=True):
     """A job exists and who leads it; or that it ended. A higher (epoch, version) replaces a lower.
     Passed on once.
 
     Epochs compare only within a branch; `proof` shows that its replicas know this leader (empty in
-    epoch 1 of the root). `key` is the leader's (b"": the submitter's). `lineage`: for who knows
-    none of the leader proof's voters, earlier leader proofs that lead from peers the spec names to
-    them, oldest first.
+    epoch 1 of the root). `key` is the leader's (b"": the submitter's). `lineage`: the leader's, for who
+    knows none of the leader proof's voters.
     """
 
     spec: SignedSpec
@@ -64,7 +55,7 @@ class Announcement(Message, tag=1, frozen=True):
     branch: Branch = Branch()
     proof: LeaderProof = LeaderProof()
     key: bytes = b""
-    lineage: tuple[Elected, ...] = ()
+    lineage: Lineage = ()
 
 
 class JobsWanted(Message, tag=2, frozen=True):
@@ -337,6 +328,7 @@ class Enlist(Message, tag=50, frozen=True):
     branch: Branch
     blobs: tuple[tuple[bytes, int], ...] = ()  # (blob, size) the job needs wherever it is led: fetched in the background
     key: bytes = b""  # the job's: see grid/protocol/sealing.py
+    lineage: Lineage = ()  # the sender's, extended to the receiver
 
 
 class Enlisted(Message, tag=51, frozen=True):

@@ -10,12 +10,14 @@ from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Final, Protocol
 
 import trio
+from msgspec.structs import replace
 
 from dht.core.identity import BadSignature, Identity, PeerId
 from dht.network import Address
 from grid.protocol.branches import Endorsement, LeaderProof, check_endorsement, endorse
 from grid.protocol.codec import CodecError
-from grid.protocol.job import JobSpec
+from grid.protocol.job import JobSpec, job_id
+from grid.protocol.lineage import extend
 from grid.protocol.messages import Dismissed, Endorse, Endorsed, Enlist, Enlisted, Mail, Message, Survey, Surveyed, decode, encode
 from grid.replication import placement
 from grid.replication.raft.messages import NodeId
@@ -63,7 +65,7 @@ class ReplicaClient:
 
     def __init__(
         self,
-        me: PeerId,
+        identity: Identity,
         links: Links,
         clock: Callable[[], float],
         wall: Callable[[], float],
@@ -75,7 +77,8 @@ class ReplicaClient:
         """
         self.started_s = wall()
         self.runs = runs
-        self._me = me
+        self._me = identity.id
+        self._identity = identity
         self._links = links
         self._clock = clock
         self._wall = wall
@@ -146,8 +149,9 @@ class ReplicaClient:
         return answer if isinstance(answer, Surveyed) else None
 
     async def enlist(self, peer: PeerId, enlist: Enlist, timeout_s: float = ENLIST_LATE_S) -> int | None:
-        """Return the incarnation under which a peer now holds a replica, or None."""
-        answer = await self.request(peer, enlist, timeout_s)
+        """Return the incarnation under which a peer now holds a replica, or None. enlist: with this peer's lineage."""
+        lineage = extend(enlist.lineage, job_id(enlist.spec.payload), peer, self._identity)
+        answer = await self.request(peer, replace(enlist, lineage=lineage), timeout_s)
         return answer.incarnation if isinstance(answer, Enlisted) else None
 
     async def gather(self, candidates: Sequence[PeerId], enlist: Enlist) -> dict[PeerId, int]:

@@ -155,7 +155,8 @@ class GroupRepair:
             return
         self._shunned[found[0]] = self._clock() + SHUN_S
         info = self._replica.info
-        incarnation = await self._client.enlist(found[0], Enlist(info.signed, info.branch, info.blobs, self._replica.key))
+        enlist = Enlist(info.signed, info.branch, info.blobs, self._replica.key, info.lineage)
+        incarnation = await self._client.enlist(found[0], enlist)
         raft = self._replica.raft
         config = raft.log.config
         if incarnation is not None and self._replica.leads() and self._settled() and found[0] not in self._replica.members:

@@ -21,6 +21,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 import trio
+from msgspec.structs import replace
 
 from dht.core.identity import Identity, PeerId
 from dht.faults import Overseer
@@ -29,6 +30,7 @@ from grid.protocol.branches import Branch, Standing, endorse
 from grid.protocol.codec import CodecError
 from grid.protocol.errors import GridError, RefusedError
 from grid.protocol.job import JobId, JobSpec, SignedSpec, job_id
+from grid.protocol.lineage import prove
 from grid.protocol.messages import Dismissed, Endorse, Endorsed, Enlist, Enlisted, Mail, Message, Survey, Surveyed
 from grid.replication import aside, placement
 from grid.replication.branch_choice import BranchChoice, surveyed
@@ -94,7 +96,7 @@ class ReplicaManager:
         """Woken when a replica comes or goes."""
         self._store = ReplicaStore(folder, disk, at)
         self._identity = identity
-        self._client = ReplicaClient(self.me, links, clock, wall, has_left, runs)
+        self._client = ReplicaClient(identity, links, clock, wall, has_left, runs)
         self._revoked = revoked
         self._rng = rng
         self._hooks = hooks
@@ -336,7 +338,8 @@ class ReplicaManager:
         self, info: ReplicaInfo, candidates: Sequence[PeerId], state: bytes = b"", payloads: tuple[bytes, ...] = ()
     ) -> Replica:
         """Enlist members, which begin empty and get everything from the log; then begin to lead."""
-        members = await self._client.gather(candidates, Enlist(info.signed, info.branch, info.blobs, self._key(info)))
+        enlist = Enlist(info.signed, info.branch, info.blobs, self._key(info), info.lineage)
+        members = await self._client.gather(candidates, enlist)
         config = config_of([info.node, *(NodeId(peer, incarnation) for peer, incarnation in members.items())])
         journal = await self._store.create(info)
         return await self._start(journal, Founding(config, state, payloads))
@@ -354,7 +357,7 @@ class ReplicaManager:
         """Go on without the majority, with the peers that can be reached."""
         wanted = max(1, parent.spec.options.replicas)
         others = placement.newcomers(self._client.candidates(parent.spec), [self.me, *survivors])
-        info = ReplicaInfo(parent.job, branch, self._new_node(), parent.info.signed, parent.info.blobs, parent.info.wrapped_key)
+        info = replace(parent.info, branch=branch, node=self._new_node())
         async with self._lock(parent.job):
             if parent.loop.hears_leader() or branch.name in self._held.get(parent.job, {}):
                 return
@@ -433,6 +436,8 @@ class ReplicaManager:
         job, spec = self._check(enlist.spec)
         if job not in self._held and not self._client.runs(self.me, spec):
             raise RefusedError("this peer may not run the job")
+        prove(enlist.lineage, job, spec, peer)
+        lineage = prove(enlist.lineage, job, spec, self.me)
         sealing.unseal(spec, enlist.key)
         wrapped = sealing.wrap(enlist.key, job, self._identity)
         async with self._lock(job):
@@ -448,14 +453,13 @@ class ReplicaManager:
                     replica.stop("replaced")
                     while replica in self.all():
                         await self.changed.park()
-            node = self._new_node()
+            info = ReplicaInfo(job, enlist.branch, self._new_node(), enlist.spec, enlist.blobs, wrapped, lineage)
             with trio.CancelScope(shield=True):  # the asker gets an answer, or there is nothing here
                 try:
-                    journal = await self._store.create(ReplicaInfo(job, enlist.branch, node, enlist.spec, enlist.blobs, wrapped))
-                    await self._start(journal, enlister=peer)
+                    await self._start(await self._store.create(info), enlister=peer)
                 except OSError as error:
                     raise GridError(f"this machine's disk can't take a replica: {error.strerror or error}") from error
-        return Enlisted(node.incarnation)
+        return Enlisted(info.node.incarnation)
 
     # ---- what is heard -----------------------------------------------------------------------------------------------
 

@@ -12,7 +12,8 @@ from grid.protocol.announcements import check_announcement, sign_announcement
 from grid.protocol.branches import Branch, LeaderProof, endorse
 from grid.protocol.errors import FencedError, RefusedError
 from grid.protocol.job import BlobRef, JobSpec, job_id, sign_spec
-from grid.protocol.messages import Announcement, Elected
+from grid.protocol.lineage import extend, prove
+from grid.protocol.messages import Announcement
 
 ROOT, LEADER, STRANGER = (Identity.from_seed(bytes([n]) * 32) for n in (1, 2, 3))
 MEMBER = Membership.found(LEADER, ROOT, 1_000_000)
@@ -118,13 +119,16 @@ def test_replicas_of_an_accepted_leader_proof_vouch_for_later_ones() -> None:
 
 
 def test_lineage_ties_replicas_nobody_here_knows_to_the_spec() -> None:
-    step = proof(REPLICAS[0], [*REPLICAS[:2], NEWCOMERS[0]], 2)
     last = proof(NEWCOMERS[1], NEWCOMERS[:3], 2, 5)
-    lineage = (Elected(b"", 2, REPLICAS[0].id, step),)
+    job = job_id(led_by(NEWCOMERS[1], last).spec.payload)
+    step = extend((), job, NEWCOMERS[0].id, REPLICAS[0])
+    lineage = extend(step, job, NEWCOMERS[1].id, NEWCOMERS[0])
     check_announcement(led_by(NEWCOMERS[1], last, 5, lineage=lineage), HELD)
-    forged = (Elected(b"", 2, NEWCOMERS[0].id, proof(NEWCOMERS[0], NEWCOMERS[:3], 2)),)
-    with pytest.raises(RefusedError):
-        check_announcement(led_by(NEWCOMERS[1], last, 5, lineage=forged), HELD)
+    assert prove(extend(lineage, job, NEWCOMERS[0].id, NEWCOMERS[1]), job, HELD, NEWCOMERS[0].id) == step
+    by_itself, of_another_job = extend(step, job, NEWCOMERS[1].id, NEWCOMERS[1]), extend((), b"j", NEWCOMERS[1].id, REPLICAS[0])
+    for forged in (step, lineage[1:], by_itself, of_another_job):
+        with pytest.raises(RefusedError):
+            check_announcement(led_by(NEWCOMERS[1], last, 5, lineage=forged), HELD)
 
 
 def test_leader_proof_that_was_accepted_is_not_verified_again(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -10,9 +10,8 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
-from dht.core.identity import Identity
 from grid.protocol import limits
-from grid.protocol.branches import Branch, Endorsement, LeaderProof
+from grid.protocol.branches import Branch, LeaderProof
 from grid.protocol.job import CANCELLED, FINAL, FINISHED, RUNNING, JobId
 from grid.protocol.job_board import CONFLICTS_MAX, JobBoard
 from grid.protocol.messages import Announcement
@@ -156,31 +155,6 @@ def test_peers_that_hold_a_job_latest_first() -> None:
     assert entry is not None
     assert entry.voters == (b"c", b"a", b"b")
     assert entry.holders == (LEADER.id, b"c", b"a", b"b")
-
-
-PEERS = [LEADER, *(Identity(bytes([n]) * 32) for n in range(1, 5))]
-
-
-def elected(epoch: int, *voters: int) -> Announcement:
-    """News of a leader whom these endorse; 0: the submitter's peer."""
-    backers = tuple(Endorsement(PEERS[n].public, b"") for n in voters)
-    return msgspec.structs.replace(on(Branch(), epoch, 1), proof=LeaderProof(tuple(PEERS[n].id for n in voters), backers))
-
-
-def test_lineage_is_the_shortest_chain_to_peers_the_spec_names() -> None:
-    board = JobBoard()
-
-    def epochs(news_: Announcement) -> list[int]:
-        return [link.epoch for link in board.lineage(job(1), news_)]
-
-    assert epochs(elected(2, 0, 1)) == []
-    board.hear(job(1), SPEC, elected(2, 0, 1), 0.0)
-    assert epochs(elected(3, 1, 2)) == [2]
-    board.hear(job(1), SPEC, elected(3, 1, 2), 1.0)
-    assert epochs(elected(3, 1, 2)) == [2]
-    assert epochs(elected(4, 2, 3)) == [2, 3]
-    assert epochs(elected(4, 1, 3)) == [2]
-    assert epochs(elected(4, 0, 3)) == []
 
 
 def test_who_listens_is_told_of_what_is_new() -> None:

@@ -19,6 +19,7 @@ from grid.protocol.branches import Branch, LeaderProof, endorse
 from grid.protocol.errors import RefusedError
 from grid.protocol.job import FINISHED, RUNNING, job_id
 from grid.protocol.job_board import JobBoard
+from grid.protocol.lineage import extend
 from grid.protocol.messages import Announcement, JobsWanted
 from tests.core.fakes import FakeQueue
 from tests.core.material import LEADER, MEMBERSHIP, NOW_S, ROOT, signed_spec
@@ -151,7 +152,7 @@ async def test_replicas_that_were_all_replaced_are_known_to_a_newcomer_by_their_
     late = second(2, (NEXT, stranger), 3)
     with pytest.raises(RefusedError):
         Peer().gossip.hear(late, NEAR)
-    told = msgspec.structs.replace(late, lineage=peer.board.lineage(JOB, late))
+    told = msgspec.structs.replace(late, lineage=extend((), JOB, NEXT.id, LEADER))
     newcomer = Peer()
     newcomer.gossip.hear(told, NEAR)
     entry = newcomer.board.get(JOB)

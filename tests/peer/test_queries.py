@@ -10,16 +10,19 @@ from typing import Any, cast
 import pytest
 import trio
 import trio.testing
+from msgspec.structs import replace
 
 from dht.core.identity import PeerId
+from dht.core.membership import ROLES
 from grid.api.client import ControlError
 from grid.peer.job_answers import JobAnswers
 from grid.peer.jobs import JobRegistry
 from grid.peer.queries import GIVE_UP_S, RETRY_S, JobQueries
 from grid.protocol import limits
 from grid.protocol.branches import Branch, LeaderProof
-from grid.protocol.job import CANCELLED, FINISHED, RUNNING, JobId, Outcome, job_id
+from grid.protocol.job import CANCELLED, FINISHED, RUNNING, JobId, Outcome, job_id, sign_spec
 from grid.protocol.job_board import JobBoard
+from grid.protocol.lineage import extend
 from grid.protocol.messages import Announcement, Answer, Ask, JobsWanted, decode, encode
 from grid.protocol.signed import StageOptions
 from grid.replication.state.events import Output, StageOpened
@@ -28,7 +31,7 @@ from grid.scheduler.job_run import JobRun
 from grid.scheduler.summary import describe
 from grid.storage.job_output import JobOutput
 from grid.transport.errors import PeerUnreachable, RemoteError
-from tests.core.material import LEADER, signed_spec, spec
+from tests.core.material import LEADER, MEMBERSHIP, NOW_S, ROOT, THIEF, signed_spec, spec
 
 SPEC, SIGNED = spec(), signed_spec()
 JOB = job_id(SIGNED.payload)
@@ -69,7 +72,7 @@ class Peer:
         self.board = JobBoard()
         self.jobs = JobRegistry(folder, me, self.board, lambda owner: None)
         self.answers = JobAnswers(self.jobs, self.check_cancel)
-        self.queries = JobQueries(self.answers, cast(Any, Mesh(world, me)))
+        self.queries = JobQueries(self.answers, cast(Any, Mesh(world, me)), ROOT.public)
         self.denied = False
         self.gone = trio.Event()
 
@@ -88,7 +91,7 @@ class Peer:
         return lead
 
     def follow(self) -> Any:
-        followed = self.jobs.host(JOB, SIGNED, SPEC)
+        followed = self.jobs.host(JOB, SIGNED, SPEC, extend((), JOB, self.id, LEADER))
         followed.replica = cast(
             Any, SimpleNamespace(job_state=JobState(), term=1, leader=None, voters=tuple(IDS[:3]), branch=Branch(), empty=False)
         )
@@ -477,6 +480,23 @@ async def test_outcome_is_found_by_a_peer_that_never_heard_of_the_job(
     archive(peers[1], {"leader": IDS[0].hex(), "epoch": 2, "replicas": [IDS[1].hex()]})
     answer, body = await peers[3].poll()
     assert (body, answer["final"]) == (b"result", True)
+
+
+@pytest.mark.parametrize("shows", ["nothing", "its own word", "another's lineage", "another job"])
+async def test_who_never_kept_a_job_supplies_nothing_of_it(autojump_clock: Clock, peers: list[Peer], shows: str) -> None:
+    asker, liar = peers[0], peers[3]
+    own = replace(spec(submitter=THIEF), owner=THIEF.id, replicas=(liar.id,))
+    signed, lineage = {
+        "nothing": (SIGNED, ()),
+        "its own word": (SIGNED, extend((), JOB, liar.id, THIEF)),
+        "another's lineage": (SIGNED, extend((), JOB, IDS[1], LEADER)),
+        "another job": (sign_spec(own, THIEF, MEMBERSHIP.admit(THIEF.public, ROLES["member"], b"", NOW_S)), ()),
+    }[shows]
+    liar.jobs.host(JOB, signed, SPEC, lineage)
+    archive(liar, {"leader": IDS[0].hex(), "epoch": 2, "replicas": [liar.id.hex()]})
+    for ask in (asker.poll, lambda: asker.ask("files"), lambda: asker.queries.request(liar.id, JOB, "outcome", {})):
+        with pytest.raises(ControlError, match="no job"):
+            await ask()
 
 
 async def test_outcome_that_nobody_keeps_any_more(autojump_clock: Clock, world: World, peers: list[Peer]) -> None:

@@ -7,12 +7,14 @@ from typing import Any
 
 import pytest
 import trio
+from msgspec.structs import replace
 
 from dht.core.identity import BadSignature, Identity
 from grid.protocol.branches import Branch, check_endorsement
 from grid.protocol.codec import CodecError
 from grid.protocol.errors import RefusedError
 from grid.protocol.job import job_id
+from grid.protocol.lineage import extend
 from grid.protocol.messages import Dismissed, Endorse, Endorsed, Enlist, Enlisted, Survey, Surveyed
 from grid.replication.journal.journal import JournalDamaged, ReplicaInfo
 from grid.replication.raft.effects import Persist, Point
@@ -48,6 +50,17 @@ async def test_a_strangers_spec_is_refused(peers: Peers, autojump_clock: object)
         with pytest.raises((BadSignature, CodecError)):
             await _request(world, 2, Enlist(forged, Branch()))
         assert not world[2].disk.names
+
+
+async def test_who_never_kept_a_job_makes_nobody_its_replica(peers: Peers, autojump_clock: object) -> None:
+    async with peers(3) as world:
+        _, signed = world.spec()
+        replicas = world[2].replicas
+        assert replicas is not None
+        for signer in (world[3], world[1]):  # made up, and copied from an announcement
+            lineage = extend((), job_id(signed.payload), world[2].id, signer.identity)
+            with pytest.raises(RefusedError, match="ever kept"):
+                await replicas.request(world[3].id, Enlist(signed, Branch(), lineage=lineage))
 
 
 async def test_a_living_replica_is_replaced_and_dismissed_by_its_group_only(peers: Peers, autojump_clock: object) -> None:
@@ -160,4 +173,6 @@ async def test_a_journal_in_another_replicas_folder_is_none(tmp_path: Path) -> N
 async def _request(world: World, number: int, message: Any) -> Any:
     replicas = world[number].replicas
     assert replicas is not None
+    if isinstance(message, Enlist):
+        message = replace(message, lineage=extend((), job_id(message.spec.payload), world[number].id, world[1].identity))
     return await replicas.request(world[1].id, message)

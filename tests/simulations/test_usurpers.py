@@ -16,8 +16,10 @@ from grid.peer.peer import Peer
 from grid.protocol.announcements import sign_announcement
 from grid.protocol.branches import END_MAX, Branch, LeaderProof, endorse
 from grid.protocol.job import FINISHED, RUNNING, JobId
+from grid.protocol.lineage import extend
 from grid.protocol.messages import Announcement, Ask, Dismissed, Enlist, Mail, Nothing, Steal, Survey, Surveyed, encode
 from grid.replication.raft import messages as raft
+from grid.replication.raft_loop import STEPPED_DOWN
 from grid.transport.errors import TransportError
 from simulations import world
 from simulations.host import Host, memberships
@@ -43,14 +45,25 @@ async def dismiss(liar: Peer, job: JobId, true: Announcement, victim: PeerId) ->
 
 
 async def enlist(liar: Peer, job: JobId, true: Announcement, victim: PeerId) -> None:
+    lineage = extend((), job, victim, liar.identity)
     for branch in (Branch(), INVENTED):
         with contextlib.suppress(TransportError):
-            await liar.mesh.request(victim, encode(Enlist(true.spec, branch, ())), 1.0)
+            await liar.mesh.request(victim, encode(Enlist(true.spec, branch, lineage=lineage)), 1.0)
 
 
 async def write(liar: Peer, job: JobId, true: Announcement, victim: PeerId) -> None:
     if found := await liar.replicas.survey(victim, Survey(job, b"")):
         liar.mesh.post(victim, encode(Mail(job, b"", 1, found.incarnation, raft.encode(raft.AppendEntries(99, 0, 0, 0)))))
+
+
+async def depose(liar: Peer, job: JobId, true: Announcement, victim: PeerId) -> None:
+    if true.leader not in liar.mesh.connected():  # then it could as well win the election
+        return
+    claims = raft.AppendEntries(1, 0, 0, 0), raft.AppendEntries(99, 0, 0, 0), raft.AppendReply(99, False, 0)
+    for replica in liar.replicas.all():
+        for node in replica.raft.log.config.members:
+            for data in (STEPPED_DOWN, *map(raft.encode, (*claims, raft.RequestVote(99, 1 << 20, 98, force=True)))):
+                liar.mesh.post(victim, encode(Mail(job, b"", replica.node.incarnation, node.incarnation, data)))
 
 
 class Usurped(world.World):
@@ -100,6 +113,7 @@ class Usurped(world.World):
             if step == 8:
                 await self.hosts[0].kill()
                 del peers[0]
+                await trio.sleep(0.1 if self.lie is depose else 0)
             for peer in peers:
                 await self.lie(liar, job, entry.announcement, peer.identity.id)
             await trio.sleep(0.5)
@@ -122,6 +136,7 @@ class Usurped(world.World):
         pytest.param(partial(announce, Branch(), FINISHED), True, id="an epoch", marks=pytest.mark.long),
         pytest.param(dismiss, True, id="dismissals", marks=pytest.mark.long),
         pytest.param(enlist, True, id="new replicas", marks=pytest.mark.long),
+        pytest.param(depose, True, id="a higher term", marks=pytest.mark.long),
         pytest.param(write, False, id="writes from outside", marks=pytest.mark.long),
     ],
 )

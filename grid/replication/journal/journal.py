@@ -28,6 +28,7 @@ from grid.protocol.branches import Branch
 from grid.protocol.codec import CodecError
 from grid.protocol.errors import GridError
 from grid.protocol.job import SignedSpec
+from grid.protocol.lineage import Lineage
 from grid.replication.journal.format import Chain, Frames, pack_mark, unpack_mark
 from grid.replication.raft.effects import Persist
 from grid.replication.raft.log import Durable, InvariantError
@@ -75,6 +76,7 @@ class ReplicaInfo(codec.Struct, frozen=True):
     signed: SignedSpec
     blobs: tuple[tuple[bytes, int], ...] = ()
     wrapped_key: bytes = b""
+    lineage: Lineage = ()
 
 
 class _Format(codec.Struct, array_like=True, frozen=True):
