@@ -37,6 +37,8 @@ class Info(NamedTuple):
     blob: str = ""
     modified_s: float = 0.0
     holders: Sequence[str] = ()
+    signed: bool = False
+    """Only from `stat`: whether it is a view that a member that may submit has put there."""
 
     @property
     def copies(self) -> int:

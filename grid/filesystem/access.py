@@ -1,23 +1,25 @@
 """Who may ask what about files. What has no line here is refused.
 
 Members of any role keep files and the catalogue, or a grid of one laptop and some workers would lose
-both when the laptop closes. Raft believes its members: one that keeps the catalogue and lies about
-its log can still change it.
+both when the laptop closes. So a worker may come to lead it, but never by its own word (`witnesses.py`).
 """
 
 from __future__ import annotations
 
 import enum
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
 from typing import Final
 
 from dht.core.identity import PeerId
-from grid.filesystem import events
+from grid.filesystem import events, views
 from grid.filesystem import messages as asked
-from grid.filesystem.peers import Peers
-
-VIEWS: Final = "views"
-"""The folder of `grid view`. A view says to which server a password is sent, so no job's right covers it."""
+from grid.filesystem.client import CatalogueClient
+from grid.filesystem.events import Source
+from grid.filesystem.group import ALONE_S, Group
+from grid.filesystem.peers import NoAnswer, Peers
+from grid.filesystem.replica import CatalogueReplica
+from grid.replication.replica import boot_time_s
 
 
 class Who(enum.Enum):
@@ -25,39 +27,68 @@ class Who(enum.Enum):
 
     MEMBER = "any member"
     SUBMITTER = "a member that may submit"
-    JOB = "a submitter, or a peer that writes for a running job"
-    LEADER = "a submitter, or the catalogue's leader"
-    REPLICA = "a submitter, or a replica of another history"
+    JOB = "a submitter, or a peer that was given work of a running job"
+    LEADER = "the catalogue's leader"
+    REPLICA = "a submitter, the catalogue's leader, or another member of the group of the replica here"
     NOBODY = "only the leader, in its own log"
 
 
 RULES: Final[dict[type, Who]] = {
     **dict.fromkeys((asked.Survey, asked.List, asked.Locate, asked.Count, asked.Seen, asked.Inventory, asked.Chunk), Who.MEMBER),
-    **dict.fromkeys((asked.Found, asked.Enlist, asked.Hold, asked.Check), Who.MEMBER),  # they change no file
+    **dict.fromkeys((asked.Found, asked.Hold, asked.Check), Who.MEMBER),  # they change no file
+    asked.Enlist: Who.REPLICA,
     asked.Release: Who.LEADER,
     # A Commit is judged by its operation.
     **dict.fromkeys((events.Write, events.Remove, events.Rename), Who.JOB),
     events.Confirmed: Who.SUBMITTER,
-    events.Merge: Who.REPLICA,
+    events.Merge: Who.MEMBER,  # see `Source`
     events.Placed: Who.NOBODY,
     events.Collected: Who.NOBODY,
 }
 
 
-async def allows(peer: PeerId, request: asked.Request, may_write: Callable[[PeerId, bytes], bool], peers: Peers) -> bool:
-    """Return whether a peer may ask this. may_write: see `FileNode`."""
-    what, job = (request.event.operation, request.job) if isinstance(request, asked.Commit) else (request, b"")
-    who = Who.SUBMITTER if what == asked.Found(anyway=True) or _changes_views(what) else RULES.get(type(what), Who.NOBODY)
-    if who in (Who.MEMBER, Who.NOBODY):
+@dataclass
+class FileAccess:
+    """works_for(peer, job): whether a peer was given work of a running job. It raises NoAnswer if that is open."""
+
+    peers: Peers
+    group: Group
+    catalogue: CatalogueClient
+    works_for: Callable[[PeerId, bytes], Awaitable[bool]]
+
+    async def allows(self, peer: PeerId, request: asked.Request) -> bool:
+        """Return whether a peer may ask this. Raises NoAnswer."""
+        what, job = (request.event.operation, request.job) if isinstance(request, asked.Commit) else (request, b"")
+        who = Who.SUBMITTER if what == asked.Found(anyway=True) or _changes_views(what) else RULES.get(type(what), Who.NOBODY)
+        match who:
+            case Who.SUBMITTER:
+                return self.peers.may_submit(peer)
+            case Who.JOB:
+                return self.peers.may_submit(peer) or await self.works_for(peer, job)
+            case Who.LEADER:
+                return await self.catalogue.is_leader(peer)
+            case Who.REPLICA:
+                members = self.group.replica.raft.log.config.members if self.group.replica is not None else ()
+                known = self.peers.may_submit(peer) or any(node.peer == peer for node in members)
+                return known or await self.catalogue.is_leader(peer)
         return who is Who.MEMBER
-    if may_write(peer, job if who is Who.JOB else b""):
-        return True
-    if who in (Who.SUBMITTER, Who.JOB):
-        return False
-    standings = {each: status.standing for each, status in (await peers.survey()).items() if status.standing}
-    if who is Who.REPLICA:
-        return peer in standings and peers.me in standings and standings[peer].history != standings[peers.me].history
-    return peer == peers.me or any(each != peer and standing.leader == peer for each, standing in standings.items())
+
+    async def source(self, peer: PeerId, replica: CatalogueReplica) -> Source:
+        """Return as what a peer brings another history. Survivors vouch for those whom they took in.
+
+        Raises NoAnswer if it has not been away for long enough to have one.
+        """
+        if self.peers.may_submit(peer):
+            return Source.SUBMITTER
+        state, since_s = replica.state, boot_time_s() - ALONE_S
+        if any(node.peer == peer and each.match and each.contact_s > since_s for node, each in replica.raft.progress.items()):
+            raise NoAnswer("the asker follows this history")
+        known = set(state.replicas)
+        if peer not in known:
+            for witness, status in (await self.peers.survey()).items():
+                if status.standing and (witness in state.replicas or self.peers.may_submit(witness)):
+                    known.update(node.peer for node in status.standing.members)
+        return Source.REPLICA if peer in known or peer in state.replicas else Source.OUTSIDER  # one may have merged meanwhile
 
 
 def _changes_views(what: object) -> bool:
@@ -70,4 +101,4 @@ def _changes_views(what: object) -> bool:
             paths = source, target
         case _:
             return False
-    return any(path.partition("/")[0] in ("", VIEWS) for path in paths)
+    return any(path.partition("/")[0] in ("", views.FOLDER) for path in paths)

@@ -39,10 +39,11 @@ class Listings:
 
 
 def _rows(state: Catalogue, path: str, depth: int) -> list[Row]:
-    if path in state.files or (depth == 0 and state.is_folder(path)):
-        paths = [path]
-    else:
-        paths = state.below(path) if depth < 0 else sorted(state.children(path))
+    if (file := state.files.get(path)) is not None:
+        return [Row(path, state.contents[file.blob], file.modified_s, file.signature)]
+    if depth == 0 and state.is_folder(path):
+        return [Row(path)]
+    paths = state.below(path) if depth < 0 else sorted(state.children(path))
     files = ((each, state.files.get(each)) for each in paths)
     return [Row(each, state.contents[file.blob], file.modified_s) if file else Row(each) for each, file in files]
 

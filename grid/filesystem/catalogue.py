@@ -5,7 +5,8 @@ Rules:
 - a folder exists while there is a file in it. No path is both a file and a folder;
 - each file carries the *dot* of the entry that wrote it (its leader's term and its index), and the
   catalogue a version vector of all dots that it has seen. So two histories merge as observed-remove
-  sets do, without tombstones (Bieniusa et al., 2012). Where both wrote one path, no content is lost.
+  sets do, without tombstones (Bieniusa et al., 2012). Where both wrote one path, no content is lost;
+- nobody can check what a worker says happened in its history, so merging that destroys nothing.
 """
 
 from __future__ import annotations
@@ -20,10 +21,25 @@ import msgspec
 from msgspec.structs import replace
 
 from dht.core.identity import PeerId
-from grid.filesystem.events import Collected, Confirmed, Content, Event, Merge, Outcome, Placed, Remove, Rename, Write
+from grid.filesystem.events import (
+    SIGNATURE_BYTES_MAX,
+    Collected,
+    Confirmed,
+    Content,
+    Event,
+    Merge,
+    Outcome,
+    Placed,
+    Remove,
+    Rename,
+    Signature,
+    Source,
+    Write,
+)
+from grid.filesystem.views import is_view
 from grid.protocol import codec
 from grid.replication.raft.limits import SNAPSHOT_BYTES_MAX
-from grid.storage.blobs.blob import BlobId
+from grid.storage.blobs.blob import BlobId, blob_id
 
 PATH_BYTES_MAX: Final = 1024
 """As in S3."""
@@ -35,6 +51,10 @@ HOLDERS_MAX: Final = 8
 """Remembered for one content, those that are away included."""
 OUTCOMES_MAX: Final = 8_192
 """Of the latest events: more than are committed while one of them is sent again."""
+REPLICAS_MAX: Final = 256
+"""Peers that are remembered to have kept the catalogue: more than take their turn while one is away."""
+HISTORY_BYTES: Final = 10
+"""Of a history's name. In a dot, the term follows it in decimal digits."""
 CONFLICTS: Final = "lost+found"
 
 Dot: TypeAlias = tuple[bytes, int]
@@ -47,6 +67,7 @@ class File(msgspec.Struct, array_like=True, frozen=True, gc=False):
     blob: BlobId
     modified_s: codec.Time
     dot: Dot
+    signature: Signature = b""
 
 
 class Catalogue(msgspec.Struct, array_like=True, dict=True):
@@ -58,6 +79,8 @@ class Catalogue(msgspec.Struct, array_like=True, dict=True):
     awaited: tuple[PeerId, ...] = ()
     outcomes: dict[bytes, Outcome] = {}
     merging: tuple[bytes, bytearray] | None = None
+    replicas: tuple[bytes, ...] = ()
+    """The peers that keep or have kept it, the latest first."""
 
     def __post_init__(self) -> None:
         self.links = Counter(file.blob for file in self.files.values())
@@ -96,6 +119,10 @@ class Catalogue(msgspec.Struct, array_like=True, dict=True):
 
     # ---- changing ----
 
+    def kept_by(self, peers: Iterable[bytes]) -> None:
+        """Remember that these peers have replicas."""
+        self.replicas = tuple(dict.fromkeys((*peers, *self.replicas)))[:REPLICAS_MAX]
+
     def apply(self, event: Event, dot: Dot) -> Outcome:
         """Carry out an event, unless that was done before."""
         if event.id in self.outcomes:
@@ -128,7 +155,7 @@ class Catalogue(msgspec.Struct, array_like=True, dict=True):
     def _write(self, write: Write, dot: Dot) -> Outcome:
         for content in write.contents:
             self._learn(content)
-        files = dict(write.files)
+        files, signatures = dict(write.files), dict(write.signatures)
         for path, blob in files.items():
             if fault := self._obstacle(path, write.overwrite):
                 return Outcome(fault, path)
@@ -137,7 +164,7 @@ class Catalogue(msgspec.Struct, array_like=True, dict=True):
         if self._bytes + sum(_cost(path) for path in files if path not in self.files) > BYTES_MAX:
             return Outcome(errno.ENFILE)
         for path, blob in files.items():
-            self._link(path, File(blob, write.modified_s, dot))
+            self._link(path, File(blob, write.modified_s, dot, signatures.get(path, b"")))
         return Outcome(files=len(files))
 
     def _obstacle(self, path: str, overwrite: bool) -> int:
@@ -191,7 +218,7 @@ class Catalogue(msgspec.Struct, array_like=True, dict=True):
         if path in self.files:
             self._unlink(path)
         insort(self._paths, path)
-        self.files[path] = file
+        self.files[path] = replace(file, signature=b"") if file.signature and not is_view(path) else file
         self.links[file.blob] += 1
         self._bytes += _cost(path)
 
@@ -238,16 +265,40 @@ class Catalogue(msgspec.Struct, array_like=True, dict=True):
             other = msgspec.msgpack.decode(data, type=Catalogue)
         except (msgspec.MsgspecError, ValueError, RecursionError):
             return Outcome(errno.EINVAL)
-        if any(blob not in other.contents for blob in other.links):
+        # Pieces may have come from several senders.
+        if blob_id(bytes(data)) != digest or any(blob not in other.contents for blob in other.links):
             return Outcome(errno.EINVAL)
-        return Outcome(files=self._merge(other, dot))
+        if piece.source is Source.OUTSIDER or _foresees(other.clock, dot):
+            return self._take_aside(other, dot)
+        return Outcome(files=self._merge(other, dot, keep=piece.source is Source.REPLICA))
 
-    def _merge(self, other: Catalogue, dot: Dot) -> int:
-        """Do what the other history did since the two parted; return the number of paths that both wrote."""
-        for path, mine in list(self.files.items()):
-            if covers(other.clock, [mine.dot]) and other.files.get(path) != mine:
-                self._unlink(path)
+    def _take_aside(self, other: Catalogue, dot: Dot) -> Outcome:
+        """Keep what is new in another history, and believe nothing of it. The outcome names CONFLICTS."""
+        new = {path: file for path, file in other.files.items() if not covers(self.clock, [file.dot])}
+        if self._bytes + sum(map(_cost, new)) > BYTES_MAX // 2:  # it shall not take others' room
+            return Outcome(errno.ENFILE)
+        for path, file in new.items():
+            self.contents.setdefault(file.blob, other.contents[file.blob])
+            self._set_aside(path, file, dot)
+        return Outcome(path=CONFLICTS, files=len(new))
+
+    def _set_aside(self, path: str, file: File, dot: Dot) -> None:
+        aside = f"{CONFLICTS}/{path}.{file.blob.hex()[:12]}"
+        taken = self._obstacle(aside, True) or self.files.get(aside, file).blob != file.blob
+        self._link(f"{CONFLICTS}.{file.blob.hex()}" if taken else aside, replace(file, dot=dot))
+
+    def _merge(self, other: Catalogue, dot: Dot, keep: bool) -> int:
+        """Do what the other history did since the two parted; return the number of paths in conflict.
+
+        keep: set aside what it has removed or replaced.
+        """
         conflicts = 0
+        for path, mine in list(self.files.items()):
+            if covers(other.clock, [mine.dot]) and other.files.get(path) != mine and not (keep and path.startswith(CONFLICTS)):
+                self._unlink(path)
+                if keep:
+                    self._set_aside(path, mine, dot)
+                    conflicts += 1
         for path, theirs in other.files.items():
             if covers(self.clock, [theirs.dot]):
                 continue
@@ -260,8 +311,8 @@ class Catalogue(msgspec.Struct, array_like=True, dict=True):
             if rival is not None:  # a new dot: a merge the other way round has seen both, and would remove it
                 self._link(path, replace(rival, dot=dot))
             if rival is None or rival.blob != theirs.blob:
-                aside, name = f"{CONFLICTS}/{path}.{theirs.blob.hex()[:12]}", f"{CONFLICTS}.{theirs.blob.hex()}"
-                self._link(name if self._obstacle(aside, True) else aside, replace(theirs, dot=dot))
+                self._set_aside(path, theirs, dot)
+        self.kept_by((*self.replicas, *other.replicas))
         for term, index in other.clock.items():
             self.clock[term] = max(index, self.clock.get(term, 0))
         return conflicts
@@ -277,10 +328,16 @@ def covers(clock: Clock, dots: Iterable[Dot]) -> bool:
     return all(index <= clock.get(term, 0) for term, index in dots)
 
 
+def _foresees(clock: Clock, dot: Dot) -> bool:
+    """Return whether a clock names later entries of this dot's history: later merges would remove their files."""
+    ours = ((len(term), term, index) for term, index in clock.items() if term[:HISTORY_BYTES] == dot[0][:HISTORY_BYTES])
+    return any(each > (len(dot[0]), *dot) for each in ours)
+
+
 def _parents(path: str) -> Iterator[str]:
     while path := path.rpartition("/")[0]:
         yield path
 
 
 def _cost(path: str) -> int:
-    return FILE_BYTES + len(path.encode())
+    return FILE_BYTES + len(path.encode()) + SIGNATURE_BYTES_MAX * is_view(path)

@@ -8,6 +8,7 @@ that somebody has heard of is never taken for an empty one.
 from __future__ import annotations
 
 import errno
+from collections import Counter
 from contextlib import suppress
 from typing import Any, Final
 
@@ -15,6 +16,7 @@ import trio
 from msgspec.structs import replace
 
 from dht.core.identity import PeerId
+from grid.filesystem import witnesses
 from grid.filesystem.events import Content, Operation, Outcome
 from grid.filesystem.group import Group
 from grid.filesystem.messages import Commit, Count, Found, List, Locate
@@ -84,17 +86,27 @@ class CatalogueClient:
                 return None
         raise OSError(errno.ETIMEDOUT, "the machines that keep the names in grid:// did not agree in time: see grid status")
 
+    async def is_leader(self, peer: PeerId) -> bool:
+        """Return whether a peer leads the catalogue, by more than its own word."""
+        if peer != self.leader:
+            await self._search(patient=True)
+        return peer == self.leader
+
     async def _search(self, patient: bool) -> bool:
         """Find out whom to ask. Return False if nobody has heard of a catalogue. Raises OSError."""
-        statuses = (await self._peers.survey()).values()
-        standings = [status.standing for status in statuses if status.standing and status.standing.end[1]]
-        if leaders := [each for each in standings if each.leader == each.node.peer]:
-            self.leader = min(leaders, key=lambda each: each.rank).leader
+        statuses = await self._peers.survey()
+        told = [status.standing for status in statuses.values() if status.standing]
+        standings = [each for each in witnesses.believed(statuses, self._peers.may_submit) if each.end[1]]
+        if best := witnesses.best_leader(standings):
+            self.leader = best.leader
+        elif witnesses.best_leader(told):
+            pass  # a doubtful one may have newer files: wait until the others have a leader, which merges them
         elif standings:
-            best = max(standings, key=lambda each: (each.history, each.end))
-            if not patient or 2 * sum(each.node in best.members for each in standings) <= len(best.members):
+            if not patient or not any(2 * sum(each.node in one.members for each in told) > len(one.members) for one in standings):
+                replicas = Counter(each.history for each in standings)
+                best = max(standings, key=lambda each: (replicas[each.history], each.history, each.end))
                 self._stale = PeerId(best.node.peer), trio.current_time() + STALE_S
-        elif not any(status.knows_files for status in statuses):
+        elif not any(status.knows_files for status in statuses.values()):
             return False
         elif not patient:
             raise OSError(errno.EHOSTUNREACH, AWAY)

@@ -19,6 +19,8 @@ from pathlib import Path
 from typing import Final
 
 from dht.core.identity import PeerId
+from dht.core.membership import Membership
+from grid.filesystem import views
 from grid.filesystem.events import Content, Outcome, Write
 from grid.filesystem.holdings import LEASE_S, TRUST_S
 from grid.filesystem.messages import Check
@@ -40,7 +42,8 @@ UNAVAILABLE: Final = "no machine that answers has a good copy of this file, or i
 class Contents:
     """Those that go through one peer."""
 
-    def __init__(self, node: FileNode) -> None:
+    def __init__(self, node: FileNode, membership: Membership) -> None:
+        self._membership = membership
         self._node = node
         self._store = node.fetcher.store
         self._numbers = itertools.count()
@@ -62,7 +65,9 @@ class Contents:
                 named.append((path, blob))
             began_s = boot_time_s()
             await self._copy(contents, named)
-            outcome = await node.catalogue.commit(Write(tuple(named), tuple(contents.values()), time.time(), overwrite), job)
+            signed = [(path, views.sign(path, blob, self._membership)) for path, blob in named if not job and views.is_view(path)]
+            write = Write(tuple(named), tuple(contents.values()), time.time(), overwrite, tuple(signed))
+            outcome = await node.catalogue.commit(write, job)
             if not outcome.errno and boot_time_s() - began_s > LEASE_S / 2:  # as garbage of old, they may have been freed
                 await self._copy(contents, named)
             return outcome, min(len(content.holders) for content in contents.values())

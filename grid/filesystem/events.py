@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
-from typing import Annotated, TypeAlias
+import enum
+from typing import Annotated, Final, TypeAlias
 
 import msgspec
 
 from dht.core.identity import PeerId
 from grid.protocol.codec import Time
 from grid.storage.blobs.blob import BLOB_BYTES_MAX, BlobId
+
+SIGNATURE_BYTES_MAX: Final = 8_192
+"""Of a view, with the longest chain of certificates."""
+Signature: TypeAlias = Annotated[bytes, msgspec.Meta(max_length=SIGNATURE_BYTES_MAX)]
 
 
 class _Value(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -24,12 +29,13 @@ class Content(_Value, frozen=True):
 
 
 class Write(_Value, frozen=True, tag=1):
-    """Give names to contents, all or none. Contents that get no name are garbage."""
+    """Give names to contents, all or none. Contents that get no name are garbage. signatures: of views, by path."""
 
     files: tuple[tuple[str, BlobId], ...]
     contents: tuple[Content, ...]
     modified_s: Time
     overwrite: bool = True
+    signatures: tuple[tuple[str, Signature], ...] = ()
 
 
 class Remove(_Value, frozen=True, tag=2):
@@ -63,6 +69,14 @@ class Collected(_Value, frozen=True, tag=5):
     blobs: tuple[BlobId, ...]
 
 
+class Source(enum.IntEnum):
+    """Who brings another history. The leader decides that, and with it what the merge may do."""
+
+    SUBMITTER = 0  # anything
+    REPLICA = 1  # a worker that has kept the catalogue: what it removes or replaces goes to lost+found
+    OUTSIDER = 2  # any other worker: what it brings goes to lost+found
+
+
 class Merge(_Value, frozen=True, tag=6):
     """A piece of another history's encoded catalogue. It is merged when its last piece has come."""
 
@@ -70,6 +84,7 @@ class Merge(_Value, frozen=True, tag=6):
     offset: int
     total: int
     data: bytes
+    source: Source = Source.SUBMITTER
 
 
 class Confirmed(_Value, frozen=True, tag=7):

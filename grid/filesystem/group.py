@@ -14,6 +14,7 @@ from __future__ import annotations
 import logging
 import random
 import time
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
@@ -22,10 +23,10 @@ import trio
 
 from dht.core.identity import PeerId
 from dht.faults import Overseer
-from grid.filesystem import voters
-from grid.filesystem.catalogue import Catalogue
+from grid.filesystem import voters, witnesses
+from grid.filesystem.catalogue import CONFLICTS, Catalogue
 from grid.filesystem.events import Confirmed, Event, Merge, Operation, Outcome
-from grid.filesystem.messages import Commit, Seen, Standing, Status
+from grid.filesystem.messages import Commit, Seen, Standing, Status, masked
 from grid.filesystem.peers import NoAnswer, Peers
 from grid.filesystem.replica import CatalogueReplica
 from grid.protocol.branches import Branch
@@ -55,7 +56,16 @@ log = logging.getLogger(__name__)
 class Group:
     """replica: the one here, if any. lock: held while it is replaced."""
 
-    def __init__(self, folder: Path, peers: Peers, post: Post, disk: Disk, rng: random.Random, overseer: Overseer) -> None:
+    def __init__(
+        self,
+        folder: Path,
+        peers: Peers,
+        post: Post,
+        disk: Disk,
+        rng: random.Random,
+        entropy: Callable[[int], bytes],
+        overseer: Overseer,
+    ) -> None:
         self.replica: CatalogueReplica | None = None
         self.lock = trio.Lock()
         self._folder = folder
@@ -63,6 +73,7 @@ class Group:
         self._post = post
         self._disk = disk
         self._rng = rng
+        self._entropy = entropy
         self._overseer = overseer
         self._alone_s = 0.0
         self._unread = False
@@ -131,20 +142,20 @@ class Group:
                 await self._create(Catalogue())
             return self.replica is not None
 
-    async def enlist(self, history: bytes) -> NodeId | None:
+    async def enlist(self, history: bytes, term: int) -> NodeId | None:
         """Return this peer's name in a history's group; None while it keeps another one."""
         if self._unread or self.lock.locked():  # perhaps to merge, which waits for the leader that asks
             return None
         async with self.lock:
             replica = self.replica or await self._create(None, history)
-            if replica.history != history:
+            if replica.history != history or replica.raft.term > term:  # it would not follow, and is dropped in time
                 return None
             self._alone_s = 0.0
             return replica.raft.node
 
     async def _create(self, state: Catalogue | None, history: bytes = b"") -> CatalogueReplica:
         """Start a replica in place of any other: an empty one, or the only voter of a new history."""
-        node, earlier = NodeId(self._peers.me, self._rng.getrandbits(62)), self._places()
+        node, earlier = NodeId(self._peers.me, int.from_bytes(self._entropy(8)) >> 2), self._places()
         history = history or int(time.time()).to_bytes(5) + self._rng.randbytes(5)
         place = self._folder / f"raft-{int(earlier[-1].name[5:]) + 1 if earlier else 0:09}"
         journal = await Journal.create(place, ReplicaInfo(CATALOGUE, Branch(history), node, SignedSpec(b"", b"", ())), self._disk)
@@ -192,13 +203,12 @@ class Group:
     async def _look(self, replica: CatalogueReplica) -> None:
         statuses = await self._peers.survey(replica.standing if replica.leads() else None)
         mine = replica.standing
-        standings = [status.standing for status in statuses.values() if status.standing is not None]
-        leaders = [each for each in standings if each.leader == each.node.peer]
-        best = min(leaders, key=lambda each: each.rank, default=None)
+        standings = witnesses.believed(statuses, self._peers.may_submit)
+        best, doubted = witnesses.best_leader(standings), all(each.node != mine.node for each in standings)
         async with self.lock:
             if replica.closed.is_set():
                 await self.load()
-            elif best is not None and best.history != mine.history and best.rank < mine.rank:
+            elif best is not None and best.history != mine.history and (doubted or best.rank < mine.rank):
                 await self._merge(replica, PeerId(best.node.peer))
             elif min(self._alone_s, boot_time_s() - replica.loop.heard_s) >= ALONE_S:
                 if not mine.end[1] or (best is not None and mine.node not in best.members):
@@ -206,7 +216,7 @@ class Group:
                 elif _is_to_branch(replica, standings):
                     await self._branch(replica)
         if replica.leads():
-            replica.united = all(each.history == mine.history for each in standings)
+            replica.united = all(each.standing.history == mine.history for each in statuses.values() if each.standing)
             replica.complete = await voters.mend(replica, self._peers, statuses)
             await self._confirm(replica, statuses)
 
@@ -229,24 +239,32 @@ class Group:
         state = replica.latest()
         seen = Seen(dots=tuple(state.clock.items()))
         with suppress(NoAnswer):
-            if not await self._peers.ask(leader, seen, bool):
-                data = Catalogue(state.files, state.contents, state.clock).encode()
-                digest = blob_id(data)
-                for at in range(0, len(data), SNAPSHOT_CHUNK_BYTES):
-                    piece = Merge(digest, at, len(data), data[at : at + SNAPSHOT_CHUNK_BYTES])
-                    if (await self._peers.ask(leader, Commit(self.event(piece)), Outcome)).errno:
-                        await trio.sleep(self._rng.random() * ALONE_S)  # another one merges: let it finish
-                        break
-            if await self._peers.ask(leader, seen, bool):
+            if await self._peers.ask(leader, seen, bool) or await self._send(state, leader, seen):
                 await self._drop(replica)
                 return
         await self.load()
+
+    async def _send(self, state: Catalogue, leader: PeerId, seen: Seen) -> bool:
+        """Return whether another history has all files of this one in the end. Raises NoAnswer."""
+        data = Catalogue(state.files, state.contents, state.clock, replicas=state.replicas).encode()
+        digest = blob_id(data)
+        for at in range(0, len(data), SNAPSHOT_CHUNK_BYTES):
+            piece = Merge(digest, at, len(data), data[at : at + SNAPSHOT_CHUNK_BYTES])
+            outcome = await self._peers.ask(leader, Commit(self.event(piece)), Outcome)
+            if outcome.errno:
+                await trio.sleep(self._rng.random() * ALONE_S)  # another one merges: let it finish
+                break
+            if outcome.path == CONFLICTS:
+                return True
+        return bool(await self._peers.ask(leader, seen, bool))
 
 
 def _is_to_branch(replica: CatalogueReplica, standings: list[Standing]) -> bool:
     """Return whether no leader can be elected, and this replica has the longest log of those that answer."""
     config = replica.raft.log.config
     ours = [each for each in standings if each.history == replica.history]
-    if any(each.leader for each in ours) or sum(each.node in config.voters for each in ours) >= config.quorum:
+    if not ours or any(each.leader for each in ours):
         return False
-    return max(ours, key=lambda each: (each.end, each.node)).node == replica.raft.node
+    if sum(each.node in map(masked, config.voters) for each in ours) >= config.quorum:
+        return False
+    return max(ours, key=lambda each: (each.end, each.node)).node == masked(replica.raft.node)

@@ -10,18 +10,28 @@ from dht.core.identity import PeerId
 from grid.filesystem.events import Content, Event
 from grid.protocol.codec import Time
 from grid.replication.raft.messages import NodeId
-from grid.storage.blobs.blob import BlobId
+from grid.storage.blobs.blob import BlobId, blob_id
 
 BLOBS_MAX: Final = 2_000
 """In one message or event: with their holders they take under half a megabyte."""
+VOTERS: Final = 5
+"""Of the catalogue. Any two may go, as any two of a file's three holders may."""
 
 
 class _Value(msgspec.Struct, array_like=True, frozen=True):
     """Fields are only added at the end, with a default."""
 
 
+def masked(node: NodeId) -> NodeId:
+    """Return a replica's name for outsiders. Mail needs the true incarnation, which only its group knows."""
+    return NodeId(node.peer, int.from_bytes(blob_id(node.peer + node.incarnation.to_bytes(8))[:7]))
+
+
 class Standing(_Value, frozen=True):
-    """A replica's view of its history. leader: only while it is heard. end: term and index of its log."""
+    """A replica's view of its history. leader: only while it is heard. end: term and index of its log.
+
+    Its nodes are `masked`.
+    """
 
     history: bytes
     node: NodeId
@@ -56,11 +66,12 @@ class Status(_Value, frozen=True):
 
 
 class Row(_Value, frozen=True, gc=False):
-    """A file, or without content a folder."""
+    """A file, or without content a folder. signature: of a view that was asked for by its path."""
 
     path: str
     content: Content | None = None
     modified_s: Time = 0.0
+    signature: bytes = b""
 
 
 class Page(_Value, frozen=True):
@@ -97,9 +108,10 @@ class Found(_Value, frozen=True, tag=2):
 
 
 class Enlist(_Value, frozen=True, tag=3):
-    """Keep a replica of this history. → NodeId, or None."""
+    """Keep a replica of this history. → NodeId, or None. term: the leader's."""
 
     history: bytes
+    term: int = 0
 
 
 class Commit(_Value, frozen=True, tag=4):

@@ -7,21 +7,23 @@ From then on its folder says that this grid has files, also when nobody who know
 from __future__ import annotations
 
 import errno
+import logging
 import random
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any, Final
 
 import trio
+from msgspec.structs import replace
 
 from dht.core.codec import decode
 from dht.core.identity import PeerId
 from dht.faults import Overseer
 from grid.filesystem import access, answers, repair
 from grid.filesystem import messages as asked
-from grid.filesystem.catalogue import covers
+from grid.filesystem.catalogue import CONFLICTS, covers
 from grid.filesystem.client import CatalogueClient
-from grid.filesystem.events import Merge, Outcome
+from grid.filesystem.events import Event, Merge, Outcome
 from grid.filesystem.group import CHANGING_S, Group
 from grid.filesystem.holdings import Holdings
 from grid.filesystem.peers import NoAnswer, Peers
@@ -35,10 +37,11 @@ from grid.storage.blobs.fetch import Fetcher
 SETTLE_S: Final = 15.0
 """For new voters to catch up before a change, which shall outlive the founder of a young group; and
 for another history to be merged, whose files shall not seem gone meanwhile."""
+log = logging.getLogger(__name__)
 
 
 class FileNode:
-    """may_write(peer, job): whether a peer may change files, for itself (b"") or for a job."""
+    """works_for: see `FileAccess`."""
 
     def __init__(
         self,
@@ -46,21 +49,22 @@ class FileNode:
         peers: Peers,
         fetcher: Fetcher,
         quota_bytes: int | None,
-        may_write: Callable[[PeerId, bytes], bool],
+        works_for: Callable[[PeerId, bytes], Awaitable[bool]],
         journal_disk: Disk,
         rng: random.Random,
+        entropy: Callable[[int], bytes],
         overseer: Overseer,
     ) -> None:
         self.peers = peers
         self.fetcher = fetcher
-        self.may_write = may_write
         self.overseer = overseer
         self.awake = False
         self.leaving = False
-        self.group = Group(folder, peers, self._post, journal_disk, rng, overseer)
+        self.group = Group(folder, peers, self._post, journal_disk, rng, entropy, overseer)
         self.catalogue = CatalogueClient(peers, self.group)
         self.holdings = Holdings(folder, fetcher, peers.me, quota_bytes, rng)
         self.scrubber = Scrubber(self.holdings, peers, self.catalogue)
+        self._access = access.FileAccess(peers, self.group, self.catalogue, works_for)
         self._listings = answers.Listings(rng)
         peers.answer = self._answer
 
@@ -93,7 +97,7 @@ class FileNode:
         return messages.Files(codec.encode(await self._answer(peer, request)))
 
     async def _answer(self, peer: PeerId, request: asked.Request) -> Any:
-        if not await access.allows(peer, request, self.may_write, self.peers):
+        if not await self._access.allows(peer, request):
             if isinstance(request, asked.Commit):
                 return Outcome(errno.EACCES)
             raise NoAnswer("the asker's role doesn't allow that")
@@ -104,17 +108,17 @@ class FileNode:
                 case asked.Found(anyway):
                     if await self.group.found(anyway):
                         self._wake()
-                case asked.Enlist(history):
+                case asked.Enlist(history, term):
                     self._wake()
-                    return await self.group.enlist(history)
+                    return await self.group.enlist(history, term)
                 case asked.Commit():
-                    return await self._commit(request)
+                    return await self._commit(peer, request.event)
                 case asked.Query():
                     return await self._query(peer, request)
                 case asked.Hold(contents):
                     self._wake()
                     return await self.holdings.hold(contents)
-                case asked.Release(blobs, at_s) if peer == self.catalogue.leader:
+                case asked.Release(blobs, at_s):
                     await self.holdings.release(blobs, at_s)
                 case asked.Inventory(after):
                     return self.holdings.inventory(after)
@@ -133,8 +137,8 @@ class FileNode:
         if leader is not None:
             self._wake()
             self.group.hear(leader)
-            if self.catalogue.leader is None or not leader.provisional:
-                self.catalogue.leader = peer
+            if self.catalogue.leader != peer and (self.catalogue.leader is None or not leader.provisional):
+                self.catalogue.leader = peer if self.peers.may_submit(peer) else None  # then a survey tells
         held, replica = self.holdings, self.group.replica
         return asked.Status(
             replica.standing if replica is not None else None,
@@ -148,15 +152,20 @@ class FileNode:
             boot_time_s(),
         )
 
-    async def _commit(self, commit: asked.Commit) -> Outcome:
-        replica, operation = self.group.replica, commit.event.operation
+    async def _commit(self, peer: PeerId, event: Event) -> Outcome:
+        replica, operation = self.group.replica, event.operation
         if replica is None:
             raise NoAnswer("this peer does not keep the catalogue")
         await self._settle(lambda: replica.complete and (replica.united or isinstance(operation, Merge)))
+        if isinstance(operation, Merge):
+            event = Event(event.id, replace(operation, source=await self._access.source(peer, replica)))
         try:
-            return await replica.commit(commit.event)
+            outcome = await replica.commit(event)
         except ValueError:
             return Outcome(errno.E2BIG)
+        if isinstance(operation, Merge) and outcome.files:
+            log.warning("peer %s has changed files while it was cut off: see grid ls grid://%s", peer.hex()[:8], CONFLICTS)
+        return outcome
 
     async def _settle(self, ready: Callable[[], bool]) -> None:
         replica = self.group.replica

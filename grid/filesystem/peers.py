@@ -35,14 +35,15 @@ class NoAnswer(GridError):
 
 
 class Peers:
-    """All peers that this one knows of."""
+    """All peers that this one knows of. may_submit: whether this peer, or a connected one, has that role."""
 
     answer: Callable[[PeerId, Request], Awaitable[Any]]
     """This peer's own handler of requests."""
 
-    def __init__(self, mesh: Mesh, contacts: Callable[[], Iterable[PeerId]]) -> None:
+    def __init__(self, mesh: Mesh, contacts: Callable[[], Iterable[PeerId]], may_submit: Callable[[PeerId], bool]) -> None:
         self.me = mesh.id
         self.mesh = mesh
+        self.may_submit = may_submit
         self._last: tuple[float, list[PeerId], dict[PeerId, Status]] = -RECENT_S, [], {}
         self._contacts = contacts
         self._silent: dict[PeerId, float] = {}

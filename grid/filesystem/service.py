@@ -16,8 +16,10 @@ import msgspec
 import trio
 
 from dht.core.identity import PeerId
+from dht.core.membership import Membership
 from grid.api import fs_link as link
 from grid.api.client import ControlError
+from grid.filesystem import views
 from grid.filesystem.contents import Contents
 from grid.filesystem.events import Confirmed, Operation, Outcome, Remove, Rename
 from grid.filesystem.messages import Check, Count, Health, List, Page, Row
@@ -39,10 +41,11 @@ REASONS: Final = {
 class FileService:
     """name: what people call a machine."""
 
-    def __init__(self, node: FileNode, name: Callable[[PeerId], str]) -> None:
+    def __init__(self, node: FileNode, membership: Membership, name: Callable[[PeerId], str]) -> None:
         self.node = node
         self._name = name
-        self._contents = Contents(node)
+        self._contents = Contents(node, membership)
+        self._grid = membership.grid
         self.relinked = self._contents.relinked
 
     async def answer(self, job: bytes, staging: Exchange, request: bytes) -> str:
@@ -59,7 +62,7 @@ class FileService:
             case link.List(path, depth, cursor):
                 page = await self.node.catalogue.ask(List(False, path, depth, bytes.fromhex(cursor)), Page) or Page()
                 there = self.node.peers.reachable()
-                return [_row(row, there) for row in page.rows], page.cursor.hex(), page.stale
+                return [_row(row, there, path, self._grid) for row in page.rows], page.cursor.hex(), page.stale
             case link.Read(blob, size, offset, length, into):
                 part = staging.private_path() if into else None
                 found = await self._contents.read(blob_id_from_hex(blob), size, offset, length, part)
@@ -83,7 +86,7 @@ class FileService:
                 return await self._report(scrub)
 
     def _check_role(self, job: bytes) -> None:
-        if not job and not self.node.may_write(self.node.peers.me, job):
+        if not job and not self.node.peers.may_submit(self.node.peers.me):
             _check(Outcome(errno.EACCES))
 
     async def _commit(self, operation: Operation, job: bytes) -> int:
@@ -141,11 +144,12 @@ class FileService:
             await trio.sleep(POLL_S)
 
 
-def _row(row: Row, there: set[PeerId]) -> tuple[Any, ...]:
+def _row(row: Row, there: set[PeerId], asked: str, grid: bytes) -> tuple[Any, ...]:
     if (content := row.content) is None:
         return (row.path,)
     holders = [peer.hex() for peer in content.holders if peer in there]
-    return row.path, content.size, content.blob.hex(), row.modified_s, holders
+    signed = bool(row.signature) and views.is_signed(asked, content.blob, row.signature, grid)
+    return row.path, content.size, content.blob.hex(), row.modified_s, holders, signed
 
 
 def _check(outcome: Outcome) -> int:

@@ -10,7 +10,7 @@ from contextlib import suppress
 from typing import Final
 
 from dht.core.identity import PeerId
-from grid.filesystem.messages import Enlist, Status
+from grid.filesystem.messages import VOTERS, Enlist, Status
 from grid.filesystem.peers import NoAnswer, Peers
 from grid.filesystem.replica import CatalogueReplica
 from grid.replication import placement
@@ -18,8 +18,6 @@ from grid.replication.raft import effects as fx
 from grid.replication.raft.messages import NodeId, config_of
 from grid.replication.replica import boot_time_s
 
-VOTERS: Final = 5
-"""Any two may go, as any two of a file's three holders may."""
 SILENT_S: Final = 10.0
 """A peer that merely restarts is back by then."""
 
@@ -43,7 +41,7 @@ async def mend(replica: CatalogueReplica, peers: Peers, statuses: dict[PeerId, S
         return False
     for peer in spare if len(voters) < VOTERS else ():
         with suppress(NoAnswer):
-            newcomer = await peers.ask(peer, Enlist(replica.history), NodeId | None)
+            newcomer = await peers.ask(peer, Enlist(replica.history, raft.term), NodeId | None)
             if newcomer is not None and newcomer.peer == peer:
                 if raft.log.config == config:
                     replica.loop.push(fx.Change(config_of(voters, [newcomer])))

@@ -8,22 +8,26 @@
 from __future__ import annotations
 
 import enum
+import json
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final
+
+import trio
 
 from dht.core.identity import PeerId
 from dht.core.membership import Certificate, Membership, Role
 from grid.api.client import ControlError
 from grid.filesystem.group import CATALOGUE
 from grid.filesystem.peers import NoAnswer
-from grid.protocol import codec, messages, policy
+from grid.protocol import codec, limits, messages, policy
 from grid.protocol.errors import RefusedError
 from grid.protocol.job import JobId, JobSpec
 from grid.protocol.policy import Policy, Refusal
 from grid.protocol.signed import Completion
 from grid.replication import placement
 from grid.scheduler.waiting import some
+from grid.transport.errors import TransportError
 
 if TYPE_CHECKING:
     from grid.peer.jobs import JobRegistry
@@ -158,19 +162,37 @@ class Access:
         known = self.jobs.get(JobId(about.job))
         return known.spec if known is not None else self.jobs.board.spec(JobId(about.job))
 
-    def may_write(self, peer: PeerId, job: bytes) -> bool:
-        """Return whether a peer may change grid://: by its own right, or by that of a job that it may run.
+    def may_submit(self, peer: PeerId) -> bool:
+        """Return whether a peer is this one or connected, and has the role to submit."""
+        known = self._of(peer)
+        return known is not None and bool(known[0].roles & Role.SUBMIT)
 
-        Raises NoAnswer, on which the writer asks again, if news of the job has not come here yet.
+    async def works_for(self, peer: PeerId, job: bytes) -> bool:
+        """Return whether a peer leads a running job, or its leader says that the peer was granted tasks of it.
+
+        Raises NoAnswer, on which a writer asks again, if news of the job or the grant may be on their way.
         """
-        known, entry = self._of(peer), self.jobs.board.get(JobId(job))
-        if known is not None and known[0].roles & Role.SUBMIT:
-            return True
-        if entry is None:
-            if job:
-                raise NoAnswer("this peer has not heard of the job")
+        if not job:
             return False
-        return entry.live and not self.membership.amendments.is_revoked(entry.chain) and self.runs(peer, entry.spec)
+        if (entry := self.jobs.board.get(JobId(job))) is None:
+            raise NoAnswer("this peer has not heard of the job")
+        if not entry.live or self.membership.amendments.is_revoked(entry.chain) or not self.runs(peer, entry.spec):
+            return False
+        if peer != entry.leader and peer not in entry.helpers:
+            if not await self._was_granted(peer, JobId(job), entry.leader):
+                raise NoAnswer("the job's leader doesn't say that the asker works for it")
+            entry.helpers.add(peer)
+        return True
+
+    async def _was_granted(self, peer: PeerId, job: JobId, leader: PeerId) -> bool:
+        if leader == self.jobs.me:
+            return self.jobs.has_granted(job, peer)
+        question = messages.Ask("granted", json.dumps({"job": job.hex(), "peer": peer.hex()}).encode())
+        try:
+            answer = messages.decode(await self.mesh.request(leader, messages.encode(question), limits.CONTROL_TIMEOUT_S))
+        except (TransportError, codec.CodecError, trio.TooSlowError):
+            return False
+        return answer == messages.Answer(b"true")
 
     def check_cancel(self, run: JobRun, by: PeerId, force: bool) -> None:
         """Raise ControlError unless a job is the member's own, or it insists (force) and is an admin."""

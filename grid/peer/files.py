@@ -47,11 +47,12 @@ async def open_files(
 
     for path in home.staging.glob("file-*"):  # their writers have lost their peer
         path.unlink(missing_ok=True)
-    peers = Peers(mesh, lambda: (contact.id for contact in dht.contacts()))
+    peers = Peers(mesh, lambda: (contact.id for contact in dht.contacts()), access.may_submit)
     folder = home.files / membership.grid.hex()[:16]
-    node = FileNode(folder, peers, fetcher, options.storage_bytes, access.may_write, machine.journal_disk(), rng, overseer)
+    disk = machine.journal_disk()
+    node = FileNode(folder, peers, fetcher, options.storage_bytes, access.works_for, disk, rng, machine.entropy, overseer)
     await node.start()
-    return FileService(node, name)
+    return FileService(node, membership, name)
 
 
 def route_files(files: FileService, router: MessageRouter, home: Home) -> dict[str, Handler]:

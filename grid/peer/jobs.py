@@ -271,6 +271,11 @@ class JobRegistry:
         run = self.led.get(job)
         return run if run is not None and not (run.abandoned and run.output.outcome is None) else None
 
+    def has_granted(self, job: JobId, peer: bytes) -> bool:
+        """Return whether a job is led here, and a peer is known to have got tasks of it."""
+        run = self.running(job)
+        return run is not None and run.scheduler is not None and peer in run.scheduler.granted
+
     def get(self, job: JobId) -> KnownJob | None:
         """Return what this peer knows best of a job that it leads or keeps."""
         return self.running(job) or self.archived.get(job) or self.hosted.get(job)

@@ -10,7 +10,7 @@ and announcement.
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final
 
 from dht.core.identity import PeerId
@@ -55,6 +55,8 @@ class Entry:
     """A peer that has the outcome said so; nobody may be left to sign an announcement of it."""
     chain: Chain = ()
     """The submitter's, as verified with the first announcement. That of later ones is not."""
+    helpers: set[PeerId] = field(default_factory=set)
+    """Members of which a leader, when asked, has said that they were granted tasks."""
 
     def __post_init__(self) -> None:
         self.chain = self.announcement.spec.chain

@@ -245,6 +245,7 @@ class Question(msgspec.Struct, frozen=True):
     """An Ask's parameters, of whatever method. -1: none of that log is wanted, nothing was seen."""
 
     job: str = ""
+    peer: str = ""
     stdout: Position = -1
     stderr: Position = -1
     print: Position = -1

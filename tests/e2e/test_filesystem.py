@@ -66,6 +66,17 @@ def test_a_file_is_written_once_renamed_and_removed(peers: tuple[Peer, Peer]) ->
     assert "grid://done: No such file" in desk("ls", "grid://done").error
 
 
+@pytest.mark.long
+def test_a_view_counts_only_once_a_submitter_has_signed_it(peers: tuple[Peer, Peer]) -> None:
+    desk, worker = peers
+    runs(desk("put", "-", "grid://planted", stdin='{"query": "SELECT 1"}'), "")
+    runs(desk("mv", "grid://planted", "grid://views/v.json"), "")
+    assert "is not signed" in worker("view", "v").error
+    runs(desk("put", "-", "grid://views/v.json", stdin='{"query": "SELECT 1"}'), "")
+    runs(worker("view", "v"), "SELECT 1\n")
+    runs(desk("view", "v", "--drop"), "")
+
+
 JOB = """
 import grid, pathlib
 fsspec = __import__("fs" + "spec")  # as pandas does it: the job does not declare it

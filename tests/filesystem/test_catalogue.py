@@ -12,6 +12,7 @@ from grid.filesystem.answers import PAGE_ROWS, Listings
 from grid.filesystem.catalogue import Catalogue, decode
 from grid.filesystem.events import Content, Event, Merge, Operation, Remove, Rename, Write
 from grid.filesystem.messages import List
+from grid.storage.blobs.blob import blob_id
 
 
 def write(*paths: str, blob: bytes = b"1", overwrite: bool = True) -> Write:
@@ -23,7 +24,7 @@ def do(state: Catalogue, operation: Operation, history: bytes = b"a") -> int:
 
 
 def merge(other: Catalogue) -> Merge:
-    return Merge(b"", 0, len(other.encode()), other.encode())
+    return Merge(blob_id(other.encode()), 0, len(other.encode()), other.encode())
 
 
 @pytest.mark.parametrize(

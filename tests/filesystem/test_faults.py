@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import os
 import random
-import time
-from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
@@ -20,17 +18,6 @@ from grid.filesystem.repair import ROUND_S
 from tests.filesystem.world import Host, World, succeeds, until
 
 SOME = {f"d/{number}": b"%d" % number * 99 for number in range(20)}
-
-
-@pytest.fixture
-async def world(
-    tmp_path: Path, nursery: trio.Nursery, autojump_clock: trio.abc.Clock, monkeypatch: pytest.MonkeyPatch, caplog
-) -> AsyncIterator[World]:
-    monkeypatch.setattr(time, "clock_gettime", lambda which: autojump_clock.current_time())
-    monkeypatch.setattr(time, "time", autojump_clock.current_time)
-    monkeypatch.setattr("grid.replication.raft.leader.HEARTBEAT_S", 0.6)  # most of what these tests cost
-    yield World(tmp_path, nursery)
-    assert "Traceback" not in caplog.text
 
 
 async def quiet(text: str) -> None:
@@ -231,6 +218,7 @@ async def test_the_only_holder_leaves(world: World, autojump_clock) -> None:
 async def test_whatever_happens_what_was_acknowledged_stays(world: World, autojump_clock, seed: int, monkeypatch) -> None:
     rng = random.Random(seed)
     hosts = await world.add(rng.randint(2, 7))
+    world.workers = {host.id for host in hosts[seed % 4 // 2 :] if seed % 2}  # none, all, or all but one
     kept, removed, calm = {}, [], trio.Event()
 
     dots: dict[str, set] = {}

@@ -24,6 +24,9 @@ from grid.storage.blobs.serving import BlobServer
 from grid.storage.blobs.store import BlobStore
 from grid.storage.exchange import Exchange
 from grid.transport.errors import BlobMissing, PeerUnreachable, RemoteError
+from tests.core.material import MEMBERSHIP
+
+JOB = b"job"
 
 
 class QuickDisk(RealDisk):
@@ -57,9 +60,10 @@ class Host:
             store = BlobStore(self.home / "blobs", 1 << 30, disk=QuickDisk())
             store.unpin("restart")
             self._server = BlobServer(store)
-            parts = Peers(self, list), Fetcher(store, self.read_blob), self.quota_bytes, lambda peer, job: True
-            self.node = FileNode(self.home / "files", *parts, store.disk, self.world.rng, Overseer(self._nursery))
-            self.service = FileService(self.node, bytes.hex)
+            peers, rng = Peers(self, list, lambda peer: peer not in self.world.workers), self.world.rng
+            parts = peers, Fetcher(store, self.read_blob), self.quota_bytes, self.world.works_for
+            self.node = FileNode(self.home / "files", *parts, store.disk, rng, rng.randbytes, Overseer(self._nursery))
+            self.service = FileService(self.node, MEMBERSHIP, bytes.hex)
             await self.node.start()
             self.running = True
             task_status.started()
@@ -112,10 +116,11 @@ class Host:
             raise BlobMissing(peer, blob)
         return data
 
-    # ---- as its user ----
+    # ---- as its user, or on a worker as a job ----
 
     async def ask(self, request: link.Request) -> Any:
-        answer = json.loads(await self.service.answer(b"", self.staging, msgspec.msgpack.encode(request)))
+        job = JOB if self.id in self.world.workers else b""
+        answer = json.loads(await self.service.answer(job, self.staging, msgspec.msgpack.encode(request)))
         if "error" in answer:
             raise OSError(*answer["error"])
         return answer["result"]
@@ -146,10 +151,15 @@ class World:
         self.rng = random.Random(1)
         self.hosts: dict[bytes, Host] = {}
         self.messages = 0
+        self.workers: set[bytes] = set()
 
-    async def add(self, count: int, quota_bytes: int = 1 << 30) -> list[Host]:
+    async def works_for(self, peer: bytes, job: bytes) -> bool:
+        return job == JOB
+
+    async def add(self, count: int, quota_bytes: int = 1 << 30, workers: bool = False) -> list[Host]:
         hosts = [Host(self, quota_bytes) for _ in range(count)]
         self.hosts |= {host.id: host for host in hosts}
+        self.workers |= {host.id for host in hosts if workers}
         return [await host.start() for host in hosts]
 
     async def heal(self) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 import typing
+from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
 
@@ -19,10 +20,13 @@ from grid.filesystem import events
 from grid.filesystem import messages as asked
 from grid.filesystem.peers import NoAnswer
 from grid.peer.access import RULES, Access
+from grid.peer.job_answers import JobAnswers
+from grid.peer.jobs import JobRegistry
 from grid.peer.router import MessageRouter
 from grid.protocol import messages, signed
 from grid.protocol.announcements import check_announcement, sign_announcement
 from grid.protocol.errors import RefusedError
+from grid.protocol.grant_chain import GrantTable
 from grid.protocol.job import job_id, open_spec, sign_spec
 from grid.protocol.job_board import JobBoard
 from grid.protocol.policy import Policy
@@ -43,6 +47,7 @@ def meeting(role: str, policy: Policy | None = None, owner: bytes = b"") -> Acce
     board = JobBoard()
     board.hear(JOB, spec(), announcement(), 0.0)
     parts: Any = SimpleNamespace(me=LEADER.id, board=board, get=lambda job: None, hello=lambda peer: None)
+    parts.has_granted = lambda job, peer: True
     access = Access(MEMBERSHIP, Policy, parts, parts)
     chain = MEMBERSHIP.admit(THIEF.public, ROLES[role], owner, NOW_S)
     access.up(THIEF.id, Hello(THIEF.public, b"", chain, "", info=placement.hello_info(1.0, policy)))
@@ -101,18 +106,17 @@ def test_only_its_owner_or_an_admin_who_insists_cancels_a_job() -> None:
 
 
 async def test_a_worker_changes_files_only_for_a_running_job_and_never_views() -> None:
-    leaders = {LEADER.id: OTHER.id, THIEF.id: THIEF.id}
-
-    async def survey() -> dict[PeerId, Any]:
-        return {peer: SimpleNamespace(standing=SimpleNamespace(history=b"h", leader=leader)) for peer, leader in leaders.items()}
+    async def is_leader(peer: PeerId) -> bool:
+        return False
 
     async def allows(access: Access, what: Any, job: bytes = JOB) -> bool:
         request = asked.Commit(events.Event(b"", what), job) if isinstance(what, events.Operation) else what
-        return await files.allows(THIEF.id, request, access.may_write, cast(Any, SimpleNamespace(me=LEADER.id, survey=survey)))
+        parts: Any = SimpleNamespace(may_submit=access.may_submit, replica=None, is_leader=is_leader)
+        return await files.FileAccess(parts, parts, parts, access.works_for).allows(THIEF.id, request)
 
     worker, remove, views = meeting("worker"), events.Remove(("data",)), FOLDER.removeprefix("grid://").rstrip("/")
     for what in (
-        *(events.Confirmed(), events.Merge(b"", 0, 0, b""), asked.Found(anyway=True), asked.Release((), 0.0)),
+        *(events.Confirmed(), asked.Found(anyway=True), asked.Enlist(b"")),
         *(events.Remove(("",), True), events.Rename("data", views), events.Write(((f"{views}/v", BlobId(b"")),), (), 0.0)),
     ):
         assert not await allows(worker, what), what
@@ -123,19 +127,36 @@ async def test_a_worker_changes_files_only_for_a_running_job_and_never_views() -
     assert not await allows(meeting("worker", Policy(sandbox=False)), remove)
     worker.jobs.board.close(JOB)
     assert not await allows(worker, remove)
-    leaders[LEADER.id] = THIEF.id
-    assert await allows(worker, asked.Release((), 0.0))
 
 
-def test_a_worker_writes_nothing_for_a_revoked_members_job() -> None:
+async def test_a_worker_writes_nothing_for_a_job_that_gave_it_no_work() -> None:
+    access = meeting("worker")
+    parts: Any = access.jobs
+    leader = JobRegistry(Path(), LEADER.id, parts.board, print)
+    granted = GrantTable()
+    leader.led[JOB] = cast(Any, SimpleNamespace(abandoned=False, scheduler=SimpleNamespace(granted=granted)))
+
+    async def request(peer: PeerId, data: bytes, timeout_s: float) -> bytes:
+        assert peer == LEADER.id
+        return messages.encode(await JobAnswers(leader, access.check_cancel).reply(OTHER.id, cast(Any, messages.decode(data))))
+
+    parts.me, parts.request = OTHER.id, request
+    granted.add(OTHER.id, [(0, 0, 1)])
+    with pytest.raises(NoAnswer):
+        await access.works_for(THIEF.id, JOB)
+    granted.add(THIEF.id, [(0, 1, 2)])
+    assert await access.works_for(THIEF.id, JOB)
+
+
+async def test_a_worker_writes_nothing_for_a_revoked_members_job() -> None:
     worker = meeting("worker")
     worker.membership = Membership(ROOT.public, LEADER, MEMBERSHIP.chain, Amendments(revoked={LEADER.public}))
-    assert not worker.may_write(THIEF.id, JOB)
+    assert not await worker.works_for(THIEF.id, JOB)
 
 
-def test_a_write_that_overtakes_the_news_of_its_job_is_asked_for_again() -> None:
+async def test_a_write_that_overtakes_the_news_of_its_job_is_asked_for_again() -> None:
     with pytest.raises(NoAnswer):
-        meeting("worker").may_write(THIEF.id, bytes(32))
+        await meeting("worker").works_for(THIEF.id, bytes(32))
 
 
 def test_who_passes_news_on_can_not_make_the_job_depend_on_itself() -> None:

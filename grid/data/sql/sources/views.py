@@ -49,6 +49,16 @@ def kinds(query: str, tables: Iterable[str]) -> set[str]:
     return {places.parse(place).kind for view in used for each in view.tables.values() for place in each}
 
 
+def _read_signed(name: str) -> bytes:
+    url = f"{FOLDER}/{name}.json"
+    info = fs.stat(url)
+    if not info.signed:
+        how = f"Check it (grid cat {url}), then sign it: grid cat {url} | grid put - {url}"
+        raise SqlError(f"the view {name} is not signed by a member that may submit. {how}")
+    with info.open() as file:
+        return file.read()
+
+
 class Views:
     """The views that this machine sees. Methods raise OSError, and NoPeer if its peer is stopped."""
 
@@ -66,9 +76,9 @@ class Views:
         return []
 
     def get(self, name: str) -> View | None:
-        """Return a view, if there is one of this name. Raises SqlError if it is damaged."""
+        """Return a view, if there is one of this name. Raises SqlError if it is damaged or not signed."""
         try:
-            data = (self.folder / f"{name}.json").read_bytes() if self.folder else fs.read_bytes(f"{FOLDER}/{name}.json")
+            data = (self.folder / f"{name}.json").read_bytes() if self.folder else _read_signed(name)
             return msgspec.json.decode(data, type=View)
         except FileNotFoundError:
             return None

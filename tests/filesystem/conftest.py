@@ -1,0 +1,23 @@
+"""A world on trio's mock clock."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+import trio
+
+from tests.filesystem.world import World
+
+
+@pytest.fixture
+async def world(
+    tmp_path: Path, nursery: trio.Nursery, autojump_clock: trio.abc.Clock, monkeypatch: pytest.MonkeyPatch, caplog
+) -> AsyncIterator[World]:
+    monkeypatch.setattr(time, "clock_gettime", lambda which: autojump_clock.current_time())
+    monkeypatch.setattr(time, "time", autojump_clock.current_time)
+    monkeypatch.setattr("grid.replication.raft.leader.HEARTBEAT_S", 0.6)  # most of what these tests cost
+    yield World(tmp_path, nursery)
+    assert "Traceback" not in caplog.text
