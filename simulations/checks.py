@@ -196,7 +196,7 @@ class Checks:
             found = []
             for host in scene.hosts:
                 if host.peer is not None and host.up:
-                    owners = host.peer.services.store._pins._owners
+                    owners = host.peer.services.store.pins._owners
                     found += [f"{host.name} {owner}" for owner in owners if not owner.startswith(KEPT_OWNERS)]
                     found += [f"{host.name} {replica!r}" for replica in host.peer.replicas.all()]
             return found

@@ -418,6 +418,8 @@ class EventRecorder(Recorder):
     async def _store_items(self, items: list[_Unstored]) -> list[Stored | None]:
         total = sum(item.size for item in items)
         try:
+            if total > self._store.pins.room_bytes(self.owner, self._store.quota_bytes):
+                raise StoreFull(self._store.root, total, "the job has had its share")
             if len(items) == 1 and isinstance(body := items[0].body, FileSlice) and body.whole:
                 name = Path(self._spool.link(body.file.path))
                 blob = bytes(await self._store.adopt(name, owner=self.owner, guard=self._spool.exchange.hostile, shared=True))

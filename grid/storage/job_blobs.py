@@ -7,11 +7,13 @@ caller.
 
 from __future__ import annotations
 
+import math
 import os
 import re
-from collections.abc import Awaitable, Callable, Container, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Container, Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import trio
 
@@ -64,6 +66,13 @@ def relayed(message: Relay, decoder: msgpack.Decoder[Any]) -> Any:
         raise RefusedError(f"not a frame: {error}") from None
 
 
+class Quota(NamedTuple):
+    """What a job may store on the machine of this name, if that is less than its share of the store."""
+
+    machine: str
+    size: int | None
+
+
 class JobData:
     """One job's blobs and inputs here. `inputs` is set once the manifest is here."""
 
@@ -88,9 +97,13 @@ class JobData:
         self.count_slots: Callable[[], Awaitable[int]] = _one
         self.files: Callable[[bytes], Awaitable[str]] | None = None
         """Answers requests about grid://."""
+        self.quota: Quota | None = None
+        """None: the store is the job's alone."""
         self._fetcher = fetcher
         self._find = find
         self._requests = 0
+        self._coming_bytes = 0
+        self._flooded = False
 
     @property
     def bytes_per_s(self) -> float | None:
@@ -111,6 +124,7 @@ class JobData:
             path = await self._fetcher.fetch(name, size, known, more_holders=self._find)
         except BLOB_ERRORS as error:
             raise BlobLostError(str(error)) from error
+        self.store.pin(self.owner, name)  # with its size
         self.fetched.append(blob)
         return path
 
@@ -135,8 +149,25 @@ class JobData:
     async def take(self, path: str) -> bytes:
         """Store the file that a child has named; return the blob's name. Raises GridError, OSError."""
         assert self.exchange is not None
-        with self.exchange.taking(path) as taken:
+        with self.exchange.taking(path) as taken, self._room_for(taken.lstat().st_size):
             return await self.put(str(taken), b"")
+
+    @contextmanager
+    def _room_for(self, size: int) -> Iterator[None]:
+        """Hold so many bytes of the job's quota while they are stored. Raises RefusedError."""
+        if self.quota is not None:
+            own = self.store.pins.bytes_of.get(self.owner, 0)
+            allowed = min(self.quota.size or math.inf, own + self.store.pins.room_bytes(self.owner, self.store.quota_bytes))
+            if own + self._coming_bytes + size > allowed:
+                self._flooded = True
+                more = "use grid join --scratch SIZE" if allowed == self.quota.size else "free some space and restart the peer"
+                what = f"the job stored more than {int(allowed) >> 20:,} MiB on {self.quota.machine}"
+                raise RefusedError(f"{what}: call grid.discard on what it no longer needs, or {more} there")
+        self._coming_bytes += size
+        try:
+            yield
+        finally:
+            self._coming_bytes -= size
 
     async def serve(
         self, post: Callable[[wire.ToChild], None], message: wire.Message, data: bytes, task: Task | None = None
@@ -150,7 +181,8 @@ class JobData:
                 raise RefusedError(f"the job waits for more than {REQUESTS_MAX} answers of one machine: use fewer threads")
             match message:
                 case wire.Put(id_, path):
-                    blob = await (self.take(path) if path else self.put("", data))
+                    with self._room_for(len(data)):
+                        blob = await (self.take(path) if path else self.put("", data))
                     self.counts.add(blob, task)
                     if task is not None:
                         self.stored(task, blob, self.store.size(BlobId(blob)) or 0)
@@ -259,5 +291,7 @@ class JobData:
                 self.loans.end(blob)
 
     def close(self) -> None:
-        """The job is over here: its blobs may be evicted."""
+        """The job is over here: its blobs may be evicted, and after a flood they are."""
+        if self._flooded:
+            self.store.pins.doom(self.owner)
         self.store.unpin(self.owner)

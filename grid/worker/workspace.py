@@ -33,7 +33,7 @@ from grid.protocol.sealing import unseal
 from grid.storage import payload as payloads
 from grid.storage import trees
 from grid.storage.exchange import Exchange
-from grid.storage.job_blobs import JobData
+from grid.storage.job_blobs import JobData, Quota
 from grid.storage.loans import Loans
 from grid.worker.archive import below, unpack
 from grid.worker.processes.enclosure import Enclosure, asks_for_gpu
@@ -167,7 +167,7 @@ async def open_workspace(
     spool = payloads.Spool(folder / "held", folder / "spool", hostile=enclosure is not None)
     for made in (spool.folder, spool.exchange.folder):
         made.mkdir(parents=True, exist_ok=True)
-    data.exchange = spool.exchange
+    data.exchange, data.quota = spool.exchange, Quota(services.name, services.limits.scratch_bytes)
     processes: JobProcesses | None = None
     runner: TaskRunner | None = None
     loans: Loans | None = None

@@ -77,7 +77,7 @@ class BlobStore:
         self.disk: Disk = disk or RealDisk()
         self._entries: dict[BlobId, _Entry] = {}
         self._idle: OrderedDict[BlobId, None] = OrderedDict()  # on disk and unpinned; least recently used first
-        self._pins = Pins()
+        self.pins = Pins()
         self.writing: dict[BlobId, Writer] = {}
         """What is being fetched."""
         self._syncs = 0
@@ -90,7 +90,7 @@ class BlobStore:
         for blob, status in self._layout.blobs():
             self._entries[blob] = _Entry(status.st_size, small=False)
             self._room.used_bytes += allocated(status.st_size)
-            self._pins.add(RESTART, blob)
+            self.pins.add(RESTART, blob)
 
     # ---- in ----
 
@@ -243,7 +243,7 @@ class BlobStore:
 
     def pin(self, owner: str, blob: BlobId) -> None:
         """Keep a blob (held already, or as soon as it is) while `owner` wants it. Idempotent."""
-        self._pins.add(owner, blob)
+        self.pins.add(owner, blob, self.size(blob) or 0)
         self._idle.pop(blob, None)
 
     async def secure(self, blob: BlobId, owner: str) -> None:
@@ -257,16 +257,19 @@ class BlobStore:
 
     def unpin(self, owner: str, blob: BlobId | None = None) -> None:
         """Drop one pin of `owner`, or all of them. What nobody pins may be evicted from now on."""
-        for freed in self._pins.drop(owner, blob):
+        for freed in self.pins.drop(owner, blob):
+            if freed in self.pins.doomed:
+                self.pins.doomed.remove(freed)
+                self._forget(freed)
             self._touch(freed)
 
     def pinned_by(self, owner: str) -> list[BlobId]:
         """Return what `owner` pins."""
-        return self._pins.of(owner)
+        return self.pins.of(owner)
 
     def trim(self, owner: str, needed: Container[bytes]) -> None:
         """Drop the pins of `owner` on all other blobs, and delete those that nobody else pins."""
-        for blob in self._pins.of(owner):
+        for blob in self.pins.of(owner):
             if blob not in needed:
                 self.unpin(owner, blob)
                 self._unwanted.append(blob)
@@ -274,11 +277,11 @@ class BlobStore:
 
     def pinned(self, blob: BlobId) -> bool:
         """Whether anybody pins the blob."""
-        return blob in self._pins
+        return blob in self.pins
 
     def discard(self, blob: BlobId) -> bool:
         """Delete a blob unless it is pinned; whether it is gone."""
-        if blob not in self._pins:
+        if blob not in self.pins:
             self._forget(blob)
             if writer := self.writing.get(blob):
                 writer.resumable = False
@@ -416,7 +419,7 @@ class BlobStore:
     # ---- room ----
 
     def _touch(self, blob: BlobId) -> None:
-        if blob in self._entries and blob not in self._pins and blob not in self._small.in_memory:
+        if blob in self._entries and blob not in self.pins and blob not in self._small.in_memory:
             self._idle[blob] = None
             self._idle.move_to_end(blob)
 
@@ -446,7 +449,7 @@ class BlobStore:
             finally:
                 self._room.release(reserved)
         except StoreFull:
-            unpinned = [blob for blob in self._small.in_memory if blob not in self._pins]
+            unpinned = [blob for blob in self._small.in_memory if blob not in self.pins]
             if not unpinned:
                 raise
             for blob in unpinned:
