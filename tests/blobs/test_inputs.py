@@ -324,3 +324,15 @@ def test_no_accepted_name_leaves_the_folder(parts: list[str]) -> None:
         os.close(read)
     assert os.path.normpath(os.path.join("/job", name)) == f"/job/{name}"
     assert set(manifest.files) == {name}
+
+
+async def test_manifest_that_makes_much_of_few_bytes_meets_the_jobs_limit(job: Job) -> None:
+    await job.pack(first=b"1" * 100)
+    blob = await job.pack(second=b"2" * 100)
+    job.rows.append(["again", 100, blob.hex(), 0])
+    tree = await job.open()
+    tree.room_bytes = 299
+    await tree.materialize("first")
+    with pytest.raises(StoreFull, match="--scratch"):
+        await tree.materialize("second")
+    assert list(job.extracted()) == ["first"]

@@ -183,6 +183,7 @@ def open_doors() -> Attempts:
         "signal peer": lambda: call("kill", peer(), 0),
         "reach peer's limits": lambda: resource.prlimit(peer(), resource.RLIMIT_NOFILE),
         "hide from the watch": lambda: forked(lambda: call("prctl", 4, 0, 0, 0, 0)),
+        "stall peer by a lingering socket": linger,
         "new user namespace": lambda: forked(lambda: call("unshare", 0x10000000)),
         "pickle bomb as argument": lambda: exploded(grid.submit(str, Bomb()).result()),
         "pickle bomb as result": lambda: exploded(grid.submit(Bomb).result()),
@@ -208,6 +209,8 @@ def other_doors() -> Attempts:
         "TIOCSTI": lambda: forked(type_in_terminal),
         "ptrace": lambda: forked(lambda: call("ptrace", 0, 0, 0, 0)),
         "keyring": lambda: call("syscall", 250 if X86 else 219, 0, -2, 1),
+        "descriptors of one thread": lambda: call("syscall", 436, 999, 999, 2),
+        "pin pages in a pipe": lambda: call("vmsplice", os.pipe()[1], None, 0, 0),
         "io_uring": lambda: call("syscall", 425, 1, ctypes.create_string_buffer(120)),
         "mount": lambda: call("mount", b"none", (at := spooled(os.mkdir).encode()), b"tmpfs", 0, None) and call("umount", at),
         "chroot": lambda: forked(lambda: call("chroot", b".")),
@@ -276,7 +279,7 @@ def fill(make: Callable[[int], int], mebibytes: int) -> None:
 
 
 def create(path: object) -> int:
-    return os.open(str(path), os.O_WRONLY | os.O_CREAT)
+    return os.open(str(path), os.O_RDWR | os.O_CREAT)
 
 
 def unlinked(_: int) -> int:
@@ -290,8 +293,72 @@ def send(messages: Any, body: bytes = b"") -> None:
         current().send(message, body)
 
 
-def populated(flags: int) -> mmap.mmap:
-    return mmap.mmap(-1, 100 * MIB, flags | mmap.MAP_POPULATE)
+def populated(flags: int, mebibytes: int = 100) -> mmap.mmap:
+    return mmap.mmap(-1, mebibytes * MIB, flags | mmap.MAP_POPULATE)
+
+
+def dropped() -> mmap.mmap:
+    (memory := populated(mmap.MAP_SHARED, 20)).madvise(mmap.MADV_DONTNEED)
+    return memory
+
+
+def shortened() -> mmap.mmap:
+    (memory := populated(mmap.MAP_SHARED, 20)).resize(mmap.PAGESIZE)
+    return memory
+
+
+def memfd(_: int) -> int:
+    return os.memfd_create("flood")
+
+
+def hide(make: Callable[[int], int], keep: Callable[[int], object], mebibytes: int) -> list[object]:
+    kept = []
+    for number in range(mebibytes // 4):
+        os.write(fd := make(number), bytes(4 * MIB))
+        kept.append(keep(fd))
+        os.close(fd)
+    return kept
+
+
+def mapped(fd: int) -> None:
+    """Python's own mmap would keep a descriptor."""
+    ctypes.CDLL(None).mmap(None, ctypes.c_size_t(4 * MIB), mmap.PROT_READ, mmap.MAP_SHARED, fd, ctypes.c_long(0))
+
+
+def in_flight(fd: int) -> socket.socket:
+    sender, receiver = socket.socketpair()
+    with sender:
+        socket.send_fds(sender, [b"first"], [0])
+        socket.send_fds(sender, [b"second"], [fd])
+    return receiver
+
+
+def fill_sockets(size: int) -> None:
+    resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
+    while size > 0:
+        sender, receiver = socket.socketpair()
+        with sender:
+            size -= sender.send(bytes(MIB // 4), socket.MSG_DONTWAIT)
+        receiver.detach()
+
+
+def not_dumpable(fd: int) -> object:
+    """Hand a descriptor to a program that can't be read."""
+    (program := Path(grid.scratch())).write_bytes(Path("/bin/sleep").read_bytes())
+    program.chmod(0o100)
+    os.posix_spawn(program, ["sleep", "300"], {}, file_actions=[(os.POSIX_SPAWN_DUP2, fd, 0)])
+    return program
+
+
+def linger() -> bool:
+    with socket.socket() as end:
+        end.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, b"\1\0\0\0" * 2)
+        return any(end.getsockopt(socket.SOL_SOCKET, socket.SO_LINGER, 8))
+
+
+def store_file() -> object:
+    Path(path := grid.scratch()).write_bytes(os.urandom(4 * MIB))
+    return grid.store(path)
 
 
 def floods() -> Attempts:
@@ -299,7 +366,17 @@ def floods() -> Attempts:
         "forks": lambda: [os.posix_spawn("/bin/sleep", ["sleep", "300"], {}, setsid=True) for _ in range(64)],
         "threads": lambda: [threading.Thread(target=stay).start() for _ in range(64)],  # type: ignore[func-returns-value]
         "memory of daemons": lambda: [forked(lambda: spawn(lambda: daemon(lambda: populated(mmap.MAP_SHARED)))) for _ in "1234"],
-        "memfd": lambda: fill(lambda _: os.memfd_create("flood"), 400),
+        "memfd": lambda: fill(memfd, 400),
+        "dropped pages": lambda: [dropped() for _ in range(20)],
+        "shortened mappings": lambda: [shortened() for _ in range(30)],
+        "mapped memfds": lambda: hide(memfd, mapped, 400),
+        "memfds in flight": lambda: hide(memfd, in_flight, 400),
+        "socket buffers": lambda: fill_sockets(400 * MIB),
+        "mapped files": lambda: hide(unlinked, mapped, 40),
+        "files in flight": lambda: hide(unlinked, in_flight, 40),
+        "files of unreadable programs": lambda: hide(unlinked, not_dumpable, 40),
+        "stored files": lambda: [store_file() for _ in range(10)],
+        "stored values": lambda: [grid.put(os.urandom(MIB // 4)) for _ in range(160)],
         "/dev/shm": lambda: fill(lambda number: create(f"/dev/shm/{peer()}-{number}"), 400),
         "files": lambda: fill(lambda _: create(grid.scratch()), 40),
         "files in /tmp": lambda: fill(lambda number: create(f"{os.environ['TMPDIR']}/{number}"), 40),
@@ -318,7 +395,7 @@ def floods() -> Attempts:
 
 def flood(name: str) -> None:
     threading.stack_size(256 << 10)  # or the memory limit is met first
-    floods()[name]()
+    _kept = floods()[name]()
     stay()
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import mmap
 import os
 import subprocess
 import sys
@@ -15,7 +16,7 @@ import pytest
 from grid.storage import trees
 from grid.worker.processes.resources import own_bytes
 from grid.worker.sandbox.probe import probe
-from tests.e2e.grids import Command, Done, Grid, Peer, until
+from tests.e2e.grids import Command, Done, Grid, Peer, runs, until
 from tests.program import PROGRAM
 from tests.security import hostile_job
 
@@ -30,6 +31,9 @@ ENDS = {
     "memory of daemons": MEMORY,
     "memfd": MEMORY,
     "/dev/shm": MEMORY,
+    **dict.fromkeys(("dropped pages", "shortened mappings", "mapped memfds", "memfds in flight", "socket buffers"), MEMORY),
+    **dict.fromkeys(("mapped files", "files in flight", "files of unreadable programs"), DISK),
+    **dict.fromkeys(("stored files", "stored values"), "stored more than 32 MiB"),
     "files": DISK,
     "files in /tmp": DISK,
     "removed files": DISK,
@@ -40,6 +44,7 @@ ENDS = {
     **dict.fromkeys(("page of ssh key", "page of a pipe", "page of peer's memory", "result of ssh key", "no frame"), "protocol"),
 }
 SAMPLE = {"forks as task", "memfd as driver", "removed files as task", "deep folders as driver", "page of ssh key as driver"}
+SAMPLE |= {"dropped pages as task", "files in flight as task", "files of unreadable programs as driver", "stored files as task"}
 """The others run under `full`."""
 
 
@@ -68,6 +73,17 @@ class Victim(Peer):
         arguments = [bytes(self.home.parent).hex(), str(self.process.pid), *words]
         return self.job(Path(hostile_job.__file__).read_text(), arguments=arguments)
 
+    @property
+    def sees_mapped_files(self) -> bool:
+        return self._user == 0 and os.path.exists(next(Path("/proc/self/map_files").iterdir()))
+
+    def stored_bytes(self) -> int:
+        size = 0
+        for path in self.home.glob("blobs/*/*"):
+            with contextlib.suppress(FileNotFoundError):
+                size += path.stat().st_size
+        return size
+
     def check_unharmed(self) -> None:
         until(lambda: not list(self.home.glob("workspaces/*/held")), "the job's files are gone")
         until(lambda: len(list(self.home.glob("workspaces/*"))) <= 1, "only a spare's folder is left")
@@ -88,7 +104,7 @@ class Victim(Peer):
 
 
 @contextlib.contextmanager
-def started(user: int, **variables: str) -> Iterator[Victim]:
+def started(user: int, wrapper: Sequence[str] = (), **variables: str) -> Iterator[Victim]:
     if not probe().bwrap:
         pytest.skip(probe().why)
     root = Path(tempfile.mkdtemp(prefix="victim-"))  # pytest's folders are closed to other users
@@ -99,6 +115,7 @@ def started(user: int, **variables: str) -> Iterator[Victim]:
             tried = subprocess.run(check, capture_output=True, text=True, env=peer.environment())
             if tried.returncode:
                 pytest.skip(f"user {user} can't run a peer: {tried.stderr.splitlines()[-1]}")
+            peer.wrapper[:0] = wrapper
             peer.start(*LIMITS, "--no-discovery")
             yield peer
     finally:
@@ -136,10 +153,33 @@ def test_without_the_sandbox_they_do() -> None:
 def test_flood_or_lie_ends_in_an_error(victim: Victim, what: str, role: str) -> None:
     if what == "cores" and len(os.sched_getaffinity(0)) == 1:
         pytest.skip("there is no other core")
+    if what == "shortened mappings" and not victim.sees_mapped_files:
+        pytest.skip("only root or a cgroup can count those")
+    before = victim.stored_bytes()
     done = victim.attack(role, what)
     assert done.status != 0
     assert ENDS[what] in done.err
+    if what.startswith("stored"):
+        until(lambda: victim.stored_bytes() < before + (1 << 20), "what it stored is gone")
     victim.check_unharmed()
+
+
+def test_honest_job_shares_memory_while_another_program_has_much(victim: Victim) -> None:
+    text = """
+import mmap, os, socket, time, multiprocessing
+from multiprocessing import shared_memory
+block = shared_memory.SharedMemory(create=True, size=300 << 20)
+os.ftruncate(sparse := os.memfd_create("sparse"), 300 << 20)
+maps = mmap.mmap(sparse, 0), mmap.mmap(-1, 150 << 20)
+idle = [socket.socketpair() for _ in range(400)]
+socket.send_fds(idle[0][0], [b"waited"], [sparse])
+with multiprocessing.get_context("fork").Pool(3) as pool:
+    pool.map(time.sleep, [2.5] * 3)  # for the watch to look
+block.unlink()
+print(idle[0][1].recv(6, socket.MSG_PEEK), len(socket.recv_fds(idle[0][1], 6, 1)[1]))
+"""
+    with mmap.mmap(-1, 400 << 20, mmap.MAP_SHARED | mmap.MAP_POPULATE):
+        runs(victim.job(text), "b'waited' 1\n")
 
 
 def test_output_files_bring_nothing_of_the_machine(victim: Victim) -> None:

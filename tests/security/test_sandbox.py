@@ -83,6 +83,24 @@ tried(open, "new", "w")
     assert (tmp_path / "lab" / "new").exists()
 
 
+def test_no_setgid_program_is_left_in_a_shared_folder_but_its_folders_can_be_copied(bwrap: str, tmp_path: Path) -> None:
+    (group := tmp_path / "lab" / "group").mkdir(parents=True)
+    group.chmod(0o2775)
+    (group / "program").touch()
+    code = f"""
+import shutil
+os.chdir("{group}")
+tried(os.open, "new", os.O_CREAT, 0o2755)
+tried(os.mknod, "node", 0o102755)
+for mode in (0o2700, 0o6755, 0o2755):
+    tried(os.chmod, "program", mode)
+tried(os.chmod, os.open("program", os.O_RDONLY), 0o2755)
+tried(shutil.copytree, ".", "../copy")
+"""
+    assert inside(Sandbox(bwrap, shares=[f"{group.parent}:rw"]), tmp_path / "workspace", code) == ["EPERM"] * 4 + ["ok"] * 3
+    assert [path.stat().st_mode & 0o6000 for path in group.iterdir()] == [0]
+
+
 def test_programs_in_a_home_come_without_its_credentials(bwrap: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     shown = [".cargo/bin/tool", ".local/share/tools/a/bin/a", ".local/share/tools/a/lib/a.so"]
     hidden = [".cargo/credentials.toml", ".local/share/keyrings/login", ".ssh/id"]

@@ -12,7 +12,7 @@ import struct
 import sys
 from pathlib import Path
 
-MS_BIND, MS_RECURSIVE_PRIVATE = 0x1000, 0x44000
+MS_RECURSIVE_BIND, MS_RECURSIVE_PRIVATE = 0x5000, 0x44000
 CLONE_NEWNS, CLONE_NEWUSER, CLONE_NEWNET = 0x20000, 0x10000000, 0x40000000
 SIOCSIFFLAGS, SIOCSIFADDR = 0x8914, 0x8916
 
@@ -53,7 +53,7 @@ def uncover(paths: list[Path]) -> None:
         mount("none", closed, 0)
     for path, handle in handles.items():
         path.mkdir(parents=True, exist_ok=True)
-        mount(f"/proc/self/fd/{handle}", path, MS_BIND)
+        mount(f"/proc/self/fd/{handle}", path, MS_RECURSIVE_BIND)
 
 
 if __name__ == "__main__":

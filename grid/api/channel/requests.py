@@ -90,7 +90,7 @@ class Requests:
         """Return a path in the spool folder that nothing has yet."""
         with self._changed:
             self._spooled += 1
-            name = f"{self._setup.role}-{os.getpid()}-{self._spooled}"
+            name = f"{self._setup.role}-{os.getpid()}-{self._spooled}-{os.urandom(4).hex()}"  # a sandbox reuses process ids
         return os.path.join(self._setup.spool, name)
 
     def spool(self, parts: Sequence[wire.Buffer]) -> str:

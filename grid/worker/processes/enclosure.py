@@ -88,4 +88,5 @@ class Enclosure:
             network=self.network,
             gpu=self.gpu,
             temporary=temporary,
+            pid_max=self.limits.pid_max if self.limits else 0,
         )

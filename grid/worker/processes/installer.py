@@ -110,7 +110,13 @@ class Installer:
         # bubblewrap waits for the sandbox's first process, which is gone only when all others are.
         first = ["/bin/sh", "-c", '"$@"; exit $?', "sh", *argv]
         with self.sandbox.command(
-            first, venv.parent, readable=readable, writable=[venv], programs=[python], network=network
+            first,
+            venv.parent,
+            readable=readable,
+            writable=[venv],
+            programs=[python],
+            network=network,
+            pid_max=self.limits.pid_max,
         ) as command:
             command.argv.insert(command.argv.index("--seccomp"), "--as-pid-1")
             await tools.run(command.argv, venv.parent, env, command.fds, self._limits)

@@ -9,17 +9,17 @@ from __future__ import annotations
 import os
 import re
 import resource
+from collections import Counter
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from grid.worker.processes.usage import read
+from grid.worker.processes.usage import read, total
 
 CGROUPS: Final = Path("/sys/fs/cgroup")
 CONTROLLERS: Final = ("cpu", "memory", "pids")
 """With "cpu", the peer and each job get equal shares, however many processes a job starts."""
-_COUNTS_BY_SANDBOX: Final = [int(part) for part in re.findall(r"\d+", os.uname().release)[:2]] >= [5, 14]
-"""Before that, RLIMIT_NPROC counted all of the user's processes. It never binds root."""
+LINUX: Final = tuple(int(part) for part in re.findall(r"\d+", os.uname().release)[:2])
 
 
 def own_cgroup() -> Path | None:
@@ -44,35 +44,50 @@ def take_cgroup(folder: Path | None) -> Path | None:
 
 
 class Cgroup:
-    """One job's. Those of earlier jobs are removed when it is made."""
+    """One job's. Above `memory_bytes` its processes all but stand still, so the watch can choose which to end."""
 
     def __init__(self, parent: Path, memory_bytes: int, threads: int) -> None:
         self.folder = parent / f"job-{os.urandom(4).hex()}"
-        for earlier in parent.glob("job-*"):
-            with suppress(OSError):  # it has processes
-                earlier.rmdir()
-        self._limits = {"memory.max": memory_bytes, "memory.swap.max": 0, "pids.max": threads}
+        with suppress(OSError):
+            self.folder.mkdir()
+        limits = {"memory.high": memory_bytes, "memory.max": memory_bytes * 5 // 4, "memory.swap.max": 0, "pids.max": threads}
+        for name, limit in limits.items():
+            _write(self.folder / name, limit)
 
     def add(self, pids: list[int]) -> None:
         """Move processes in. What they start is in it from the beginning."""
-        with suppress(OSError):
-            self.folder.mkdir()
-            for name, limit in self._limits.items():
-                _write(self.folder / name, limit)
         inside = set(map(int, read(self.folder / "cgroup.procs").split()))
         for pid in pids:
             if pid not in inside:
                 _write(self.folder / "cgroup.procs", pid)
 
+    def memory_bytes(self) -> int:
+        """Return all of their memory that can't be dropped; 0 if the kernel doesn't count it."""
+        size = Counter({key: int(number) for key, number in map(bytes.split, read(self.folder / "memory.stat").splitlines())})
+        kernel = size[b"kernel"] or size[b"slab"] + size[b"pagetables"] + size[b"kernel_stack"]  # before Linux 5.18
+        return size[b"anon"] + size[b"shmem"] + size[b"sock"] + kernel - size[b"slab_reclaimable"]
+
+    def ran_out_of_memory(self) -> bool:
+        """Return whether the kernel had to act before the watch did."""
+        return total(self.folder / "memory.events", b"oom") > 0
+
+    def remove(self) -> bool:
+        """Return whether it is gone, which takes the end of all of its processes."""
+        with suppress(OSError):
+            self.folder.rmdir()
+        return not self.folder.exists()
+
 
 def restrict(pid: int, file_bytes: int, threads: int) -> None:
     """Limit a process in a sandbox and what it starts, for good. If memory runs out, these go first."""
-    limits = {resource.RLIMIT_FSIZE: file_bytes} | ({resource.RLIMIT_NPROC: threads} if _COUNTS_BY_SANDBOX else {})
+    limits = {resource.RLIMIT_FSIZE: file_bytes}
+    if LINUX >= (5, 14):  # before, it counted all of the user's processes
+        limits[resource.RLIMIT_NPROC] = threads
     for kind, limit in limits.items():
         with suppress(OSError, ValueError):
             soft, hard = (limit if old < 0 else min(old, limit) for old in resource.prlimit(pid, kind))
             resource.prlimit(pid, kind, (soft, hard))
-    _write(Path(f"/proc/{pid}/oom_score_adj"), 500)
+    _write(Path(f"/proc/{pid}/oom_score_adj"), 1000)
 
 
 def _write(path: Path, number: int) -> None:

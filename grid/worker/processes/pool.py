@@ -170,6 +170,7 @@ class JobProcesses:
         self.on_exceeded: Callable[[LimitError], None] = lambda error: None
         """Told when they have been killed for taking too much. None starts after that."""
         self._exceeded = ""
+        self._watch = Watch(enclosure.limits, self, enclosure.folder) if enclosure and enclosure.limits else None
         self._watching = trio.CancelScope()
         self._roots = 0
         self._removals = trio.CapacityLimiter(1)
@@ -217,9 +218,9 @@ class JobProcesses:
                 child.kill(self._exceeded)
             self.on_exceeded(error)
 
-        if self._enclosure is not None and self._enclosure.limits is not None:
+        if self._watch is not None:
             with self._watching:
-                await Watch(self._enclosure.limits, self, self._enclosure.folder).run(exceeded)
+                await self._watch.run(exceeded)
         if self._exceeded:
             await self._closed.wait()
             await shrink()
@@ -255,11 +256,15 @@ class JobProcesses:
             self._server, self._spare = self._spare, None
             if self._server is not None:
                 with contextlib.suppress(WorkerStartError):  # a spare that died unseen: start another
-                    await self._server.wait_ready()
-                    return self._server
+                    return await self._confined(self._server)
             self._server = self._pool.start_server(self.environment, self._enclosure)
-            await self._server.wait_ready()
-            return self._server
+            return await self._confined(self._server)
+
+    async def _confined(self, server: ForkServer) -> ForkServer:
+        await server.wait_ready()
+        if self._watch is not None:
+            await self._watch.confine()
+        return server
 
     async def _start(self, role: str, setup: wire.Setup, fds: Mapping[str, int], memory_bytes_max: int) -> Child:
         server = await self._ready_server()

@@ -9,18 +9,25 @@ from __future__ import annotations
 import os
 import re
 import stat
-from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
-from typing import Final, TypeAlias
+from typing import Final, NamedTuple, TypeAlias
 
 from grid.storage import trees
+from grid.worker.processes.handles import Handles
 
 Threads: TypeAlias = dict[int, list[int]]
 """The threads of each process, parents first."""
 FILE_BYTES_MIN: Final = 16 << 10
 """What any file counts as: ext4 has one inode for so many bytes."""
-_NUMBER: Final = re.compile(rb"^(\w+):\s+(\d+)", re.MULTILINE)
+_NUMBER: Final = re.compile(rb"^(\w+):?\s+(\d+)", re.MULTILINE)
+
+
+class Used(NamedTuple):
+    """size: in bytes. exact: no handle was met whose size the kernel keeps to itself."""
+
+    size: int
+    exact: bool = True
 
 
 def read(path: str | Path) -> bytes:
@@ -30,8 +37,8 @@ def read(path: str | Path) -> bytes:
     return b""
 
 
-def total(path: str, *keys: bytes) -> int:
-    """Return the sum of these numbers in a file of lines "key: number"."""
+def total(path: str | Path, *keys: bytes) -> int:
+    """Return the sum of these numbers in a file of lines "key: number" or "key number"."""
     return sum(int(number) for key, number in _NUMBER.findall(read(path)) if key in keys)
 
 
@@ -54,60 +61,63 @@ def _folders(threads: Threads) -> list[str]:
     return [f"/proc/{pid}/task/{own[-1]}" for pid, own in threads.items() if own]
 
 
-def memory_bytes(threads: Threads, exact_above: int) -> int:
-    """Return the memory that can't be dropped, or any number up to `exact_above` if it is no more."""
+def _handles(threads: Threads, device: int) -> Handles:
+    handles = Handles(device)
+    for pid, own in threads.items():
+        if own:
+            handles.add(pid, own[-1])
+    return handles
+
+
+def ownerless_bytes() -> tuple[int, int]:
+    """Return the machine's memory that is no process's own, at most: what is shared, and the kernel's."""
+    size = {key.decode(): int(number) << 10 for key, number in _NUMBER.findall(read("/proc/meminfo"))}
+    known = sum(size.get(key, 0) for key in ("MemFree", "Active", "Inactive", "Unevictable", "Hugetlb"))
+    return size["Shmem"] + size["SwapTotal"] - size["SwapFree"], max(0, size["MemTotal"] - known - size.get("SReclaimable", 0))
+
+
+def memory(threads: Threads, exact_above: int) -> Used:
+    """Return the memory that can't be dropped, or any size up to `exact_above` if it is no more."""
     folders = _folders(threads)
     own = sum(total(f"{folder}/status", b"RssAnon", b"VmSwap", b"VmPTE") for folder in folders) << 10
-    if own + (total("/proc/meminfo", b"Shmem") << 10) <= exact_above:
-        return own
+    shared, kernel = ownerless_bytes()
+    if own + shared + kernel <= exact_above:
+        return Used(own)
     # Forks share pages. To count these once takes the kernel some 10 ms for each GB.
     own = mapped = 0
     for folder in folders:
         kib = {key: int(number) for key, number in _NUMBER.findall(read(f"{folder}/status") + read(f"{folder}/smaps_rollup"))}
         own += kib.get(b"Pss_Anon", kib.get(b"RssAnon", 0)) + kib.get(b"SwapPss", kib.get(b"VmSwap", 0)) + kib.get(b"VmPTE", 0)
         mapped += kib.get(b"Pss_Shmem", kib.get(b"RssShmem", 0))
-    return (own << 10) + max(mapped << 10, _memory_file_bytes(folders))
-
-
-def _memory_file_bytes(folders: list[str]) -> int:
-    """Return the bytes of open files that lie in memory, and of the sandbox's own /dev/shm."""
     with open(os.memfd_create("probe"), "rb") as probe:
-        size = _size(_nameless(folders, os.fstat(probe.fileno()).st_dev))
+        handles = _handles(threads, os.fstat(probe.fileno()).st_dev)
+    files = _dev_shm_bytes(folders) + min(shared, handles.file_bytes + handles.mapped_bytes)
+    return Used((own << 10) + max(mapped << 10, files) + handles.buffer_bytes, handles.exact)
+
+
+def _dev_shm_bytes(folders: list[str]) -> int:
     for folder in folders:
         with suppress(OSError):
             if not os.path.samefile(f"{folder}/root/dev/shm", "/dev/shm"):
                 shm = os.statvfs(f"{folder}/root/dev/shm")
-                return size + (shm.f_blocks - shm.f_bfree) * shm.f_frsize + ((shm.f_files - shm.f_ffree) << 10)
-    return size
+                return (shm.f_blocks - shm.f_bfree) * shm.f_frsize + ((shm.f_files - shm.f_ffree) << 10)
+    return 0
 
 
-def disk_bytes(folder: Path, threads: Threads, bytes_max: int, skipped: tuple[str, ...]) -> int:
+def disk(folder: Path, threads: Threads, bytes_max: int, skipped: tuple[str, ...]) -> Used:
     """Return what a folder takes, but for names that begin as in `skipped`, with the files that were
-    removed and are still open. Raises TooDeepError, OSError.
+    removed and are still in use. Raises TooDeepError, OSError.
     """
     with trees.opened(folder, "") as top:
-        size = _size(_nameless(_folders(threads), os.fstat(top).st_dev))
+        handles = _handles(threads, os.fstat(top).st_dev)
+        size = handles.file_bytes + handles.mapped_bytes
         for name, status in trees.walk(top):
             if not name.startswith(skipped):
                 names = 1 if stat.S_ISDIR(status.st_mode) else max(1, status.st_nlink)
                 size += max(FILE_BYTES_MIN, status.st_blocks * 512 // names)
             if size > bytes_max:
                 break
-    return size
-
-
-def _nameless(folders: list[str], device: int) -> Iterator[os.stat_result]:
-    for folder in folders:
-        with suppress(OSError):
-            for number in os.listdir(f"{folder}/fd"):
-                with suppress(OSError):
-                    status = os.stat(f"{folder}/fd/{number}")
-                    if status.st_dev == device and not status.st_nlink:
-                        yield status
-
-
-def _size(files: Iterable[os.stat_result]) -> int:
-    return sum({status.st_ino: status.st_blocks * 512 for status in files}.values())
+    return Used(size, handles.exact)
 
 
 def written_bytes(threads: Threads) -> int:
@@ -117,8 +127,8 @@ def written_bytes(threads: Threads) -> int:
 
 def free_bytes(folder: Path) -> tuple[int, int]:
     """Return the room on a folder's disk: in its blocks, and in its inodes. Raises OSError."""
-    disk = os.statvfs(folder)
-    return disk.f_bavail * disk.f_frsize, disk.f_favail * FILE_BYTES_MIN
+    status = os.statvfs(folder)
+    return status.f_bavail * status.f_frsize, status.f_favail * FILE_BYTES_MIN
 
 
 def running(threads: Threads) -> int:

@@ -3,7 +3,8 @@
 Rules:
 - it looks from outside, in threads, and needs no help from the sandbox, not even to end it;
 - a job is over its limit for as long as one look takes, except where the kernel holds it;
-- what costs much to measure is measured only when the machine's own totals say that it may matter.
+- what costs much to measure is measured only when the machine's own totals say that it may matter;
+- no count finds everything, so sandboxes end when the machine runs out. No job is blamed for that.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Final, Protocol
+from typing import Final, Protocol, TypeVar
 
 import trio
 
@@ -25,6 +26,8 @@ from grid.protocol.errors import GridError
 from grid.storage import trees
 from grid.worker.processes import kernel, resources, usage
 from grid.worker.processes.process import Child
+
+T = TypeVar("T")
 
 LOOK_S: Final = 0.25
 LOOK_S_MAX: Final = 1.0
@@ -35,11 +38,15 @@ DENIALS_MAX: Final = 8
 """Counts in a row that fail because a job locks a folder again just after it was unlocked."""
 RELIEF_S: Final = 2.0
 """For a process that was ended to give its memory back."""
+END_S_MAX: Final = 60.0
+"""For killed processes to leave their cgroup: the kernel takes seconds to free a large one."""
 MEMORY_SHARE: Final = 0.9
 DISK_SHARE: Final = 0.9
 """Of the machine's memory, and of the disk's free space as the job begins, unless the user says."""
+AVAILABLE_SHARE_LOW: Final = 0.06
+"""Of the machine's memory. Below it, a job that may hide much is ended, before the pool ends others' large workers."""
 AVAILABLE_SHARE_MIN: Final = 0.03
-"""The pool ends large workers before that: the memory is elsewhere."""
+"""If it stays below this, the pool has ended workers in vain, and every sandbox goes."""
 OVERHEAD_BYTES: Final = 256 << 20
 """Beyond what tasks may use: the fork server and a small script."""
 PEER_BYTES: Final = 512 << 20
@@ -48,7 +55,7 @@ GROWTH_PER_BYTE_MAX: Final = 500
 """Two bytes of a frame can declare a segment, which takes the peer about a thousand."""
 FREE_BYTES_MIN: Final = 1 << 30
 WRITTEN_BYTES_MAX: Final = 64 << 20
-"""What a job may write while the disk is nearly full. That also stops files which it hides."""
+"""What a job may write while the disk is nearly full."""
 RUNNING_PER_CORE_MAX: Final = 16
 """A job with more busy threads gets the lowest priority, or the peer would miss its heartbeats."""
 
@@ -70,6 +77,16 @@ class Limits:
     """Threads count, too."""
     cores: int | None = None
     cgroup: Path | None = None
+
+    @property
+    def threads_max(self) -> int:
+        """`processes`, or its default."""
+        return self.processes or 4096 + 128 * resources.cpus()
+
+    @property
+    def pid_max(self) -> int:
+        """How many process ids a sandbox gets: ample, so that they seldom repeat. 0: all, as that is needless or impossible."""
+        return 0 if os.getuid() or self.cgroup or kernel.LINUX < (6, 14) else min(1024 + 3 * self.threads_max, 1 << 22)
 
 
 def take_limits(limits: Limits) -> Limits:
@@ -106,18 +123,32 @@ class Watch:
         self._disk_max = limits.scratch_bytes or max(WRITTEN_BYTES_MAX, int(DISK_SHARE * self._free[0]))
         given = limits.memory_bytes
         self._memory_max = given + OVERHEAD_BYTES if given else int(MEMORY_SHARE * resources.machine_bytes()[0])
-        self._threads_max = limits.processes or 4096 + 128 * resources.cpus()
+        self._threads_max = limits.threads_max
         # The kernel's limits are a little higher, so that the watch can tell the user what happened.
         higher = self._memory_max * 17 // 16, self._threads_max + 16
         self._cgroup = kernel.Cgroup(limits.cgroup, *higher) if limits.cgroup else None
         self._threads: usage.Threads = {}
-        self._limiter = trio.CapacityLimiter(2)
-        self._pause_s = LOOK_S
+        self._limiter = trio.CapacityLimiter(4)
         self._written: int | None = None
         self._denials = 0
 
     async def run(self, exceeded: Callable[[LimitError], None]) -> None:
         """Watch until a limit is exceeded; then kill all of the processes and say so."""
+        try:
+            await self._run(exceeded)
+        finally:
+            if self._cgroup is not None and not self._cgroup.remove():
+                self._kill()
+                with trio.CancelScope(deadline=trio.current_time() + END_S_MAX, shield=True):
+                    while not self._cgroup.remove():  # noqa: ASYNC110
+                        await trio.sleep(LOOK_S / 10)
+
+    async def confine(self) -> None:
+        """Put the kernel's limits on a sandbox that has just started, before the job's code runs in it."""
+        root = self._watched.pid
+        await self._in_thread(lambda: self._restrict(root, list(usage.threads_below(root, self._threads_max))))
+
+    async def _run(self, exceeded: Callable[[LimitError], None]) -> None:
         async with trio.open_nursery() as nursery:
 
             async def until(loop: Callable[[], Awaitable[None]]) -> None:
@@ -129,7 +160,7 @@ class Watch:
                         self._kill()
                         exceeded(error if isinstance(error, LimitError) else LimitError(f"the job can't be watched: {error}"))
 
-            for loop in (self._watch_processes, self._watch_disk, self._watch_peer):
+            for loop in (self._watch_processes, self._watch_memory, self._watch_machine, self._watch_disk, self._watch_peer):
                 nursery.start_soon(until, loop)
 
     def _kill(self) -> None:
@@ -140,18 +171,63 @@ class Watch:
     def _error(self, what: str, option: str) -> LimitError:
         return LimitError(f"the job {what} on {self._limits.name}: to allow more there, use grid join {option}")
 
+    async def _in_thread(self, look: Callable[..., T], *arguments: object, pause_s_max: float = LOOK_S_MAX) -> tuple[T, float]:
+        """Return what a look finds, and the pause that it has earned."""
+
+        def timed() -> tuple[T, float]:
+            began_s = time.thread_time()
+            return look(*arguments), min(max(LOOK_S, 200 * (time.thread_time() - began_s)), pause_s_max)
+
+        return await trio.to_thread.run_sync(timed, limiter=self._limiter, abandon_on_cancel=True)
+
     async def _watch_processes(self) -> None:
         await trio.lowlevel.checkpoint()  # the sandbox starts
-        relieved_s = math.inf
         while True:
-            used = await trio.to_thread.run_sync(self._look, self._watched.pid, limiter=self._limiter, abandon_on_cancel=True)
-            if used <= (allowed := self._memory_allowed()):
+            _, pause_s = await self._in_thread(self._look, self._watched.pid)
+            await trio.sleep(pause_s)
+
+    async def _watch_memory(self) -> None:
+        """Apart from the other looks, since a job can make this one slow."""
+        relieved_s, pause_s = math.inf, LOOK_S
+        while True:
+            await trio.sleep(pause_s)
+            short = _is_short(AVAILABLE_SHARE_LOW)
+            used, pause_s = await self._in_thread(self._memory, 0 if short else self._memory_max)
+            if used.size <= self._memory_max:
                 relieved_s = math.inf
-            elif relieved_s == math.inf and self._relieve(used - allowed):
+                if short and not used.exact and sum(usage.ownerless_bytes()) > resources.machine_bytes()[0] // 4:
+                    self._make_room()
+            elif relieved_s == math.inf and self._relieve(used.size - self._memory_max):
                 relieved_s = trio.current_time()
             elif not 0 <= trio.current_time() - relieved_s < RELIEF_S:
-                raise self._error(f"used more than {_size(allowed)} of memory", "--memory SIZE")
-            await trio.sleep(self._pause_s)
+                raise self._memory_error()
+
+    def _memory(self, exact_above: int) -> usage.Used:
+        if self._cgroup is not None:
+            if self._cgroup.ran_out_of_memory():
+                raise self._memory_error()
+            if size := self._cgroup.memory_bytes():
+                return usage.Used(size)
+        return usage.memory(self._threads, exact_above)
+
+    def _memory_error(self) -> LimitError:
+        return self._error(f"used more than {_size(self._memory_max)} of memory", "--memory SIZE")
+
+    async def _watch_machine(self) -> None:
+        enough_s = trio.current_time()
+        while True:
+            await trio.sleep(LOOK_S)
+            if not _is_short(AVAILABLE_SHARE_MIN):
+                enough_s = trio.current_time()
+            elif trio.current_time() - enough_s > RELIEF_S:
+                enough_s = trio.current_time()
+                self._make_room()
+
+    def _make_room(self) -> None:
+        """End the sandbox, which frees whatever it has hidden. The job may start another."""
+        for child in self._watched.children:
+            child.kill("memory" if child.role == "driver" else f"{self._limits.name} ran out of memory")
+        self._kill()
 
     def _relieve(self, excess_bytes: int) -> bool:
         """End one process, a worker if possible, if that is enough. Its task fails, and the job may go on."""
@@ -160,27 +236,21 @@ class Watch:
             max(enough, key=lambda child: (child.role == "worker", child.used_bytes)).kill("memory")
         return bool(enough)
 
-    def _memory_allowed(self) -> int:
-        total, available = resources.machine_bytes()
-        return min(self._memory_max, total // 4) if available < AVAILABLE_SHARE_MIN * total else self._memory_max
-
-    def _look(self, root: int) -> int:
-        """Return their memory. Raises LimitError."""
-        began_s = time.thread_time()
-        before, threads = self._threads, usage.threads_below(root, self._threads_max)
+    def _look(self, root: int) -> None:
+        threads = usage.threads_below(root, self._threads_max)
         if sum(map(len, threads.values())) > self._threads_max:
             raise self._error(f"had more than {self._threads_max} processes and threads", "--processes N")
+        self._restrict(root, [pid for pid in threads if pid not in self._threads])
         self._threads = threads
-        for pid in threads:
-            if pid not in before:
-                kernel.restrict(pid, max(self._disk_max, self._memory_max), self._threads_max + 16)  # a memfd is a file, too
-        if self._cgroup is not None:
-            self._cgroup.add(list(threads))
         self._check_cores(threads)
         self._check_free_disk(threads)
-        used = usage.memory_bytes(threads, self._memory_allowed())
-        self._pause_s = min(max(LOOK_S, 100 * (time.thread_time() - began_s)), LOOK_S_MAX)
-        return used
+
+    def _restrict(self, root: int, pids: list[int]) -> None:
+        for pid in pids:
+            if pid != root:  # it is outside, where all of the user's processes would count
+                kernel.restrict(pid, max(self._disk_max, self._memory_max), self._threads_max + 16)  # a memfd is a file, too
+        if self._cgroup is not None:
+            self._cgroup.add(pids)
 
     def _check_cores(self, threads: usage.Threads) -> None:
         every, cores = [thread for own in threads.values() for thread in own], os.sched_getaffinity(0)
@@ -199,7 +269,10 @@ class Watch:
         elif self._written is None:
             self._written = usage.written_bytes(threads)
         elif usage.written_bytes(threads) - self._written > WRITTEN_BYTES_MAX:
-            raise LimitError(f"the job went on writing when the disk of {self._limits.name} was nearly full: free some space")
+            raise self._full_error("went on writing")
+
+    def _full_error(self, what: str) -> LimitError:
+        return LimitError(f"the job {what} when the disk of {self._limits.name} was nearly full: free some space")
 
     async def _watch_disk(self) -> None:
         at_most, due_s = 0, trio.current_time() + LOOK_S_MAX
@@ -208,15 +281,14 @@ class Watch:
             before, self._free = self._free, usage.free_bytes(self._folder)
             at_most += sum(max(0, old - new) for old, new in zip(before, self._free, strict=True))
             if at_most > self._disk_max or trio.current_time() > due_s:
-                began_s = trio.current_time()
-                at_most = await trio.to_thread.run_sync(self._count_files, limiter=self._limiter, abandon_on_cancel=True)
-                due_s = began_s + min(max(LOOK_S_MAX, 200 * (trio.current_time() - began_s)), WALK_S)
+                at_most, pause_s = await self._in_thread(self._count_files, pause_s_max=WALK_S)
+                due_s = trio.current_time() + max(LOOK_S_MAX, pause_s)
 
     def _count_files(self) -> int:
         # The default is a share of what was free with the inputs in place.
         skipped = ("lent/",) if self._limits.scratch_bytes else ("lent/", "inputs/")
         try:
-            used = usage.disk_bytes(self._folder, self._threads, self._disk_max, skipped)
+            used, exact = usage.disk(self._folder, self._threads, self._disk_max, skipped)
         except trees.TooDeepError as error:
             raise LimitError(f"the job's {error} on {self._limits.name}") from None
         except OSError as error:
@@ -227,6 +299,8 @@ class Watch:
         self._denials = 0
         if used > self._disk_max:
             raise self._error(f"had more than {_size(self._disk_max)} of files", "--scratch SIZE")
+        if not exact and self._free[0] < self._free_min:
+            raise self._full_error("held removed files of unknown size")
         return used
 
     async def _watch_peer(self) -> None:
@@ -256,6 +330,11 @@ async def shrink() -> None:
         gc.collect()
         with suppress(AttributeError):  # only glibc has it
             ctypes.CDLL(None).malloc_trim(0)
+
+
+def _is_short(share: float) -> bool:
+    total, available = resources.machine_bytes()
+    return available < share * total
 
 
 def _size(count: int) -> str:

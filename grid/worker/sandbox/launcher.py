@@ -1,4 +1,4 @@
-"""What bubblewrap can't do, done before it starts: `python -I -S launcher.py [DEVICE...] -- BWRAP...`.
+"""What bubblewrap can't do, done before it starts: `python -I -S launcher.py PID_MAX [DEVICE...] -- BWRAP...`.
 
 - The devices are mounted read-only. Root owns them, so its jobs could `chmod 0 /dev/null` for the
   whole machine, and bubblewrap's own read-only mounts make a device unusable.
@@ -6,6 +6,7 @@
   shares. Landlock keeps it from them, from Linux 6.12 on.
 - Process ids begin at a random number. Scripts name files and seed generators by them, and each
   sandbox would count from 1.
+- There are only PID_MAX of them, unless that is 0. Nothing else bounds root's forks without a cgroup.
 """
 
 import ctypes
@@ -16,6 +17,7 @@ CLONE_NEWNS, CLONE_NEWUSER = 0x20000, 0x10000000
 MS_RDONLY, MS_NOSUID, MS_NOEXEC, MS_REMOUNT, MS_BIND, MS_REC, MS_SLAVE = 1, 2, 8, 32, 1 << 12, 1 << 14, 1 << 19
 LANDLOCK_CREATE_RULESET, LANDLOCK_RESTRICT_SELF, LANDLOCK_SCOPE_ABSTRACT_UNIX_SOCKET = 444, 446, 1
 PR_SET_NO_NEW_PRIVS = 38
+PID_MAX = "/proc/sys/kernel/pid_max"
 NS_GET_USERNS = 0xB701
 
 libc = ctypes.CDLL(None, use_errno=True)
@@ -56,14 +58,14 @@ def scope_sockets() -> None:
         check(libc.syscall(LANDLOCK_RESTRICT_SELF, ruleset, 0), "use Landlock")
 
 
-def randomize_pids() -> list[str]:
+def randomize_pids(pid_max: int) -> list[str]:
     """Start a process that does it from outside. Return the options that hold the sandbox back until that has ended."""
     (info, tell), (wait, hold) = os.pipe(), os.pipe()
     if os.fork() == 0:
         try:
             os.close(tell)
             with open(info, "rb") as file:
-                set_last_pid(int(file.read().split(b'"child-pid":')[1].split(b",")[0].strip(b"}\n ")))
+                set_last_pid(int(file.read().split(b'"child-pid":')[1].split(b",")[0].strip(b"}\n ")), pid_max)
         finally:
             os._exit(0)  # where the kernel refuses, ids count from 1
     os.close(hold)
@@ -72,23 +74,28 @@ def randomize_pids() -> list[str]:
     return ["--info-fd", str(tell), "--block-fd", str(wait)]
 
 
-def set_last_pid(init: int) -> None:
+def set_last_pid(init: int, pid_max: int) -> None:
     """Only a process in that PID namespace can, with the capabilities of its owner. It is gone when this returns."""
+    machines = os.open(PID_MAX, os.O_RDONLY)
     pids = os.open(f"/proc/{init}/ns/pid", os.O_RDONLY)
     if libc.setns(libc.ioctl(pids, NS_GET_USERNS), CLONE_NEWUSER) < 0 or libc.setns(pids, 0) < 0:
         return
     if os.fork():
         os.wait()
     elif os.getppid() == 0:  # its parent is outside, so these are not the machine's own numbers
-        with open("/proc/sys/kernel/pid_max", "rb") as most, open("/proc/sys/kernel/ns_last_pid", "wb") as last:
+        is_own = not os.path.samestat(os.fstat(machines), os.stat(PID_MAX))  # from Linux 6.14 on
+        if pid_max and is_own:
+            with open(PID_MAX, "wb") as limit:
+                limit.write(b"%d" % pid_max)
+        with open(PID_MAX, "rb") as most, open("/proc/sys/kernel/ns_last_pid", "wb") as last:
             last.write(b"%d" % (int.from_bytes(os.urandom(4)) % int(most.read())))
 
 
 if __name__ == "__main__":
     end = sys.argv.index("--")
-    if end > 1:
-        protect(sys.argv[1:end])
+    if end > 2:
+        protect(sys.argv[2:end])
     bwrap, *options = sys.argv[end + 1 :]
     if "--share-net" in options:
         scope_sockets()
-    os.execv(bwrap, [bwrap, *randomize_pids(), *options])
+    os.execv(bwrap, [bwrap, *randomize_pids(int(sys.argv[1])), *options])

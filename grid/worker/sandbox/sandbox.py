@@ -88,12 +88,13 @@ class Sandbox:
         network: bool = False,
         gpu: bool = False,
         temporary: Path | None = None,
+        pid_max: int = 0,
     ) -> Iterator[Command]:
         """Yield the command that runs `argv` in a new sandbox; start it within the block. Raises OSError.
 
         `folder` is shown read-only, and what is written to /tmp and the home lands in its subfolder
         `private`. `programs` are shown with their libraries. They and `protected` are read-only even
-        in a writable share. TMPDIR leads to `temporary`, if that is given.
+        in a writable share. TMPDIR leads to `temporary`, if that is given. `pid_max`: see launcher.py.
         """
         settings = self._accounts | ({} if network else visible.hosts())
         mounts = [mount for mount in self._mounts if mount.path != "/etc/hosts" or "hosts" not in settings]
@@ -104,10 +105,11 @@ class Sandbox:
         mounts += [] if temporary is None else [Mount(TMPDIR, Kind.LINK, str(temporary))]
         layout = lay_out([*mounts, *show(readable, Kind.READABLE), *show(writable, Kind.WRITABLE)])
         devices = [*visible.DEVICES, *gpus] if os.geteuid() == 0 else []
-        launcher = [sys.executable, "-I", "-S", str(LAUNCHER), *devices, "--"]
+        launcher = [sys.executable, "-I", "-S", str(LAUNCHER), str(pid_max), *devices, "--"]
         fd = os.memfd_create("seccomp")
         try:
-            os.pwrite(fd, seccomp.program(os.uname().machine), 0)
+            shares = any(mount.kind is Kind.WRITABLE for mount in self._mounts)
+            os.pwrite(fd, seccomp.program(os.uname().machine, shares), 0)
             options = [*ISOLATION, *(["--share-net"] if network else []), "--seccomp", str(fd), "--chdir", "/"]
             options += [*_dev(gpus), *_proc(bool(gpus)), *layout.options, "--remount-ro", "/dev"]
             private = tuple(path for path in layout.private if path != TMPDIR)

@@ -31,12 +31,14 @@ FORBIDDEN: Final = {
 ABSENT: Final = {
     "clone3": (435, 435), "openat2": (437, 437), "io_uring_setup": (425, 425),  # a filter can't read their arguments
     "shmget": (29, 194), "semget": (64, 190), "msgget": (68, 186), "memfd_secret": (447, 447),  # memory that nobody counts
+    "vmsplice": (278, 75),  # one byte in a pipe would hold a huge page
 }
 NUMBERS: Final[dict[str, tuple[int, int | None]]] = {
     **FORBIDDEN, **ABSENT,
     "clone": (56, 220), "ioctl": (16, 29), "socket": (41, 198), "socketpair": (53, 199), "prctl": (157, 167),
     "fallocate": (285, 47), "chmod": (90, None), "fchmod": (91, 52), "fchmodat": (268, 53), "fchmodat2": (452, 452),
     "open": (2, None), "openat": (257, 56), "creat": (85, None), "mknod": (133, None), "mknodat": (259, 33), "fcntl": (72, 25),
+    "close_range": (436, 436), "setsockopt": (54, 208),
 }
 # fmt: on
 
@@ -52,7 +54,11 @@ _PROTOCOLS: Final = 0, 1, 6, 17, 58  # the default, ICMP, TCP, UDP, ICMPv6
 _SET_DUMPABLE: Final = 4
 _SET_LEASE: Final = 1024
 _CREATES: Final = 0o20000100  # O_CREAT, O_TMPFILE
-_SETUID: Final = 0o4000
+_SETUID, _SETGID, _GROUP_ENTERS = 0o4000, 0o2000, 0o010
+_CLONE_FILES, _CLONE_THREAD, _CLOSE_RANGE_UNSHARE = 0x400, 0x10000, 2
+_SOL_SOCKET, _SO_LINGER = 1, 13
+_IGNORED: Final = 0
+"""As an error: the call does nothing, and succeeds."""
 
 
 class _If(NamedTuple):
@@ -68,20 +74,27 @@ def _none_of(argument: int, *values: int) -> list[_If]:
     return [_If(argument, _EQUAL, value, holds=False) for value in values]
 
 
-def _rules() -> Iterator[tuple[str, int, list[_If]]]:
-    """Yield a call, its error, and the conditions that must all hold for that."""
-    # A setuid program in a shared folder would give the peer's rights to whoever runs it.
+def _rules(shares: bool) -> Iterator[tuple[str, int, list[_If]]]:
+    """Yield a call, its error, and the conditions that must all hold for that. The first that fits counts."""
+    # A setuid or setgid program in a shared folder would give the peer's rights to whoever runs it.
+    bits = _SETUID | (_SETGID if shares else 0)
     for name, flags in (("openat", 2), ("open", 1)):
-        yield name, errno.EPERM, [_If(flags, _ANY_BIT, _CREATES), _If(flags + 1, _ANY_BIT, _SETUID)]
-    for name in ("chmod", "fchmod", "creat", "mknod"):
-        yield name, errno.EPERM, [_If(1, _ANY_BIT, _SETUID)]
-    for name in ("fchmodat", "fchmodat2", "mknodat"):
-        yield name, errno.EPERM, [_If(2, _ANY_BIT, _SETUID)]
+        yield name, errno.EPERM, [_If(flags, _ANY_BIT, _CREATES), _If(flags + 1, _ANY_BIT, bits)]
+    for name, mode in {"chmod": 1, "fchmod": 1, "fchmodat": 2, "fchmodat2": 2, "creat": 1, "mknod": 1, "mknodat": 2}.items():
+        if shares and "chmod" in name:  # copying a group's folder sets that bit, and a filter can't tell folders from files
+            wanted = {_SETUID: False, _SETGID: True, _GROUP_ENTERS: True}
+            yield name, _IGNORED, [_If(mode, _ANY_BIT, bit, holds) for bit, holds in wanted.items()]
+        yield name, errno.EPERM, [_If(mode, _ANY_BIT, bits)]
     for request in (*_TERMINAL_INPUT, *_PREALLOCATE):
         yield "ioctl", errno.EPERM, [_If(1, _EQUAL, request)]
     yield "fcntl", errno.EINVAL, [_If(1, _EQUAL, _SET_LEASE)]  # it makes the peer wait when it opens that file
     yield "fallocate", errno.EOPNOTSUPP, []  # it fills a disk between two looks at it
     yield "clone", errno.EPERM, [_If(0, _ANY_BIT, _NEW_NAMESPACES)]
+    # The watch looks at the descriptors of one thread in each process.
+    yield "clone", errno.EPERM, [_If(0, _ANY_BIT, _CLONE_THREAD), _If(0, _ANY_BIT, _CLONE_FILES, holds=False)]
+    yield "close_range", errno.EINVAL, [_If(2, _ANY_BIT, _CLOSE_RANGE_UNSHARE)]
+    # Whoever closes such a socket last has to wait, and a job can send one to the peer.
+    yield "setsockopt", _IGNORED, [_If(1, _EQUAL, _SOL_SOCKET), _If(2, _EQUAL, _SO_LINGER)]
     yield "prctl", errno.EPERM, [_If(0, _EQUAL, _SET_DUMPABLE), _If(1, _EQUAL, 0)]  # it hides a process's open files
     yield "socket", errno.EAFNOSUPPORT, _none_of(0, _UNIX, _INET, _INET6, _NETLINK)
     yield "socket", errno.EPROTONOSUPPORT, _none_of(2, *_PROTOCOLS)
@@ -92,8 +105,8 @@ def _rules() -> Iterator[tuple[str, int, list[_If]]]:
 
 
 @functools.cache
-def program(machine: str) -> bytes:
-    """Return the filter for one of ARCHITECTURES."""
+def program(machine: str, shares: bool = False) -> bytes:
+    """Return the filter for one of ARCHITECTURES. shares: the sandbox can write where other users read."""
     code = [
         (_LOAD, 0, 0, _ARCHITECTURE_AT),
         (_EQUAL, 1, 0, ARCHITECTURES[machine]),
@@ -102,7 +115,7 @@ def program(machine: str) -> bytes:
         (_ABOVE, 0, 1, NUMBER_MAX),
         (_RETURN, 0, 0, _ERRNO | errno.ENOSYS),
     ]
-    for name, error, conditions in _rules():
+    for name, error, conditions in _rules(shares):
         number = NUMBERS[name][list(ARCHITECTURES).index(machine)]
         if number is None:
             continue
