@@ -41,7 +41,8 @@ class Worker:
 
 
 @pytest.fixture
-def workers(tmp_path: Path) -> Iterator[list[Worker]]:
+def workers(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[list[Worker]]:
+    monkeypatch.setattr(private, "REPEATED_BYTES_MAX", 4 * len(LINE))  # for one file
     made = [Worker(tmp_path / name) for name in ("desk", "desk", "lap")]
     yield made
     for fd in (fd for worker in made for fd in (worker.watch._fd, worker.journal._fd) if fd >= 0):
@@ -76,7 +77,9 @@ def test_caches_and_shared_folders_stay(workers: list[Worker], tmp_path: Path) -
     assert delivered(found, tmp_path) == {"_.mine": LINE}
 
 
-def test_file_that_went_with_a_lost_result_is_missed(workers: list[Worker], tmp_path: Path) -> None:
+def test_file_that_went_with_a_lost_result_is_repeated_or_missed(workers: list[Worker], tmp_path: Path) -> None:
+    workers[0].task("first")
+    assert delivered(workers[1].task(), tmp_path / "once") == {"first": LINE}
     workers[0].task("a")
     named = workers[1].task()
     with pytest.raises(GridError, match="~/a stayed in a sandbox"):

@@ -62,13 +62,18 @@ class Outside:
         path = os.path.abspath(os.fsdecode(file))
         if path.startswith((f"{self._setup.code}/", f"{self._setup.spool}/", f"{sys.prefix}/", *_SYSTEM)) or "/." in path:
             return
-        if self._private is not None and self._journal is not None and self._private.name(path):
-            self._journal.hold(path)
-        elif self._setup.away:
+        if not self.hold(path) and self._setup.away:
             import tempfile
 
             if not path.startswith(f"{tempfile.gettempdir()}/"):
                 self._add(Change(os.path.dirname(path), OUTSIDE, data=self._setup.name))
+
+    def hold(self, path: str) -> bool:
+        """The running task may write to this absolute path. Return whether that is in a private folder."""
+        if self._private is None or self._journal is None or not self._private.name(path):
+            return False
+        self._journal.hold(path)
+        return True
 
     def take(self) -> list[Change]:
         """Return what the caller hasn't heard, as of the last look at the job's folders."""

@@ -4,7 +4,8 @@ All workers of a sandbox share these folders, and the kernel doesn't say who wro
 keep one journal. Rules:
 
 - a task's result names each file that changed while it ran, so that the script knows what it lacks;
-- the first worker to see new bytes sends them, unless another one's running task has opened the file;
+- the first worker to see new bytes sends them, unless another one's running task has opened the file
+  or named it to a program. Others repeat them while they can afford to;
 - what libraries keep for themselves stays.
 """
 
@@ -30,6 +31,8 @@ SENT_BYTES_MAX: Final = 512 << 20
 """By one sandbox: it may be temporary files. One file gets a quarter of the rest, so that small ones still fit."""
 SMALL_BYTES: Final = 4 << 10
 """So small a file goes whole with each result that names it, and isn't counted."""
+REPEATED_BYTES_MAX: Final = 16 << 20
+"""Sent by one worker although they went with another result, which the machine's death may take along."""
 HELD_MAX: Final = 1000
 """Files that one task marks as its own; the kernel keeps locks in a list."""
 _CACHES: Final = (
@@ -106,6 +109,7 @@ class Journal:
         self._pid = os.getpid()
         self._read = 0
         self._room_bytes = SENT_BYTES_MAX
+        self._repeat_bytes = REPEATED_BYTES_MAX
         for root in private.roots:
             list(private.files(root, watch.notice))
 
@@ -167,6 +171,10 @@ class Journal:
             self._catch_up()
         if path in self._versions and self._told.get(path) != new.number:
             self._told[path] = new.number
+            if len(data) < new.size <= self._repeat_bytes // 4:
+                self._repeat_bytes -= new.size
+                with contextlib.suppress(OSError), open(path, "rb") as file:
+                    data = whole if zlib.crc32(whole := file.read(new.size)) == new.checksum else data
             yield Change(new.name, LEFT, data=data, before=json.dumps(new).encode())
 
     def _compare(self, path: str, old: Version | None) -> tuple[Version, bytes]:

@@ -36,7 +36,7 @@ def guard(setup: wire.Setup) -> None:
     """Have errors raised from now on."""
     if setup.walls is not None:
         lookups = walls.Lookups(setup, setup.walls, outside.current.tell)
-        programs.guard(setup, lookups, outside.current.tell)
+        programs.guard(setup, lookups)
         _replace(os.stat, lookups.looking(os.stat))
         _replace(os.listdir, lookups.listing(os.listdir))
         _replace(os.scandir, lookups.listing(os.scandir))

@@ -168,7 +168,7 @@ class Reporter:
     def _attach(self, index: int, files: list[Change]) -> None:
         if files:
             self._files.append((max(index, self._lo), files))
-        if changes.size_of(files) >= FLUSH_BYTES:
+        if changes.size_of(files) >= FLUSH_BYTES or (files and files[-1].kind == changes.LEFT):  # other results count on it
             self.flush_at_ns = 0
 
     def _attached(self, end: int) -> dict[int, list[Change]]:
