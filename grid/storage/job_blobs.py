@@ -102,7 +102,8 @@ class JobData:
         self._fetcher = fetcher
         self._find = find
         self._requests = 0
-        self._coming_bytes = 0
+        self._sizes: dict[bytes, int] = {}  # of what its processes have stored here
+        self._stored_bytes = self._coming_bytes = 0
         self._flooded = False
 
     @property
@@ -156,8 +157,8 @@ class JobData:
     def _room_for(self, size: int) -> Iterator[None]:
         """Hold so many bytes of the job's quota while they are stored. Raises RefusedError."""
         if self.quota is not None:
-            own = self.store.pins.bytes_of.get(self.owner, 0)
-            allowed = min(self.quota.size or math.inf, own + self.store.pins.room_bytes(self.owner, self.store.quota_bytes))
+            own, room = self._stored_bytes, self.store.pins.room_bytes(self.owner, self.store.quota_bytes)
+            allowed = min(self.quota.size or math.inf, own + max(0, room))
             if own + self._coming_bytes + size > allowed:
                 self._flooded = True
                 more = "use grid join --scratch SIZE" if allowed == self.quota.size else "free some space and restart the peer"
@@ -183,9 +184,12 @@ class JobData:
                 case wire.Put(id_, path):
                     with self._room_for(len(data)):
                         blob = await (self.take(path) if path else self.put("", data))
+                    size = self.store.size(BlobId(blob)) or 0
+                    self._stored_bytes += size - self._sizes.get(blob, 0)
+                    self._sizes[blob] = size
                     self.counts.add(blob, task)
                     if task is not None:
-                        self.stored(task, blob, self.store.size(BlobId(blob)) or 0)
+                        self.stored(task, blob, size)
                     reply = wire.Reply(id_, text=blob.hex())
                 case wire.Fetch(id_, ref, name=name) if name and self.loans is not None:
                     reply = wire.Reply(id_, path=str(self.loans.name(bytes.fromhex(ref), name)))
@@ -267,6 +271,7 @@ class JobData:
         self.delete(self.loans.release(needed) if self.loans is not None else ())
         self.fetched = [blob for blob in self.fetched if blob in needed]
         self.counts.trim(needed)
+        self._stored_bytes -= sum(self._sizes.pop(blob) for blob in list(self._sizes) if blob not in needed)
         named = map(_NAMES.fullmatch, self.exchange.names() if self.exchange is not None else ())
         self.delete([blob for found in named if found and (blob := bytes.fromhex(found[1])) not in needed])
 
@@ -285,6 +290,7 @@ class JobData:
         for blob in map(BlobId, blobs):
             if self.exchange is not None:
                 self.exchange.remove_folder(blob.hex() + wire.NAMES_SUFFIX)
+            self._stored_bytes -= self._sizes.pop(blob, 0)
             self.store.unpin(self.owner, blob)
             self.store.discard(blob)
             if self.loans is not None:

@@ -212,3 +212,14 @@ async def test_job_that_floods_the_store_leaves_room_for_others_and_nothing_behi
     greedy.close()
     modest.close()
     assert (len(store), store.pins.total_bytes, store.pins.doomed) == (2, 0, set())
+
+
+async def test_only_what_a_job_has_stored_and_still_needs_counts_towards_its_scratch(tmp_path: Path) -> None:
+    data, replies = JobData(Mock(), BlobStore(tmp_path, 1 << 30)), list[Any]()
+    data.quota = Quota("desk", 100)
+    await data.put("", b"arguments of tasks" * 100)
+    for free in (lambda: data.discard(wire.Discard((replies[0].text,))), lambda: data.release(()), data.close):
+        for number in range(2):
+            await data.serve(replies.append, wire.Put(number, ""), os.urandom(60))
+        free()
+    assert ["--scratch" in reply.error for reply in replies] == [False, True] * 3

@@ -27,7 +27,7 @@ MESSAGES_MAX: Final = 1024
 NESTING_MAX: Final = 2
 """Of sockets that wait in sockets. Each level takes up to 253 of the peer's descriptors."""
 _PIDFD_OPEN, _PIDFD_GETFD, _SO_PEEK_OFF, _SO_MEMINFO, _SCM_PIDFD = 434, 438, 42, 55, 4
-_REMOVED: Final = re.compile(rb"^0*(\w+)-0*(\w+) \S+ (\w+) (\w+):(\w+) (\d+) +(.*) \(deleted\)$", re.MULTILINE)
+_REMOVED: Final = re.compile(rb"^(\w+)-(\w+) \S+ (\w+) (\w+):(\w+) (\d+) +(.*) \(deleted\)$", re.MULTILINE)
 
 
 class Handles:
@@ -112,7 +112,8 @@ class Handles:
 
     def _mappings(self, process: Path) -> None:
         mounts: list[list[bytes]] = []
-        for *numbers, inode, path in _REMOVED.findall((process / "maps").read_bytes()):
+        lines = [line for line in (process / "maps").read_bytes().split(b"\n") if line.endswith(b")")]
+        for *numbers, inode, path in _REMOVED.findall(b"\n".join(lines)):
             start, end, offset, major, minor = (int(number, 16) for number in numbers)
             if os.makedev(major, minor) != self._device or int(inode) in self._sizes:
                 continue
