@@ -10,8 +10,8 @@ TRUST_RESULTS: Final = 32
 """Valid results in a row that earn trust. A peer that spoils one in ten gets that far in 3 % of jobs."""
 SPOT_TRUST_RESULTS: Final = 3
 """The same for spot checks: enough to catch a machine that is always wrong before its results are used."""
-TRUSTED_SHARE: Final = 0.1
-"""Of a trusted peer's results are still checked under a quorum."""
+TRUSTED_SHARE: Final = 0.125
+"""Of a trusted peer's results are still checked under a quorum: a liar tells 7 lies, on average, before one is."""
 BATCH_TASKS_MAX: Final = 512
 """Results in one segment: their receipt takes 8 KiB."""
 PLAIN_BYTES_MAX: Final = 4 << 10

@@ -58,7 +58,7 @@ class Submissions:
     """Returns the peers to keep a job's log, this one first."""
     rng: random.Random
     access: Access
-    check_owners: Callable[[str], None] = lambda verify: None
+    check_owners: Callable[[JobSpec, Access], None] = lambda spec, access: None
 
     def check_allowed(self) -> None:
         """Raise ControlError unless this member may submit jobs."""
@@ -73,7 +73,7 @@ class Submissions:
         try:
             spec, blobs = await self._make(submission, pins, key)
             spec = await self._place(spec, bool((submission.get("options") or {}).get("here")))
-            self.check_owners(spec.options.verify)
+            self.check_owners(spec, self.access)
         except (ControlError, trio.Cancelled):
             self.store.unpin(pins)
             raise

@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from dht.core.identity import PeerId
-from dht.core.membership import Chain, Membership, Role
+from dht.core.membership import Chain, Membership
 from grid.api.client import ControlError
 from grid.api.verification import parse_mode
-from grid.protocol.job import FAILED
+from grid.protocol.job import FAILED, JobSpec
 from grid.scheduler.recorder import EventRecorder
 from grid.scheduler.verify.account import Account
 from grid.scheduler.verify.owners import Owners
@@ -19,10 +19,16 @@ from grid.scheduler.verify.verifier import Members, Verifier
 
 if TYPE_CHECKING:
     from dht.node import Node
+    from grid.peer.access import Access
     from grid.peer.quarantine import Quarantine
     from grid.scheduler.helpers import Helpers
     from grid.scheduler.job_run import JobRun
     from grid.transport.mesh import Mesh
+
+MORE_OWNERS: Final = (
+    "all who joined by one invite, and those they invited, count as one; "
+    "add a machine with: grid invite, or submit with --verify none"
+)
 
 
 @dataclass
@@ -36,8 +42,9 @@ class Verification:
     names: Callable[[Iterable[PeerId]], str]
     origin: Callable[[Chain], Chain]
 
-    def check_owners(self, verify: str) -> None:
-        """Raise ControlError if there is no such mode, or the grid surely has too few owners for it."""
+    def check_owners(self, spec: JobSpec, access: Access) -> None:
+        """Raise ControlError if the job's mode doesn't exist, or surely too few owners will run it."""
+        verify = spec.options.verify
         try:
             mode = parse_mode(verify)
         except ValueError as error:
@@ -45,12 +52,14 @@ class Verification:
         if mode is None:
             return
         peers = [self.membership.identity.id, *self.mesh.connected(), *(contact.id for contact in self.node.contacts())]
-        owners, chains = Owners({self.membership.owner}), [*map(self._chain_of, peers)]
-        count = len({owners.of(chain) for chain in chains if chain and chain[-1].roles & Role.WORK})
-        if all(chains) and count < mode.quorum:
-            text = f"too few owners: --verify {verify} needs machines of {mode.quorum}, and this grid has {count}"
-            hint = "a member and those it invited count as one; add a machine with: grid invite, or submit with --verify none"
-            raise ControlError("too-few-owners", text, hint)
+        owners, chains = Owners({self.membership.owner}), {peer: self._chain_of(peer) for peer in peers}
+        barred = [peer for peer in chains if self.quarantine.bars(spec.owner, peer)]
+        count = len({owners.of(chains[peer]) for peer in access.runners(chains, spec) if chains[peer] and peer not in barred})
+        if all(chains.values()) and count < mode.quorum:
+            text = f"too few owners: --verify {verify} needs machines of {mode.quorum}, and this grid has {count} for this job"
+            hints = [f"in quarantine: {self.names(barred)}"] if barred else []
+            hints += [reason["text"] for reason in access.explain(spec)] or [MORE_OWNERS]
+            raise ControlError("too-few-owners", text, "; ".join(hints))
 
     def attach(self, run: JobRun, helpers: Helpers) -> None:
         """Keep quarantined peers from a job, and have its results checked if it asks for that."""

@@ -148,7 +148,7 @@ class Assignment:
             if why := self.verifier.why_own(stage):
                 if able is not None and not any(map(self.verifier.is_own, able)):
                     yield f"tasks of {stage.name} {why}, so --verify needs a machine of yours that can run them"
-            elif any(each.checker is None for each in ballots):
+            elif any(each.checker is None and not each.ruling for each in ballots):
                 yield f"too few owners: results of {stage.name} can't be verified without a machine of another owner"
             elif able == {} and self.verifier.account.trust.quarantined:
                 yield f"tasks of {stage.name} need a machine that isn't quarantined"

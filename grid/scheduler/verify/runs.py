@@ -68,19 +68,21 @@ class Batch(msgspec.Struct):
 
 
 def batches(decisions: Sequence[Decision]) -> Iterator[Batch]:
-    """Yield the results that count, neighbours together: the log has an event for each batch."""
+    """Yield the results that count, those together that came so: the log has an event for each batch."""
+    receipt = None
     groups: list[tuple[Batch, list[bytes]]] = []
     for task, ruling, _, _ in decisions:
         vote = ruling.witnesses[0]
         if vote.failed:
             continue
         pickles = result_hashes.plain(vote.item.body)[:1]
-        if pickles and groups and groups[-1][1] and (groups[-1][0].peer, groups[-1][0].hi) == (vote.peer, task):
+        if pickles and groups and groups[-1][1] and groups[-1][0].hi == task and vote.item.receipt is receipt:
             batch, earlier = groups[-1]
             batch.hi, batch.elapsed_us = task + 1, batch.elapsed_us + vote.item.elapsed_us
             earlier += pickles
         else:
             groups.append((Batch(vote.peer, task, task + 1, vote.item.body, vote.item.elapsed_us), pickles))
+        receipt = vote.item.receipt
     for batch, pickles in groups:
         if pickles:
             batch.body = result_hashes.join(pickles)

@@ -4,23 +4,23 @@ Rules:
 - every failure is checked, every result of a peer that isn't trusted, and a sample of the others;
 - the sample and the checker are drawn after the result is in, and nobody else's run counts. So a liar
   knows neither whether it will be checked, nor can an accomplice volunteer;
-- a task under check has a ballot, and one run at a time is asked for, until there is a ruling.
+- a task under check has a ballot, and one run at a time is asked for, until there is a ruling;
+- what nobody disputes goes through its peer's `Escrow`, and is checked anew if that peer is caught meanwhile.
 
 No I/O; time and chance are arguments.
 """
 
 from __future__ import annotations
 
-import math
 import random
 from collections import Counter, defaultdict
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
 from dht.core.identity import PeerId
 from grid.api.verification import BATCH_TASKS_MAX, Mode
 from grid.protocol.ranges import RangeSet, TaskRange
+from grid.scheduler.verify.escrow import LAG_RESULTS, Ballot, Escrow
 from grid.scheduler.verify.ruling import FAILS, Basis, Ruling, Vote, count_owners, rule
 from grid.scheduler.verify.trust import Trust
 from grid.worker.task_queue import TaskQueue
@@ -30,16 +30,21 @@ BALLOTS_MAX: Final = 4096
 PATIENCE_S: Final = 5.0
 PATIENCE_TASKS: Final = 6
 """A checker has so many seconds, and so many times a task's duration; then another one is asked."""
+DRAW_RESULTS: Final = 2048
+"""For each so many results of a peer in a stage, one more neighbour shares a draw. Tiny tasks are cheaper
+to check in ranges, and a liar that spoils whole ranges gains 7 lies for 2,048 results."""
 VARYING_MIN: Final = 3
 """Tasks without agreement after which their whole stage is taken to vary."""
 
 
 class Conditions(NamedTuple):
-    """Of a stage, now. able: the peers that can run it, and their owners. task_s: how long a task takes."""
+    """Of a stage, now. able: the peers that can run it, and their owners. task_s: how long a task takes.
+    queued: some of its tasks are yet to be begun."""
 
     able: Mapping[PeerId, bytes]
     task_s: float
     now_s: float
+    queued: bool = False
 
 
 class Decision(NamedTuple):
@@ -49,18 +54,6 @@ class Decision(NamedTuple):
     ruling: Ruling
     votes: Sequence[Vote]
     liars: Sequence[PeerId] = ()
-
-
-@dataclass(slots=True)
-class Ballot:
-    """The runs of one task. asked: who owes one; the latest is `checker`, until `deadline_s`."""
-
-    author: PeerId
-    votes: list[Vote]
-    disputants: Sequence[PeerId] = ()
-    asked: list[PeerId] = field(default_factory=list)
-    checker: PeerId | None = None
-    deadline_s: float = -math.inf
 
 
 class Validator:
@@ -82,7 +75,9 @@ class Validator:
         self._rng = rng
         self._explain = explain
         self._complete_s = now_s + PATIENCE_S  # until then helpers are still arriving
-        self._authored: Counter[PeerId] = Counter()
+        self._escrows: dict[int, defaultdict[PeerId, Escrow]] = {}
+        self._open_count = 0
+        self._authored: Counter[PeerId] = Counter()  # ballots without a ruling
         self._disputes: Counter[PeerId] = Counter()
         self._varied: Counter[int] = Counter()
 
@@ -97,7 +92,7 @@ class Validator:
 
     def room(self, peer: PeerId, stage: int, slots: int) -> int:
         """Return how many new tasks a peer may begin: few while each of them would run twice."""
-        if self._authored.total() >= BALLOTS_MAX:
+        if self._open_count >= BALLOTS_MAX:
             return 0
         if self._trusts(peer, stage):
             return BATCH_TASKS_MAX * slots
@@ -106,18 +101,22 @@ class Validator:
     def take(self, stage: int, votes: Mapping[int, Vote], now: Conditions) -> list[Decision]:
         """Take one peer's runs of unsettled tasks, by task. Return what is decided by them."""
         ballots = self.ballots.setdefault(stage, {})
-        decisions: list[Decision] = []
+        escrows = self._escrows.setdefault(stage, defaultdict(Escrow))
+        new: list[Ballot] = []
         changed: list[int] = []
-        start = self._rng.random()  # the sample is consecutive tasks, so that ranges stay whole
-        for at, (task, vote) in enumerate(votes.items()):
+        drawn = False
+        for task, vote in votes.items():
             ballot = ballots.get(task)
             if ballot is None:
-                drawn = (start + at / len(votes)) % 1 < self.mode.share
-                if not (drawn or vote.failed) and self._trusts(vote.peer, stage):
-                    decisions.append(Decision(task, Ruling(Basis.TRUSTED, [vote]), [vote]))
-                    continue
-                ballot = ballots[task] = Ballot(vote.peer, [])
+                if len(new) % (1 + escrows[vote.peer].count // DRAW_RESULTS) == 0:
+                    drawn = self._rng.random() < self.mode.share
+                ballot = ballots[task] = Ballot(task, vote.peer, [])
+                new.append(ballot)
                 self.open[stage].add(task, task + 1)
+                self._open_count += 1
+                if not (drawn or vote.failed) and self._trusts(vote.peer, stage):
+                    ballot.votes, ballot.ruling = [vote], Ruling(Basis.TRUSTED, [vote])
+                    continue
                 self._authored[vote.peer] += 1
             elif vote.peer not in ballot.asked or (ballot.disputants and not (vote.probed or vote.failed)):
                 continue
@@ -125,33 +124,56 @@ class Validator:
             ballot.votes.append(vote)
             ballot.asked = [peer for peer in ballot.asked if peer != vote.peer]
             changed.append(task)
-        return sorted([*decisions, *self._advance(stage, changed, now)], key=lambda decision: decision.task)
+        if new:
+            escrows[new[0].author].add(new, now.now_s)
+        return self._decide(stage, changed, now)
 
     def sweep(self, stage: int, now: Conditions) -> list[Decision]:
         """Ask others where a checker is late, gone, or was not to be had."""
-        ballots = self.ballots[stage].items()
-        late = [task for task, each in ballots if each.deadline_s < now.now_s or each.checker not in now.able]
-        return self._advance(stage, sorted(late), now)
+        ballots = (each for each in self.ballots[stage].values() if not each.ruling)
+        late = [each.task for each in ballots if each.deadline_s < now.now_s or each.checker not in now.able]
+        return self._decide(stage, sorted(late), now)
 
     def close(self, stage: int, task: int) -> list[Vote]:
         """Forget a ballot, and return its runs."""
         ballot = self.ballots[stage].pop(task)
         self._withdraw(stage, task, ballot)
         self.open[stage].remove(task, task + 1)
-        self.disputed[stage].remove(task, task + 1)
-        self._authored[ballot.author] -= 1
-        self._disputes.subtract(ballot.disputants)
+        self._open_count -= 1
+        self._authored[ballot.author] -= not ballot.ruling
+        if ballot.disputants:
+            self.disputed[stage].remove(task, task + 1)
+            self._disputes.subtract(ballot.disputants)
+        ballot.held = False
         return ballot.votes
 
     def forget(self, stage: int) -> None:
         """The stage is over, and has no ballots."""
-        for table in (self.ballots, self.open, self.disputed, self._varied, self.trust.watched):
+        for table in (self.ballots, self.open, self.disputed, self._escrows, self._varied, self.trust.watched):
             table.pop(stage, None)
 
     def _withdraw(self, stage: int, task: int, ballot: Ballot) -> None:
         if ballot.checker is not None:
             self.due[ballot.checker].remove(stage, task, task + 1)
             ballot.checker = None
+
+    def _decide(self, stage: int, tasks: list[int], now: Conditions) -> list[Decision]:
+        """Go on with these ballots, and release what has waited for them."""
+        decisions, doubtful = self._advance(stage, tasks, now), []
+        escrows, liars = self._escrows.get(stage, {}), self.trust.quarantined
+        more = now.queued and self._open_count < BALLOTS_MAX
+        for peer, escrow in escrows.items():
+            lag = min(LAG_RESULTS, BALLOTS_MAX // 2 // len(now.able)) if more and peer in now.able else 0
+            trusted = self._trusts(peer, stage)
+            for ballot in escrow.release(lag, now.now_s, self._disputes[peer] > 0):
+                assert ballot.ruling is not None
+                if (trusted or ballot.ruling.basis is Basis.AGREED) and not any(vote.peer in liars for vote in ballot.votes):
+                    decisions.append(Decision(ballot.task, ballot.ruling, self.close(stage, ballot.task)))
+                else:
+                    ballot.ruling = None
+                    self._authored[peer] += 1
+                    doubtful.append(ballot.task)
+        return sorted([*decisions, *self._advance(stage, doubtful, now)], key=lambda decision: decision.task)
 
     def _advance(self, stage: int, tasks: list[int], now: Conditions) -> list[Decision]:
         if not tasks:
@@ -166,7 +188,11 @@ class Validator:
             if ruling is not None:
                 liars = self.trust.learn(stage, ruling, self.mode)
                 self._varied[stage] += ruling.basis is Basis.VARIES and all(why not in ("", FAILS) for _, why in ruling.dissent)
-                decisions.append(Decision(task, ruling, self.close(stage, task), liars))
+                if ballot.held and not (ballot.disputants or ruling.witnesses[0].failed):
+                    ballot.ruling, ballot.asked = ruling, []
+                    self._authored[ballot.author] -= 1
+                else:
+                    decisions.append(Decision(task, ruling, self.close(stage, task), liars))
             elif ballot.checker is not None:
                 ballot.deadline_s = now.now_s + (PATIENCE_S + PATIENCE_TASKS * now.task_s) * 2 ** len(ballot.asked)
                 ballot.asked.append(ballot.checker)

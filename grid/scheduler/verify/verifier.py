@@ -110,7 +110,8 @@ class Verifier:
             peers.append(scheduler.me)
         task_s = scheduler.speculator.typical_s(stage.index) if scheduler.speculator else 0.0
         able = {peer: owner for peer in peers if (owner := self._owner_of(peer))}
-        return Conditions(able, min(task_s, now_s - self._began_s), now_s)  # a liar names any duration
+        queued = scheduler.runner.queue.count(stage.index) > 0
+        return Conditions(able, min(task_s, now_s - self._began_s), now_s, queued)  # a liar names any duration
 
     # ---- runs ----
 
@@ -187,7 +188,7 @@ class Verifier:
             self.account.tell(f"own {stage.name}", f"tasks of {stage.name} {why}: {where}")
             self._close(stage.index, [task for task in votes if task in ballots])
             decisions = [Decision(task, Ruling(Basis.OWN, [vote]), [vote]) for task, vote in votes.items()]
-        kept = {decision.task for decision in decisions}
+        kept = {decision.task for decision in decisions if votes.get(decision.task) in decision.votes}
         kept.update(task for task, vote in votes.items() if task in ballots and vote in ballots[task].votes)
         _release(vote for task, vote in votes.items() if task not in kept)
         self._settle(stage, decisions)

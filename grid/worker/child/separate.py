@@ -14,6 +14,7 @@ from grid.api import wire
 from grid.api.folders.changes import Change
 from grid.api.pickling.class_table import ClassTable
 from grid.api.pickling.classes import set_namespace
+from grid.api.pickling.serialize import ResultWriter
 from grid.api.pickling.values import is_large, pickle_value
 from grid.api.verification import BATCH_TASKS_MAX, PLAIN_BYTES_MAX, PROBED
 from grid.worker.child.probe import Probe
@@ -38,14 +39,15 @@ class SeparateReporter(Reporter):
         with self._lock:
             self.take_prints(index)
             set_namespace(f"{self._session.setup.job}/{self._run.stage}/{index}")
-            item = None
+            item, table = None, ClassTable()
             with contextlib.suppress(BaseException):  # `Reporter.keep` reports it
-                item = None if is_large(value) else pickle_value(value, ClassTable())
+                item = None if is_large(value) else pickle_value(value, table)
             alone = type(item) is not bytes or len(item) > PLAIN_BYTES_MAX or bool(self._files or self._probe)
             if alone:
                 self.flush()
+                self._writer = ResultWriter(table=table)
             self._writer.flags = PROBED | self._probe.reads if self._probe else 0
-            if isinstance(item, bytes):
+            if item is not None:
                 self._writer.add_pickled(item)
             else:
                 super().keep(index, value)
