@@ -128,10 +128,13 @@ def join(
     )
     place = Home.open(home, create=True)
     if invite and place.joined:
-        from grid.peer.membership import forget_if_out
+        from grid.peer.membership import forget_if_out, role_despite
 
         with place.lock():
             forget_if_out(place)
+            if not new_identity and (role := role_despite(place, invite)):
+                how = "To take the invite's role: grid leave; grid join --new-identity - <<<INVITE"
+                console.say(f"warning: this machine is in that grid already, and keeps its role ({role}). {how}", "yellow")
     if new_identity:
         from grid.peer.membership import take_new_identity
 

@@ -20,7 +20,10 @@ from collections import Counter, defaultdict
 from collections.abc import Container, Iterable, Iterator
 from typing import TypeVar
 
+from msgspec.structs import replace
+
 from dht.core.codec import decode, encode
+from dht.core.identity import peer_id
 from dht.core.invite import digest
 from dht.core.membership import ANY_TIME, CERTIFICATE_LIFETIME_S, Amendments, Certificate, Chain, MembershipError, Role
 from dht.core.statements import Admitted, Extension, Revocation, Statement, Withdrawal, signer, verify_statement
@@ -76,7 +79,9 @@ class Roster:
     def origin(self, chain: Chain) -> Chain:
         """Return a member's certificate after those of its inviters, whoever has signed them since.
 
+        An invite is listed as an inviter, too: whoever holds it decides who joins with it.
         Return () if the admissions go in a circle: one of them is a lie, and nothing shows which.
+        So, too, while one is missing in a grid that has recorded them from the start: it may be a renewal.
         """
         found: list[Certificate] = []
         followed: set[bytes] = set()
@@ -88,7 +93,14 @@ class Roster:
             if not found or found[-1].subject != chain[-1].subject:
                 found.append(chain[-1])
             admitted = self.statements.get(name)
-            chain = admitted.sponsor if isinstance(admitted, Admitted) and admitted.sponsor[-1] != chain[-1] else chain[:-1]
+            if not isinstance(admitted, Admitted):
+                if len(chain) > 1 and chain[-1].owner != chain[-2].owner and digest(chain[:1]) in self.statements:
+                    return ()
+                chain = chain[:-1]
+                continue
+            if (grant := admitted.grant) is not None and not grant.owner:
+                found.append(replace(chain[-1], key=grant.key, roles=Role.INVITE, owner=peer_id(grant.key)))
+            chain = admitted.sponsor if admitted.sponsor[-1] != chain[-1] else chain[:-1]
         return tuple(reversed(found))
 
     # ---- invites ----
@@ -138,6 +150,15 @@ class Roster:
         if len(self.statements) != count:
             self._settle(now_s)
         return names
+
+    def overruled(self, page: bytes) -> list[bytes]:
+        """Return the admins that are revoked here, but whose word against a member counts for a page's sender."""
+        known = self.amendments
+        return [
+            signer(each)
+            for each in _page(decode(page, tuple[Statement, ...]))
+            if isinstance(each, Revocation) and known.is_revoked(each.chain) and not known.revoked.issuperset(each.keys)
+        ]
 
     def restore(self, saved: bytes) -> None:
         """Take back what `dump` returned, unchecked. Raises `CodecError`."""

@@ -19,15 +19,15 @@ PLAIN_BYTES_MAX: Final = 4 << 10
 
 FLAGS_AT: Final = 3
 """Where a segment has its flags. A worker adds the ones below, which are no part of a result's hash."""
-PROBED, CLOCK, PROCESS, MACHINE, CHANCE = 4, 8, 16, 32, 64
+PROBED, CLOCK, LOCAL, MACHINE, CHANCE, NUMERIC = 4, 8, 16, 32, 64, 128
 READS: Final = {
     CLOCK: "it reads the clock",
-    PROCESS: "it reads process ids or addresses",
-    MACHINE: "it reads the machine's name, properties or network",
+    MACHINE: "it reads process ids, addresses, or the machine's name, properties or network",
     CHANCE: "it uses threads, subprocesses, the order of a folder or unseeded random numbers",
 }
-"""What a probed task was seen to depend on."""
-PROBE_FLAGS: Final = PROBED | sum(READS)
+"""What a probed task was seen to depend on. LOCAL (its machine's files or settings) and NUMERIC (code that
+rounds differently on other processors) seldom show in results: see `ruling.DOUBTS`."""
+PROBE_FLAGS: Final = PROBED | LOCAL | NUMERIC | sum(READS)
 
 
 class Mode(NamedTuple):

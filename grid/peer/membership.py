@@ -14,7 +14,7 @@ from contextlib import suppress
 
 from dht.core.identity import Identity
 from dht.core.invite import Invite, InviteError
-from dht.core.membership import Chain, Membership, MembershipError
+from dht.core.membership import ROLES, Chain, Membership, MembershipError
 from dht.core.roster import Roster
 from dht.core.statements import self_admitted
 from dht.network import Address, Network
@@ -167,6 +167,17 @@ def forget_if_out(home: Home) -> None:
             home.files.rename(home.path / "aside" / f"files-{identity_of(home).id.hex()[:8]}")
         take_new_identity(home, invited=True)
         forget_grid(home)
+
+
+def role_despite(home: Home, invite_text: str) -> str:
+    """Return the role that this home keeps, if it is in the invite's grid but didn't join with it; else ""."""
+    invite, identity = _invite(invite_text), identity_of(home)
+    saved = load(home, identity)
+    if saved is None or saved[0].grid != invite.grid:
+        return ""
+    if any(each.claim.key == identity.public for each in load_roster(home, saved[0]).uses(invite.key.public, invite.terms)):
+        return ""
+    return next((name for name, roles in ROLES.items() if roles == saved[0].roles), "member")
 
 
 def save(home: Home, membership: Membership, known: list[Address]) -> None:

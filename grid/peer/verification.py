@@ -57,9 +57,9 @@ class Verification:
         count = len({owners.of(chains[peer]) for peer in access.runners(chains, spec) if chains[peer] and peer not in barred})
         if all(chains.values()) and count < mode.quorum:
             text = f"too few owners: --verify {verify} needs machines of {mode.quorum}, and this grid has {count} for this job"
-            hints = [f"in quarantine: {self.names(barred)}"] if barred else []
-            hints += [reason["text"] for reason in access.explain(spec)] or [MORE_OWNERS]
-            raise ControlError("too-few-owners", text, "; ".join(hints))
+            text += f"; in quarantine: {self.names(barred)}" if barred else ""
+            refusals = [reason["text"] for reason in access.explain(spec)]
+            raise ControlError("too-few-owners", "; ".join([text, *refusals]), "" if refusals else MORE_OWNERS)
 
     def attach(self, run: JobRun, helpers: Helpers) -> None:
         """Keep quarantined peers from a job, and have its results checked if it asks for that."""

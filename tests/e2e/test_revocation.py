@@ -84,3 +84,15 @@ def test_secrets_are_in_no_arguments_log_or_readable_file(grid: Grid) -> None:
     assert [path for path in (key, *files) if path.stat().st_mode & 0o077] == []
     leaks = [path.name for path in (*files, other.log) if any(secret in path.read_bytes() for secret in secrets)]
     assert leaks == ["identity"] * 2
+
+
+@pytest.mark.long
+def test_member_that_pastes_another_invite_is_told_how_to_take_its_role(grid: Grid) -> None:
+    first = grid.found()
+    old, new = first("invite", "--role", "worker", "--json").json["invite"], first.invite
+    second = grid.home().start(old)
+    for invite in (old, new):
+        second.stop()
+        assert ("keeps its role (worker)" in second.start(invite).log.read_text()) == (invite == new)
+    second.stop()
+    assert second.start("--new-identity", new).job("print(1)").out == "1\n"

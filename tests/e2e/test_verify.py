@@ -59,6 +59,15 @@ for function in (stamp, rounded, nest):
     print(sum(n for n, *_ in grid.map(function, range(6))))
 """
 
+LOCAL = """
+import os, sys, grid
+
+def has(folder):
+    return os.path.exists(f"{bytes.fromhex(folder).decode()}/{grid.context().peer_name}.txt")
+
+print(grid.submit(has, sys.argv[1]).result())  # in hex, or the folder would be sent along
+"""
+
 
 def test_liar_is_quarantined_and_the_script_sees_none_of_its_results(grid: Grid) -> None:
     first = grid.found()
@@ -100,3 +109,17 @@ def test_honest_differences_are_told_and_not_punished(three: list[Peer]) -> None
     for words in ("it reads the clock", "rounded differently", "nest make calls of their own", "not verified as they vary"):
         assert words in done.err
     assert "quarantined" not in done.err
+
+
+def test_file_that_one_machine_lacks_convicts_nobody_and_owners_that_refuse_do_not_count(grid: Grid) -> None:
+    first = grid.home().start("--allow-network")
+    grid.join(first, "--allow-network")
+    grid.join(first)
+    (grid.root / "peer2.txt").touch()
+    done = first.job(LOCAL, "--verify", "quorum:3", arguments=[grid.root.as_posix().encode().hex()])
+    runs(done, "False\n")
+    assert "its machine's own files" in done.err
+    assert "quarantined" not in done.err
+    refused = first.job(LOCAL, "--verify", "quorum:3", "--network")
+    assert "has 2 for this job" in refused.error
+    assert "peer2 won't run the job" in refused.err

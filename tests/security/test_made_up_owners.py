@@ -10,8 +10,8 @@ from dht.core import invite as invites
 from dht.core.membership import Chain, Membership
 from dht.core.statements import CLAIM_DOMAIN, Admitted, _payload, make_claim, self_admitted, signed
 from grid.scheduler.verify.owners import Owners
-from tests.dht.world import member
-from tests.security.test_roster import FOUNDER, MALLORY, NOW_S, invite_of, told
+from tests.dht.world import ROOT, member
+from tests.security.test_roster import FOUNDER, MALLORY, NOW_S, admitted, claim, invite_of, told
 
 
 def renewed(by: Membership, whom: Membership, old: Chain, new: Chain) -> Admitted:
@@ -47,3 +47,18 @@ def test_a_member_that_invites_itself_gets_no_second_owner() -> None:
     claim = replace(claim, signature=MALLORY.identity.sign(CLAIM_DOMAIN, _payload(claim)))
     again = Admitted(disguised(puppet), claim, grant.chain, replace(grant, chain=()), NOW_S)
     assert Owners(()).of(told(signed(again, puppet.identity)).origin(again.chain)) == MALLORY.owner
+
+
+def test_all_who_join_with_one_invite_are_one_owner() -> None:
+    invite, grant = invite_of(FOUNDER, uses=3)
+    joined = [admitted(by, claim(number, invite), grant) for number, by in enumerate((FOUNDER, FOUNDER, MALLORY), 10)]
+    roster, owners = told(*joined), Owners(())
+    assert len({owners.of(roster.origin(each.chain)) for each in joined}) == 1
+    assert Owners({owner := joined[0].chain[-1].owner}).of(roster.origin(joined[0].chain)) == owner
+
+
+def test_a_renewal_that_is_not_known_yet_gives_no_owner() -> None:
+    founded = self_admitted(FOUNDER.chain, FOUNDER.identity, "", ROOT, NOW_S)
+    assert told(founded).origin(member(FOUNDER, 10).chain) == ()
+    copy = FOUNDER.admit(MALLORY.identity.public, FOUNDER.roles, FOUNDER.owner, NOW_S)  # `grid join --new-identity`
+    assert told(founded).origin(copy) == copy

@@ -18,7 +18,7 @@ from grid.peer.members.recovery import import_key
 from grid.peer.membership import save
 from grid.transport.errors import BlobMissing, PeerUnreachable
 from simulations.host import PORT
-from tests.security.lab import Lab, Machine, simulated
+from tests.security.lab import SPREAD_S, Lab, Machine, simulated
 
 DAY_S = 86_400
 
@@ -164,6 +164,19 @@ async def test_stolen_founder_is_revoked_with_the_recovery_key(lab: Lab) -> None
 
 
 @pytest.mark.long
+@simulated
+async def test_machines_say_so_when_two_admins_have_revoked_each_other(lab: Lab) -> None:
+    founder, admin, one, other = await lab.row("admin", "member", "member")
+    lab.split([founder, one], [admin, other])
+    await founder.revoke(admin)
+    await admin.revoke(founder)
+    lab.network.heal()
+    await trio.sleep(SPREAD_S)
+    for here, there, revoked in ((one, other, admin), (other, one, founder)):
+        assert f"{there.name} disagrees on who is a member: it has believed {revoked.name}" in str(await here.ask("status", {}))
+
+
+@pytest.mark.long
 @pytest.mark.full
 @simulated
 async def test_revocation_reaches_forty_machines_that_joined_in_a_row(lab: Lab) -> None:
@@ -216,7 +229,8 @@ async def test_worse_certificate_is_not_adopted(lab: Lab) -> None:
             victim.members.renewal._adopt(chain)
     assert victim.member.chain == before
     await lab.soon(lambda: len(victim.member.chain) == 2)
-    assert [each.key for each in founder.members.sync.roster.origin(victim.member.chain)] == [each.key for each in before]
+    inviters = founder.members.sync.roster.origin(victim.member.chain)[::2]  # between them are their invites
+    assert [each.key for each in inviters] == [each.key for each in before]
 
 
 @simulated

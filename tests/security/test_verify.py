@@ -21,7 +21,7 @@ from msgspec.structs import replace
 from dht.core.identity import BadSignature, Identity, PeerId
 from dht.core.membership import ROLES, Membership
 from grid.api.pickling import serialize
-from grid.api.verification import CLOCK, MACHINE, PROCESS, TRUST_RESULTS, Mode, parse_mode
+from grid.api.verification import CHANCE, CLOCK, LOCAL, MACHINE, NUMERIC, TRUST_RESULTS, Mode, parse_mode
 from grid.peer.quarantine import Quarantine
 from grid.protocol.errors import RefusedError
 from grid.protocol.evidence import QUARANTINE_S, RECEIPT_DOMAIN, Receipt
@@ -41,14 +41,15 @@ from simulations import sabotage
 from tests.core.material import LEADER, MEMBERSHIP, NOW_S, OTHER, THIEF
 
 ME, A, B, C, D = (PeerId(name) for name in (b"me", b"a", b"b", b"c", b"d"))
+SEEN: list[int] = []
 
 
 class Panel:
     """A validator, and peers that run at once what it asks for. Each is its own owner."""
 
-    def __init__(self, *peers: PeerId, share: float = 1.0, seed: int = 0, trust: Trust | None = None) -> None:
+    def __init__(self, *peers: PeerId, share: float = 1.0, seed: int = 0, trust: Trust | None = None, cause: str = "") -> None:
         mode = Mode(2, share, TRUST_RESULTS)
-        self.validator = Validator(mode, ME, trust or Trust(), random.Random(seed), lambda right, other: "", 0.0)
+        self.validator = Validator(mode, ME, trust or Trust(), random.Random(seed), lambda right, other: cause, 0.0)
         self.now = Conditions({peer: peer for peer in peers}, 0.0, 100.0)
         self.task = 0
 
@@ -123,6 +124,20 @@ def test_later_leader_fails_the_job_when_it_catches_a_peer_that_an_earlier_one_t
     assert "output may be wrong" in failures[0]
 
 
+def test_difference_that_may_have_grown_from_rounding_is_no_lie_but_fails_a_job_that_relied_on_it() -> None:
+    def probed(value: Any) -> bytes:
+        return result_hashes.join([pickle.dumps(value, 5)], NUMERIC)
+
+    assert [differences.explain(probed((1, 0.5)), probed(other)) for other in ((1, 0.7), (2, 0.7))] == [differences.DRIFT, ""]
+    failures: list[str] = []
+    account = Account({}, cast(Any, SimpleNamespace(again=id, tell=max)), str, failures.append)
+    panel = Panel(ME, A, B, share=0.1, trust=account.trust, cause=differences.DRIFT)
+    assert account.enter("f", [panel.decide(A, A), *(panel.decide(A) for _ in range(2 * TRUST_RESULTS))])
+    assert not account.enter("f", [panel.decide(A, A) for _ in range(100)])
+    assert (account.trust.quarantined, account.trust.streaks[A]) == ([], 0)
+    assert differences.DRIFT in failures[0]
+
+
 def member(sponsor: Membership, identity: Identity) -> Membership:
     return Membership(sponsor.grid, identity, sponsor.admit(identity.public, ROLES["member"], b"", NOW_S))
 
@@ -192,12 +207,28 @@ def test_honest_differences_are_told_from_wrong_values(right: Any, other: Any, c
 
 @pytest.mark.parametrize(
     ("function", "reads"),
-    [(time.time_ns, CLOCK), (datetime.date.today, CLOCK), (os.getpid, PROCESS), (socket.gethostname, MACHINE), (dict, 0)],
+    [
+        (time.time_ns, CLOCK),
+        (datetime.date.today, CLOCK),
+        (os.getpid, MACHINE),
+        (socket.gethostname, MACHINE),
+        (Path(os.devnull).read_bytes, LOCAL),
+        (Path("/no/such/file").exists, LOCAL),
+        (Path.home, LOCAL),
+        (lambda: time.mktime((2000, 1, 1, 0, 0, 0, 0, 0, 0)), LOCAL),
+        (Path(random.__file__).read_bytes, 0),
+        (lambda: os.environ.get("LEARNING_RATE"), 0),
+        (random.Random, CHANCE),
+        (lambda: random.Random(1), 0),
+        (lambda: "now", CLOCK),
+        (lambda: SEEN.append(1), LOCAL),
+        (dict, 0),
+    ],
 )
 def test_probe_sees_what_varies(function: Callable[[], Any], reads: int) -> None:
     probe = Probe(lambda _: function())
     probe(None)
-    assert probe.reads == reads
+    assert probe.reads & ~NUMERIC == reads
 
 
 def test_damaged_results_are_refused_or_have_other_hashes() -> None:

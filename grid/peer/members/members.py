@@ -66,7 +66,8 @@ class Members:
     def __post_init__(self) -> None:
         home, member, mesh, profile = self.home, self.membership, self.mesh, self.profile
         roster = load_roster(home, member)
-        sync = self.sync = RosterSync(roster, home.roster, mesh, self.overseer, self.node.clock, self._changed)
+        sync = self.sync = RosterSync(roster, home.roster, mesh, self.overseer, self.node.clock, self._changed, self._disagrees)
+        self._disagreeing: set[PeerId] = set()
         self.admission = Admission(member, self.node, sync, home.invites, lambda: profile.address, self.invite_used)
         self.renewal = Renewal(member, profile.name, mesh, sync, lambda: save(home, member, self.bootstrap), self.rng)
         self.directory = Directory(home, profile.name, member, roster)
@@ -106,6 +107,14 @@ class Members:
             self.presence.tell(f"{self.out[peer] or self.presence.name(peer)} was revoked")
         for job, _ in self.jobs.board.entries():
             self._end_if_revoked(job)
+
+    def _disagrees(self, peer: PeerId, admin: bytes) -> None:
+        """No rule settles this (docs/decisions.md), so people must."""
+        if peer not in self._disagreeing:
+            self._disagreeing = {peer, *self._disagreeing.intersection(self.mesh.connected())}
+            name, revoked = self.presence.name(peer), self.out.get(peer_id(admin)) or "an admin"
+            what = f"{name} disagrees on who is a member: it has believed {revoked}, which is revoked here"
+            self.presence.tell(f"{what}. On whichever is wrong, type grid leave --forget, and join with a new invite")
 
     def _who_is_out(self) -> dict[PeerId, str]:
         names = dict.fromkeys(sorted(self.membership.amendments.revoked - {self.membership.grid}), "")

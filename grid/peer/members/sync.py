@@ -54,6 +54,8 @@ class RosterSync:
     nursery: Nursery
     wall_s: Callable[[], float]
     changed: Callable[[], None]
+    disagrees: Callable[[PeerId, bytes], None]
+    """Is given a peer, and the key of a revoked admin that it has believed."""
     _theirs: dict[PeerId, bytes] = field(default_factory=dict, init=False)
     """The digests of connected peers."""
     _pulling: set[PeerId] = field(default_factory=set, init=False)
@@ -161,6 +163,8 @@ class RosterSync:
             if not isinstance(answer, RosterPage):
                 return False
             names = self.take(answer.statements, vouched=bool(hello.chain[-1].roles & Role.INVITE))
+            if names and (admins := self.roster.overruled(answer.statements)):
+                self.disagrees(peer, admins[0])
             if not names or len(answer.statements) < PAGE_BYTES:
                 break
             refused += [name for name in names if name not in self.roster.statements]

@@ -15,7 +15,7 @@ import msgspec
 from dht.core.identity import PeerId
 from grid.protocol import codec
 from grid.replication.state.events import Noted
-from grid.scheduler.verify.ruling import Basis
+from grid.scheduler.verify.ruling import DOUBTS, Basis
 from grid.scheduler.verify.trust import Trust
 
 if TYPE_CHECKING:
@@ -83,18 +83,18 @@ class Account:
             self._recorder.again(Noted(f"{RELIED}{len(self._relied)}", codec.encode(group)))
 
     def _differs(self, function: str, task: int, peer: PeerId, cause: str, used: Sequence[PeerId], basis: Basis) -> None:
-        if basis is Basis.VARIES and cause:
+        if basis is Basis.VARIES and cause not in DOUBTS:
             self.tell(f"varies {function}", f"results of {function} differ between machines and can't be verified: {cause}")
             return
         what = f"{self._names([peer])} has another result for task {task} of {function} than {self._names(used)}"
-        if not cause and (peer,) in self._relied:
-            again = "To check all, submit it again with --verify spot:100%"
-            self.fail(f"the job's output may be wrong: {what}, and earlier ones were used unchecked. {again}")
-            return
         why = f"which may be honest: {cause}" if cause else "for no reason that can be seen"
+        if cause in DOUBTS and (peer,) in self._relied:
+            again = "To check all, submit it again with --verify spot:100%"
+            self.fail(f"the job's output may be wrong: {what}, {why}. Earlier ones were used unchecked. {again}")
+            return
         before = "; some earlier ones were used unchecked" * ((peer,) in self._relied)
         text = f"{what}, {why}. It isn't used, and the next ones are all checked{before}"
-        self._recorder.tell(f"verify differs {peer.hex()} {bool(cause)} {bool(before)}", text)
+        self._recorder.tell(f"verify differs {peer.hex()} {cause} {bool(before)}", text)
 
     def tell(self, key: str, text: str) -> None:
         """Write a line to the script's stderr, once for each key."""

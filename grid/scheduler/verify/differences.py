@@ -13,9 +13,10 @@ from collections.abc import Sequence
 from typing import Final
 
 from grid.api.pickling.serialize import BUFFER, CHUNK, HAS_FILES, HAS_REFS, HEAD
-from grid.api.verification import FLAGS_AT
+from grid.api.verification import FLAGS_AT, NUMERIC
 
 ROUNDING: Final = "floating-point numbers are rounded differently"
+DRIFT: Final = "only floating-point numbers differ, and rounding errors can grow"
 ORDER: Final = "the same items come in another order"
 FILES: Final = "what it prints, writes or stores differs"
 CLASSES: Final = "the state of their classes differs"
@@ -37,6 +38,8 @@ _COUNTED: Final = {0x8A: 1, 0x8B: 4, **_TEXT, **_BYTES}
 """Those of long integers, text and bytes, and the size of their argument's length."""
 _GETS: Final = {ord("h"): 1, ord("j"): 4}
 _SKIPPED: Final = {0x80: 1, 0x95: 8, **_GETS}
+_FLOAT_TYPES: Final = frozenset({b"f2", b"f4", b"f8", b"c8", b"c16"})
+"""As numpy names them."""
 _DECIMAL: Final = re.compile(rb"(\d{1,30}\.\d{1,30}(?:e[-+]\d{1,3})?)")
 
 Atom = tuple[int, bytes]
@@ -65,9 +68,14 @@ def explain(right: bytes, other: bytes) -> str:
         return ""
     if sorted(ours) == sorted(theirs):
         return ORDER
-    if len(ours) == len(theirs) and all(a == b or _is_close(a, b) for a, b in zip(ours, theirs, strict=True)):
+    if len(ours) != len(theirs):
+        return ""
+    pairs = [(a, b) for a, b in zip(ours, theirs, strict=True) if a != b]
+    if all(_is_close(a, b) for a, b in pairs):
         return ROUNDING
-    return ""
+    floats = (_FLOAT, *_BYTES) if any(code in _TEXT and text in _FLOAT_TYPES for code, text in ours) else (_FLOAT,)
+    alike = all(code == other and code in floats and len(a) == len(b) for (code, a), (other, b) in pairs)
+    return DRIFT if alike and right[FLAGS_AT] & NUMERIC else ""
 
 
 def _atoms(segment: bytes) -> tuple[list[Atom], list[bytes]]:

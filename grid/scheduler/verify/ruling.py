@@ -17,9 +17,14 @@ from typing import Any, Final, NamedTuple
 
 from dht.core.identity import PeerId
 from grid.api.verification import READS
+from grid.scheduler.verify.differences import DRIFT
 
 FAILS: Final = "it fails on some machines, or in different ways"
 UNSTEADY: Final = "each run gives another result"
+SETTINGS: Final = "it reads its machine's own files, time zone or environment, or changes a global variable"
+DOUBTS: Final = ("", DRIFT, SETTINGS)
+"""No cause, and those that so many tasks have that they would excuse most lies. They spare a peer the
+quarantine, but it loses its trust, and the job must not have relied on it."""
 
 
 @dataclass(slots=True, eq=False)
@@ -33,6 +38,8 @@ class Vote:
     failed: bool = False
     probed: bool = False
     reads: int = 0
+    local: bool = False
+    """It has read its machine's files or settings."""
 
 
 class Basis(enum.StrEnum):
@@ -87,7 +94,10 @@ def rule(
         if best.failed or vote.failed:
             return FAILS
         seen = (text for flag, text in READS.items() if any(each.reads & flag for each in (best, *witnesses)))
-        return next(seen, "") or explain(best, vote) or ("" if best in steady else UNSTEADY)
+        why = next(seen, "") or explain(best, vote)
+        if why in DOUBTS and best not in steady:
+            return UNSTEADY
+        return SETTINGS if why in DOUBTS and best.local else why
 
     if count_owners(probes) < quorum and not (final and referee):
         return None
@@ -96,12 +106,13 @@ def rule(
         repeated = any(vote.hash == best.hash and not vote.probed for vote in votes)
         return Ruling(Basis.AGREED, witnesses, dissent, repeated)
     if count_owners(probes) > quorum and max(support, against) <= 1:
-        return Ruling(Basis.VARIES, [best], [(vote, why or UNSTEADY) for vote, why in dissent])
-    honest = all(why for _, why in dissent)
-    if referee and (honest or final):
-        return Ruling(Basis.CONTRADICTED if against >= quorum and not honest else Basis.VARIES, [best], dissent)
+        return Ruling(Basis.VARIES, [best], [(vote, UNSTEADY if why in DOUBTS else why) for vote, why in dissent])
+    if referee and (final or all(why not in DOUBTS for _, why in dissent)):
+        contradicted = against >= quorum and not all(why for _, why in dissent)
+        return Ruling(Basis.CONTRADICTED if contradicted else Basis.VARIES, [best], dissent)
     # Without a referee, `best` may be a liar's: its word alone doesn't show that the task varies.
     varying = (vote for vote in probes if vote.reads or vote not in steady)
-    if final and (best.failed or count_owners(varying) >= quorum or all(explain(vote, best) for vote, _ in dissent)):
+    close = (explain(vote, best) not in DOUBTS for vote, _ in dissent)
+    if final and (best.failed or count_owners(varying) >= quorum or all(close)):
         return Ruling(Basis.VARIES, [best], dissent)
     return None

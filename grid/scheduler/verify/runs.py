@@ -14,7 +14,7 @@ from blake3 import blake3
 
 from dht.core.identity import PeerId
 from grid.api import wire
-from grid.api.verification import PROBED, READS
+from grid.api.verification import LOCAL, PROBED, READS
 from grid.protocol import codec
 from grid.protocol.signed import Signed
 from grid.scheduler.verify import differences
@@ -37,7 +37,7 @@ class Run(NamedTuple):
 def vote_of(peer: PeerId, owner: bytes, hash_: bytes, run: Run) -> Vote:
     """Return the vote for a result."""
     flags = result_hashes.flags_of(run.body)
-    return Vote(peer, owner, hash_, run, probed=bool(flags & PROBED), reads=flags & sum(READS))
+    return Vote(peer, owner, hash_, run, probed=bool(flags & PROBED), reads=flags & sum(READS), local=bool(flags & LOCAL))
 
 
 def vote_of_failure(peer: PeerId, owner: bytes, failure: wire.Failed, exception: bytes) -> Vote:

@@ -9,7 +9,7 @@ import msgspec
 
 from dht.core.identity import PeerId
 from grid.api.verification import TRUST_RESULTS, Mode
-from grid.scheduler.verify.ruling import FAILS, Basis, Ruling
+from grid.scheduler.verify.ruling import DOUBTS, FAILS, Basis, Ruling
 
 
 class Trust(msgspec.Struct, array_like=True):
@@ -32,9 +32,9 @@ class Trust(msgspec.Struct, array_like=True):
                 self.streaks[vote.peer] = min(self.streaks.get(vote.peer, 0) + 1, mode.probation)
         known = len(self.quarantined)
         for vote, cause in ruling.dissent:
-            if not cause:
+            if cause in DOUBTS:
                 self.streaks[vote.peer] = mode.probation - TRUST_RESULTS
-                if ruling.proven and vote.peer not in self.quarantined:
+                if ruling.proven and not cause and vote.peer not in self.quarantined:
                     self.quarantined.append(vote.peer)
             elif not (cause == FAILS and vote.failed) and vote.peer not in self.watched.setdefault(stage, []):
                 self.watched[stage].append(vote.peer)

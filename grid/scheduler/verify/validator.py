@@ -21,7 +21,7 @@ from dht.core.identity import PeerId
 from grid.api.verification import BATCH_TASKS_MAX, Mode
 from grid.protocol.ranges import RangeSet, TaskRange
 from grid.scheduler.verify.escrow import LAG_RESULTS, Ballot, Escrow
-from grid.scheduler.verify.ruling import FAILS, Basis, Ruling, Vote, count_owners, rule
+from grid.scheduler.verify.ruling import DOUBTS, FAILS, Basis, Ruling, Vote, count_owners, rule
 from grid.scheduler.verify.trust import Trust
 from grid.worker.task_queue import TaskQueue
 
@@ -187,7 +187,8 @@ class Validator:
             ruling = self._count(stage, task, ballot, [peer for peer in order if peer not in self.trust.quarantined], now)
             if ruling is not None:
                 liars = self.trust.learn(stage, ruling, self.mode)
-                self._varied[stage] += ruling.basis is Basis.VARIES and all(why not in ("", FAILS) for _, why in ruling.dissent)
+                if ruling.basis is Basis.VARIES:
+                    self._varied[stage] += all(why not in (*DOUBTS, FAILS) for _, why in ruling.dissent)
                 if ballot.held and not (ballot.disputants or ruling.witnesses[0].failed):
                     ballot.ruling, ballot.asked = ruling, []
                     self._authored[ballot.author] -= 1

@@ -32,7 +32,8 @@ class SeparateReporter(Reporter):
         self._probe = None
 
     def probing(self, call: Callable[[Any], Any]) -> Callable[[Any], Any]:
-        self._probe = Probe(call)
+        setup = self._session.setup
+        self._probe = Probe(call, (setup.code, setup.workdir, setup.inputs, setup.lent, setup.spool))
         return self._probe
 
     def keep(self, index: int, value: Any) -> None:
