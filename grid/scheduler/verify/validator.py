@@ -75,7 +75,7 @@ class Validator:
         self._rng = rng
         self._explain = explain
         self._complete_s = now_s + PATIENCE_S  # until then helpers are still arriving
-        self._escrows: dict[int, defaultdict[PeerId, Escrow]] = {}
+        self._escrows: defaultdict[int, defaultdict[PeerId, Escrow]] = defaultdict(lambda: defaultdict(Escrow))
         self._open_count = 0
         self._authored: Counter[PeerId] = Counter()  # ballots without a ruling
         self._disputes: Counter[PeerId] = Counter()
@@ -101,7 +101,7 @@ class Validator:
     def take(self, stage: int, votes: Mapping[int, Vote], now: Conditions) -> list[Decision]:
         """Take one peer's runs of unsettled tasks, by task. Return what is decided by them."""
         ballots = self.ballots.setdefault(stage, {})
-        escrows = self._escrows.setdefault(stage, defaultdict(Escrow))
+        escrows = self._escrows[stage]
         new: list[Ballot] = []
         changed: list[int] = []
         drawn = False
@@ -160,7 +160,7 @@ class Validator:
     def _decide(self, stage: int, tasks: list[int], now: Conditions) -> list[Decision]:
         """Go on with these ballots, and release what has waited for them."""
         decisions, doubtful = self._advance(stage, tasks, now), []
-        escrows, liars = self._escrows.get(stage, {}), self.trust.quarantined
+        escrows, liars = self._escrows[stage], self.trust.quarantined
         more = now.queued and self._open_count < BALLOTS_MAX
         for peer, escrow in escrows.items():
             lag = min(LAG_RESULTS, BALLOTS_MAX // 2 // len(now.able)) if more and peer in now.able else 0
