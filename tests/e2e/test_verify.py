@@ -60,12 +60,12 @@ for function in (stamp, rounded, nest):
 """
 
 LOCAL = """
-import os, sys, grid
+import os, grid
 
-def has(folder):
-    return os.path.exists(f"{bytes.fromhex(folder).decode()}/{grid.context().peer_name}.txt")
+def has_it():
+    return os.path.exists(os.sep + ("usr" if grid.context().peer_name == "peer2" else "usr/nothing"))
 
-print(grid.submit(has, sys.argv[1]).result())  # in hex, or the folder would be sent along
+print(grid.submit(has_it).result())
 """
 
 
@@ -111,12 +111,12 @@ def test_honest_differences_are_told_and_not_punished(three: list[Peer]) -> None
     assert "quarantined" not in done.err
 
 
-def test_file_that_one_machine_lacks_convicts_nobody_and_owners_that_refuse_do_not_count(grid: Grid) -> None:
+def test_file_of_one_machine_convicts_nobody_and_owners_that_refuse_do_not_count(grid: Grid) -> None:
     first = grid.home().start("--allow-network")
     grid.join(first, "--allow-network")
     grid.join(first)
-    (grid.root / "peer2.txt").touch()
-    done = first.job(LOCAL, "--verify", "quorum:3", arguments=[grid.root.as_posix().encode().hex()])
+    until(lambda: len(first.status()["peers"]) == 3, "all have joined")
+    done = first.job(LOCAL, "--verify", "quorum:3", "--replicas", "1")
     runs(done, "False\n")
     assert "its machine's own files" in done.err
     assert "quarantined" not in done.err
