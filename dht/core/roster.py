@@ -20,10 +20,7 @@ from collections import Counter, defaultdict
 from collections.abc import Container, Iterable, Iterator
 from typing import TypeVar
 
-from msgspec.structs import replace
-
 from dht.core.codec import decode, encode
-from dht.core.identity import peer_id
 from dht.core.invite import digest
 from dht.core.membership import ANY_TIME, CERTIFICATE_LIFETIME_S, Amendments, Certificate, Chain, MembershipError, Role
 from dht.core.statements import Admitted, Extension, Revocation, Statement, Withdrawal, signer, verify_statement
@@ -79,7 +76,6 @@ class Roster:
     def origin(self, chain: Chain) -> Chain:
         """Return a member's certificate after those of its inviters, whoever has signed them since.
 
-        An invite is listed as an inviter, too: whoever holds it decides who joins with it.
         Return () if the admissions go in a circle: one of them is a lie, and nothing shows which.
         So, too, while one is missing in a grid that has recorded them from the start: it may be a renewal.
         """
@@ -98,8 +94,6 @@ class Roster:
                     return ()
                 chain = chain[:-1]
                 continue
-            if (grant := admitted.grant) is not None and not grant.owner:
-                found.append(replace(chain[-1], key=grant.key, roles=Role.INVITE, owner=peer_id(grant.key)))
             chain = admitted.sponsor if admitted.sponsor[-1] != chain[-1] else chain[:-1]
         return tuple(reversed(found))
 

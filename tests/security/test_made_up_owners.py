@@ -49,12 +49,11 @@ def test_a_member_that_invites_itself_gets_no_second_owner() -> None:
     assert Owners(()).of(told(signed(again, puppet.identity)).origin(again.chain)) == MALLORY.owner
 
 
-def test_all_who_join_with_one_invite_are_one_owner() -> None:
+def test_each_use_of_an_admins_invite_is_an_owner() -> None:
     invite, grant = invite_of(FOUNDER, uses=3)
     joined = [admitted(by, claim(number, invite), grant) for number, by in enumerate((FOUNDER, FOUNDER, MALLORY), 10)]
     roster, owners = told(*joined), Owners(())
-    assert len({owners.of(roster.origin(each.chain)) for each in joined}) == 1
-    assert Owners({owner := joined[0].chain[-1].owner}).of(roster.origin(joined[0].chain)) == owner
+    assert len({owners.of(roster.origin(each.chain)) for each in joined}) == 3
 
 
 def test_a_renewal_that_is_not_known_yet_gives_no_owner() -> None:

@@ -229,7 +229,7 @@ async def test_worse_certificate_is_not_adopted(lab: Lab) -> None:
             victim.members.renewal._adopt(chain)
     assert victim.member.chain == before
     await lab.soon(lambda: len(victim.member.chain) == 2)
-    inviters = founder.members.sync.roster.origin(victim.member.chain)[::2]  # between them are their invites
+    inviters = founder.members.sync.roster.origin(victim.member.chain)
     assert [each.key for each in inviters] == [each.key for each in before]
 
 

@@ -1,8 +1,7 @@
 """Whose machines count as one when results are compared.
 
 A member that may invite can make up any number of owners. So it counts as one with all whom it has
-let in, directly or not, unless it is an admin, the job's owner or the leader's. Who holds an invite can
-take all its uses, so `Roster.origin` lists invites as such members. No I/O.
+let in, directly or not, unless it is an admin, the job's owner or the leader's. No I/O.
 """
 
 from __future__ import annotations
