@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 
 from grid.worker.sandbox import launcher, probe, seccomp, visible
-from grid.worker.sandbox.sandbox import Sandbox
+from grid.worker.sandbox.sandbox import LAUNCHER, Sandbox
 
 PYTHON = os.path.realpath(sys.executable)
 TRY = """
@@ -210,3 +210,17 @@ def test_own_name_is_known_without_a_name_server(bwrap: str, tmp_path: Path, mon
     monkeypatch.setattr(os, "uname", lambda: os.uname_result((system, "only-in-dns", *rest)))
     code = "import socket; print(*map(socket.gethostbyname, ['only-in-dns', 'localhost']))"
     assert inside(Sandbox(bwrap), tmp_path, code) == ["127.0.1.1", "127.0.0.1"]
+
+
+def test_bubblewrap_outlives_the_launchers_helper() -> None:
+    """Else it would end half way, and leave its child waiting for ever. This stands in for it."""
+    code = """
+import os, runpy, sys
+fork, forked = os.fork, []
+os.fork = lambda: forked.append(fork()) or forked[0]
+options = runpy.run_path(sys.argv[1])["randomize_pids"](0)
+os.kill(forked[0], 9)
+os.wait()
+os.execv(sys.executable, [sys.executable, "-S", "-c", f"import os; os.write({options[1]}, b'info')"])
+"""
+    subprocess.run([PYTHON, "-S", "-c", code, LAUNCHER], check=True)

@@ -18,6 +18,7 @@ MS_RDONLY, MS_NOSUID, MS_NOEXEC, MS_REMOUNT, MS_BIND, MS_REC, MS_SLAVE = 1, 2, 8
 LANDLOCK_CREATE_RULESET, LANDLOCK_RESTRICT_SELF, LANDLOCK_SCOPE_ABSTRACT_UNIX_SOCKET = 444, 446, 1
 PR_SET_NO_NEW_PRIVS = 38
 PID_MAX = "/proc/sys/kernel/pid_max"
+SIGKILL = 9
 NS_GET_USERNS = 0xB701
 
 libc = ctypes.CDLL(None, use_errno=True)
@@ -61,14 +62,19 @@ def scope_sockets() -> None:
 def randomize_pids(pid_max: int) -> list[str]:
     """Start a process that does it from outside. Return the options that hold the sandbox back until that has ended."""
     (info, tell), (wait, hold) = os.pipe(), os.pipe()
+    bwrap, said = os.getpid(), b""
     if os.fork() == 0:
         try:
             os.close(tell)
             with open(info, "rb") as file:
-                set_last_pid(int(file.read().split(b'"child-pid":')[1].split(b",")[0].strip(b"}\n ")), pid_max)
+                said = file.read()
+            set_last_pid(int(said.split(b'"child-pid":')[1].split(b",")[0].strip(b"}\n ")), pid_max)
         finally:
+            if not said or os.getppid() not in (0, bwrap):  # bubblewrap has died, and its child would wait for it for ever
+                libc.killpg(bwrap, SIGKILL)
             os._exit(0)  # where the kernel refuses, ids count from 1
     os.close(hold)
+    tell = os.open(f"/proc/self/fd/{tell}", os.O_RDWR)  # its own reader: a broken pipe would end bubblewrap half way
     os.set_inheritable(tell, True)
     os.set_inheritable(wait, True)
     return ["--info-fd", str(tell), "--block-fd", str(wait)]
