@@ -48,10 +48,10 @@ def view(
             raise UsageError("a view needs a name of letters, digits and _ (not list, show or drop)", 'grid view NAME "SELECT …"')
         elif query is not None and not drop:
             _define(kept, name.lower(), sql.query_text(query), table or [])
+        elif drop and name.lower() in kept.names():
+            _drop(kept, name.lower())
         elif (found := kept.get(name.lower())) is None:
             raise Failure("no-view", f"no view is named {name}", "list them with: grid view", status=FAILED)
-        elif drop:
-            _drop(kept, name.lower(), found)
         elif json:
             console.record(_record(name.lower(), found))
         else:
@@ -61,11 +61,11 @@ def view(
         raise Failure("view", str(error), status=FAILED) from None
 
 
-def _all(kept: Views) -> dict[str, View]:
+def _all(kept: Views, but: str = "") -> dict[str, View]:
     views = {}
     for name in kept.names():
         try:
-            if (found := kept.get(name)) is not None:
+            if name != but and (found := kept.get(name)) is not None:
                 views[name] = found
         except SqlError as error:  # any member can write there, and the other views are as good as before
             console.say(str(error), "yellow")
@@ -124,11 +124,15 @@ def _copy(name: str, tables: Tables) -> str:
     return folder
 
 
-def _drop(kept: Views, name: str, found: View) -> None:
-    if users := [other for other, each in _all(kept).items() if name in each.uses]:
+def _drop(kept: Views, name: str) -> None:
+    found = None
+    with contextlib.suppress(SqlError):  # nobody shall have to sign a view to be rid of it
+        found = kept.get(name)
+    if users := [other for other, each in _all(kept, but=name).items() if name in each.uses]:
         raise Failure("view-used", f"{name} is used by {', '.join(users)}", f"first: grid view {users[0]} --drop", status=FAILED)
     kept.drop(name)
-    _remove_copies(found)
+    if found is not None:
+        _remove_copies(found)
     if console.json:
         console.record({"dropped": name})
 

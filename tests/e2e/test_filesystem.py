@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+import re
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -71,10 +72,15 @@ def test_a_view_counts_only_once_a_submitter_has_signed_it(peers: tuple[Peer, Pe
     desk, worker = peers
     runs(desk("put", "-", "grid://planted", stdin='{"query": "SELECT 1"}'), "")
     runs(desk("mv", "grid://planted", "grid://views/v.json"), "")
-    assert "is not signed" in worker("view", "v").error
-    runs(desk("put", "-", "grid://views/v.json", stdin='{"query": "SELECT 1"}'), "")
+    error = worker("view", "v").error
+    assert "is not signed" in error
+    for command in re.findall(r"grid (get|put) (\S+json) (\S+json)", error):
+        runs(desk(*command), "")
     runs(worker("view", "v"), "SELECT 1\n")
-    runs(desk("view", "v", "--drop"), "")
+    runs(desk("mv", "grid://views/v.json", "grid://views/$(w).json"), "")
+    assert "$(w)" not in str(desk("view"))  # in a command to be pasted
+    runs(desk("mv", "grid://views/$(w).json", "grid://views/w.json"), "")
+    runs(desk("view", "w", "--drop"), "")
 
 
 JOB = """

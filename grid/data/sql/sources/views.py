@@ -53,7 +53,7 @@ def _read_signed(name: str) -> bytes:
     url = f"{FOLDER}/{name}.json"
     info = fs.stat(url)
     if not info.signed:
-        how = f"Check it (grid cat {url}), then sign it: grid cat {url} | grid put - {url}"
+        how = f"Fetch it (grid get {url} {name}.view.json), read it, then sign it: grid put {name}.view.json {url}"
         raise SqlError(f"the view {name} is not signed by a member that may submit. {how}")
     with info.open() as file:
         return file.read()
@@ -72,7 +72,7 @@ class Views:
         """Return all names, sorted."""
         with contextlib.suppress(FileNotFoundError):
             files = os.listdir(self.folder) if self.folder else [os.path.basename(info.path) for info in fs.ls(FOLDER)]
-            return sorted(file.removesuffix(".json") for file in files if file.endswith(".json"))
+            return sorted(filter(NAME.fullmatch, (file.removesuffix(".json") for file in files if file.endswith(".json"))))
         return []
 
     def get(self, name: str) -> View | None:
