@@ -168,7 +168,7 @@ class Access:
         return known is not None and bool(known[0].roles & Role.SUBMIT)
 
     async def works_for(self, peer: PeerId, job: bytes) -> bool:
-        """Return whether a peer leads a running job, or its leader says that the peer was granted tasks of it.
+        """Return whether a peer leads a running job, or its leader doesn't deny that the peer was granted tasks of it.
 
         Raises NoAnswer, on which a writer asks again, if news of the job or the grant may be on their way.
         """
@@ -179,19 +179,19 @@ class Access:
         if not entry.live or self.membership.amendments.is_revoked(entry.chain) or not self.runs(peer, entry.spec):
             return False
         if peer != entry.leader and peer not in entry.helpers:
-            if not await self._was_granted(peer, JobId(job), entry.leader):
+            if not await self._was_granted(peer, JobId(job), entry.leader, entry.heard_s):
                 raise NoAnswer("the job's leader doesn't say that the asker works for it")
             entry.helpers.add(peer)
         return True
 
-    async def _was_granted(self, peer: PeerId, job: JobId, leader: PeerId) -> bool:
+    async def _was_granted(self, peer: PeerId, job: JobId, leader: PeerId, heard_s: float) -> bool:
         if leader == self.jobs.me:
             return self.jobs.has_granted(job, peer)
         question = messages.Ask("granted", json.dumps({"job": job.hex(), "peer": peer.hex()}).encode())
         try:
             answer = messages.decode(await self.mesh.request(leader, messages.encode(question), limits.CONTROL_TIMEOUT_S))
         except (TransportError, codec.CodecError, trio.TooSlowError):
-            return False
+            return trio.current_time() - heard_s <= limits.JOB_FORGET_S  # its helpers may reach it all the same
         return answer == messages.Answer(b"true")
 
     def check_cancel(self, run: JobRun, by: PeerId, force: bool) -> None:

@@ -9,6 +9,7 @@ from types import SimpleNamespace
 from typing import Any, cast
 
 import pytest
+import trio
 from msgspec.structs import replace
 
 from dht.core.identity import BadSignature, PeerId
@@ -32,6 +33,7 @@ from grid.protocol.job_board import JobBoard
 from grid.protocol.policy import Policy
 from grid.replication import placement
 from grid.storage.blobs.blob import BlobId
+from grid.transport.errors import PeerUnreachable
 from grid.transport.hello import Hello
 from simulations.nonsense import Nonsense
 from tests.core.material import LEADER, MEMBERSHIP, NOW_S, OTHER, ROOT, THIEF, announcement, signed_spec, spec
@@ -134,7 +136,7 @@ async def test_a_worker_writes_nothing_for_a_job_that_gave_it_no_work() -> None:
     parts: Any = access.jobs
     leader = JobRegistry(Path(), LEADER.id, parts.board, print)
     granted = GrantTable()
-    leader.led[JOB] = cast(Any, SimpleNamespace(abandoned=False, scheduler=SimpleNamespace(granted=granted)))
+    leader.led[JOB] = cast(Any, SimpleNamespace(abandoned=False, helpers=(), scheduler=SimpleNamespace(granted=granted)))
 
     async def request(peer: PeerId, data: bytes, timeout_s: float) -> bytes:
         assert peer == LEADER.id
@@ -146,6 +148,27 @@ async def test_a_worker_writes_nothing_for_a_job_that_gave_it_no_work() -> None:
         await access.works_for(THIEF.id, JOB)
     granted.add(THIEF.id, [(0, 1, 2)])
     assert await access.works_for(THIEF.id, JOB)
+
+
+@pytest.mark.parametrize("begun", [True, False])
+def test_helpers_write_while_a_new_leader_fetches_the_inputs(begun: bool) -> None:
+    leader = JobRegistry(Path(), LEADER.id, JobBoard(), print)
+    replica = SimpleNamespace(job_state=SimpleNamespace(next_stage=int(begun)))
+    leader.led[JOB] = cast(Any, SimpleNamespace(abandoned=False, helpers=None, scheduler=None, replica=replica))
+    assert leader.has_granted(JOB, THIEF.id) == begun
+
+
+async def test_helpers_write_while_the_jobs_leader_is_heard_of_but_out_of_reach(autojump_clock: object) -> None:
+    async def request(peer: PeerId, data: bytes, timeout_s: float) -> bytes:
+        raise PeerUnreachable(peer, "a firewall")
+
+    early, late = meeting("worker"), meeting("worker")
+    for access in (early, late):
+        vars(access.jobs).update(me=OTHER.id, request=request)
+    assert await early.works_for(THIEF.id, JOB)
+    await trio.sleep(3600)
+    with pytest.raises(NoAnswer):
+        await late.works_for(THIEF.id, JOB)
 
 
 async def test_a_worker_writes_nothing_for_a_revoked_members_job() -> None:
