@@ -73,22 +73,14 @@ class FileAccess:
                 return known or await self.catalogue.is_leader(peer)
         return who is Who.MEMBER
 
-    async def source(self, peer: PeerId, replica: CatalogueReplica) -> Source:
-        """Return as what a peer brings another history. Survivors vouch for those whom they took in.
-
-        Raises NoAnswer if it has not been away for long enough to have one.
-        """
+    def source(self, peer: PeerId, replica: CatalogueReplica) -> Source:
+        """Return as what a peer brings another history. Raises NoAnswer if it was not away for long enough to have one."""
         if self.peers.may_submit(peer):
             return Source.SUBMITTER
-        state, since_s = replica.state, boot_time_s() - ALONE_S
+        since_s = boot_time_s() - ALONE_S
         if any(node.peer == peer and each.match and each.contact_s > since_s for node, each in replica.raft.progress.items()):
             raise NoAnswer("the asker follows this history")
-        known = set(state.replicas)
-        if peer not in known:
-            for witness, status in (await self.peers.survey()).items():
-                if status.standing and (witness in state.replicas or self.peers.may_submit(witness)):
-                    known.update(node.peer for node in status.standing.members)
-        return Source.REPLICA if peer in known or peer in state.replicas else Source.OUTSIDER  # one may have merged meanwhile
+        return Source.WORKER
 
 
 def _changes_views(what: object) -> bool:

@@ -51,8 +51,6 @@ HOLDERS_MAX: Final = 8
 """Remembered for one content, those that are away included."""
 OUTCOMES_MAX: Final = 8_192
 """Of the latest events: more than are committed while one of them is sent again."""
-REPLICAS_MAX: Final = 256
-"""Peers that are remembered to have kept the catalogue: more than take their turn while one is away."""
 HISTORY_BYTES: Final = 10
 """Of a history's name. In a dot, the term follows it in decimal digits."""
 CONFLICTS: Final = "lost+found"
@@ -79,8 +77,6 @@ class Catalogue(msgspec.Struct, array_like=True, dict=True):
     awaited: tuple[PeerId, ...] = ()
     outcomes: dict[bytes, Outcome] = {}
     merging: tuple[bytes, bytearray] | None = None
-    replicas: tuple[bytes, ...] = ()
-    """The peers that keep or have kept it, the latest first."""
 
     def __post_init__(self) -> None:
         self.links = Counter(file.blob for file in self.files.values())
@@ -118,10 +114,6 @@ class Catalogue(msgspec.Struct, array_like=True, dict=True):
         return bisect_left(self._paths, folder + "/"), bisect_left(self._paths, folder + "0")  # "0" follows "/"
 
     # ---- changing ----
-
-    def kept_by(self, peers: Iterable[bytes]) -> None:
-        """Remember that these peers have replicas."""
-        self.replicas = tuple(dict.fromkeys((*peers, *self.replicas)))[:REPLICAS_MAX]
 
     def apply(self, event: Event, dot: Dot) -> Outcome:
         """Carry out an event, unless that was done before."""
@@ -268,9 +260,9 @@ class Catalogue(msgspec.Struct, array_like=True, dict=True):
         # Pieces may have come from several senders.
         if blob_id(bytes(data)) != digest or any(blob not in other.contents for blob in other.links):
             return Outcome(errno.EINVAL)
-        if piece.source is Source.OUTSIDER or _foresees(other.clock, dot):
+        if _foresees(other.clock, dot):
             return self._take_aside(other, dot)
-        return Outcome(files=self._merge(other, dot, keep=piece.source is Source.REPLICA))
+        return Outcome(files=self._merge(other, dot, keep=piece.source is Source.WORKER))
 
     def _take_aside(self, other: Catalogue, dot: Dot) -> Outcome:
         """Keep what is new in another history, and believe nothing of it. The outcome names CONFLICTS."""
@@ -312,7 +304,6 @@ class Catalogue(msgspec.Struct, array_like=True, dict=True):
                 self._link(path, replace(rival, dot=dot))
             if rival is None or rival.blob != theirs.blob:
                 self._set_aside(path, theirs, dot)
-        self.kept_by((*self.replicas, *other.replicas))
         for term, index in other.clock.items():
             self.clock[term] = max(index, self.clock.get(term, 0))
         return conflicts

@@ -73,8 +73,7 @@ class Source(enum.IntEnum):
     """Who brings another history. The leader decides that, and with it what the merge may do."""
 
     SUBMITTER = 0  # anything
-    REPLICA = 1  # a worker that has kept the catalogue: what it removes or replaces goes to lost+found
-    OUTSIDER = 2  # any other worker: what it brings goes to lost+found
+    WORKER = 1  # what it removes or replaces goes to lost+found
 
 
 class Merge(_Value, frozen=True, tag=6):

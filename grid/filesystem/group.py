@@ -148,10 +148,23 @@ class Group:
             return None
         async with self.lock:
             replica = self.replica or await self._create(None, history)
-            if replica.history != history or replica.raft.term > term:  # it would not follow, and is dropped in time
+            if replica.history != history:
                 return None
+            if replica.raft.term > term:  # it would not follow. Until it begins anew, the group lacks a voter
+                if not await self._is_replaced(replica):
+                    return None
+                await self._drop(replica)
+                replica = await self._create(None, history)
             self._alone_s = 0.0
             return replica.raft.node
+
+    async def _is_replaced(self, replica: CatalogueReplica) -> bool:
+        """Return whether its history has a leader that has removed it, and lacks nothing that it may have promised."""
+        best = witnesses.best_leader(witnesses.believed(await self._peers.survey(), self._peers.may_submit))
+        mine = replica.standing
+        if best is None or best.history != mine.history or mine.leader is not None:
+            return False
+        return mine.node not in best.members and best.end >= mine.end
 
     async def _create(self, state: Catalogue | None, history: bytes = b"") -> CatalogueReplica:
         """Start a replica in place of any other: an empty one, or the only voter of a new history."""
@@ -206,6 +219,8 @@ class Group:
         standings = witnesses.believed(statuses, self._peers.may_submit)
         best, doubted = witnesses.best_leader(standings), all(each.node != mine.node for each in standings)
         async with self.lock:
+            if replica is not self.replica:
+                return
             if replica.closed.is_set():
                 await self.load()
             elif best is not None and best.history != mine.history and (doubted or best.rank < mine.rank):
@@ -246,7 +261,7 @@ class Group:
 
     async def _send(self, state: Catalogue, leader: PeerId, seen: Seen) -> bool:
         """Return whether another history has all files of this one in the end. Raises NoAnswer."""
-        data = Catalogue(state.files, state.contents, state.clock, replicas=state.replicas).encode()
+        data = Catalogue(state.files, state.contents, state.clock).encode()
         digest = blob_id(data)
         for at in range(0, len(data), SNAPSHOT_CHUNK_BYTES):
             piece = Merge(digest, at, len(data), data[at : at + SNAPSHOT_CHUNK_BYTES])

@@ -158,7 +158,7 @@ class FileNode:
             raise NoAnswer("this peer does not keep the catalogue")
         await self._settle(lambda: replica.complete and (replica.united or isinstance(operation, Merge)))
         if isinstance(operation, Merge):
-            event = Event(event.id, replace(operation, source=await self._access.source(peer, replica)))
+            event = Event(event.id, replace(operation, source=self._access.source(peer, replica)))
         try:
             outcome = await replica.commit(event)
         except ValueError:

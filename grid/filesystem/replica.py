@@ -25,7 +25,7 @@ from grid.replication.journal.journal import Journal
 from grid.replication.raft import effects as fx
 from grid.replication.raft.base import Role
 from grid.replication.raft.limits import ELECTION_S, SNAPSHOT_BYTES_MAX
-from grid.replication.raft.messages import Entry, Kind, Snapshot
+from grid.replication.raft.messages import Entry, Kind
 from grid.replication.raft.raft import Raft
 from grid.replication.raft_loop import Post, RaftLoop
 from grid.replication.replica import boot_time_s
@@ -78,7 +78,7 @@ class CatalogueReplica:
         if self.applied == entries.last_index:
             return self.state
         if self._latest is None or self._latest[0] != end:
-            state = _restore(entries.snapshot)
+            state = catalogue.decode(entries.snapshot.data)
             for entry in entries.slice(entries.snapshot.index + 1, entries.last_index):
                 self._apply(state, entry)
             self._latest = end, state
@@ -132,7 +132,7 @@ class CatalogueReplica:
                         self._own_term = entry.term
                 self._progress.unpark_all()
             case fx.ApplySnapshot():
-                self.state, self.applied = _restore(effect.snapshot), effect.snapshot.index
+                self.state, self.applied = catalogue.decode(effect.snapshot.data), effect.snapshot.index
             case fx.SnapshotWanted():
                 self._compact = True
             case fx.SteppedDown():
@@ -147,16 +147,8 @@ class CatalogueReplica:
             term = b"%s%d" % (self.history, entry.term)
             for number, event in enumerate(msgspec.msgpack.decode(entry.data, type=list[Event])):
                 state.apply(event, (term, entry.index * BATCH_EVENTS + number))
-        elif entry.kind is Kind.CONFIG:
-            state.kept_by(node.peer for node in entry.config.members)
 
     def _step_down(self) -> None:
         self._own_term, self.complete, self.united = 0, False, False
         self._batch.lose()
         self._progress.unpark_all()
-
-
-def _restore(snapshot: Snapshot) -> Catalogue:
-    state = catalogue.decode(snapshot.data)
-    state.kept_by(node.peer for node in snapshot.config.members)
-    return state

@@ -101,7 +101,7 @@ async def test_a_history_that_a_worker_brings_destroys_nothing(world: World, aut
         await liar.node.peers.ask(leader.id, asked.Commit(Event(history, merge(claimed))), Outcome)
     found = {path.split(".")[0]: data for path, data in (await leader.files()).items()}
     replaced = {"b": b"1", "lost+found/a": b"1", "lost+found/b": b"2"}
-    assert found == (replaced if who == "replica" else FILES | {"lost+found/b": b"1"})
+    assert found == (replaced if who != "prophet" else FILES | {"lost+found/b": b"1"})
 
 
 async def test_not_even_the_leader_makes_up_a_view(world: World, autojump_clock) -> None:
@@ -143,12 +143,30 @@ async def test_workers_that_never_met_the_others_lose_no_file(world: World, auto
     await a.put({"a": b"1"})
     await b.put({"b": b"2"})
     await world.heal()
-    assert sorted((await b.files()).values()) == [b"1", b"2"]
+    assert await b.files() == {"a": b"1", "b": b"2"}
 
 
 @pytest.mark.long
-async def test_a_replica_whose_term_has_run_ahead_comes_back(world: World, autojump_clock) -> None:
+async def test_a_laptop_finds_what_workers_wrote_that_it_never_met(world: World, autojump_clock) -> None:
+    (laptop,), (first,) = await world.add(1), await world.add(1, workers=True)
+    await laptop.put(FILES)
+    laptop.side = 1
+    await laptop.put({"c": b"3"})
+    (second,) = await world.add(1, workers=True)
+    await second.put({"a": b"new"})
+    first.kill()
+    await second.put({"d": b"4"})
+    laptop.side = 0
+    await until(lambda: (replica := second.node.group.replica) and "c" in replica.state.files)
+    assert (await laptop.files()).items() >= {"a": b"new", "b": b"2", "c": b"3", "d": b"4"}.items()
+
+
+async def test_three_outlive_a_death_after_one_has_run_ahead_in_term(world: World, autojump_clock) -> None:
     leader, ahead = await grid_with_liar(world, True)
-    ahead.node.group.replica.raft._new_term(5)
+    before, log = ahead.node.group.replica.raft, leader.node.group.replica.raft.log
+    before._new_term(5)
+    await until(lambda: before.node not in log.config.voters)
     await leader.put({"late": b""})
-    await until(lambda: (replica := ahead.node.group.replica) and "late" in replica.state.files)
+    leader.kill()
+    await ahead.put({"lock": b""}, overwrite=False)
+    assert await ahead.files() == FILES | {"late": b"", "lock": b""}

@@ -66,6 +66,24 @@ async def test_the_last_of_three_goes_on_when_the_others_have_left(
         await world.until(lambda: world[order[0]].shown.get(job) == {1: b"a", 2: b"a"})
 
 
+@pytest.mark.long
+@pytest.mark.parametrize(("after_s", "victim"), [(1, 1), (1, 2), (5, 1), (5, 2)])
+async def test_three_outlive_a_death_after_one_has_run_ahead_in_term(
+    peers: Peers, autojump_clock: object, after_s: int, victim: int
+) -> None:
+    async with peers(3) as world:
+        job = await world.found(strict=True)
+        _, replica = await world.led(job)
+        await trio.sleep(1)
+        world[3].replica(job).raft._new_term(5)  # type: ignore[union-attr]
+        await world.say(replica, 0, b"a")
+        await trio.sleep(after_s)
+        await world.kill(victim)
+        await trio.sleep(3)
+        await world.say((await world.led(job))[1], 1, b"b")
+        await world.until(lambda: world[3].shown.get(job) == {0: b"a", 1: b"b"})
+
+
 async def test_a_returned_peer_is_dismissed_and_enlisted_again(peers: Peers, autojump_clock: object) -> None:
     async with peers(4) as world:
         job = await world.found()
