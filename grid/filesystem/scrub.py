@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import logging
 from contextlib import suppress
+from pathlib import Path
 from typing import Final
 
 import trio
@@ -103,27 +104,31 @@ class Scrubber:
     async def chunk(self, blob: BlobId, index: int) -> bytes:
         """Return a chunk as it is on disk; nothing if it can't be read."""
         with suppress(OSError, ValueError, OverflowError):
-            async with await trio.open_file(self._holdings.path(blob), "rb") as file:
-                await file.seek(index * CHUNK_BYTES)
-                return await file.read(CHUNK_BYTES)
+            return await self._holdings.store.disk.run(_read_chunk, self._holdings.path(blob), index)
         return b""
 
     async def _salvage(self, blob: BlobId) -> None:
         """Put the blob into the store if each of its chunks is good somewhere."""
-        holdings, me = self._holdings, self._peers.me
-        sums, temp = await trio.Path(holdings.path(blob, "sums")).read_bytes(), holdings.temp()
+        holdings, me, disk = self._holdings, self._peers.me, self._holdings.store.disk
+        sums, temp = await disk.run(holdings.path(blob, "sums").read_bytes), holdings.temp()
         sources = [me, *(peer for peer in await self._peers.survey() if peer != me)]
         try:
-            async with await trio.open_file(temp, "wb") as file:
+            with await disk.run(temp.open, "wb") as file:
                 for index, at in enumerate(range(0, len(sums), BLOB_ID_BYTES)):
                     for peer in sources:
                         with suppress(NoAnswer):
                             data = await self._peers.ask(peer, Chunk(blob, index), bytes)
                             if blob_id(data) == sums[at : at + BLOB_ID_BYTES]:
-                                await file.write(data)
+                                await disk.run(file.write, data)
                                 break
                     else:
                         return
             await holdings.store.adopt(temp)
         finally:
             temp.unlink(missing_ok=True)
+
+
+def _read_chunk(path: Path, index: int) -> bytes:
+    with path.open("rb") as file:
+        file.seek(index * CHUNK_BYTES)
+        return file.read(CHUNK_BYTES)
