@@ -85,3 +85,30 @@ def test_file_that_went_with_a_lost_result_is_repeated_or_missed(workers: list[W
     with pytest.raises(GridError, match="~/a stayed in a sandbox"):
         delivered(named, tmp_path)
     assert delivered(named + workers[2].task("a"), tmp_path) == {"a": LINE}
+
+
+def removal(worker: Worker, name: str) -> list[Change]:
+    """Run a task that makes a folder and removes it."""
+    (worker.home / name).mkdir()
+    (worker.home / name).rmdir()
+    worker.journal.removed(str(worker.home / name))
+    return worker.task()
+
+
+@pytest.mark.parametrize("order", [1, -1])
+def test_dead_machines_scratch_stays_away_once_its_task_has_run_again(workers: list[Worker], tmp_path: Path, order: int) -> None:
+    workers[0].journal.hold(str(workers[0].home / "work/kept"))
+    found = workers[0].task("work/a", "work/kept", "worker") + removal(workers[2], "work")
+    assert delivered(found[::order], tmp_path) == {"kept": LINE, "worker": LINE}
+
+
+def test_removal_spares_what_is_written_later(workers: list[Worker], monkeypatch: pytest.MonkeyPatch) -> None:
+    leftovers, path = Leftovers(), workers[0].home / "work/a"
+    (written,), (removed,) = workers[0].task("work/a"), removal(workers[2], "work")
+    leftovers.arrive(written, "", 2)
+    for delay_ns in (0, 1):
+        monkeypatch.setattr("grid.api.folders.changes.now_ns", lambda delay_ns=delay_ns: path.stat().st_ctime_ns + delay_ns)
+        leftovers.arrive(removed, "", 1)
+        assert leftovers.is_scratch("home/work/a", str(path)) == bool(delay_ns)
+    assert leftovers.names() == ["home/work/a"]
+    leftovers.deliver({}, str(path.parent))

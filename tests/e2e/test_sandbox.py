@@ -174,7 +174,7 @@ def test_gpus_go_to_the_jobs_that_ask(grid: Grid, tmp_path: Path) -> None:
 
 
 LEAVES = """
-import glob, gzip, os, tempfile
+import glob, gzip, os, shutil, tempfile
 from pathlib import Path
 import grid
 
@@ -182,10 +182,13 @@ def task(number):
     Path(f"/var/tmp/part{number}").write_text("part")
     os.system("echo program >~/said; mkdir -p ~/.cache; echo >~/.cache/a")
     tempfile.mkstemp()
+    os.system(f"mkdir -p /tmp/work; touch /tmp/work/{number} /tmp/scratch")
 
 unclosed = gzip.open(Path.home() / "own.gz", "wt")
 unclosed.write("script")
 list(grid.options(tags=["far"]).map(task, range(2)))
+shutil.rmtree("/tmp/work")
+Path("/tmp/scratch").unlink()
 try:
     glob.glob("/var/tmp/part*")
 except grid.GridError:

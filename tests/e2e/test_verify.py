@@ -24,12 +24,16 @@ KINDS = """
 # verify = "spot:100%"
 # ///
 import dataclasses, pathlib, random, grid
+from grid.api.folders import outside
 
 @dataclasses.dataclass
 class Point:
     x: int
 
 def make(n):
+    if outside.current.hold("/tmp/stray.log"):  # only in a sandbox
+        with open("/tmp/stray.log", "a") as log:
+            print(n, file=log)
     if n == 7:
         print("seven")
     if n == 11:

@@ -37,7 +37,7 @@ the job's folder. A lot of it is AWAY where an error brings it along.
 OUTSIDE: Final = -2
 """A folder outside the job's to which the task wrote, and the name of its peer: see `outside.py`."""
 LEFT: Final = -3
-"""The end of a file in a sandbox's /tmp or home; `before` is its `private.Version`."""
+"""The end of a file in a sandbox's /tmp or home; `before` is its `private.Version`, or b"" if the task has removed it."""
 MAP_BYTES: Final = 64 << 10
 """Contents from this size on are mapped, not read."""
 INPUT_BYTES_COPIED: Final = 64 << 20

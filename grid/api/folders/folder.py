@@ -311,7 +311,7 @@ def begin_at_home(root: str, name: str) -> None:
 
 def arrive(found: Sequence[Change], key: changes.Key) -> None:
     """A task's result has arrived: put the files that it left in place. Raises GridError."""
-    found = outside.current.arrive(found)
+    found = outside.current.arrive(found, key[0])
     arrivals = current.copy.arrivals if current is not None else _at_home
     if arrivals is not None and found:
         arrivals.make(found, key)

@@ -5,6 +5,8 @@ sandbox holds. Rules:
 
 - nothing is written outside the working folder, and nothing under a hidden name;
 - if machines have different files of one name, all are kept;
+- what the script removes is gone everywhere. So is what a task removes, unless another one is known
+  to have written it, or it changed in a later call;
 - a file that is known of but can't be had is an error.
 """
 
@@ -33,6 +35,8 @@ FOLDER: Final = "grid-outside"
 BYTES_MAX: Final = 1 << 30
 """Half of what a job may leave in all: its other files must still fit."""
 SHOWN_MAX: Final = 3
+REMOVALS_MAX: Final = 10_000
+"""Remembered for news that is yet to come, which is that of tasks that ran at about the same time."""
 
 
 @dataclass
@@ -41,7 +45,10 @@ class _Copy:
 
     version: Version
     path: str
+    call: int  # with whose results its last change came
     ranges: list[tuple[int, int]] = field(default_factory=list)
+    held: bool = False
+    removed: bool = False
 
     @property
     def is_whole(self) -> bool:
@@ -55,22 +62,36 @@ class Leftovers:
     """What other sandboxes than this process's hold."""
 
     def __init__(self) -> None:
-        self._copies: dict[tuple[str, str], _Copy] = {}
-        self._lock = threading.Lock()  # results are read by several threads
+        self._copies: dict[str, dict[str, _Copy]] = {}  # by name and sandbox
+        self._removals: dict[str, tuple[int, int]] = {}  # by name: the last call to remove it, and when (ns) that was heard
+        self._own: dict[str, tuple[int, bool]] = {}  # of this sandbox's files: `call` and `held`
+        self._count = 0
+        self._told = False
+        self._lock = threading.RLock()  # results are read by several threads, and finalizers remove files
         self._store = ""
 
-    def arrive(self, change: Change, own_sandbox: str) -> None:
+    def arrive(self, change: Change, own_sandbox: str, call: int = 0) -> None:
         """Take in news of a file, in any order."""
-        version = Version(*json.loads(change.before))
-        if version.sandbox == own_sandbox:
+        if not change.before:
+            self._note_removal(change.name, call)
             return
+        version = Version(*json.loads(change.before))
         with self._lock:
+            if version.sandbox == own_sandbox:
+                last, held = self._own.get(version.name, (call, False))
+                self._own[version.name] = max(call, last), held or version.held
+                return
             self._store = self._store or tempfile.mkdtemp(prefix="grid-")
-            copy = self._copies.setdefault((version.name, version.sandbox), _Copy(version, f"{self._store}/{len(self._copies)}"))
+            self._count += 1
+            copies = self._copies.setdefault(version.name, {})
+            copy = copies.setdefault(version.sandbox, _Copy(version, f"{self._store}/{self._count}", call))
+            copy.held |= version.held
             if version.base > copy.version.base:
                 copy.ranges.clear()
                 changes.remove(copy.path)
             if version.number > copy.version.number:
+                if version.held or (version.changed_ns, version.checksum) != (copy.version.changed_ns, copy.version.checksum):
+                    copy.call, copy.removed = call, False
                 copy.version = version
             if version.base == copy.version.base and version.size >= 0:
                 mode = version.mode & 0o777 | 0o600
@@ -80,10 +101,50 @@ class Leftovers:
                         file.write(change.data)
                     copy.ranges.append((start, version.size))
 
-    def names(self) -> list[str]:
-        """Return the names of the files that weren't removed."""
+    def _note_removal(self, name: str, call: int) -> None:
         with self._lock:
-            return [name for (name, _), copy in self._copies.items() if copy.version.size >= 0]
+            self._removals[name] = max((call, changes.now_ns()), self._removals.pop(name, (call, 0)))
+            if len(self._removals) > REMOVALS_MAX:
+                self._left()
+                self._removals = dict([*self._removals.items()][REMOVALS_MAX // 2 :])
+
+    def _left(self, below: str = "") -> list[_Copy]:
+        """Apply tasks' removals to the files at or below a name, and return the rest of them."""
+        with self._lock:
+            start = below and f"{below}/"
+            names = [below] if below in self._copies else [name for name in self._copies if name.startswith(start)]
+            copies = [copy for name in names for copy in self._copies[name].values() if copy.version.size >= 0]
+            for copy in copies:
+                copy.removed = copy.removed or (not copy.held and self._is_removed(copy.version.name, copy.call))
+            return [copy for copy in copies if not copy.removed]
+
+    def _is_removed(self, name: str, call: int, changed_ns: int = 0) -> bool:
+        while name:
+            if (removal := self._removals.get(name)) and removal[0] >= call and removal[1] > changed_ns:
+                return True
+            name = name.rpartition("/")[0]
+        return False
+
+    def is_scratch(self, name: str, path: str) -> bool:
+        """Return whether a task has removed this sandbox's file elsewhere, since it last changed here."""
+        call, held = self._own.get(name, (0, False))
+        try:
+            changed_ns = os.lstat(path).st_ctime_ns
+        except OSError:
+            return True
+        return not held and self._is_removed(name, call, changed_ns)
+
+    def remove(self, name: str) -> None:
+        """The script has removed this file or folder."""
+        for copy in self._left(name):
+            copy.removed = True
+            if not self._told:  # it may have read its own machine's part, and taken that for all
+                self._told = True
+                _say(f"the script removed {listed([name])}, and couldn't see what other machines had written there")
+
+    def names(self, below: str = "") -> list[str]:
+        """Return the names of the files that weren't removed: all, or those at or below a name."""
+        return [copy.version.name for copy in self._left(below)]
 
     def deliver(self, own: dict[str, str], workdir: str) -> None:
         """Put all into the working folder, with these files (name → path), and say so. Raises GridError."""
@@ -100,7 +161,7 @@ class Leftovers:
 
     def _deliver(self, own: dict[str, str], workdir: str) -> None:
         found = {name: [path] for name, path in own.items() if os.access(path, os.F_OK)}
-        copies = [copy for copy in self._copies.values() if copy.version.size >= 0]
+        copies = self._left()
         several = set[str]()
         for copy in sorted((copy for copy in copies if copy.is_whole), key=lambda copy: -copy.version.size):
             paths = found.setdefault(copy.version.name, [])

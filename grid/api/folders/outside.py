@@ -75,6 +75,20 @@ class Outside:
         self._journal.hold(path)
         return True
 
+    def use_folder(self, path: str) -> None:
+        """The running task has made sure of this folder, and may write there whoever has made it."""
+        if self._private is not None and self._journal is not None and path.startswith(tuple(self._private.roots)):
+            self._journal.use_folder(path)
+
+    def removed(self, path: str) -> None:
+        """This process has removed what was at or below this absolute path."""
+        if self._private is None or not (name := self._private.name(path)):
+            return
+        if self._journal is not None:
+            self._journal.removed(path)
+        elif self._leftovers is not None:
+            self._leftovers.remove(name)
+
     def take(self) -> list[Change]:
         """Return what the caller hasn't heard, as of the last look at the job's folders."""
         new, self.new = self.new, []
@@ -84,7 +98,7 @@ class Outside:
         """Return whether tasks have left something at or below this absolute path that only other machines have."""
         if self._leftovers is None or self._private is None or not (name := self._private.name(path)):
             return False
-        below = (each[len(name) :] for each in self._leftovers.names() if f"{each}/".startswith(f"{name}/"))
+        below = (each[len(name) :] for each in self._leftovers.names(name))
         return not all(os.access(path + rest, os.F_OK) for rest in below)
 
     def left(self) -> list[str]:
@@ -93,25 +107,29 @@ class Outside:
 
     def bring_home(self) -> None:
         """The script ends: put what is left in sandboxes into its working folder. Raises GridError."""
-        if (own := self._own()) or self._leftovers is not None:
+        own, private = self._own(), self._private
+        if private is not None and private.setup.verify and (own or private.is_named):  # live prints may not have been seen
+            self.tell("with --verify, what tasks leave in /tmp or ~ on other machines than the script's doesn't come home")
+        if own or self._leftovers is not None:
             leftovers, self._leftovers = self._gathered(), None
             leftovers.deliver(own, os.getcwd() if self._setup is None else self._setup.workdir)
 
     def _own(self) -> dict[str, str]:
-        private = self._private
-        return {} if private is None else {private.name(path): path for root in private.roots for path in private.files(root)}
+        private, leftovers = self._private, self._leftovers
+        own = {} if private is None else {private.name(path): path for root in private.roots for path in private.files(root)}
+        return {name: path for name, path in own.items() if leftovers is None or not leftovers.is_scratch(name, path)}
 
-    def _gathered(self) -> Leftovers:
+    def _gathered(self, has_file: bool = False) -> Leftovers:
         from grid.api.folders.leftovers import FOLDER, Leftovers
 
         with self._lock:
-            if self._setup is None:  # a notebook may go on for days
+            if self._setup is None and has_file:  # a notebook may go on for days
                 self.tell(f"what tasks leave in their sandbox's /tmp or ~ is put into {FOLDER}/ when the connection closes")
             self._leftovers = self._leftovers or Leftovers()
             return self._leftovers
 
-    def arrive(self, found: Iterable[Change]) -> list[Change]:
-        """Take in what a task brought along, and return all else of it."""
+    def arrive(self, found: Iterable[Change], call: int) -> list[Change]:
+        """Take in what a task of this call brought along, and return all else of it."""
         rest = []
         for change in found:
             if change.kind == OUTSIDE:
@@ -121,7 +139,7 @@ class Outside:
             elif self._setup is not None and self._setup.role == "worker":
                 self.new.append(change)
             else:
-                self._gathered().arrive(change, self._private.walls.id if self._private else "")
+                self._gathered(bool(change.before)).arrive(change, self._private.walls.id if self._private else "", call)
         return rest
 
     def _add(self, place: Change) -> None:

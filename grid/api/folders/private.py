@@ -4,8 +4,9 @@ All workers of a sandbox share these folders, and the kernel doesn't say who wro
 keep one journal. Rules:
 
 - a task's result names each file that changed while it ran, so that the script knows what it lacks;
-- the first worker to see new bytes sends them, unless another one's running task has opened the file
-  or named it to a program. Others repeat them while they can afford to;
+- the first worker to see new bytes sends them, unless another one's running task has opened the file,
+  named it to a program or made its folder. Others repeat them while they can afford to;
+- a task names what it has removed: another run of it may have been cut short, and left that behind;
 - what libraries keep for themselves stays.
 """
 
@@ -53,6 +54,8 @@ class Version(NamedTuple):
     checksum: int = -1  # -1: it is too large to be sent
     mode: int = 0
     time_ns: int = -1  # of its last change; -1: it may change again within the same tick of the clock
+    changed_ns: int = 0  # the same, also then
+    held: bool = False  # by a task that has ended: it is no running task's scratch file
 
 
 class Private:
@@ -91,10 +94,18 @@ class Private:
     @functools.cached_property
     def _spelled(self) -> set[str]:
         """The hidden names that the script, or its arguments, spell out."""
+        return set(re.findall(r"""["'/](\.[\w.-]+)""", self._text()))
+
+    @property
+    def is_named(self) -> bool:
+        """Whether the script, or its arguments, seem to name one of the folders."""
+        return re.search(r"""/tmp\b|~[/"']|\.home\(|\bHOME\b""", self._text()) is not None
+
+    def _text(self) -> str:
         text = " /".join(("", *self.setup.argv))
         with contextlib.suppress(OSError), open(self.setup.script, encoding="utf-8", errors="replace") as file:
             text += f" {file.read()}"
-        return set(re.findall(r"""["'/](\.[\w.-]+)""", text))
+        return text
 
 
 class Journal:
@@ -106,6 +117,8 @@ class Journal:
         self._versions: dict[str, Version] = {}
         self._told: dict[str, int] = {}
         self._held: set[str] = set()
+        self._used: set[str] = set()
+        self._removed: set[str] = set()
         self._pid = os.getpid()
         self._read = 0
         self._room_bytes = SENT_BYTES_MAX
@@ -119,10 +132,21 @@ class Journal:
         return os.open(path, os.O_RDWR | os.O_CREAT | os.O_APPEND, 0o600)
 
     def hold(self, path: str) -> None:
-        """The running task writes this file: other workers leave it alone, as it may yet be removed."""
+        """The running task writes this file, or has made this "folder/": others leave it alone, as it may yet be removed."""
         if len(self._held) < HELD_MAX and os.getpid() == self._pid:  # a forked process would never let go
             self._held.add(path)
             self._try_lock(path, fcntl.LOCK_SH | fcntl.LOCK_NB)
+
+    def use_folder(self, path: str) -> None:
+        """What is in this folder may be the running task's."""
+        if len(self._used) >= HELD_MAX:
+            self._used.clear()
+        self._used.add(path)
+
+    def removed(self, path: str) -> None:
+        """The running task has removed this file or folder."""
+        if len(self._removed) < HELD_MAX:
+            self._removed.add(path)
 
     def _try_lock(self, path: str, kind: int) -> bool:
         try:
@@ -143,16 +167,27 @@ class Journal:
             paths.update((path, None) for path in touched if path in self._versions)
             if folders := tuple(f"{path}/" for path, is_folder in touched.items() if is_folder):
                 paths.update((path, None) for path in self._versions if path.startswith(folders))
-            return [change for path in paths if self._is_free(path) for change in self._look(path)]
+            return [change for path in paths if self._is_free(path) for change in self._look(path)] + self._removals(touched)
         finally:
-            self._held.clear()
+            for noted in (self._held, self._used, self._removed):
+                noted.clear()
             fcntl.lockf(self._fd, fcntl.LOCK_UN)
+
+    def _removals(self, touched: dict[str, bool]) -> list[Change]:
+        paths = self._removed | {held.rstrip("/") for held in self._held} & touched.keys()  # programs remove files, too
+        return [Change(self._private.name(path), LEFT) for path in paths if not os.access(path, os.F_OK)]
 
     def _is_free(self, path: str) -> bool:
         """Whether no other task has it to itself."""
         if path in self._held or path in self._told:
             return True
-        return self._try_lock(path, fcntl.LOCK_EX | fcntl.LOCK_NB) and self._try_lock(path, fcntl.LOCK_UN)
+        lock = path
+        while self._try_lock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB) and self._try_lock(lock, fcntl.LOCK_UN):
+            path = os.path.dirname(path)
+            lock = f"{path}/"
+            if path in self._private.roots or path == "/" or path in self._used or {path, lock} & self._held:
+                return True
+        return False
 
     def _catch_up(self) -> None:
         data = os.pread(self._fd, os.fstat(self._fd).st_size - self._read, self._read)
@@ -175,7 +210,7 @@ class Journal:
                 self._repeat_bytes -= new.size
                 with contextlib.suppress(OSError), open(path, "rb") as file:
                     data = whole if zlib.crc32(whole := file.read(new.size)) == new.checksum else data
-            yield Change(new.name, LEFT, data=data, before=json.dumps(new).encode())
+            yield Change(new.name, LEFT, data=data, before=json.dumps(new._replace(held=path in self._held)).encode())
 
     def _compare(self, path: str, old: Version | None) -> tuple[Version, bytes]:
         """Return a file's version, which may be the old one, and as much of its end as is to be sent."""
@@ -184,6 +219,7 @@ class Journal:
         if state is None or not stat.S_ISREG(state.mode):
             return old if old is not None and old.size < 0 else new, b""
         new = new._replace(size=state.size, mode=state.mode, time_ns=state.changed_ns if state.changed_ns < now_ns else -1)
+        new = new._replace(changed_ns=state.changed_ns)
         start = old.size if old is not None and old.checksum >= 0 and old.size < state.size else 0
         if old is not None and (old.size, old.time_ns) == (state.size, state.changed_ns) and state.size > SMALL_BYTES:
             return old, b""

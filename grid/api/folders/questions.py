@@ -35,8 +35,11 @@ _ASKING: Final = {
 def guard(setup: wire.Setup) -> None:
     """Have errors raised from now on."""
     if setup.walls is not None:
+        from grid.api.folders import scratch  # and shutil, which `python job.py` does without
+
         lookups = walls.Lookups(setup, setup.walls, outside.current.tell)
         programs.guard(setup, lookups)
+        scratch.guard(setup.role == "worker")
         _replace(os.stat, lookups.looking(os.stat))
         _replace(os.listdir, lookups.listing(os.listdir))
         _replace(os.scandir, lookups.listing(os.scandir))

@@ -14,6 +14,7 @@ import re
 import shlex
 import sys
 from collections.abc import Callable
+from stat import S_ISDIR
 from typing import Any, Final
 
 from grid.api import wire
@@ -117,10 +118,13 @@ class Lookups:
 
         def stat(path: Any, *arguments: Any, **options: Any) -> Any:
             try:
-                return real(path, *arguments, **options)
+                found = real(path, *arguments, **options)
             except FileNotFoundError:
                 self._check(path)
                 raise
+            if S_ISDIR(found.st_mode) and not isinstance(path, int):
+                outside.current.use_folder(os.path.normpath(os.fsdecode(path)))
+            return found
 
         return stat
 

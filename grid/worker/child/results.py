@@ -149,9 +149,12 @@ class Reporter:
         had."""
         assert self._folder is not None
         with self._lock:  # else the clock might see an unchanged folder, and report the result without its files
-            files = [*self._folder.take(), *outside.current.take()]
+            files = [*self._folder.take(), *self._take_outside(index)]
             self._attach(index, files)
         return bool(files)
+
+    def _take_outside(self, index: int) -> list[Change]:
+        return outside.current.take()
 
     def take_prints(self, index: int) -> bool:
         """The same with what was written to stdout since the last look."""
@@ -168,8 +171,8 @@ class Reporter:
     def _attach(self, index: int, files: list[Change]) -> None:
         if files:
             self._files.append((max(index, self._lo), files))
-        if changes.size_of(files) >= FLUSH_BYTES or (files and files[-1].kind == changes.LEFT):  # other results count on it
-            self.flush_at_ns = 0
+        if changes.size_of(files) >= FLUSH_BYTES or any(each.kind == changes.LEFT and each.before for each in files):
+            self.flush_at_ns = 0  # other results count on what is LEFT
 
     def _attached(self, end: int) -> dict[int, list[Change]]:
         """Take the changes that go with the results before this one."""

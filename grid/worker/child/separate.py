@@ -1,17 +1,19 @@
 """The reporter of a job with `--verify`: a task's bytes don't depend on its bundle or its neighbours.
 
 Each result is a pickle of its own. One that is large, or comes with classes, buffers, files or
-prints, has a segment to itself (`grid.worker.result_hashes` reads both kinds).
+prints, has a segment to itself (`grid.worker.result_hashes` reads both kinds). Files in the
+sandbox's /tmp and home are those of all its tasks, so they go with no result.
 """
 
 from __future__ import annotations
 
 import contextlib
+import os
 from collections.abc import Callable
 from typing import Any
 
 from grid.api import wire
-from grid.api.folders.changes import Change
+from grid.api.folders.changes import LEFT, Change
 from grid.api.pickling.class_table import ClassTable
 from grid.api.pickling.classes import set_namespace
 from grid.api.pickling.serialize import ResultWriter
@@ -26,6 +28,7 @@ class SeparateReporter(Reporter):
 
     tiny_types = frozenset()
     _probe: Probe | None = None
+    _told = False
 
     def begin(self, run: wire.Run) -> None:
         super().begin(run)
@@ -57,6 +60,16 @@ class SeparateReporter(Reporter):
 
     def flush(self, now_ns: int = 0, printed: bool = True) -> None:
         super().flush(now_ns, printed=False)  # when the clock ticks must not show in a result
+
+    def _take_outside(self, index: int) -> list[Change]:
+        found = super()._take_outside(index)
+        if not self._told and any(change.kind == LEFT and change.before for change in found):
+            self._told, setup = True, self._session.setup
+            text = f"grid: with --verify, what tasks leave in /tmp or ~ on {setup.name} may not come home: use a relative path\n"
+            with contextlib.suppress(FileExistsError):  # once for each machine
+                os.mkdir(os.path.join(setup.spool, "told-left"))
+                self._session.channel.send(wire.Print(self._run.stage, index, 2), text.encode())
+        return [change for change in found if change.kind != LEFT]
 
     def _attach(self, index: int, files: list[Change]) -> None:
         super()._attach(max(index, self._lo + self._writer.count), files)
