@@ -358,7 +358,7 @@ def linger() -> bool:
 
 def store_file() -> object:
     Path(path := grid.scratch()).write_bytes(os.urandom(4 * MIB))
-    return grid.store(path)
+    return grid.store(path, move=True)  # originals that stayed would exceed the other limit
 
 
 def floods() -> Attempts:
