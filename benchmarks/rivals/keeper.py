@@ -30,7 +30,7 @@ def descendants() -> list[int]:
     parents: dict[int, list[int]] = {}
     for name in os.listdir("/proc"):
         if name.isdigit():
-            with contextlib.suppress(OSError), open(f"/proc/{name}/stat") as file:
+            with contextlib.suppress(OSError), open(f"/proc/{name}/stat", errors="replace") as file:
                 fields = file.read().rpartition(")")[2].split()
                 if fields[0] not in "ZX":
                     parents.setdefault(int(fields[1]), []).append(int(name))

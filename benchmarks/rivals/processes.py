@@ -15,7 +15,7 @@ def tree(root: int) -> list[int]:
     for name in os.listdir("/proc"):
         if name.isdigit():
             with contextlib.suppress(OSError):
-                fields = Path(f"/proc/{name}/stat").read_text().rpartition(")")[2].split()
+                fields = Path(f"/proc/{name}/stat").read_text(errors="replace").rpartition(")")[2].split()
                 if fields[0] not in "ZX":
                     parents.setdefault(int(fields[1]), []).append(int(name))
     found, left = [root], [root]

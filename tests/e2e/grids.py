@@ -258,7 +258,7 @@ def tree(root: int) -> list[Pid]:
 def _stat(number: int) -> tuple[int, str, bool]:
     """A process's parent, start time, and whether it runs."""
     try:
-        fields = Path(f"/proc/{number}/stat").read_text().rpartition(")")[2].split()
+        fields = Path(f"/proc/{number}/stat").read_text(errors="replace").rpartition(")")[2].split()
     except (FileNotFoundError, ProcessLookupError):
         return 0, "", False
     return int(fields[1]), fields[19], fields[0] not in "ZX"
