@@ -120,7 +120,8 @@ def killed(driver: Child, machine: str) -> str:
     if driver.status not in (None, -signal.SIGKILL) or driver.why not in ("", "memory"):
         return ""
     total, _ = resources.machine_bytes()
-    return f"on {machine}, where it used {driver.used_bytes / 1e9:.1f} of {total / 1e9:.1f} GB of memory"
+    why = " (more than was free, or than grid join --memory allows)" if driver.why else ""
+    return f"on {machine}, where it used {driver.used_bytes / 1e9:.1f} of {total / 1e9:.1f} GB of memory{why}"
 
 
 async def start_again(replica: Replica, recorder: EventRecorder | None, what: str, why: str, times_max: int) -> None:

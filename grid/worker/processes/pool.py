@@ -131,7 +131,8 @@ class WorkerPool:
             children = self.children()
             sizes = {child: child.rss_bytes() for child in children}
             for child, size in sizes.items():
-                child.used_bytes = size
+                if not child.why:  # of one that is being killed, the user is told what it had before
+                    child.used_bytes = size
                 if child.memory_bytes_max and size - child.shared_bytes > child.memory_bytes_max:
                     child.kill("memory")
             _, available = resources.machine_bytes()
