@@ -50,6 +50,7 @@ def gate(tmp_path: Path) -> Gate:
 def endless(three: list[Peer], gate: Gate) -> Iterator[str]:
     """A job that runs until the test ends."""
     job = three[0].detached(steps(), *gate.options)
+    until(lambda: state(three[0], job) == "running", "the job runs")
     yield job
     three[0]("cancel", job)
 
