@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.e2e.gates import GATE, Gate
 from tests.e2e.grids import PROGRAM, Peer, until
 
 pytestmark = pytest.mark.real
@@ -267,19 +268,26 @@ os.remove("large")
     ],
 )
 @pytest.mark.long
-def test_tasks_that_change_one_file_in_place_side_by_side_are_told(three: list[Peer], name: str, add: str) -> None:
-    script = f"""
+def test_tasks_that_change_one_file_in_place_side_by_side_are_told(
+    three: list[Peer], tmp_path: Path, name: str, add: str
+) -> None:
+    script = f"""{GATE}
 import os, shelve, sqlite3
 from pathlib import Path
 import grid
 def work(i):
+    gate()
     {add}
     grid.output(str(i)).touch()
 open("sum.txt", "w").write("0")
 list(grid.map(work, range(1, 7)))
 """
-    done = three[2].job(script)
-    assert done.status == 1
+    gate = Gate(tmp_path / "gate")
+    job = three[2].detached(script, *gate.options)
+    until(lambda: sum(gate.seen(peer.id) for peer in three) > 1, "tasks run side by side")
+    gate.open()
+    assert three[2]("wait", job).status == 1
+    done = three[2]("logs", job)
     assert re.search(f"changed '{name}.*' in place", done.err), done.err
 
 
