@@ -361,6 +361,7 @@ class Helpers:
     def lost(self, peer: PeerId) -> None:
         """The connection to a peer has ended: it claims nothing until it is heard again."""
         self.scheduler.claims.lose(peer)
+        self.granter.lost(peer)
         self._referrals.heard(peer)
         self._thieves.pop(peer, None)
         self._seeking.pop(peer, None)

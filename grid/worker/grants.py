@@ -2,8 +2,8 @@
 sent with what they need.
 
 The peer that grants goes on claiming the ranges until the other one says that it has them. If that
-word doesn't come in time, they run here after all. Short segments and functions travel inside the
-grant, long ones as blobs.
+word doesn't come in time, or the connection ends, they run here after all. Short segments and
+functions travel inside the grant, long ones as blobs.
 """
 
 from __future__ import annotations
@@ -124,8 +124,13 @@ class Granter:
         self._return(number)
         return given.works
 
-    def came_back(self, works: Sequence[TaskRange]) -> None:
-        """These have come back in a grant: the peer that had them just has not said so yet."""
+    def lost(self, thief: PeerId) -> None:
+        """The connection to a peer has ended: take back what it has not acknowledged."""
+        for number in list(self._given):
+            self.declined(thief, number)
+
+    def forget(self, works: Sequence[TaskRange]) -> None:
+        """Never take these back: they are settled, or have come back in a grant."""
         for given in self._given.values():
             for work in works:
                 given.works = [part for each in given.works for part in each.without(*work)]

@@ -191,8 +191,10 @@ class Helper:
     def down(self, peer: PeerId) -> None:
         """A connection has ended."""
         for helped in self.jobs.values():
-            if helped.leader == peer and helped.remote is not None:
-                helped.remote.disconnected()
+            if helped.remote is not None:
+                helped.remote.granter.lost(peer)
+                if helped.leader == peer:
+                    helped.remote.disconnected()
 
     # ---- leading instead ----
 

@@ -172,7 +172,7 @@ class RemoteScheduler:
         if self._verified and granter != self.leader:
             raise RefusedError("only its leader grants tasks of a job with --verify")
         grant, works = await self.intake.accept(granter, give)
-        self.granter.came_back(works)
+        self.granter.forget(works)
         mine = self.runner.held()  # a new leader grants what it doesn't know yet to be here
         for stage, lo, hi in (*self.granter.held(), *self.completions.offered()):
             mine.setdefault(stage, RangeSet()).add(lo, hi)
@@ -270,6 +270,7 @@ class RemoteScheduler:
                 works = [TaskRange(stage, lo, hi) for stage, parts in ranges if stage in stages for lo, hi in parts if lo < hi]
                 for work in works:
                     self.runner.drop(*work)
+                self.granter.forget(works)
                 self._release_segments(works)
             case Release():
                 self._checkpointed(message)

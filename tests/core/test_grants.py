@@ -177,6 +177,28 @@ async def test_grant_that_nobody_acknowledges_comes_back(make: Make) -> None:
     assert team.helpers.granter.taken(THIEF.id, 1) == []
 
 
+async def test_grant_to_a_peer_that_is_lost_comes_back_at_once(make: Make) -> None:
+    team = make(thieves=2)
+    team.page(10)
+    await team.steal(team.thieves[0])
+    team.helpers.lost(team.thieves[1].id)
+    assert team.runner.queue.total == 5
+    team.helpers.lost(team.thieves[0].id)
+    assert team.runner.queue.total == 10
+
+
+async def test_what_was_done_meanwhile_does_not_come_back_from_a_silent_thief(make: Make) -> None:
+    team = make(thieves=2)
+    team.page(8)
+    helper, silent = team.thieves
+    await team.steal(helper)
+    await team.steal(silent, helper)
+    assert tasks(helper.remote.granter.held()) == [6, 7]
+    helper.remote.handle(team.id, Drop(JOB, 1, ((0, ((6, 7),)),)))
+    helper.remote.granter.expire(trio.current_time() + limits.STEAL_TIMEOUT_S + 0.1)
+    assert sorted(tasks(helper.runner.queue.ranges())) == [4, 5, 7]
+
+
 async def test_thief_without_the_tag_gets_nothing_of_that_stage(make: Make) -> None:
     team = make(tags=("gpu",))
     team.page(10)
