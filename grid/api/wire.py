@@ -53,6 +53,9 @@ MEMORY = "memory"
 Read = tuple[int, str, int, bool, tuple[str, ...]]
 """A task, a blob's hex name, how many of its bytes the task reads, whether those are all, and hex
 ids of peers that have it."""
+RESERVED_BYTES = 1 << 44
+"""Added to the kernel's limit on memory, which counts address space: allocators and threads reserve several times
+what they use, and Rust aborts when it is refused. The peer still holds the worker to what it really uses."""
 
 
 class Message(msgspec.Struct, array_like=True, frozen=True, gc=False):

@@ -7,13 +7,14 @@ import pickle
 import signal
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import trio
 
 from grid.api import wire
 from grid.api.pickling import serialize
-from grid.worker.processes import resources
+from grid.worker.processes import resources, usage
 from grid.worker.processes.pool import WorkerPool
 from tests import PATIENCE_S
 from tests.worker.conftest import Tasks
@@ -26,6 +27,7 @@ async def test_greedy_task_gets_a_memory_error(pool: WorkerPool, setup: wire.Set
     with trio.fail_after(PATIENCE_S):
         job = await pool.open_job(setup=setup, memory_bytes_max=LIMIT)
         tasks = Tasks(await job.start_worker())
+    tasks.child.limit_memory(LIMIT)
     await tasks.run(lambda size: len(bytearray(size)), [1 << 20, 1 << 30, 10 << 20])
     assert tasks.results == {0: 1 << 20, 2: 10 << 20}
     failed, error = tasks.failures[1]
@@ -58,6 +60,45 @@ async def test_memory_of_subprocesses_counts(pool: WorkerPool, setup: wire.Setup
         await tasks.child.exited.wait()
         await job.aclose()
     assert (tasks.child.status, tasks.child.why) == (-signal.SIGKILL, "memory")
+
+
+async def test_stacks_of_threads_count_as_far_as_they_are_used(pool: WorkerPool, setup: wire.Setup) -> None:
+    def task(count: int) -> int:
+        import threading
+
+        threading.stack_size(8 << 20)
+        for _ in range(count):
+            threading.Thread(target=threading.Event().wait, daemon=True).start()
+        return count
+
+    with trio.fail_after(PATIENCE_S):
+        job = await pool.open_job(setup=setup, memory_bytes_max=LIMIT)
+        tasks = Tasks(await job.start_worker())
+        await tasks.run(task, [40])
+        await job.aclose()
+    assert tasks.results == {0: 40}
+
+
+async def test_pages_that_forks_share_count_once(pool: WorkerPool, setup: wire.Setup, monkeypatch: pytest.MonkeyPatch) -> None:
+    def task(size: int) -> None:
+        import os
+        import signal
+
+        globals()["kept"] = b"x" * size
+        for _ in range(5):
+            if os.fork() == 0:
+                signal.pause()
+
+    monkeypatch.setattr("grid.worker.processes.pool.RECOUNT_S_MAX", 0)
+    monkeypatch.setattr(usage, "proportional_bytes", counts := Mock(wraps=usage.proportional_bytes))
+    with trio.fail_after(PATIENCE_S):
+        job = await pool.open_job(setup=setup, memory_bytes_max=LIMIT)
+        tasks = Tasks(await job.start_worker())
+        await tasks.run(task, [LIMIT // 5])
+        while counts.call_count < 3 and not tasks.child.why:  # noqa: ASYNC110
+            await trio.sleep(0.01)
+        assert not tasks.child.why
+        await job.aclose()
 
 
 @pytest.mark.long

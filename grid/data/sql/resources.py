@@ -7,13 +7,11 @@ import resource
 import sys
 
 from grid.api.current import current
+from grid.api.wire import RESERVED_BYTES
 
 OVERHEAD_BYTES = 150 << 20
 """What Python and the libraries take of a task's memory."""
 POOL_BYTES_MIN = 16 << 20
-RESERVED_BYTES = 1 << 44
-"""Added to the kernel's limit, which counts address space: allocators and threads reserve several times
-what they use, and Rust aborts when it is refused. The peer still holds the worker to what it really uses."""
 
 
 def limit_bytes() -> int:

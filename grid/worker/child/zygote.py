@@ -25,6 +25,7 @@ from collections.abc import Callable
 from typing import NoReturn
 
 from grid.api import frames
+from grid.api.wire import RESERVED_BYTES
 from grid.worker.child import orders as control
 
 API_MODULES = ("calls", "context", "errors", "files", "refs", "folders.private")
@@ -186,7 +187,7 @@ def enter_child(order: control.Fork, fds: dict[str, int], parent: int) -> Callab
     kept = _arrange_descriptors(fds)
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
     if order.memory_bytes_max:
-        limit = order.memory_bytes_max
+        limit = order.memory_bytes_max + RESERVED_BYTES
         with contextlib.suppress(OSError, ValueError):
             resource.setrlimit(resource.RLIMIT_DATA, (limit, resource.RLIM_INFINITY))  # the peer may raise it
     gc.enable()

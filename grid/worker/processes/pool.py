@@ -20,7 +20,7 @@ import trio
 from dht.faults import Overseer, contained
 from grid.api import wire
 from grid.storage import trees
-from grid.worker.processes import bytecode, resources
+from grid.worker.processes import bytecode, resources, usage
 from grid.worker.processes.channel import ChildGone, shared_cell
 from grid.worker.processes.enclosure import Enclosure
 from grid.worker.processes.environment import Environment
@@ -35,6 +35,8 @@ READY_S_MAX: Final = 60.0
 """From fork to Ready; a swapping machine takes seconds."""
 MEMORY_POLL_S: Final = 0.2
 """A greedy task gets at most some 1 GB more than its limit in this time."""
+RECOUNT_S_MAX: Final = 5.0
+"""Between two counts of the pages that a worker shares with its subprocesses."""
 AVAILABLE_SHARE_MIN: Final = 0.04
 """Of the machine's memory. Below it we end the largest child, before the kernel ends the peer."""
 RELIEF_S: Final = 1.0
@@ -48,6 +50,8 @@ class WorkerPool:
         self.spares = Spares(self.start_server)
         self._keeps_spares = keeps_spares
         self._compiled = False
+        self._recounted: set[Child] = set()
+        self._recounts = trio.CapacityLimiter(4)
         self._jobs: set[JobProcesses] = set()
         self._nursery: trio.Nursery | None = None
         self._parts: Overseer
@@ -133,8 +137,13 @@ class WorkerPool:
             for child, size in sizes.items():
                 if not child.why:  # of one that is being killed, the user is told what it had before
                     child.used_bytes = size
-                if child.memory_bytes_max and size - child.shared_bytes > child.memory_bytes_max:
+                if not child.exceeds(size):
+                    continue
+                if child.exceeds(resources.own_bytes(child.pid)):
                     child.kill("memory")
+                elif child not in self._recounted:
+                    self._recounted.add(child)
+                    self._parts.start_soon(self._recount, child)
             _, available = resources.machine_bytes()
             now = trio.current_time()
             spent_s = now - began_s
@@ -142,6 +151,20 @@ class WorkerPool:
                 relieved_at = now
                 # Drivers last: a worker's tasks run again elsewhere, a driver is the job.
                 max(sizes, key=lambda child: (child.role == "worker", sizes[child])).kill("memory")
+
+    async def _recount(self, child: Child) -> None:
+        """Kill a worker if it is over its limit even when the pages that its subprocesses share count once."""
+
+        def exceeds() -> bool:  # twice: for a moment, a program that is being started has all of its parent's pages
+            return all(child.exceeds(sum(usage.proportional_bytes(list(resources.tree(child.pid))))) for _ in range(2))
+
+        began_s = trio.current_time()
+        try:
+            if await trio.to_thread.run_sync(exceeds, limiter=self._recounts, abandon_on_cancel=True):
+                child.kill("memory")
+            await trio.sleep(min(RECOUNT_S_MAX, 50 * (trio.current_time() - began_s)))
+        finally:
+            self._recounted.remove(child)
 
 
 class JobProcesses:

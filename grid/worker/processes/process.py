@@ -8,6 +8,7 @@ import resource
 import socket
 from collections.abc import Callable
 
+from grid.api.wire import RESERVED_BYTES
 from grid.worker.processes import resources
 from grid.worker.processes.channel import ChildChannel
 
@@ -44,13 +45,18 @@ class Child(ChildChannel):
     def limit_memory(self, size: int) -> None:
         """Hold its next tasks to so much memory, in bytes; 0: to what it was started with.
 
-        The kernel refuses its own allocations beyond that; the pool's watch counts its
-        subprocesses, too.
+        The pool's watch counts what it and its subprocesses use. The kernel also refuses allocations
+        beyond a size that the tasks have named themselves.
         """
         self.memory_bytes_max = size or self.memory_bytes_default
+        default = self.memory_bytes_default + RESERVED_BYTES if self.memory_bytes_default else -1
         if self.pid:
             with contextlib.suppress(OSError):
-                resource.prlimit(self.pid, resource.RLIMIT_DATA, (self.memory_bytes_max or -1, -1))
+                resource.prlimit(self.pid, resource.RLIMIT_DATA, (size or default, -1))
+
+    def exceeds(self, size: int) -> bool:
+        """Return whether so many bytes are more than it may use."""
+        return 0 < self.memory_bytes_max < size - self.shared_bytes
 
     def kill(self, reason: str = "killed") -> None:
         """SIGKILL it and its process group, and return at once. The first reason counts."""

@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 import re
 import stat
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple, TypeAlias
@@ -56,17 +57,39 @@ def threads_below(root: int, count_max: int) -> Threads:
     return found
 
 
-def _folders(threads: Threads) -> list[str]:
-    """Return each process's folder in /proc: its last thread's, since the first may have ended."""
-    return [f"/proc/{pid}/task/{own[-1]}" for pid, own in threads.items() if own]
+def _living(pids: Iterable[int]) -> Iterator[tuple[int, int]]:
+    """Yield each process that has not ended, with its oldest thread that has not."""
+    for pid in pids:
+        if _has_memory(pid):
+            yield pid, pid
+        else:
+            with suppress(OSError, StopIteration):
+                yield pid, next(filter(_has_memory, map(int, os.listdir(f"/proc/{pid}/task"))))
+
+
+def _has_memory(thread: int) -> bool:
+    return read(f"/proc/{thread}/statm")[:1] not in (b"", b"0")
 
 
 def _handles(threads: Threads, device: int) -> Handles:
     handles = Handles(device)
-    for pid, own in threads.items():
-        if own:
-            handles.add(pid, own[-1])
+    for pid, thread in _living(threads):
+        handles.add(pid, thread)
     return handles
+
+
+def proportional_bytes(pids: Iterable[int]) -> tuple[int, int]:
+    """Return their private memory and the shared memory that they map, each page once. It takes some 10 ms for each GB."""
+    sizes = {}
+    for pid, thread in _living(pids):
+        text = read(f"/proc/{thread}/status") + read(f"/proc/{thread}/smaps_rollup")
+        sizes[pid] = {key: int(number) for key, number in _NUMBER.findall(text)}
+    own = mapped = 0
+    for pid, _ in _living(sizes):  # the share of one that has ended meanwhile went to the others
+        kib = sizes[pid]
+        own += kib.get(b"Pss_Anon", kib.get(b"RssAnon", 0)) + kib.get(b"SwapPss", kib.get(b"VmSwap", 0)) + kib.get(b"VmPTE", 0)
+        mapped += kib.get(b"Pss_Shmem", kib.get(b"RssShmem", 0))
+    return own << 10, mapped << 10
 
 
 def ownerless_bytes() -> tuple[int, int]:
@@ -78,21 +101,16 @@ def ownerless_bytes() -> tuple[int, int]:
 
 def memory(threads: Threads, exact_above: int) -> Used:
     """Return the memory that can't be dropped, or any size up to `exact_above` if it is no more."""
-    folders = _folders(threads)
+    folders = [f"/proc/{thread}" for _, thread in _living(threads)]
     own = sum(total(f"{folder}/status", b"RssAnon", b"VmSwap", b"VmPTE") for folder in folders) << 10
     shared, kernel = ownerless_bytes()
     if own + shared + kernel <= exact_above:
         return Used(own)
-    # Forks share pages. To count these once takes the kernel some 10 ms for each GB.
-    own = mapped = 0
-    for folder in folders:
-        kib = {key: int(number) for key, number in _NUMBER.findall(read(f"{folder}/status") + read(f"{folder}/smaps_rollup"))}
-        own += kib.get(b"Pss_Anon", kib.get(b"RssAnon", 0)) + kib.get(b"SwapPss", kib.get(b"VmSwap", 0)) + kib.get(b"VmPTE", 0)
-        mapped += kib.get(b"Pss_Shmem", kib.get(b"RssShmem", 0))
+    own, mapped = proportional_bytes(threads)
     with open(os.memfd_create("probe"), "rb") as probe:
         handles = _handles(threads, os.fstat(probe.fileno()).st_dev)
     files = _dev_shm_bytes(folders) + min(shared, handles.file_bytes + handles.mapped_bytes)
-    return Used((own << 10) + max(mapped << 10, files) + handles.buffer_bytes, handles.exact)
+    return Used(own + max(mapped, files) + handles.buffer_bytes, handles.exact)
 
 
 def _dev_shm_bytes(folders: list[str]) -> int:
