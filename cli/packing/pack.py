@@ -118,7 +118,8 @@ def pack(
     _check_outside(collector, placed, notes)
     if collector.elsewhere:
         places = ", ".join(collector.elsewhere)
-        notes.append(f"each machine has its own {places}: what the script writes there doesn't reach yours; relative paths do")
+        home = "files in a sandbox's /tmp or ~ come home in grid-outside/, others only by a relative path"
+        notes.append(f"each machine has its own {places}: {home}")
     given = {*merged.get("env", {}), *locale.variables(), *GIVEN_VARIABLES}
     named = [name for word in collector.variables for name in sorted(os.environ) if name == word or _begins(word, name)]
     if unsent := [name for name in dict.fromkeys(named) if name not in given]:

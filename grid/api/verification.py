@@ -16,6 +16,8 @@ BATCH_TASKS_MAX: Final = 512
 """Results in one segment: their receipt takes 8 KiB."""
 PLAIN_BYTES_MAX: Final = 4 << 10
 """A larger result has a segment to itself."""
+LEFT_BEHIND: Final = b"with --verify, what tasks leave in /tmp or ~ on other machines doesn't come home: use a relative path"
+"""A worker prints this, as it must be no part of a result. The leader puts it into the job's stderr."""
 
 FLAGS_AT: Final = 3
 """Where a segment has its flags. A worker adds the ones below, which are no part of a result's hash."""

@@ -13,6 +13,7 @@ import trio
 
 from dht.core.identity import PeerId
 from grid.api import wire
+from grid.api.verification import LEFT_BEHIND
 from grid.protocol import limits
 from grid.protocol.errors import RefusedError
 from grid.protocol.job import JobId
@@ -47,7 +48,7 @@ class Scheduler(Dispatcher):
         self.verifier: Verifier | None = None
         """If there is one, all results and failures go through it."""
         self.on_disputed: Callable[[], None] = lambda: None
-        self.print_from = printed
+        self._printed = printed
         self._children: dict[WorkerHandle | tuple[PeerId, int], Producer] = {}
         self._retired: dict[int, None] = {}
         """Stages before a checkpoint. Each is removed once nothing here refers to it."""
@@ -106,6 +107,13 @@ class Scheduler(Dispatcher):
     def printed(self, message: wire.Print, data: bytes) -> None:
         """See `SchedulerLink.printed`."""
         self.print_from(self.me, message.stage, message.index, message.fd, data)
+
+    def print_from(self, peer: PeerId, stage: int, index: int, fd: int, data: bytes) -> None:
+        """A task on that peer wrote this."""
+        if self.verifier is not None and data == LEFT_BEHIND:
+            self.verifier.account.tell("left", data.decode(), always=True)
+        else:
+            self._printed(peer, stage, index, fd, data)
 
     def relay(self, worker: WorkerHandle, message: wire.Message, body: Payload) -> None:
         """See `SchedulerLink.relay`."""

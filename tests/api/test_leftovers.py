@@ -45,6 +45,10 @@ def workers(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[list[Wo
     monkeypatch.setattr(private, "REPEATED_BYTES_MAX", 4 * len(LINE))  # for one file
     made = [Worker(tmp_path / name) for name in ("desk", "desk", "lap")]
     yield made
+    close(made)
+
+
+def close(made: Iterable[Worker]) -> None:
     for fd in (fd for worker in made for fd in (worker.watch._fd, worker.journal._fd) if fd >= 0):
         os.close(fd)
 
@@ -57,10 +61,31 @@ def delivered(found: Iterable[Change], folder: Path) -> dict[str, bytes]:
     return {path.name: path.read_bytes() for path in folder.glob("grid-outside/home/**/*") if path.is_file()}
 
 
-def test_log_travels_once_and_each_machines_is_kept(workers: list[Worker], tmp_path: Path) -> None:
+def test_each_machines_log_is_kept_and_repeats_are_bounded(workers: list[Worker], tmp_path: Path) -> None:
+    workers[2].journal.hold(str(workers[2].home / "logs/a"))
     found = [change for worker in workers * 2 for change in worker.task("logs/a")]
-    assert sum(len(change.data) for change in found) == 6 * len(LINE)
+    assert sum(len(change.data) for change in found) == 7 * len(LINE)
     assert delivered(reversed(found), tmp_path) == {"a": LINE * 4, "a.~1~": LINE * 2}
+
+
+def test_log_comes_home_without_what_a_lost_result_appended(workers: list[Worker], tmp_path: Path) -> None:
+    first, _lost, last = (workers[0].task("log", data=letter * 6000) for letter in (b"a", b"b", b"c"))
+    assert delivered(last + first, tmp_path) == {"log": b"a" * 6000 + b"c" * 6000}
+
+
+def test_result_does_not_name_what_another_task_has_opened(workers: list[Worker]) -> None:
+    workers[0].journal.hold(str(workers[0].home / "a"))
+    assert workers[0].task("a")
+    assert workers[1].task() == []
+
+
+def test_beginning_of_a_file_whose_task_ran_again_stays_away(workers: list[Worker], tmp_path: Path) -> None:
+    assert delivered(workers[0].task("a") + workers[2].task("a", data=LINE * 2), tmp_path) == {"a": LINE * 2}
+
+
+def test_names_that_clash_are_all_kept(workers: list[Worker], tmp_path: Path) -> None:
+    found = workers[0].task(".mine", "_.mine/a", "b", "b.~1~") + workers[2].task("b/c")
+    assert delivered(found, tmp_path).keys() == {"_.mine", "a", "b.~1~", "b.~2~", "c"}
 
 
 def test_what_a_neighbour_saw_and_its_task_then_removed_stays_away(workers: list[Worker], tmp_path: Path) -> None:
@@ -85,6 +110,13 @@ def test_file_that_went_with_a_lost_result_is_repeated_or_missed(workers: list[W
     with pytest.raises(GridError, match="~/a stayed in a sandbox"):
         delivered(named, tmp_path)
     assert delivered(named + workers[2].task("a"), tmp_path) == {"a": LINE}
+
+
+def test_megabytes_come_home_though_the_neighbours_result_is_lost(tmp_path: Path) -> None:
+    neighbour, owner = made = Worker(tmp_path / "desk"), Worker(tmp_path / "desk")
+    neighbour.task("a", data=LINE * 1000)
+    assert delivered(owner.task(), tmp_path) == {"a": LINE * 1000}
+    close(made)
 
 
 def removal(worker: Worker, name: str) -> list[Change]:

@@ -14,6 +14,7 @@ import pytest
 from grid.worker.processes.resources import children, inner_pid
 from grid.worker.sandbox.probe import probe
 from tests.e2e.grids import NO_PACKAGES, Command, Grid, Peer, runs
+from tests.e2e.survival import NOTE, see_each_other, submit
 from tests.program import ROOT, until
 
 pytestmark = pytest.mark.real
@@ -189,6 +190,7 @@ unclosed.write("script")
 list(grid.options(tags=["far"]).map(task, range(2)))
 shutil.rmtree("/tmp/work")
 Path("/tmp/scratch").unlink()
+assert not os.path.exists("/tmp/scratch") and not glob.glob("/tmp/work/*")
 try:
     glob.glob("/var/tmp/part*")
 except grid.GridError:
@@ -203,6 +205,7 @@ def test_files_left_in_tmp_or_the_home_come_home_or_fail_the_job(grid: Grid) -> 
     done, folder = desk.job(LEAVES), desk.folder / "grid-outside"
     runs(done, "not here\n")
     assert "what the job left there is in grid-outside/" in done.err
+    assert "--share" not in done.err
     found = {str(path.relative_to(folder)): path.read_bytes() for path in folder.rglob("*") if path.is_file()}
     assert gzip.decompress(found.pop("home/own.gz")) == b"script"
     assert found == {"var/tmp/part0": b"part", "var/tmp/part1": b"part", "home/said": b"program\n"}
@@ -214,3 +217,51 @@ def test_files_left_in_tmp_or_the_home_come_home_or_fail_the_job(grid: Grid) -> 
     script = desk.script(f"import grid, os\n{NO_PACKAGES}with grid.connect(): grid.submit(os.system, 'echo >~/cell')")
     runs(Command([sys.executable, script], desk.environment(), desk.folder).finish(), "")
     assert (folder / "home" / "cell").exists()
+
+
+RESUMES = """
+from pathlib import Path
+
+def leave(step):
+    Path(f"/var/tmp/part{step}").write_text(str(step) * 9000)
+
+Path("/var/tmp/doomed").touch()
+with open(Path.home() / "log", "w") as log:
+    for step in range(grid.resume(0), 3):
+        note("+", step)
+        grid.options(tags=["far"]).submit(leave, step).result()
+        print(step, file=log)
+        if step == 0:
+            os.remove("/var/tmp/doomed")
+        print("step", step, flush=True)
+        gate(step)
+        grid.checkpoint(step + 1)
+print(*(Path.home() / "log").read_text().split())
+"""
+OWN = """
+near = grid.options(tags=["near"])
+near.submit(abs, 1).result()
+large = f"/var/tmp/{grid.context().peer}"
+os.system(f"truncate -s 200M {large}")
+print("step", near.submit(abs, 2).result(), flush=True)
+gate(2)
+os.remove(large)
+"""
+
+
+@pytest.mark.long
+def test_leaders_death_loses_no_file_in_tmp_and_no_checkpoint(grid: Grid) -> None:
+    desk = grid.home().start("--tag", "near")
+    peers = [desk, grid.join(desk, "--tag", "far"), grid.join(desk)]
+    see_each_other(peers)
+    own, resumes = jobs = [submit(desk, peers, NOTE + script) for script in (OWN, RESUMES)]
+    resumes.gate.open(1)
+    until(lambda: all("step 2" in job.stdout() for job in jobs), "both jobs wait")
+    desk.kill()
+    for job in jobs:
+        job.gate.open()
+    runs(peers[1]("result", own.id, "-o", "out"), "step 2\n")
+    runs(peers[1]("result", resumes.id, "-o", "out"), "step 0\nstep 1\nstep 2\n0 1 2\n")
+    assert resumes.diary.executions()["1"] == 1
+    found = {path.name: path.read_text() for path in peers[1].folder.glob("out/grid-outside/**/*") if path.is_file()}
+    assert found == {"log": "0\n1\n2\n", **{f"part{step}": str(step) * 9000 for step in range(3)}}

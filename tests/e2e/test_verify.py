@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from grid.worker.sandbox.probe import probe
 from tests.e2e.grids import Grid, Peer, runs, until
 
 pytestmark = pytest.mark.long
@@ -45,6 +46,16 @@ def fail(n):
 
 found = list(grid.map(make, range(40)))
 print(found[32], found[35], len(found[36]), found[39](), open("eleven.txt").read(), repr(grid.submit(fail, 1).exception()))
+"""
+
+STRAY = """
+import pathlib, grid
+
+def leave(leader):
+    if grid.context().peer != leader:
+        pathlib.Path("/", "tmp", "stray").touch()
+
+grid.submit(leave, grid.context().peer).result()
 """
 
 VARIES = """
@@ -105,6 +116,14 @@ def test_honest_machines_agree_on_results_of_every_kind(three: list[Peer]) -> No
     done = three[0].job(KINDS)
     runs(done, "seven\n32 Point(x=35) 300000 39 11 KeyError(1)\n")
     assert "40 checked (spot:100%)\n" in done.err
+
+
+def test_files_that_stay_in_a_sandbox_are_told_in_the_log(three: list[Peer]) -> None:
+    if probe().why:
+        pytest.skip(f"no sandbox here: {probe().why}")
+    job = three[0].detached(STRAY, "--verify", "quorum:2")
+    runs(three[0]("result", job), "")
+    assert three[0]("logs", job).err.count("on other machines doesn't come home") == 1
 
 
 def test_honest_differences_are_told_and_not_punished(three: list[Peer]) -> None:

@@ -4,26 +4,29 @@ The script's process gathers what tasks' results bring (`private.py`), and at it
 sandbox holds. Rules:
 
 - nothing is written outside the working folder, and nothing under a hidden name;
-- if machines have different files of one name, all are kept;
+- if machines have different files of one name, all are kept, but for one that is only the beginning of another;
 - what the script removes is gone everywhere. So is what a task removes, unless another one is known
   to have written it, or it changed in a later call;
-- a file that is known of but can't be had is an error.
+- bytes that a result names but that can't be had are an error. Those that none names were written by
+  runs that don't count.
 """
 
 from __future__ import annotations
 
 import contextlib
-import filecmp
 import gc
 import io
+import itertools
 import json
 import os
+import re
 import sys
 import tempfile
 import threading
-from collections.abc import Iterable
-from dataclasses import dataclass, field
-from typing import Final
+import zlib
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, replace
+from typing import Any, Final, TypeAlias
 
 from grid.api.errors import GridError
 from grid.api.folders import changes
@@ -38,24 +41,45 @@ SHOWN_MAX: Final = 3
 REMOVALS_MAX: Final = 10_000
 """Remembered for news that is yet to come, which is that of tasks that ran at about the same time."""
 
+Ranges: TypeAlias = tuple[tuple[int, int], ...]
+
+
+def _merged(*ranges: tuple[int, int]) -> Ranges:
+    merged: list[tuple[int, int]] = []
+    for start, end in sorted(ranges):
+        if merged and start <= merged[-1][1]:
+            merged[-1] = merged[-1][0], max(end, merged[-1][1])
+        elif start < end:
+            merged.append((start, end))
+    return tuple(merged)
+
 
 @dataclass
 class _Copy:
-    """The latest version of one sandbox's file, where its bytes are kept, and which of them have arrived."""
+    """The latest version of one sandbox's file, and where its bytes are kept."""
 
     version: Version
     path: str
     call: int  # with whose results its last change came
-    ranges: list[tuple[int, int]] = field(default_factory=list)
+    named: Ranges = ()
+    arrived: Ranges = ()
     held: bool = False
     removed: bool = False
 
-    @property
-    def is_whole(self) -> bool:
-        reached = 0
-        for start, end in sorted(self.ranges):
-            reached = max(reached, end) if start <= reached else reached
-        return reached == self.version.size
+    def begins(self, path: str) -> bool:
+        """Whether that file begins with all of this one."""
+        data, size = memoryview(changes.read(path)), self.version.size
+        return len(data) >= size and zlib.crc32(data[:size]) == self.version.checksum
+
+    def close_gaps(self) -> bool:
+        """Leave only the bytes that have arrived. Return whether there were others."""
+        if self.arrived == _merged((0, self.version.size)):
+            return False
+        with open(self.path, "r+b") as file:
+            for start, end in self.arrived:
+                file.write(os.pread(file.fileno(), end - start, start))
+            file.truncate()
+        return True
 
 
 class Leftovers:
@@ -81,25 +105,43 @@ class Leftovers:
                 last, held = self._own.get(version.name, (call, False))
                 self._own[version.name] = max(call, last), held or version.held
                 return
-            self._store = self._store or tempfile.mkdtemp(prefix="grid-")
-            self._count += 1
             copies = self._copies.setdefault(version.name, {})
-            copy = copies.setdefault(version.sandbox, _Copy(version, f"{self._store}/{self._count}", call))
+            copy = copies.setdefault(version.sandbox, _Copy(version, self._new_path(), call))
             copy.held |= version.held
             if version.base > copy.version.base:
-                copy.ranges.clear()
+                copy.named = copy.arrived = ()
                 changes.remove(copy.path)
-            if version.number > copy.version.number:
+            if version.number >= copy.version.number:
                 if version.held or (version.changed_ns, version.checksum) != (copy.version.changed_ns, copy.version.checksum):
                     copy.call, copy.removed = call, False
                 copy.version = version
             if version.base == copy.version.base and version.size >= 0:
+                copy.named = _merged(*copy.named, (version.start, version.size))
                 mode = version.mode & 0o777 | 0o600
                 with contextlib.suppress(OSError):  # then it isn't whole, which is told
                     with open(os.open(copy.path, os.O_WRONLY | os.O_CREAT, mode), "wb") as file:
                         file.seek(start := version.size - len(change.data))
                         file.write(change.data)
-                    copy.ranges.append((start, version.size))
+                    copy.arrived = _merged(*copy.arrived, (start, version.size))
+
+    def _new_path(self) -> str:
+        self._store = self._store or tempfile.mkdtemp(prefix="grid-")
+        self._count += 1
+        return f"{self._store}/{self._count}"
+
+    def save(self, store: Callable[[str], Any]) -> list[Any]:
+        """Return all that `restore` needs. No call is under way. store: returns what stands for a file's content."""
+        return [(replace(copy, call=0), store(copy.path)) for copy in self._left()]  # calls are numbered anew
+
+    def restore(self, saved: list[Any], write: Callable[[str, Any], None]) -> None:
+        """Go on from what another run has saved. write: undoes `store`, at a new path."""
+        with self._lock:
+            changes.remove(self._store)
+            self._store, self._copies, self._removals = "", {}, {}
+            for copy, content in saved:
+                copy.path = self._new_path()
+                write(copy.path, content)
+                self._copies.setdefault(copy.version.name, {})[copy.version.sandbox] = copy
 
     def _note_removal(self, name: str, call: int) -> None:
         with self._lock:
@@ -161,34 +203,49 @@ class Leftovers:
 
     def _deliver(self, own: dict[str, str], workdir: str) -> None:
         found = {name: [path] for name, path in own.items() if os.access(path, os.F_OK)}
-        copies = self._left()
-        several = set[str]()
-        for copy in sorted((copy for copy in copies if copy.is_whole), key=lambda copy: -copy.version.size):
-            paths = found.setdefault(copy.version.name, [])
+        several, cut, lost = set[str](), set[str](), set[str]()
+        for copy in sorted(self._left(), key=lambda copy: (-copy.version.size, -sum(end - start for start, end in copy.arrived))):
+            name = copy.version.name
+            paths = found.get(name, [])
             if paths:
-                several.add(copy.version.name)
-            if not any(filecmp.cmp(copy.path, path, shallow=False) for path in paths):
-                paths.append(copy.path)
-        sizes = {name: [*map(os.path.getsize, paths)] for name, paths in found.items()}
-        # One that has only been heard of is no loss if its task has run again elsewhere.
-        lost = {copy.version.name for copy in copies if copy.version.size not in sizes.get(copy.version.name, ())}
+                several.add(name)
+            if (not copy.held or copy.version.size in map(os.path.getsize, paths)) and any(map(copy.begins, paths)):
+                continue  # it is the same, or its run was cut short
+            if copy.named == copy.arrived:
+                found[name] = [*paths, copy.path]
+                if copy.close_gaps():
+                    cut.add(name)
+            elif copy.version.size not in map(os.path.getsize, paths):  # else its task has run again elsewhere
+                lost.add(name)
         room_bytes = BYTES_MAX
-        for name in sorted(found, key=lambda name: sum(sizes[name])):
-            room_bytes -= sum(sizes[name])
+        for size, name in sorted((sum(map(os.path.getsize, paths)), name) for name, paths in found.items()):
+            room_bytes -= size
             if room_bytes < 0:
                 lost.add(name)
                 del found[name]
-            for number, path in enumerate(found.get(name, ())):
-                target = changes.path_of(workdir, f"{FOLDER}/{name}".replace("/.", "/_.") + f".~{number}~" * bool(number))
-                os.makedirs(os.path.dirname(target), exist_ok=True)
-                changes.copy(path, target, linked=False)
+        _lay_out(found, workdir)
         if found:
             _say(f"a sandbox has its own /tmp and ~, empty at first; what the job left there is in {FOLDER}/: {listed(found)}")
         if several:
             _say(f"several machines each wrote their own {listed(several)}; those that differ are kept as NAME.~1~ and so on")
+        if cut:
+            _say(f"{listed(cut)} may come home in pieces, as tasks that appended to it ran again or the script resumed")
         if lost:
             how = "write results to a relative path, and remove the rest or make it with tempfile"
             raise GridError(f"{listed(lost)} stayed in a sandbox, too large to bring home or on a machine that is gone: {how}")
+
+
+def _lay_out(found: dict[str, list[str]], workdir: str) -> None:
+    """Copy each name's files. One machine's file may have the name of another one's folder."""
+    shown = {re.sub(r"/(?=_*\.)", "/_", f"{FOLDER}/{name}"): paths for name, paths in found.items()}
+    taken = {name[: slash.start()] for name in shown for slash in re.finditer("/", name)}
+    for name, paths in sorted(shown.items(), reverse=True):  # so that a real NAME.~1~ keeps its name
+        names = (name + f".~{number}~" * bool(number) for number in itertools.count())
+        for path in paths:
+            taken.add(free := next(each for each in names if each not in taken))
+            target = changes.path_of(workdir, free)
+            os.makedirs(os.path.dirname(target), exist_ok=True)
+            changes.copy(path, target, linked=False)
 
 
 def listed(names: Iterable[str]) -> str:

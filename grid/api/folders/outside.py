@@ -22,10 +22,11 @@ from grid.api.folders.changes import LEFT, OUTSIDE, Change
 if TYPE_CHECKING:  # imported when needed: `python job.py` has no sandbox, and most jobs leave nothing
     from grid.api.folders.leftovers import Leftovers
     from grid.api.folders.private import Journal, Private
-    from grid.api.folders.watch import Watch
 
 FOLDERS_MAX: Final = 5
 """Told of by one process: who has read so many lines knows."""
+REMOVED_MAX: Final = 10_000
+"""Paths whose removal a process remembers, only to spare the user a hint."""
 _SYSTEM: Final = ("/dev/", "/proc/", "/sys/")
 
 
@@ -40,16 +41,12 @@ class Outside:
         self._private: Private | None = None
         self._journal: Journal | None = None
         self._leftovers: Leftovers | None = None
+        self._removed: set[str] = set()
         self._lock = threading.Lock()
 
-    def begin(self, setup: wire.Setup, watch: Watch | None) -> None:
-        """This process is a job's. watch: of its copy of the job's folders."""
-        self._setup = setup
-        if setup.walls is not None:
-            from grid.api.folders.private import Journal, Private
-
-            self._private = Private(setup, setup.walls)
-            self._journal = Journal(self._private, watch) if watch is not None and setup.role == "worker" else None
+    def begin(self, setup: wire.Setup, private: Private | None, journal: Journal | None) -> None:
+        """This process is a job's. private: in a sandbox. journal: in a worker there."""
+        self._setup, self._private, self._journal = setup, private, journal
 
     def tell(self, text: str) -> None:
         """Have the script print this warning, once."""
@@ -84,10 +81,22 @@ class Outside:
         """This process has removed what was at or below this absolute path."""
         if self._private is None or not (name := self._private.name(path)):
             return
+        if len(self._removed) >= REMOVED_MAX:
+            self._removed.clear()
+        self._removed.add(path)
         if self._journal is not None:
             self._journal.removed(path)
         elif self._leftovers is not None:
             self._leftovers.remove(name)
+
+    def has_removed(self, path: str) -> bool:
+        """Return whether this process has removed that from a private folder: it would be gone without a sandbox, too."""
+        return path in self._removed
+
+    def skip(self) -> None:
+        """See `Journal.skip`."""
+        if self._journal is not None:
+            self._journal.skip()
 
     def take(self) -> list[Change]:
         """Return what the caller hasn't heard, as of the last look at the job's folders."""
@@ -103,23 +112,28 @@ class Outside:
 
     def left(self) -> list[str]:
         """Return the names of the files that would come home now."""
-        return [*self._own(), *(self._leftovers.names() if self._leftovers else ())]
+        return [*self.own(), *(self._leftovers.names() if self._leftovers else ())]
 
     def bring_home(self) -> None:
         """The script ends: put what is left in sandboxes into its working folder. Raises GridError."""
-        own, private = self._own(), self._private
-        if private is not None and private.setup.verify and (own or private.is_named):  # live prints may not have been seen
-            self.tell("with --verify, what tasks leave in /tmp or ~ on other machines than the script's doesn't come home")
+        own = self.own()
         if own or self._leftovers is not None:
-            leftovers, self._leftovers = self._gathered(), None
+            leftovers, self._leftovers = self.gathered(), None
             leftovers.deliver(own, os.getcwd() if self._setup is None else self._setup.workdir)
 
-    def _own(self) -> dict[str, str]:
+    def own(self) -> dict[str, str]:
+        """Return the paths of this sandbox's files that would come home now, by name."""
         private, leftovers = self._private, self._leftovers
         own = {} if private is None else {private.name(path): path for root in private.roots for path in private.files(root)}
         return {name: path for name, path in own.items() if leftovers is None or not leftovers.is_scratch(name, path)}
 
-    def _gathered(self, has_file: bool = False) -> Leftovers:
+    def path(self, name: str) -> str:
+        """Return where the script looks for the file of this name, also on a machine without a sandbox."""
+        roots = {} if self._private is None else {start: root for root, start in self._private.roots.items()}
+        return roots.get("home", os.path.expanduser("~")) + name[4:] if name.startswith("home/") else f"/{name}"
+
+    def gathered(self, has_file: bool = False) -> Leftovers:
+        """Return what other sandboxes hold. has_file: news of a file is about to be added."""
         from grid.api.folders.leftovers import FOLDER, Leftovers
 
         with self._lock:
@@ -139,7 +153,7 @@ class Outside:
             elif self._setup is not None and self._setup.role == "worker":
                 self.new.append(change)
             else:
-                self._gathered(bool(change.before)).arrive(change, self._private.walls.id if self._private else "", call)
+                self.gathered(bool(change.before)).arrive(change, self._private.walls.id if self._private else "", call)
         return rest
 
     def _add(self, place: Change) -> None:

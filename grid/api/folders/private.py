@@ -3,9 +3,9 @@
 All workers of a sandbox share these folders, and the kernel doesn't say who wrote a file. So they
 keep one journal. Rules:
 
-- a task's result names each file that changed while it ran, so that the script knows what it lacks;
-- the first worker to see new bytes sends them, unless another one's running task has opened the file,
-  named it to a program or made its folder. Others repeat them while they can afford to;
+- any other result may be lost, so each one brings all bytes that its task may have written: what changed
+  while it ran, unless another task has opened the file, named it to a program or is using a folder of its own;
+- what a sandbox can't afford to send is named, so that the script knows what it lacks;
 - a task names what it has removed: another run of it may have been cut short, and left that behind;
 - what libraries keep for themselves stays.
 """
@@ -32,8 +32,8 @@ SENT_BYTES_MAX: Final = 512 << 20
 """By one sandbox: it may be temporary files. One file gets a quarter of the rest, so that small ones still fit."""
 SMALL_BYTES: Final = 4 << 10
 """So small a file goes whole with each result that names it, and isn't counted."""
-REPEATED_BYTES_MAX: Final = 16 << 20
-"""Sent by one worker although they went with another result, which the machine's death may take along."""
+REPEATED_BYTES_MAX: Final = 1 << 30
+"""Sent by one sandbox although they went with another result, too: with many workers that multiplies."""
 HELD_MAX: Final = 1000
 """Files that one task marks as its own; the kernel keeps locks in a list."""
 _CACHES: Final = (
@@ -50,7 +50,7 @@ class Version(NamedTuple):
     number: int  # grows within a sandbox
     base: int  # the number of the version since which it has only grown
     size: int = -1  # -1: it was removed
-    start: int = 0  # of the bytes that are new
+    start: int = 0  # of the bytes that are new to the journal or, in a result, to its worker
     checksum: int = -1  # -1: it is too large to be sent
     mode: int = 0
     time_ns: int = -1  # of its last change; -1: it may change again within the same tick of the clock
@@ -94,18 +94,10 @@ class Private:
     @functools.cached_property
     def _spelled(self) -> set[str]:
         """The hidden names that the script, or its arguments, spell out."""
-        return set(re.findall(r"""["'/](\.[\w.-]+)""", self._text()))
-
-    @property
-    def is_named(self) -> bool:
-        """Whether the script, or its arguments, seem to name one of the folders."""
-        return re.search(r"""/tmp\b|~[/"']|\.home\(|\bHOME\b""", self._text()) is not None
-
-    def _text(self) -> str:
         text = " /".join(("", *self.setup.argv))
         with contextlib.suppress(OSError), open(self.setup.script, encoding="utf-8", errors="replace") as file:
             text += f" {file.read()}"
-        return text
+        return set(re.findall(r"""["'/](\.[\w.-]+)""", text))
 
 
 class Journal:
@@ -115,7 +107,8 @@ class Journal:
         self._private = private
         self._watch = watch
         self._versions: dict[str, Version] = {}
-        self._told: dict[str, int] = {}
+        self._told: dict[str, Version] = {}
+        self._opened: set[str] = set()  # held by earlier tasks, and perhaps still open
         self._held: set[str] = set()
         self._used: set[str] = set()
         self._removed: set[str] = set()
@@ -155,6 +148,13 @@ class Journal:
             return False
         return True
 
+    def skip(self) -> None:
+        """A task begins after a pause: what has changed meanwhile is the script's, or other tasks'."""
+        for path, is_folder in list(self._watch.elsewhere.items()):
+            if not is_folder and not self._is_mine(path):
+                list(self._private.files(path, self._watch.notice))
+                del self._watch.elsewhere[path]
+
     def take(self) -> list[Change]:
         """Return what has changed since the last time."""
         touched, self._watch.elsewhere = self._watch.elsewhere, {}
@@ -169,6 +169,7 @@ class Journal:
                 paths.update((path, None) for path in self._versions if path.startswith(folders))
             return [change for path in paths if self._is_free(path) for change in self._look(path)] + self._removals(touched)
         finally:
+            self._opened.update(path for path in self._held if os.access(path, os.F_OK))
             for noted in (self._held, self._used, self._removed):
                 noted.clear()
             fcntl.lockf(self._fd, fcntl.LOCK_UN)
@@ -177,9 +178,13 @@ class Journal:
         paths = self._removed | {held.rstrip("/") for held in self._held} & touched.keys()  # programs remove files, too
         return [Change(self._private.name(path), LEFT) for path in paths if not os.access(path, os.F_OK)]
 
+    def _is_mine(self, path: str) -> bool:
+        """Whether this worker may write it even if another one does."""
+        return path in self._held or path in self._opened or path in self._told
+
     def _is_free(self, path: str) -> bool:
         """Whether no other task has it to itself."""
-        if path in self._held or path in self._told:
+        if self._is_mine(path):
             return True
         lock = path
         while self._try_lock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB) and self._try_lock(lock, fcntl.LOCK_UN):
@@ -193,33 +198,37 @@ class Journal:
         data = os.pread(self._fd, os.fstat(self._fd).st_size - self._read, self._read)
         self._read += len(data)
         for line in data.splitlines():
-            path, *fields = json.loads(line)
-            version = self._versions[path] = Version(*fields)
-            if version.checksum >= 0 and version.size > SMALL_BYTES:
-                self._room_bytes -= version.size - version.start
+            path, sent_bytes, repeated_bytes, *fields = json.loads(line)
+            self._versions[path] = Version(*fields)
+            self._room_bytes -= sent_bytes
+            self._repeat_bytes -= repeated_bytes
 
     def _look(self, path: str) -> Iterator[Change]:
-        old = self._versions.get(path)
+        old, told = self._versions.get(path), self._told.get(path)
         new, data = self._compare(path, old)
-        if new is not old and (old is not None or new.size >= 0):
-            os.write(self._fd, json.dumps([path, *new]).encode() + b"\n")
+        is_known = (new == told and path not in self._held) or (new is old and new.held and not self._is_mine(path))
+        if is_known or (old is None and new.size < 0):
+            return
+        start = told.size if told is not None and told.base == new.base and new.size > SMALL_BYTES else 0
+        sent_bytes = len(data)
+        if new.checksum >= 0 and 0 < new.size - start - sent_bytes <= max(SMALL_BYTES, self._repeat_bytes // 4):
+            with contextlib.suppress(OSError), open(path, "rb") as file:
+                data = whole[start:] if zlib.crc32(whole := file.read(new.size)) == new.checksum else data
+        costs = (0, 0) if new.size <= SMALL_BYTES else (sent_bytes, len(data) - sent_bytes)
+        if new is not old or any(costs):
+            os.write(self._fd, json.dumps([path, *costs, *new]).encode() + b"\n")
             self._catch_up()
-        if path in self._versions and self._told.get(path) != new.number:
-            self._told[path] = new.number
-            if len(data) < new.size <= self._repeat_bytes // 4:
-                self._repeat_bytes -= new.size
-                with contextlib.suppress(OSError), open(path, "rb") as file:
-                    data = whole if zlib.crc32(whole := file.read(new.size)) == new.checksum else data
-            yield Change(new.name, LEFT, data=data, before=json.dumps(new._replace(held=path in self._held)).encode())
+        self._told[path] = new
+        yield Change(new.name, LEFT, data=data, before=json.dumps(new._replace(start=start, held=path in self._held)).encode())
 
     def _compare(self, path: str, old: Version | None) -> tuple[Version, bytes]:
-        """Return a file's version, which may be the old one, and as much of its end as is to be sent."""
+        """Return a file's version, which may be the old one, and as much of its end as no result has brought."""
         new = Version(self._private.walls.id, self._private.name(path), self._read, self._read)
         now_ns, state = changes.now_ns(), changes.state_of(path)
         if state is None or not stat.S_ISREG(state.mode):
             return old if old is not None and old.size < 0 else new, b""
         new = new._replace(size=state.size, mode=state.mode, time_ns=state.changed_ns if state.changed_ns < now_ns else -1)
-        new = new._replace(changed_ns=state.changed_ns)
+        new = new._replace(changed_ns=state.changed_ns, held=path in self._held)
         start = old.size if old is not None and old.checksum >= 0 and old.size < state.size else 0
         if old is not None and (old.size, old.time_ns) == (state.size, state.changed_ns) and state.size > SMALL_BYTES:
             return old, b""
@@ -231,8 +240,11 @@ class Journal:
                 data = file.read(state.size)
         except OSError:
             return new, b""
+        checksum = zlib.crc32(data)
+        if old is not None and (old.checksum, old.changed_ns, old.mode) == (checksum, state.changed_ns, state.mode):
+            return old, b""
         if old is not None and SMALL_BYTES < start < len(data) and zlib.crc32(memoryview(data)[:start]) == old.checksum:
             new = new._replace(base=old.base, start=start)
         if len(data) - new.start > bytes_max:
             return new, b""
-        return new._replace(size=len(data), checksum=zlib.crc32(data)), data[new.start :]
+        return new._replace(size=len(data), checksum=checksum), data[new.start :]

@@ -3,6 +3,7 @@
 Rules: files are stored in chunks, so that of one that grows only the end is copied again. They are
 restored in place, so that a text file which the script opened before its loop stays the same file.
 Any other open file may have state in its writer (gzip, Parquet, SQLite), which can't be saved.
+The same holds for the sandbox's /tmp and home.
 """
 
 from __future__ import annotations
@@ -14,13 +15,13 @@ import io
 import os
 import stat
 import weakref
-from typing import Final, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple, TypeAlias
 
 from grid.api.channel import requests
 from grid.api.folders import changes, outside
 from grid.api.folders.changes import FOLDER, LINK, PART, WHOLE, Change, State
 from grid.api.folders.folder import Folder
-from grid.api.folders.leftovers import listed
+from grid.api.folders.leftovers import BYTES_MAX, listed
 from grid.api.folders.local_copy import open_inodes, removals
 
 CHUNK_BYTES: Final = 1 << 20
@@ -39,6 +40,10 @@ class Snapshot(NamedTuple):
     """Of the files that are open."""
     own: dict[str, int]
     """See `Sent.own`."""
+    private: dict[str, Change | None]
+    """The files in this sandbox's /tmp and home; None: the loop has removed it."""
+    leftovers: list[Any]
+    """Those in other sandboxes'."""
 
 
 class SavedFiles:
@@ -47,14 +52,16 @@ class SavedFiles:
     def __init__(self, folder: Folder) -> None:
         self._copy = folder.copy
         self._sent = folder.sent
+        self._private_before = list(outside.current.own())
         self._chunks: dict[State, list[Chunk]] = {}
         self._streams: weakref.WeakSet[io.TextIOWrapper] = weakref.WeakSet()
         self._earlier = weakref.WeakSet(stream for _, stream in self._open() if stream is not None)
 
     def obstacle(self) -> str:
         """Return why the files can't be saved now, or ""."""
-        if names := outside.current.left():
-            return f"{listed(names)} would be lost when the script resumes; use a relative path, or tempfile"
+        own = outside.current.own()
+        if sum(state.size for state in map(changes.state_of, own.values()) if state) > BYTES_MAX:
+            return f"more than {BYTES_MAX >> 30} GiB are in {listed(own)}; use a relative path, or tempfile"
         for name, stream in self._open():
             if stream is None:
                 return f"{os.path.basename(name)} is open for writing and is no plain text file; close it first"
@@ -72,6 +79,15 @@ class SavedFiles:
         found = removals(changed, first)
         blobs: list[str] = []
         known, self._chunks = self._chunks, {}
+
+        def stored(path: str) -> Change:
+            state = changes.state_of(path) or State(0)  # then reading it raises the error
+            chunks = known.get(state) or _store(path)
+            if state.changed_ns < now_ns:  # else it may change again within the same tick of the clock
+                self._chunks[state] = chunks
+            blobs.extend(chunk[0] for chunk in chunks if isinstance(chunk, tuple))
+            return Change("", WHOLE, state.mode, chunks, time_ns=state.changed_ns)
+
         for name, state in changed.items():
             path = self._copy.path(name)
             if state is None:
@@ -81,12 +97,13 @@ class SavedFiles:
             elif state.is_link:
                 found.append(Change(name, LINK, state.mode, changes.target_of(path, self._copy.root)))
             else:
-                chunks = known.get(state) or _store(path)
-                if state.changed_ns < now_ns:  # else it may change again within the same tick of the clock
-                    self._chunks[state] = chunks
-                blobs += [chunk[0] for chunk in chunks if isinstance(chunk, tuple)]
-                found.append(Change(name, WHOLE, state.mode, chunks, time_ns=state.changed_ns))
-        return Snapshot(found, positions, self._sent.own), blobs
+                found.append(stored(path)._replace(name=name))
+        private: dict[str, Change | None] = dict.fromkeys(self._private_before)
+        for name, path in outside.current.own().items():
+            with contextlib.suppress(FileNotFoundError):  # a task's second run may still be at work
+                private[name] = stored(path)
+        leftovers = outside.current.gathered().save(stored) if outside.current.left() else []
+        return Snapshot(found, positions, self._sent.own, private, leftovers), blobs
 
     def restore(self, snapshot: Snapshot) -> None:
         """Make the folder what it was."""
@@ -96,13 +113,11 @@ class SavedFiles:
             if name not in wanted and name not in self._copy.first:  # made before the loop, removed in it
                 changes.remove(self._copy.path(name))
         for change in snapshot.changes:
-            if change.kind != WHOLE:
+            if change.kind == WHOLE:
+                _write(changes.path_of(root, change.name), change)
+            else:
                 changes.make(root, change)
-                continue
-            for number, chunk in enumerate(change.data or [b""]):
-                data = chunk if isinstance(chunk, bytes) else changes.read(requests.current().fetch(*chunk))
-                changes.make(root, change._replace(kind=PART if number else WHOLE, mode=change.mode | stat.S_IWUSR, data=data))
-            os.chmod(self._copy.path(change.name), stat.S_IMODE(change.mode))
+        _restore_outside(snapshot)
         for name, stream in streams:
             if stream is not None and name in snapshot.positions:
                 stream.seek(snapshot.positions[name])
@@ -112,6 +127,8 @@ class SavedFiles:
     def _open(self) -> list[tuple[str, io.TextIOWrapper | None]]:
         """Flush and return the files that are open for writing; None for those that are not text."""
         names = open_inodes(self._copy.root)
+        if own := {path[1:]: f"/{name}" for name, path in outside.current.own().items()}:
+            names |= {inode: own[path] for inode, path in open_inodes("/").items() if path in own}
         if not names.keys() <= self._by_inode().keys():
             self._streams.update(thing for thing in gc.get_objects() if type(thing) is io.TextIOWrapper)
         streams = self._by_inode()
@@ -127,6 +144,24 @@ class SavedFiles:
                 if type(getattr(stream.buffer, "raw", None)) is io.FileIO and stream.writable():
                     found[os.fstat(stream.fileno()).st_ino] = stream
         return found
+
+
+def _restore_outside(snapshot: Snapshot) -> None:
+    own = outside.current.own()
+    for name, change in snapshot.private.items():
+        if change is not None:
+            _write(outside.current.path(name), change)
+        elif name in own:
+            changes.remove(own[name])
+    outside.current.gathered().restore(snapshot.leftovers, _write)
+
+
+def _write(path: str, change: Change) -> None:
+    folder, name = os.path.split(path)
+    for number, chunk in enumerate(change.data or [b""]):
+        data = chunk if isinstance(chunk, bytes) else changes.read(requests.current().fetch(*chunk))
+        changes.make(folder, Change(name, PART if number else WHOLE, change.mode | stat.S_IWUSR, data, time_ns=change.time_ns))
+    os.chmod(path, stat.S_IMODE(change.mode))
 
 
 def _store(path: str) -> list[Chunk]:

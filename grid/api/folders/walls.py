@@ -44,6 +44,8 @@ def hidden_by(path: str, walls: wire.Walls) -> str:
     """Return the facade or private folder that hides a path, or ""."""
     path = os.path.abspath(path)
     while path != "/" and not os.access(path, os.F_OK):
+        if outside.current.has_removed(path):
+            return ""
         path = os.path.dirname(path)
     path = os.path.realpath(path)
     return path if path in walls.facades or path in walls.private else ""

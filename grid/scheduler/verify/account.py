@@ -96,9 +96,9 @@ class Account:
         text = f"{what}, {why}. It isn't used, and the next ones are all checked{before}"
         self._recorder.tell(f"verify differs {peer.hex()} {cause} {bool(before)}", text)
 
-    def tell(self, key: str, text: str) -> None:
-        """Write a line to the script's stderr, once for each key."""
-        if len(self._told) < TOLD_MAX:
+    def tell(self, key: str, text: str, always: bool = False) -> None:
+        """Write a line to the script's stderr, once for each key. always: even after many other lines."""
+        if always or len(self._told) < TOLD_MAX:
             self._told.add(key)
             self._recorder.tell(f"verify {key}", text)
 

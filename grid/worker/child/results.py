@@ -171,8 +171,8 @@ class Reporter:
     def _attach(self, index: int, files: list[Change]) -> None:
         if files:
             self._files.append((max(index, self._lo), files))
-        if changes.size_of(files) >= FLUSH_BYTES or any(each.kind == changes.LEFT and each.before for each in files):
-            self.flush_at_ns = 0  # other results count on what is LEFT
+        if changes.size_of(files) >= FLUSH_BYTES:
+            self.flush_at_ns = 0
 
     def _attached(self, end: int) -> dict[int, list[Change]]:
         """Take the changes that go with the results before this one."""

@@ -8,7 +8,6 @@ sandbox's /tmp and home are those of all its tasks, so they go with no result.
 from __future__ import annotations
 
 import contextlib
-import os
 from collections.abc import Callable
 from typing import Any
 
@@ -18,7 +17,7 @@ from grid.api.pickling.class_table import ClassTable
 from grid.api.pickling.classes import set_namespace
 from grid.api.pickling.serialize import ResultWriter
 from grid.api.pickling.values import is_large, pickle_value
-from grid.api.verification import BATCH_TASKS_MAX, PLAIN_BYTES_MAX, PROBED
+from grid.api.verification import BATCH_TASKS_MAX, LEFT_BEHIND, PLAIN_BYTES_MAX, PROBED
 from grid.worker.child.probe import Probe
 from grid.worker.child.results import FLUSH_BYTES, Reporter
 
@@ -28,7 +27,6 @@ class SeparateReporter(Reporter):
 
     tiny_types = frozenset()
     _probe: Probe | None = None
-    _told = False
 
     def begin(self, run: wire.Run) -> None:
         super().begin(run)
@@ -63,12 +61,8 @@ class SeparateReporter(Reporter):
 
     def _take_outside(self, index: int) -> list[Change]:
         found = super()._take_outside(index)
-        if not self._told and any(change.kind == LEFT and change.before for change in found):
-            self._told, setup = True, self._session.setup
-            text = f"grid: with --verify, what tasks leave in /tmp or ~ on {setup.name} may not come home: use a relative path\n"
-            with contextlib.suppress(FileExistsError):  # once for each machine
-                os.mkdir(os.path.join(setup.spool, "told-left"))
-                self._session.channel.send(wire.Print(self._run.stage, index, 2), text.encode())
+        if any(change.kind == LEFT and change.before for change in found):  # each time, as prints may be dropped
+            self._session.channel.send(wire.Print(self._run.stage, index, 2), LEFT_BEHIND)
         return [change for change in found if change.kind != LEFT]
 
     def _attach(self, index: int, files: list[Change]) -> None:

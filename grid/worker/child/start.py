@@ -14,6 +14,7 @@ import types
 from grid.api import wire
 from grid.api.channel.channel import Channel
 from grid.api.folders import folder, outside, questions
+from grid.api.folders.private import Journal, Private
 from grid.api.pickling import exceptions, paths
 from grid.api.settings import process
 
@@ -43,6 +44,8 @@ def start_child(channel: Channel) -> wire.Setup:
         exceptions.name_files_as_at_home(setup.code)
     process.PROCESS.begin(setup.inherited)
     questions.guard(setup)
-    outside.current.begin(setup, None if folder.current is None else folder.current.copy.watch)
+    private = None if setup.walls is None else Private(setup, setup.walls)
+    journal = Journal(private, folder.current.copy.watch) if private and folder.current and setup.role == "worker" else None
+    outside.current.begin(setup, private, journal)
     channel.send(wire.Ready(os.getpid(), platform.python_version()))
     return setup

@@ -18,7 +18,7 @@ from typing import Any, Final
 
 from grid.api import current, wire
 from grid.api.channel.channel import Channel, ChannelClosed
-from grid.api.folders import folder
+from grid.api.folders import folder, outside
 from grid.api.pickling import main_module
 from grid.api.seeds import stage_seed, task_seed
 from grid.api.session import Session
@@ -92,6 +92,7 @@ class TaskLoop:
         if self._files is not None:
             if self._files.touched():
                 self._files.take()
+                outside.current.skip()
             call = self._files.fetching(call)
         if loaded.guard is not None:
             call = loaded.guard.around(loaded.guard.seeding(call, self._seed_of), len(items))

@@ -28,7 +28,7 @@ from grid.api import frames
 from grid.api.wire import RESERVED_BYTES
 from grid.worker.child import orders as control
 
-API_MODULES = ("calls", "context", "errors", "files", "refs", "folders.private")
+API_MODULES = ("calls", "context", "errors", "files", "refs")
 """What scripts and tasks are likely to use of grid.api."""
 PR_SET_PDEATHSIG = 1
 PR_SET_CHILD_SUBREAPER = 36
