@@ -23,7 +23,7 @@ import trio
 
 from dht.core.identity import PeerId
 from dht.faults import Overseer
-from grid.filesystem import voters, witnesses
+from grid.filesystem import keepers, voters, witnesses
 from grid.filesystem.catalogue import CONFLICTS, Catalogue
 from grid.filesystem.events import Confirmed, Event, Merge, Operation, Outcome
 from grid.filesystem.messages import Commit, Seen, Standing, Status, masked
@@ -243,9 +243,8 @@ class Group:
         await self._create(state)
 
     async def _confirm(self, replica: CatalogueReplica, statuses: dict[PeerId, Status]) -> None:
-        awaited = replica.state.awaited
-        here = [statuses[peer].standing for peer in awaited if peer in statuses]
-        if 2 * sum(standing is None or standing.history == replica.history for standing in here) > len(awaited):
+        if replica.state.awaited and keepers.are_back(replica.state.awaited, replica.history, statuses):
+            replica.complete = False  # so all peers hear of this group before a file is changed
             with suppress(NoAnswer):
                 await replica.commit(self.event(Confirmed()))
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Final, TypeAlias
+from typing import Annotated, Final, TypeAlias
 
 import msgspec
 
@@ -16,6 +16,9 @@ BLOBS_MAX: Final = 2_000
 """In one message or event: with their holders they take under half a megabyte."""
 VOTERS: Final = 5
 """Of the catalogue. Any two may go, as any two of a file's three holders may."""
+MEMBERS_MAX: Final = VOTERS + 1
+"""With the one learner."""
+Members: TypeAlias = Annotated[tuple[PeerId, ...], msgspec.Meta(max_length=MEMBERS_MAX)]
 
 
 class _Value(msgspec.Struct, array_like=True, frozen=True):
@@ -58,6 +61,8 @@ class Status(_Value, frozen=True):
     checking: bool
     version: int
     at_s: float
+    keepers: Members = ()
+    """See `keepers.py`."""
 
     @property
     def stores(self) -> bool:

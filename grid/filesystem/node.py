@@ -26,6 +26,7 @@ from grid.filesystem.client import CatalogueClient
 from grid.filesystem.events import Event, Merge, Outcome
 from grid.filesystem.group import CHANGING_S, Group
 from grid.filesystem.holdings import Holdings
+from grid.filesystem.keepers import Keepers
 from grid.filesystem.peers import NoAnswer, Peers
 from grid.filesystem.scrub import Scrubber
 from grid.protocol import codec, messages
@@ -65,6 +66,7 @@ class FileNode:
         self.holdings = Holdings(folder, fetcher, peers.me, quota_bytes, rng)
         self.scrubber = Scrubber(self.holdings, peers, self.catalogue)
         self._access = access.FileAccess(peers, self.group, self.catalogue, works_for)
+        self._keepers = Keepers(folder / "keepers", journal_disk)
         self._listings = answers.Listings(rng)
         peers.answer = self._answer
 
@@ -104,7 +106,7 @@ class FileNode:
         try:
             match request:
                 case asked.Survey(standing):
-                    return self._status(peer, standing)
+                    return await self._status(peer, standing)
                 case asked.Found(anyway):
                     if await self.group.found(anyway):
                         self._wake()
@@ -133,12 +135,13 @@ class FileNode:
             raise NoAnswer(f"its disk fails: {error}") from error
         return None
 
-    def _status(self, peer: PeerId, leader: asked.Standing | None) -> asked.Status:
+    async def _status(self, peer: PeerId, leader: asked.Standing | None) -> asked.Status:
         if leader is not None:
             self._wake()
             self.group.hear(leader)
             if self.catalogue.leader != peer and (self.catalogue.leader is None or not leader.provisional):
                 self.catalogue.leader = peer if self.peers.may_submit(peer) else None  # then a survey tells
+            await self._keepers.hear(leader)
         held, replica = self.holdings, self.group.replica
         return asked.Status(
             replica.standing if replica is not None else None,
@@ -150,6 +153,7 @@ class FileNode:
             self.scrubber.checking,
             held.version,
             boot_time_s(),
+            self._keepers.last,
         )
 
     async def _commit(self, peer: PeerId, event: Event) -> Outcome:

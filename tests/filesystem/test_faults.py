@@ -111,6 +111,62 @@ async def test_after_a_power_cut_one_comes_back_long_before_the_others(world: Wo
 
 
 @pytest.mark.long
+@pytest.mark.parametrize("restart", [False, True])
+async def test_those_who_handed_the_names_on_do_not_vouch_for_an_old_log(world: World, autojump_clock, restart: bool) -> None:
+    old, *former = await world.add(3)
+    await old.put({"a": b"a"})
+    old.kill()
+    later = await world.add(3)
+    await until(lambda: all(host.node.group.replica for host in later))
+    for host in former:
+        await host.service.leave(quiet, strict=True)
+    await until(lambda: not any(host.node.group.replica for host in former))
+    await later[0].put({"lock": b"first"}, overwrite=False)
+    for host in later:
+        host.side = 1
+    for host in former if restart else ():
+        host.kill()
+        await trio.sleep(1)
+        await host.start()
+    await (await old.start()).put({"b": b"b"})
+    await trio.sleep(ROUND_S)
+    rows, _, stale = await old.ask(link.List("", -1))
+    assert ([row[0] for row in rows], stale) == (["a", "b"], True)
+    with pytest.raises(BlockingIOError):
+        await old.put({"lock": b"second"}, overwrite=False)
+    await world.heal()
+    assert await old.files() == {"a": b"a", "b": b"b", "lock": b"first"}
+
+
+@pytest.mark.long
+async def test_a_branch_is_not_confirmed_twice_by_the_same_machines(world: World, autojump_clock) -> None:
+    survivor, *first = await world.add(3)
+    await survivor.put({"a": b"a"})
+    for host in first:
+        host.kill()
+    await survivor.put({"b": b"b"})
+    later = await world.add(5)
+    await survivor.put({"c": b"c"})
+    survivor.kill()  # its log ends while the branch waits for the first ones
+    await until(lambda: all(host.node.group.replica for host in later))
+    for host in first:
+        await host.start()
+        await until(lambda host=host: host.node.group.replica is None)
+    await world.heal()
+    await later[0].put({"d": b"d"})
+    for host in later:
+        host.kill()
+    await (await survivor.start()).put({"e": b"e"})
+    await trio.sleep(ROUND_S)
+    rows, _, stale = await survivor.ask(link.List("", -1))
+    assert ([row[0] for row in rows], stale) == (list("abce"), True)
+    for host in later:
+        await host.start()
+    await world.heal()
+    assert list(await survivor.files()) == list("abcde")
+
+
+@pytest.mark.long
 async def test_copies_spread_as_the_grid_grows_and_are_made_anew_as_it_shrinks(world: World, autojump_clock) -> None:
     hosts = await world.add(1)
     await hosts[0].put(SOME)

@@ -50,7 +50,7 @@ async def test_a_worker_does_not_lead_by_its_own_word(world: World, autojump_clo
     await trio.sleep(LEASE_S + 1)
 
     async def answer(peer: bytes, request: Any) -> Any:
-        status = replace(liar.node._status(peer, None), standing=claim)
+        status = replace(await liar.node._status(peer, None), standing=claim)
         return {asked.Survey: status, asked.Seen: True, asked.List: asked.Page()}.get(type(request))
 
     liar.node._answer = answer
