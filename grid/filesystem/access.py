@@ -7,9 +7,9 @@ both when the laptop closes. So a worker may come to lead it, but never by its o
 from __future__ import annotations
 
 import enum
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import Final
+from typing import Final, TypeAlias
 
 from dht.core.identity import PeerId
 from grid.filesystem import events, views
@@ -19,7 +19,11 @@ from grid.filesystem.events import Source
 from grid.filesystem.group import ALONE_S, Group
 from grid.filesystem.peers import NoAnswer, Peers
 from grid.filesystem.replica import CatalogueReplica
+from grid.protocol.signed import Signed
 from grid.replication.replica import boot_time_s
+
+WorksFor: TypeAlias = Callable[[PeerId, bytes, Sequence[Signed]], bool]
+"""Whether a peer was given work of a running job, by these grants. It raises NoAnswer if that is open."""
 
 
 class Who(enum.Enum):
@@ -49,22 +53,22 @@ RULES: Final[dict[type, Who]] = {
 
 @dataclass
 class FileAccess:
-    """works_for(peer, job): whether a peer was given work of a running job. It raises NoAnswer if that is open."""
+    """Applies RULES on one peer."""
 
     peers: Peers
     group: Group
     catalogue: CatalogueClient
-    works_for: Callable[[PeerId, bytes], Awaitable[bool]]
+    works_for: WorksFor
 
     async def allows(self, peer: PeerId, request: asked.Request) -> bool:
         """Return whether a peer may ask this. Raises NoAnswer."""
-        what, job = (request.event.operation, request.job) if isinstance(request, asked.Commit) else (request, b"")
+        what = request.event.operation if isinstance(request, asked.Commit) else request
         who = Who.SUBMITTER if what == asked.Found(anyway=True) or _changes_views(what) else RULES.get(type(what), Who.NOBODY)
         match who:
             case Who.SUBMITTER:
                 return self.peers.may_submit(peer)
-            case Who.JOB:
-                return self.peers.may_submit(peer) or await self.works_for(peer, job)
+            case Who.JOB if isinstance(request, asked.Commit):
+                return self.peers.may_submit(peer) or self.works_for(peer, request.job, request.grants)
             case Who.LEADER:
                 return await self.catalogue.is_leader(peer)
             case Who.REPLICA:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import errno
 from collections import Counter
+from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, Final
 
@@ -21,6 +22,7 @@ from grid.filesystem.events import Content, Operation, Outcome
 from grid.filesystem.group import Group
 from grid.filesystem.messages import Commit, Count, Found, List, Locate
 from grid.filesystem.peers import NoAnswer, Peers
+from grid.protocol.signed import Signed
 
 WAIT_S: Final = 90.0
 """For a leader: enough for a branch, several times over."""
@@ -35,10 +37,11 @@ AWAY: Final = "the machines that keep the names in grid:// don't answer: start o
 
 
 class CatalogueClient:
-    """leader: the peer that was last heard to lead."""
+    """leader: the peer that was last heard to lead. grants: returns what shows that this peer works for a job."""
 
     def __init__(self, peers: Peers, group: Group) -> None:
         self.leader: PeerId | None = None
+        self.grants: Callable[[bytes], tuple[Signed, ...]] = lambda job: ()
         self._peers = peers
         self._group = group
         self._stale: tuple[PeerId, float] | None = None
@@ -80,6 +83,8 @@ class CatalogueClient:
                     return await self._peers.ask(self._stale[0], replace(request, stale=True), kind)
             except NoAnswer:
                 self.leader = self._stale = None
+                if isinstance(request, Commit) and not self._peers.may_submit(self._peers.me):
+                    request = replace(request, grants=self.grants(request.job))  # they can be large, and are needed once
             await trio.sleep(pause_s)
             pause_s = min(pause_s + RETRY_S, RETRY_S_MAX)
             if not await self._search(patient=waited_s < ELECTION_WAIT_S):

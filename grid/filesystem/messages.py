@@ -9,6 +9,7 @@ import msgspec
 from dht.core.identity import PeerId
 from grid.filesystem.events import Content, Event
 from grid.protocol.codec import Time
+from grid.protocol.signed import Signed
 from grid.replication.raft.messages import NodeId
 from grid.storage.blobs.blob import BlobId, blob_id
 
@@ -120,10 +121,11 @@ class Enlist(_Value, frozen=True, tag=3):
 
 
 class Commit(_Value, frozen=True, tag=4):
-    """→ Outcome. job: the one that writes, if any."""
+    """→ Outcome. job: the one that writes, if any. grants: a chain that shows that the asker works for it."""
 
     event: Event
     job: bytes = b""
+    grants: tuple[Signed, ...] = ()
 
 
 class Query(_Value, frozen=True):

@@ -9,7 +9,7 @@ from __future__ import annotations
 import errno
 import logging
 import random
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Final
 
@@ -42,7 +42,7 @@ log = logging.getLogger(__name__)
 
 
 class FileNode:
-    """works_for: see `FileAccess`."""
+    """The parts of the file system on one peer."""
 
     def __init__(
         self,
@@ -50,7 +50,7 @@ class FileNode:
         peers: Peers,
         fetcher: Fetcher,
         quota_bytes: int | None,
-        works_for: Callable[[PeerId, bytes], Awaitable[bool]],
+        works_for: access.WorksFor,
         journal_disk: Disk,
         rng: random.Random,
         entropy: Callable[[int], bytes],

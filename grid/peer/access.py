@@ -8,8 +8,7 @@
 from __future__ import annotations
 
 import enum
-import json
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final
 
@@ -22,12 +21,12 @@ from grid.filesystem.group import CATALOGUE
 from grid.filesystem.peers import NoAnswer
 from grid.protocol import codec, limits, messages, policy
 from grid.protocol.errors import RefusedError
+from grid.protocol.grant_chain import was_granted
 from grid.protocol.job import JobId, JobSpec
 from grid.protocol.policy import Policy, Refusal
-from grid.protocol.signed import Completion
+from grid.protocol.signed import Completion, Signed
 from grid.replication import placement
 from grid.scheduler.waiting import some
-from grid.transport.errors import TransportError
 
 if TYPE_CHECKING:
     from grid.peer.jobs import JobRegistry
@@ -167,10 +166,10 @@ class Access:
         known = self._of(peer)
         return known is not None and bool(known[0].roles & Role.SUBMIT)
 
-    async def works_for(self, peer: PeerId, job: bytes) -> bool:
-        """Return whether a peer leads a running job, or its leader doesn't deny that the peer was granted tasks of it.
+    def works_for(self, peer: PeerId, job: bytes, grants: Sequence[Signed]) -> bool:
+        """Return whether a peer leads a running job, or has shown a chain of grants from one of its leaders.
 
-        Raises NoAnswer, on which a writer asks again, if news of the job or the grant may be on their way.
+        Raises NoAnswer, on which a writer asks again, if news of the job or its leader may be on their way.
         """
         if not job:
             return False
@@ -179,20 +178,11 @@ class Access:
         if not entry.live or self.membership.amendments.is_revoked(entry.chain) or not self.runs(peer, entry.spec):
             return False
         if peer != entry.leader and peer not in entry.helpers:
-            if not await self._was_granted(peer, JobId(job), entry.leader, entry.heard_s):
-                raise NoAnswer("the job's leader doesn't say that the asker works for it")
+            leaders = *entry.announcement.leaders, (entry.leader, entry.announcement.epoch)
+            if trio.current_time() - entry.heard_s > limits.JOB_FORGET_S or not was_granted(peer, grants, job, leaders):
+                raise NoAnswer("nothing shows that the asker works for the job")
             entry.helpers.add(peer)
         return True
-
-    async def _was_granted(self, peer: PeerId, job: JobId, leader: PeerId, heard_s: float) -> bool:
-        if leader == self.jobs.me:
-            return self.jobs.has_granted(job, peer)
-        question = messages.Ask("granted", json.dumps({"job": job.hex(), "peer": peer.hex()}).encode())
-        try:
-            answer = messages.decode(await self.mesh.request(leader, messages.encode(question), limits.CONTROL_TIMEOUT_S))
-        except (TransportError, codec.CodecError, trio.TooSlowError):
-            return trio.current_time() - heard_s <= limits.JOB_FORGET_S  # its helpers may reach it all the same
-        return answer == messages.Answer(b"true")
 
     def check_cancel(self, run: JobRun, by: PeerId, force: bool) -> None:
         """Raise ControlError unless a job is the member's own, or it insists (force) and is an admin."""

@@ -87,11 +87,9 @@ class JobAnswers:
             return Answer(json.dumps(list(self.jobs.known().values())).encode())
         try:
             question = msgspec.json.decode(message.params, type=Question)
-            job, helper = JobId(bytes.fromhex(question.job)), bytes.fromhex(question.peer)
+            job = JobId(bytes.fromhex(question.job))
         except (msgspec.MsgspecError, ValueError, RecursionError) as error:
             raise RefusedError(f"not a question: {error}") from None
-        if message.method == "granted":
-            return Answer(json.dumps(self.jobs.has_granted(job, helper)).encode())
         result, body = await self.answer(job, message.method, msgspec.structs.asdict(question), peer)
         return Answer(json.dumps(result).encode(), body)
 

@@ -271,14 +271,6 @@ class JobRegistry:
         run = self.led.get(job)
         return run if run is not None and not (run.abandoned and run.output.outcome is None) else None
 
-    def has_granted(self, job: JobId, peer: bytes) -> bool:
-        """Return whether a job is led here, and a peer has, or may have, got tasks of it."""
-        if (run := self.running(job)) is None:
-            return False
-        if run.helpers is None:  # earlier leaders' grants are read once packages and inputs are here: that may take hours
-            return run.replica is not None and run.replica.job_state.next_stage > 0
-        return run.scheduler is not None and peer in run.scheduler.granted
-
     def get(self, job: JobId) -> KnownJob | None:
         """Return what this peer knows best of a job that it leads or keeps."""
         return self.running(job) or self.archived.get(job) or self.hosted.get(job)

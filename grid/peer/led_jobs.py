@@ -14,10 +14,11 @@ from dht.faults import Nursery
 from grid.peer.caretaker import Caretaker
 from grid.peer.home import parse_address
 from grid.protocol.announcements import sign_announcement
-from grid.protocol.job import JobId, SignedSpec, job_id
+from grid.protocol.job import JobId, SignedSpec, first_leader, job_id
 from grid.protocol.messages import Announcement, Message, decode, encode
 from grid.scheduler.helpers import Helpers
 from grid.scheduler.job_run import JobRun
+from grid.scheduler.recorder import recorded_leaders
 from grid.storage.copies import CopyHolder, CopyManager
 
 if TYPE_CHECKING:
@@ -126,6 +127,7 @@ class LedJobs:
         )
         if replica is not None:
             news = replace(news, branch=replica.standing_branch, proof=replica.proof, lineage=replica.info.lineage)
+            news = replace(news, leaders=tuple(recorded_leaders(replica, first_leader(replica.spec))))
         self.gossip.tell(sign_announcement(news, self.identity))
 
     def _version(self, job: JobId, epoch: int) -> int:

@@ -271,6 +271,7 @@ class Peer:
             services, self.identity, self.board, mesh, outgoing, overseer, rng, lambda job: job in jobs.led
         )
         self._profile.idle_because = helper.idle_because
+        self.files.node.catalogue.grants = helper.grants
         assert services.fetcher is not None
         copy_holder = CopyHolder(jobs.me, store, services.fetcher, outgoing.post, int(KEPT_SHARE * store.quota_bytes))
         witnesses = Witnesses(jobs.me, self.board, lambda *asked: self.replicas.survey(*asked), overseer)

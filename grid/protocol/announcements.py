@@ -42,6 +42,7 @@ def _signed(announcement: Announcement) -> bytes:
             announcement.branch,
             announcement.proof,
             announcement.key,
+            announcement.leaders,
         )
     )
 

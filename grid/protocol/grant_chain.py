@@ -8,11 +8,14 @@ Rules:
 
 from __future__ import annotations
 
+import random
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from typing import Final, NamedTuple
 
-from dht.core.identity import PeerId
+from dht.core.identity import BadSignature, PeerId
 from grid.protocol import limits
+from grid.protocol.codec import CodecError
 from grid.protocol.errors import RefusedError
 from grid.protocol.ranges import Range, RangeSet, TaskRange
 from grid.protocol.signed import GRANT_DOMAIN, Grant, Signed, open_signed
@@ -123,11 +126,20 @@ def check_chain(links: Sequence[Link], leaders: Container[Leadership]) -> None:
         raise RefusedError("a grant with arguments that no leader has named")
 
 
+def was_granted(peer: PeerId, chain: Sequence[Signed], job: bytes, leaders: Container[Leadership]) -> bool:
+    """Return whether a chain of true signatures brings some task from one of these leaders to the peer."""
+    table = GrantTable()
+    with suppress(RefusedError, BadSignature, CodecError):
+        table.prove(peer, open_chain(chain, job), lambda link, stage: (link.signer, link.grant.epoch) in leaders)
+    return peer in table
+
+
 class HeldChains:
     """The chains by which a helper holds its tasks. Each ends with a grant to it."""
 
     def __init__(self) -> None:
         self._chains: list[list[Link]] = []
+        self._latest: list[Link] = []
 
     def __iter__(self) -> Iterator[list[Link]]:
         return iter(self._chains)
@@ -135,6 +147,15 @@ class HeldChains:
     def add(self, links: list[Link]) -> None:
         """Keep a chain that was checked."""
         self._chains.append(links)
+        self._latest = links
+
+    def show(self, rng: random.Random) -> tuple[Signed, ...]:
+        """Return a chain, at random since one may begin with a leader that died before the log named it.
+
+        If no task is held, return the latest: one that was taken away may still run.
+        """
+        links = rng.choice(self._chains) if self._chains else self._latest
+        return tuple(link.signed for link in links)
 
     def keep(self, held: Mapping[int, RangeSet]) -> None:
         """Forget the chains that grant none of these tasks."""

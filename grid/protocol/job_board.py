@@ -56,7 +56,7 @@ class Entry:
     chain: Chain = ()
     """The submitter's, as verified with the first announcement. That of later ones is not."""
     helpers: set[PeerId] = field(default_factory=set)
-    """Members of which a leader, when asked, has not denied that they were granted tasks."""
+    """Members that have shown that they were granted tasks."""
 
     def __post_init__(self) -> None:
         self.chain = self.announcement.spec.chain

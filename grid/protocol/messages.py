@@ -16,6 +16,7 @@ from dht.core.statements import Claim
 from grid import msgpack
 from grid.protocol import codec
 from grid.protocol.branches import Branch, Endorsement, LeaderProof
+from grid.protocol.grant_chain import LEADERS_MAX, Leadership
 from grid.protocol.job import SignedSpec
 from grid.protocol.lineage import Lineage
 from grid.protocol.policy import Policy
@@ -41,7 +42,7 @@ class Announcement(Message, tag=1, frozen=True):
 
     Epochs compare only within a branch; `proof` shows that its replicas know this leader (empty in
     epoch 1 of the root). `key` is the leader's (b"": the submitter's). `lineage`: the leader's, for who
-    knows none of the leader proof's voters.
+    knows none of the leader proof's voters. `leaders`: who has led by the job's log; their grants count.
     """
 
     spec: SignedSpec
@@ -56,6 +57,7 @@ class Announcement(Message, tag=1, frozen=True):
     proof: LeaderProof = LeaderProof()
     key: bytes = b""
     lineage: Lineage = ()
+    leaders: Annotated[tuple[Leadership, ...], msgspec.Meta(max_length=LEADERS_MAX)] = ()
 
 
 class JobsWanted(Message, tag=2, frozen=True):
@@ -245,7 +247,6 @@ class Question(msgspec.Struct, frozen=True):
     """An Ask's parameters, of whatever method. -1: none of that log is wanted, nothing was seen."""
 
     job: str = ""
-    peer: str = ""
     stdout: Position = -1
     stderr: Position = -1
     print: Position = -1

@@ -278,8 +278,7 @@ class EventRecorder(Recorder):
 
     def succeed(self, first: PeerId, epoch: int) -> list[Leadership]:
         """Note that this peer leads `epoch`, and return who has led. first: who led epoch 1."""
-        noted = self._replica.job_state.notes.get("leaders")
-        leaders: list[Leadership] = codec.decode(noted, list[Leadership]) if noted else [(first, 1)]
+        leaders = recorded_leaders(self._replica, first)
         if (self._me, epoch) not in leaders:
             self._say(Noted("leaders", codec.encode([*leaders, (self._me, epoch)][-LEADERS_MAX:])))
         return leaders
@@ -465,3 +464,12 @@ class _Unstored:
 
 
 _WAITING: Final = (_Unstored, _Unnamed)
+
+
+def recorded_leaders(replica: Replica, first: PeerId) -> list[Leadership]:
+    """Return who has led a job, by its log. first: who led epoch 1."""
+    noted = replica.job_state.notes.get("leaders")
+    try:
+        return codec.decode(noted, list[Leadership])[-LEADERS_MAX:] if noted else [(first, 1)]
+    except codec.CodecError:  # an earlier leader's nonsense must not keep this one from announcing the job
+        return []

@@ -42,7 +42,7 @@ from grid.protocol.messages import (
     encode,
 )
 from grid.protocol.sealing import unseal
-from grid.protocol.signed import check_grant
+from grid.protocol.signed import Signed, check_grant
 from grid.storage.job_blobs import JobData, Task
 from grid.transport.errors import TransportError
 from grid.worker.processes.watch import LimitError
@@ -134,6 +134,7 @@ class Helper:
         """Jobs that this peer leads, or is about to."""
         self._told: dict[JobId, tuple[PeerId, bytes, int]] = {}
         """The last leadership that was told that a job can't run here."""
+        self._rng = rng
         self._policy = StealPolicy(rng)
         self._wake = trio.lowlevel.ParkingLot()
         services.slots.on_free.append(self._slots_free)
@@ -158,6 +159,11 @@ class Helper:
             helped.follow(entry)
         self._policy.job_known(job, entry.leader, entry.announcement.work, trio.current_time())
         self._wake.unpark_all()
+
+    def grants(self, job: bytes) -> tuple[Signed, ...]:
+        """Return a chain of grants that shows that this peer works for a job; () if it doesn't."""
+        helped = self.jobs.get(JobId(job))
+        return helped.remote.intake.chains.show(self._rng) if helped and helped.remote else ()
 
     def idle_because(self) -> str:
         """Return why this peer runs no tasks of a job that others run; "" if it can."""

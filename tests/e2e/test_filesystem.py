@@ -7,10 +7,12 @@ import re
 import subprocess
 import sys
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
 from tests import PATIENCE_S
+from tests.e2e.gates import GATE, Gate
 from tests.e2e.grids import NO_PACKAGES, Done, Grid, Peer, runs, until
 
 pytestmark = pytest.mark.real
@@ -161,3 +163,30 @@ def test_two_of_three_are_killed_right_after_a_put(grid: Grid) -> None:
     first.kill()
     second.kill()
     runs(last("cat", "grid://x"), "kept")
+
+
+LATE_WRITE = """
+import grid
+from grid.api import fs
+
+def work():
+    gate()
+    fs.write_bytes("late", b"written")
+
+grid.submit(work).result()
+"""
+
+
+@pytest.mark.long
+def test_a_worker_writes_on_the_grant_of_a_leader_that_has_died(grid: Grid, tmp_path: Path) -> None:
+    desk, gate = grid.found(), Gate(tmp_path / "gate")
+    others = grid.join(desk), grid.join(desk)
+    until(lambda: len(desk.status()["peers"]) == 3, "they meet")
+    job = desk.detached(GATE + LATE_WRITE, "--tag", "far", "--replicas", "3", *gate.options)
+    worker = grid.home().start("--tag", "far", desk("invite", "--role", "worker", "--json").json["invite"])
+    until(lambda: gate.seen(worker.id), "the task runs")
+    desk.kill()
+    until(lambda: all(peer.show(job).get("epoch", 1) > 1 for peer in (*others, worker)), "another one leads")
+    gate.open()
+    runs(others[0]("wait", job), "")
+    runs(others[0]("cat", "grid://late"), "written")

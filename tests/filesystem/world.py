@@ -153,7 +153,7 @@ class World:
         self.messages = 0
         self.workers: set[bytes] = set()
 
-    async def works_for(self, peer: bytes, job: bytes) -> bool:
+    def works_for(self, peer: bytes, job: bytes, grants: object) -> bool:
         return job == JOB
 
     async def add(self, count: int, quota_bytes: int = 1 << 30, workers: bool = False) -> list[Host]:

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+import math
 import random
 import typing
-from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
 
@@ -12,7 +12,7 @@ import pytest
 import trio
 from msgspec.structs import replace
 
-from dht.core.identity import BadSignature, PeerId
+from dht.core.identity import BadSignature, Identity, PeerId
 from dht.core.membership import ROLES, Amendments, Membership
 from grid.api.client import ControlError
 from grid.data.sql.sources.views import FOLDER
@@ -21,19 +21,16 @@ from grid.filesystem import events
 from grid.filesystem import messages as asked
 from grid.filesystem.peers import NoAnswer
 from grid.peer.access import RULES, Access
-from grid.peer.job_answers import JobAnswers
-from grid.peer.jobs import JobRegistry
 from grid.peer.router import MessageRouter
 from grid.protocol import messages, signed
 from grid.protocol.announcements import check_announcement, sign_announcement
 from grid.protocol.errors import RefusedError
-from grid.protocol.grant_chain import GrantTable
+from grid.protocol.grant_chain import HeldChains, open_chain
 from grid.protocol.job import job_id, open_spec, sign_spec
 from grid.protocol.job_board import JobBoard
 from grid.protocol.policy import Policy
 from grid.replication import placement
 from grid.storage.blobs.blob import BlobId
-from grid.transport.errors import PeerUnreachable
 from grid.transport.hello import Hello
 from simulations.nonsense import Nonsense
 from tests.core.material import LEADER, MEMBERSHIP, NOW_S, OTHER, ROOT, THIEF, announcement, signed_spec, spec
@@ -44,12 +41,19 @@ FOR_ALL = {"Announcement", "JobsWanted", "PolicyChanged", "Ask", "Renew", "Fetch
 FOR_ALL |= {"Evidence", "Survey"}
 
 
+def grant(giver: Identity, to: Identity, epoch: int = 1, job: bytes = JOB) -> signed.Signed:
+    one_task = signed.Grant(job=job, epoch=epoch, number=1, to=to.id, works=((0, 0, 1),), segments=())
+    return signed.sign(one_task, signed.GRANT_DOMAIN, giver)
+
+
+GRANTED = (grant(LEADER, THIEF),)
+
+
 def meeting(role: str, policy: Policy | None = None, owner: bytes = b"") -> Access:
     """The peer that leads JOB, when THIEF has connected in this role."""
     board = JobBoard()
-    board.hear(JOB, spec(), announcement(), 0.0)
+    board.hear(JOB, spec(), announcement(), math.inf)
     parts: Any = SimpleNamespace(me=LEADER.id, board=board, get=lambda job: None, hello=lambda peer: None)
-    parts.has_granted = lambda job, peer: True
     access = Access(MEMBERSHIP, Policy, parts, parts)
     chain = MEMBERSHIP.admit(THIEF.public, ROLES[role], owner, NOW_S)
     access.up(THIEF.id, Hello(THIEF.public, b"", chain, "", info=placement.hello_info(1.0, policy)))
@@ -112,7 +116,7 @@ async def test_a_worker_changes_files_only_for_a_running_job_and_never_views() -
         return False
 
     async def allows(access: Access, what: Any, job: bytes = JOB) -> bool:
-        request = asked.Commit(events.Event(b"", what), job) if isinstance(what, events.Operation) else what
+        request = asked.Commit(events.Event(b"", what), job, GRANTED) if isinstance(what, events.Operation) else what
         parts: Any = SimpleNamespace(may_submit=access.may_submit, replica=None, is_leader=is_leader)
         return await files.FileAccess(parts, parts, parts, access.works_for).allows(THIEF.id, request)
 
@@ -131,55 +135,56 @@ async def test_a_worker_changes_files_only_for_a_running_job_and_never_views() -
     assert not await allows(worker, remove)
 
 
-async def test_a_worker_writes_nothing_for_a_job_that_gave_it_no_work() -> None:
+@pytest.mark.parametrize("takeover", [False, True])
+async def test_a_worker_writes_nothing_for_a_job_that_gave_it_no_work(takeover: bool) -> None:
+    access = meeting("worker")  # it has no network: no leader can be asked
+    if takeover:
+        news = replace(announcement(epoch=2), leader=OTHER.id, leaders=((LEADER.id, 1),))
+        assert access.jobs.board.hear(JOB, spec(), news, trio.current_time())
+    for chain in (
+        [],
+        [grant(THIEF, THIEF)],
+        [replace(grant(THIEF, THIEF), key=LEADER.public)],
+        [grant(LEADER, OTHER)],
+        [grant(OTHER, THIEF)],
+        [grant(LEADER, THIEF, epoch=2)],
+        [grant(LEADER, THIEF, job=bytes(32))],
+    ):
+        with pytest.raises(NoAnswer):
+            access.works_for(THIEF.id, JOB, chain)
+    assert access.works_for(THIEF.id, JOB, [grant(LEADER, OTHER), grant(OTHER, THIEF)])
+
+
+async def test_a_worker_writes_nothing_for_a_job_that_has_long_been_silent() -> None:
     access = meeting("worker")
-    parts: Any = access.jobs
-    leader = JobRegistry(Path(), LEADER.id, parts.board, print)
-    granted = GrantTable()
-    leader.led[JOB] = cast(Any, SimpleNamespace(abandoned=False, helpers=(), scheduler=SimpleNamespace(granted=granted)))
-
-    async def request(peer: PeerId, data: bytes, timeout_s: float) -> bytes:
-        assert peer == LEADER.id
-        return messages.encode(await JobAnswers(leader, access.check_cancel).reply(OTHER.id, cast(Any, messages.decode(data))))
-
-    parts.me, parts.request = OTHER.id, request
-    granted.add(OTHER.id, [(0, 0, 1)])
+    access.jobs.board.hear(JOB, spec(), announcement(version=2), trio.current_time() - 3600)
     with pytest.raises(NoAnswer):
-        await access.works_for(THIEF.id, JOB)
-    granted.add(THIEF.id, [(0, 1, 2)])
-    assert await access.works_for(THIEF.id, JOB)
+        access.works_for(THIEF.id, JOB, GRANTED)
 
 
-@pytest.mark.parametrize("begun", [True, False])
-def test_helpers_write_while_a_new_leader_fetches_the_inputs(begun: bool) -> None:
-    leader = JobRegistry(Path(), LEADER.id, JobBoard(), print)
-    replica = SimpleNamespace(job_state=SimpleNamespace(next_stage=int(begun)))
-    leader.led[JOB] = cast(Any, SimpleNamespace(abandoned=False, helpers=None, scheduler=None, replica=replica))
-    assert leader.has_granted(JOB, THIEF.id) == begun
+def test_a_helper_shows_each_of_its_grants_and_at_last_the_latest() -> None:
+    chains, rng, later = HeldChains(), random.Random(1), (grant(OTHER, THIEF, epoch=2),)
+    for chain in (GRANTED, later):
+        chains.add(open_chain(chain, JOB))
+    assert {chains.show(rng) for _ in range(20)} == {GRANTED, later}
+    chains.keep({})
+    assert chains.show(rng) == later
 
 
-async def test_helpers_write_while_the_jobs_leader_is_heard_of_but_out_of_reach(autojump_clock: object) -> None:
-    async def request(peer: PeerId, data: bytes, timeout_s: float) -> bytes:
-        raise PeerUnreachable(peer, "a firewall")
-
-    early, late = meeting("worker"), meeting("worker")
-    for access in (early, late):
-        vars(access.jobs).update(me=OTHER.id, request=request)
-    assert await early.works_for(THIEF.id, JOB)
-    await trio.sleep(3600)
-    with pytest.raises(NoAnswer):
-        await late.works_for(THIEF.id, JOB)
+def test_who_passes_news_on_can_not_name_itself_as_an_earlier_leader() -> None:
+    with pytest.raises(BadSignature):
+        check_announcement(replace(sign_announcement(announcement(), LEADER), leaders=((THIEF.id, 1),)), spec())
 
 
 async def test_a_worker_writes_nothing_for_a_revoked_members_job() -> None:
     worker = meeting("worker")
     worker.membership = Membership(ROOT.public, LEADER, MEMBERSHIP.chain, Amendments(revoked={LEADER.public}))
-    assert not await worker.works_for(THIEF.id, JOB)
+    assert not worker.works_for(THIEF.id, JOB, GRANTED)
 
 
 async def test_a_write_that_overtakes_the_news_of_its_job_is_asked_for_again() -> None:
     with pytest.raises(NoAnswer):
-        await meeting("worker").works_for(THIEF.id, bytes(32))
+        meeting("worker").works_for(THIEF.id, bytes(32), ())
 
 
 def test_who_passes_news_on_can_not_make_the_job_depend_on_itself() -> None:
