@@ -18,7 +18,6 @@ from grid.api.patterns import has_magic, matcher
 
 Urls = Annotated[list[str], typer.Argument(metavar="grid://PATH...", help="Paths or patterns, such as 'grid://logs/*.txt'.")]
 NoClobber = Annotated[bool, typer.Option("--no-clobber", "--if-absent", "-n", help="Fail rather than replace a file.")]
-STALE = "Most of the machines that keep the names in grid:// are away. What they have changed meanwhile is not known here"
 
 
 def remote(url: str) -> str:
@@ -54,7 +53,7 @@ def matches(url: str) -> dict[str, list[fs.Info]]:
 
 def _noted(found: fs.Listing) -> fs.Listing:
     if found.stale:
-        console.say(STALE, "yellow")
+        console.say(fs.STALE, "yellow")
     return found
 
 
@@ -170,6 +169,6 @@ def fsck(
             names = listed([f"grid://{clean(path)}" for path in report["examples"][:3]])
             console.data(f"{plural(lost, 'file')} without a good copy on any machine that answers, such as {names}")
         if report["stale"]:
-            console.say(f"{STALE}, and no space is freed. If they are lost for good: grid fsck --accept-loss", "yellow")
+            console.say(f"{fs.STALE}, and no space is freed. If they are lost for good: grid fsck --accept-loss", "yellow")
     if report["unavailable"]:
         raise typer.Exit(FAILED)

@@ -268,7 +268,7 @@ def _near(blob: str, holders: tuple[str, ...]) -> tuple[str, ...]:
 
 def _in_catalogue(pattern: str) -> list[File]:
     start = len(split(fs.normal(pattern))[0])
-    found = [info for info in fs.glob(pattern) if "/." not in f"/{info.path[start:]}"]
+    found = [info for info in fs.glob(pattern).warn_if_stale() if "/." not in f"/{info.path[start:]}"]
     if not found:
         raise FileNotFoundError(f"no file matches {pattern!r}: see what there is with grid ls")
     if len(_holders) > HOLDERS_KNOWN_MAX:

@@ -27,6 +27,7 @@ BATCH_BYTES: Final = 128 << 20
 """Staged at a time, unless one file is larger: a second of a gigabit."""
 LISTING_TRIES: Final = 8
 """A listing begins again when the catalogue's leader changes between its pages."""
+STALE: Final = "Most of the machines that keep the names in grid:// are away. What they have changed meanwhile is not known here"
 
 
 class Info(NamedTuple):
@@ -69,6 +70,14 @@ class Listing(list[Info]):
 
     stale = False
     """Most of the machines that keep the names were away, and may know of later changes."""
+
+    def warn_if_stale(self) -> Listing:
+        """Return itself, after a warning if it is stale. A process warns once."""
+        if self.stale:
+            from grid.api.errors import warn
+
+            warn(f"{STALE}: see grid fsck", about=STALE)
+        return self
 
 
 def is_url(text: object) -> bool:

@@ -49,7 +49,7 @@ class GridFileSystem(AbstractFileSystem):  # type: ignore[misc]
         return None
 
     def ls(self, path: Any, detail: bool = True, **kwargs: Any) -> list[Any]:
-        return [_details(info) if detail else info.path for info in fs.ls(self._strip_protocol(path))]
+        return [_details(info) if detail else info.path for info in fs.ls(self._strip_protocol(path)).warn_if_stale()]
 
     def find(self, path: Any, maxdepth: int | None = None, withdirs: bool = False, detail: bool = False, **kwargs: Any) -> Any:
         """List a whole tree as it is at one moment."""
@@ -57,7 +57,7 @@ class GridFileSystem(AbstractFileSystem):  # type: ignore[misc]
             raise ValueError("maxdepth must be at least 1")
         root, found = self._strip_protocol(path), {}
         with contextlib.suppress(FileNotFoundError):
-            found = {info.path: info for info in fs.ls(root, recursive=maxdepth != 1)}
+            found = {info.path: info for info in fs.ls(root, recursive=maxdepth != 1).warn_if_stale()}
         for name in list(found) if withdirs else ():
             while (name := name.rpartition("/")[0]) and len(name) >= len(root) and name not in found:
                 found[name] = fs.Info(name)

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+import grid
 from grid.api import fs
 from grid.api.client import NoPeer
 
@@ -30,3 +31,15 @@ def test_without_a_grid_the_error_says_how_to_get_one(tmp_path: Path, monkeypatc
     monkeypatch.setenv("GRID_HOME", str(tmp_path))
     with pytest.raises(NoPeer, match="grid join"):
         fs.stat("x")
+
+
+@pytest.mark.parametrize("how", ["files", "ls", "find"])
+def test_a_script_is_told_once_that_its_listing_may_lack_files(monkeypatch: pytest.MonkeyPatch, how: str) -> None:
+    from grid.data.filesystem import GridFileSystem
+
+    monkeypatch.setattr("grid.api.errors._warned_about", set())
+    monkeypatch.setattr("grid.api.fs_link.ask", lambda *_: ([("d/a", 1, "0" * 64)], "", True))
+    listing = grid.files if how == "files" else getattr(GridFileSystem(), how)
+    with pytest.warns(UserWarning, match="are away") as told:
+        assert len(listing("grid://d")) == len(listing("grid://d")) == 1
+    assert len(told) == 1
