@@ -12,7 +12,9 @@ from msgspec.structs import replace
 from dht.core.membership import ROLES, Membership
 from grid.api.client import ControlError
 from grid.api.pickling import paths
+from grid.api.pickling.class_table import ClassTable
 from grid.api.pickling.pickler import cloud_dumps
+from grid.api.pickling.values import OUT_OF_BAND_BYTES, Pickled, pickle_value
 from grid.peer.trust import TrustList
 from grid.protocol import codec, sealing
 from grid.protocol.errors import RefusedError
@@ -91,6 +93,22 @@ def test_values_travel_in_pickles_as_references() -> None:
         data = paths.relocatable(pickle.dumps(value, 5))
         assert b"sesame" not in data
         assert pickle.loads(data) == value
+    finally:
+        paths.set_sealed([])
+
+
+@pytest.mark.parametrize("text", ["open sesame", "/peer/code"])
+def test_nor_do_large_arguments_hold_values_or_the_peers_paths(text: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(paths, "_code", "/peer/code")
+    monkeypatch.setattr(paths, "_code_bytes", b"/peer/code")
+    paths.set_sealed(["open sesame"])
+    try:
+        for value in ("x" * OUT_OF_BAND_BYTES + text, (bytearray(OUT_OF_BAND_BYTES), text)):
+            item = pickle_value(value, ClassTable(), large=True)
+            assert isinstance(item, Pickled)
+            data = b"".join(item.parts)
+            assert data.count(text.encode()) == 0
+            assert pickle.loads(data) == value
     finally:
         paths.set_sealed([])
 

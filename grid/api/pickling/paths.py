@@ -123,6 +123,11 @@ def relocatable(data: bytes) -> bytes:
     return _placed(data) if _code_bytes and _code_bytes in data else data
 
 
+def is_bound(data: Any) -> bool:
+    """Return whether a part of a pickle, as bytes or a bytearray, needs `relocatable`."""
+    return any(text in data for text in (_code_bytes, *_sealed_bytes) if text)
+
+
 def relocatable_text(data: bytes) -> Any:
     """Return output as text if it names the job's folders, else as it is: see `relocatable`."""
     return data.decode("utf-8", "surrogateescape") if _code_bytes and _code_bytes in data else data
