@@ -7,7 +7,6 @@ import functools
 import getpass
 import logging
 import resource
-import shutil
 import sys
 import time
 from collections.abc import Mapping
@@ -23,6 +22,7 @@ from cli.peer_log import LogHandler
 from cli.view import news_line, overview
 from grid.api.client import ControlError
 from grid.peer.home import Home, JoinOptions, parse_address, parse_size
+from grid.storage import trees
 
 if TYPE_CHECKING:
     import trio
@@ -338,7 +338,7 @@ def _serve(home: Home, options: JoinOptions, *, invites: bool) -> None:
         logger.removeHandler(handler)
         report.close(may_continue=not home.out.exists())
         if options.throwaway:
-            shutil.rmtree(home.path, ignore_errors=True)
+            trees.remove(home.path)
 
 
 def raise_descriptor_limit() -> None:

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import contextlib
 import os
-import shutil
 import signal
 import subprocess
 import tempfile
@@ -19,6 +18,7 @@ from types import TracebackType
 from cli.interrupts import handled, interrupted_later
 from cli.spawn import start_peer, wait_ready
 from grid.api.client import Client
+from grid.storage import trees
 from grid.worker.processes import resources
 
 PEERS_MAX = 64
@@ -108,4 +108,4 @@ class LocalGrid:
                     if pipe is not None:
                         with contextlib.suppress(OSError):
                             pipe.close()
-            shutil.rmtree(self._root, ignore_errors=True)
+            trees.remove(self._root)  # environments are read-only
