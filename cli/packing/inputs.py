@@ -19,6 +19,7 @@ from blake3 import blake3
 from grid.api import patterns
 from grid.api.errors import PackError
 from grid.api.patterns import PACK_BYTES
+from grid.peer.packing.archive import refuse_key
 
 PACK_FILES_MAX = 1000
 """Extracting them takes some 80 ms."""
@@ -147,6 +148,7 @@ class _PackWriter:
         """Add one file."""
         try:
             with open(path, "rb", buffering=0) as file:
+                refuse_key(file.fileno(), path)
                 data = file.read(PACK_BYTES)
                 if len(data) == PACK_BYTES or os.fstat(file.fileno()).st_size > len(data):
                     self._add_large(name, data, file)

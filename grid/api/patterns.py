@@ -21,6 +21,8 @@ STDLIB = "{stdlib}"
 """At the head of a pattern: the folder of Python's own library on any machine."""
 PEER_HOME = frozenset({"identity", "machine.json"})
 """What tells a peer's home (see grid/peer/home.py): its secret key never travels as an input."""
+RECOVERY_KEY = "gridkey1"
+"""The first line of what `grid keys export` writes, which never travels either."""
 _INSTALLED = frozenset({"site-packages", "dist-packages"})
 """Folders in Python's library that are not of it."""
 

@@ -301,6 +301,14 @@ def test_uv_says_no(desk: Path, monkeypatch: pytest.MonkeyPatch, tmp_path: Path)
 # ---- inputs ----------------------------------------------------------------------------------------------------------
 
 
+def test_a_recovery_key_never_travels(desk: Path) -> None:
+    write(desk, "spare", "gridkey1\nAAAA\n")
+    outside = write(desk.parent, "outside/spare", "gridkey1\nAAAA\n")
+    assert members(packed(desk, "print(1)")) == ["job.py"]
+    assert "recovery key" in str(refused(desk, "import os\nprint(os.listdir('.'))"))
+    assert "recovery key" in str(refused(desk, "", files=[str(outside.parent)]))
+
+
 def test_inputs_by_file_folder_and_pattern(desk: Path) -> None:
     write(desk, "corpus/a.txt", "a")
     write(desk, "corpus/deep/b.txt", "bb")

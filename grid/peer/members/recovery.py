@@ -17,6 +17,7 @@ from dht.core.membership import ALL_ROLES, CERTIFICATE_LIFETIME_S, Chain, Member
 from dht.core.statements import Extension, self_admitted, signed
 from dht.network import Address
 from grid.api.client import ControlError
+from grid.api.patterns import RECOVERY_KEY
 from grid.peer.home import Home, JoinOptions
 from grid.peer.membership import forget_if_out, identity_of, load, load_roster, save
 from grid.storage.disk import write_file
@@ -24,7 +25,6 @@ from grid.storage.disk import write_file
 if TYPE_CHECKING:
     from grid.peer.members.sync import RosterSync
 
-PREFIX: Final = "gridkey1"
 NAME: Final = "recovery-key"
 LIFETIME_S: Final = 10 * CERTIFICATE_LIFETIME_S
 ADDRESSES_MAX: Final = 32
@@ -38,13 +38,13 @@ def export_key(membership: Membership, sync: RosterSync, addresses: Sequence[Add
     sync.add(self_admitted(chain, key, NAME, membership.identity, now_s))
     sync.add(signed(Extension(chain, chain[-1].expires_s), key))
     content = membership.grid, key.seed, chain, addresses[:ADDRESSES_MAX], sync.roster.page()
-    return key.id, f"{PREFIX}\n{base64.encodebytes(encode(content)).decode()}"
+    return key.id, f"{RECOVERY_KEY}\n{base64.encodebytes(encode(content)).decode()}"
 
 
 def import_key(home: Home, text: str) -> Membership:
     """Make this home, which nobody may run, an admin of the key's grid. Raises ControlError, OSError."""
     try:
-        content = base64.b64decode(text.strip().removeprefix(PREFIX))
+        content = base64.b64decode(text.strip().removeprefix(RECOVERY_KEY))
         grid, seed, chain, addresses, page = decode(content, tuple[Bytes32, Bytes32, Chain, list[Address], bytes])
         key = Membership(grid, Identity.from_seed(seed), chain)
     except (ValueError, MembershipError):

@@ -13,6 +13,7 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from grid.api.errors import PackError
+from grid.api.patterns import RECOVERY_KEY
 
 BYTES_MAX = 64 << 20
 """What every peer unpacks before its first task. More is data, which travels as inputs."""
@@ -56,9 +57,17 @@ class FolderSnapshot:
             raise PackError(f"{error.filename or path} can't be packed: {error.strerror}") from None
 
 
+def refuse_key(fd: int, path: str | Path) -> None:
+    """Raise PackError if an open file is a recovery key: every member can read what a job brings."""
+    if os.pread(fd, len(RECOVERY_KEY), 0) == RECOVERY_KEY.encode():
+        message = f"{path} would be sent with the job, but it is a recovery key: whoever has it is an admin of the grid"
+        raise PackError(message, "move it off this machine, or at least out of this folder")
+
+
 def add(archive: tarfile.TarFile, name: str, path: Path) -> None:
-    """Add a file with its mode and time. Raises OSError."""
+    """Add a file with its mode and time. Raises OSError, PackError."""
     with path.open("rb") as file:
+        refuse_key(file.fileno(), path)
         status = os.fstat(file.fileno())
         info = tarfile.TarInfo(name)
         info.size = status.st_size
