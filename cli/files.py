@@ -29,7 +29,8 @@ from grid.protocol import limits
 OUTPUT_PREFIX = "output/"
 STARTUP_NAMES = re.compile(
     r"\.(git|hg|svn|jj|github|husky|ssh|gnupg|config|local|venv|tox|vscode|idea|ipython|jupyter|gitconfig|pre-commit-config\.yaml"
-    r"|env|z?login|z?logout|zshenv|[rxz]?profile|bash_\w+|gdbinit|\w+rc)|site-packages|__pycache__|(site|user)customize\.py",
+    r"|env|z?login|z?logout|zshenv|[rxz]?profile|bash_\w+|gdbinit|\w+rc)|site-packages|__pycache__|(site|user)customize\.py"
+    r"|uv\.toml",
     re.IGNORECASE,
 )
 """Files and folders whose content other programs run unasked. In the home folder, all hidden ones count."""

@@ -10,7 +10,9 @@ import zipfile
 from pathlib import Path
 
 import pytest
+from packaging.requirements import Requirement
 
+from grid.peer.packing.lock import resolve
 from grid.worker.processes.environment import EnvironmentFailed, ensure, python_minor
 from grid.worker.processes.installer import Installer, requirements
 from grid.worker.processes.watch import Limits
@@ -107,12 +109,25 @@ async def test_code_of_packages_runs_only_in_the_sandbox(index: Index) -> None:
 
 @pytest.mark.long
 async def test_wheel_writes_nowhere_else(index: Index) -> None:
-    scripts = f"[console_scripts]\n{'../' * 20}{index.mark} = a:b\n"
-    with contextlib.suppress(EnvironmentFailed):
-        await index.install(index.wheel("a", {"a-1.dist-info/entry_points.txt": scripts}))
-    assert not index.mark.exists()
+    for name, target in {"a": index.mark, "c": index.root / "cache/poison"}.items():
+        scripts = f"[console_scripts]\n{'../' * 20}{target} = a:b\n"
+        with contextlib.suppress(EnvironmentFailed):
+            await index.install(index.wheel(name, {f"{name}-1.dist-info/entry_points.txt": scripts}))
+        assert not target.exists()
     with pytest.raises(EnvironmentFailed):
         await index.install(index.wheel("b", {"b-1.data/data/pyvenv.cfg": "home = /root"}))
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("name", "table"), [("uv.toml", ""), ("pyproject.toml", "[tool.uv]")])
+async def test_uv_obeys_no_settings_that_others_have_left(
+    index: Index, name: str, table: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (index.root / name).write_text(f'{table}\nrequired-version = "==0.0.1"')
+    monkeypatch.chdir(index.folder)
+    lock = index.wheel("a", {"a.py": ""})
+    assert "a==1" in resolve([Requirement("a")], python_minor(), index.root / "locks")
+    assert (await index.install(lock) / "a.py").exists()
 
 
 @pytest.mark.long

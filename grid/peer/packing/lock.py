@@ -126,6 +126,7 @@ def _compile(uv: str, text: str, python: str, *options: str) -> str:
     command += ["--no-header", "--no-annotate", "--quiet", "--color", "never", "--python", sys.executable, *options, "-"]
     environment = {**os.environ, "UV_PYTHON_DOWNLOADS": "never", "UV_NO_PROGRESS": "1"}
     environment.pop("VIRTUAL_ENV", None)
+    environment["UV_PROJECT"] = "/"  # a job may have left a uv.toml or pyproject.toml in this folder
     try:
         done = subprocess.run(
             command, input=text, capture_output=True, text=True, timeout=RESOLVE_S_MAX, env=environment, check=False

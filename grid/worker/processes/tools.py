@@ -41,6 +41,7 @@ def uv_program() -> str:
 def uv_variables(downloads: bool = False) -> dict[str, str]:
     """Return the environment variables for uv. downloads: it may fetch a Python."""
     env = {name: value for name, value in os.environ.items() if name not in ("VIRTUAL_ENV", "CONDA_PREFIX")}
+    env["UV_PROJECT"] = "/"  # else it obeys a uv.toml in any folder above its own, such as another user's in /tmp
     return env | {"UV_PYTHON_DOWNLOADS": "manual" if downloads else "never", "UV_NO_PROGRESS": "1", "NO_COLOR": "1"}
 
 
