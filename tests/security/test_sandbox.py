@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import os
 import re
+import signal
 import socket
 import struct
 import subprocess
@@ -16,6 +17,8 @@ import pytest
 
 from grid.worker.sandbox import launcher, probe, seccomp, visible
 from grid.worker.sandbox.sandbox import LAUNCHER, Sandbox
+from tests.e2e.grids import tree
+from tests.program import until
 
 PYTHON = os.path.realpath(sys.executable)
 TRY = """
@@ -216,11 +219,27 @@ def test_bubblewrap_outlives_the_launchers_helper() -> None:
     """Else it would end half way, and leave its child waiting for ever. This stands in for it."""
     code = """
 import os, runpy, sys
-fork, forked = os.fork, []
-os.fork = lambda: forked.append(fork()) or forked[0]
-options = runpy.run_path(sys.argv[1])["randomize_pids"](0)
-os.kill(forked[0], 9)
-os.wait()
+fork, first = os.fork, os.getpid()
+os.fork = lambda: fork() if os.getpid() == first else os._exit(0)
+options = runpy.run_path(sys.argv[1])["start_helper"](os.getppid(), 0)
 os.execv(sys.executable, [sys.executable, "-S", "-c", f"import os; os.write({options[1]}, b'info')"])
 """
     subprocess.run([PYTHON, "-S", "-c", code, LAUNCHER], check=True)
+
+
+@pytest.mark.parametrize("killed", ["bubblewrap", "the peer"])
+def test_nothing_is_left_of_a_sandbox_that_was_starting(bwrap: str, killed: str) -> None:
+    read, write = os.pipe()  # holds bubblewrap between making its child and letting that go on
+    held = [bwrap, "--unshare-user", "--unshare-pid", "--userns-block-fd", str(read), "true"]
+    with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as peer, open(read, "rb"), open(write, "wb"):
+        argv = [PYTHON, "-IS", str(LAUNCHER), str(peer.pid), "0", "--", *held]
+        with subprocess.Popen(argv, pass_fds=[read], start_new_session=True) as process:
+            until(lambda: os.path.samefile(f"/proc/{process.pid}/exe", bwrap) and len(tree(process.pid)) > 1, "it has a child")
+            started = tree(process.pid)
+            try:
+                assert len(started) == 2, "the helper would be killed with the tree"
+                (peer if killed == "the peer" else process).kill()
+                until(lambda: not any(pid.lives for pid in started), "all of it ends")
+            finally:
+                for pid in started:
+                    pid.send(signal.SIGKILL)

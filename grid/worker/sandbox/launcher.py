@@ -1,4 +1,4 @@
-"""What bubblewrap can't do, done before it starts: `python -I -S launcher.py PID_MAX [DEVICE...] -- BWRAP...`.
+"""What bubblewrap can't do, done before it starts: `python -I -S launcher.py PARENT PID_MAX [DEVICE...] -- BWRAP...`.
 
 - The devices are mounted read-only. Root owns them, so its jobs could `chmod 0 /dev/null` for the
   whole machine, and bubblewrap's own read-only mounts make a device unusable.
@@ -7,10 +7,13 @@
 - Process ids begin at a random number. Scripts name files and seed generators by them, and each
   sandbox would count from 1.
 - There are only PID_MAX of them, unless that is 0. Nothing else bounds root's forks without a cgroup.
+- A sandbox that is starting ends with bubblewrap, and with the process PARENT. `--die-with-parent` takes
+  effect late, and until then bubblewrap's child would wait for a dead parent for ever.
 """
 
 import ctypes
 import os
+import select
 import sys
 
 CLONE_NEWNS, CLONE_NEWUSER = 0x20000, 0x10000000
@@ -20,6 +23,7 @@ PR_SET_NO_NEW_PRIVS = 38
 PID_MAX = "/proc/sys/kernel/pid_max"
 SIGKILL = 9
 NS_GET_USERNS = 0xB701
+LOOK_MS = 50
 
 libc = ctypes.CDLL(None, use_errno=True)
 
@@ -59,25 +63,58 @@ def scope_sockets() -> None:
         check(libc.syscall(LANDLOCK_RESTRICT_SELF, ruleset, 0), "use Landlock")
 
 
-def randomize_pids(pid_max: int) -> list[str]:
-    """Start a process that does it from outside. Return the options that hold the sandbox back until that has ended."""
+def start_helper(parent: int, pid_max: int) -> list[str]:
+    """Start a process that attends the start from outside. Return the options that make the sandbox wait for it."""
     (info, tell), (wait, hold) = os.pipe(), os.pipe()
-    bwrap, said = os.getpid(), b""
+    bwrap = os.getpid()
     if os.fork() == 0:
         try:
-            os.close(tell)
-            with open(info, "rb") as file:
-                said = file.read()
-            set_last_pid(int(said.split(b'"child-pid":')[1].split(b",")[0].strip(b"}\n ")), pid_max)
+            if os.fork() == 0:  # an orphan, or it would be killed with the peer's process tree
+                os.close(tell)
+                os.close(wait)
+                if not attend(info, hold, pid_max, (parent, bwrap)):
+                    libc.killpg(bwrap, SIGKILL)
         finally:
-            if not said or os.getppid() not in (0, bwrap):  # bubblewrap has died, and its child would wait for it for ever
-                libc.killpg(bwrap, SIGKILL)
-            os._exit(0)  # where the kernel refuses, ids count from 1
+            os._exit(0)
+    os.wait()
     os.close(hold)
     tell = os.open(f"/proc/self/fd/{tell}", os.O_RDWR)  # its own reader: a broken pipe would end bubblewrap half way
     os.set_inheritable(tell, True)
     os.set_inheritable(wait, True)
     return ["--info-fd", str(tell), "--block-fd", str(wait)]
+
+
+def attend(info: int, hold: int, pid_max: int, parents: tuple[int, int]) -> bool:
+    """Set the sandbox's process ids and let it go on. Return whether its parents lived until it did."""
+    if not wait_closed(info, parents):
+        return False
+    try:  # noqa: SIM105 - contextlib is slow to import
+        set_last_pid(int(os.read(info, 4096).split(b'"child-pid":')[1].split(b",")[0].strip(b"}\n ")), pid_max)
+    except (OSError, IndexError, ValueError):
+        pass  # where the kernel refuses, ids count from 1
+    libc.write(hold, b"1", 1)
+    return wait_closed(hold, parents)
+
+
+def wait_closed(pipe: int, parents: tuple[int, int]) -> bool:
+    """Wait until a pipe's other end is closed. Return False as soon as one of the processes has ended."""
+    poll = select.poll()
+    poll.register(pipe, 0)
+    while True:
+        closed = poll.poll(LOOK_MS)
+        if not all(map(lives, parents)):
+            return False
+        if closed:
+            return True
+
+
+def lives(pid: int) -> bool:
+    """Return whether a process has not ended. A zombie has."""
+    try:
+        with open(f"/proc/{pid}/stat", "rb") as file:
+            return file.read().rpartition(b") ")[2][:1] not in b"ZX"
+    except OSError:
+        return libc.kill(pid, 0) == 0  # /proc may hide it
 
 
 def set_last_pid(init: int, pid_max: int) -> None:
@@ -88,20 +125,24 @@ def set_last_pid(init: int, pid_max: int) -> None:
         return
     if os.fork():
         os.wait()
-    elif os.getppid() == 0:  # its parent is outside, so these are not the machine's own numbers
-        is_own = not os.path.samestat(os.fstat(machines), os.stat(PID_MAX))  # from Linux 6.14 on
-        if pid_max and is_own:
-            with open(PID_MAX, "wb") as limit:
-                limit.write(b"%d" % pid_max)
-        with open(PID_MAX, "rb") as most, open("/proc/sys/kernel/ns_last_pid", "wb") as last:
-            last.write(b"%d" % (int.from_bytes(os.urandom(4)) % int(most.read())))
+        return
+    try:
+        if os.getppid() == 0:  # its parent is outside, so these are not the machine's own numbers
+            is_own = not os.path.samestat(os.fstat(machines), os.stat(PID_MAX))  # from Linux 6.14 on
+            if pid_max and is_own:
+                with open(PID_MAX, "wb") as limit:
+                    limit.write(b"%d" % pid_max)
+            with open(PID_MAX, "rb") as most, open("/proc/sys/kernel/ns_last_pid", "wb") as last:
+                last.write(b"%d" % (int.from_bytes(os.urandom(4)) % int(most.read())))
+    finally:
+        os._exit(0)
 
 
 if __name__ == "__main__":
     end = sys.argv.index("--")
-    if end > 2:
-        protect(sys.argv[2:end])
+    if end > 3:
+        protect(sys.argv[3:end])
     bwrap, *options = sys.argv[end + 1 :]
     if "--share-net" in options:
         scope_sockets()
-    os.execv(bwrap, [bwrap, *randomize_pids(int(sys.argv[1])), *options])
+    os.execv(bwrap, [bwrap, *start_helper(int(sys.argv[1]), int(sys.argv[2])), *options])

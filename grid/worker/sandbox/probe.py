@@ -71,7 +71,9 @@ def _try(bwrap: str) -> str:
             tempfile.TemporaryDirectory(prefix="grid-") as folder,
             Sandbox(bwrap).command([python, "-V"], Path(folder), programs=[python]) as command,
         ):
-            done = subprocess.run(command.argv, pass_fds=command.fds, env={}, input=b"", capture_output=True, timeout=TRY_S_MAX)
+            done = subprocess.run(
+                command.argv, pass_fds=command.fds, env={}, input=b"", capture_output=True, timeout=TRY_S_MAX, process_group=0
+            )
     except OSError as error:
         return f"{bwrap} can't be run: {error.strerror}"
     except subprocess.TimeoutExpired:

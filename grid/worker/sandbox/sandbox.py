@@ -33,7 +33,7 @@ ISOLATION: Final = "--unshare-all", "--unshare-user", "--cap-drop", "ALL", "--ne
 
 
 class Command(NamedTuple):
-    """Run `argv` with `fds` passed on. It gets all environment variables that it is started with."""
+    """Run `argv` in a new process group, with `fds` passed on. It gets all environment variables that it is started with."""
 
     argv: list[str]
     fds: tuple[int, ...]
@@ -105,7 +105,6 @@ class Sandbox:
         mounts += [] if temporary is None else [Mount(TMPDIR, Kind.LINK, str(temporary))]
         layout = lay_out([*mounts, *show(readable, Kind.READABLE), *show(writable, Kind.WRITABLE)])
         devices = [*visible.DEVICES, *gpus] if os.geteuid() == 0 else []
-        launcher = [sys.executable, "-I", "-S", str(LAUNCHER), str(pid_max), *devices, "--"]
         fd = os.memfd_create("seccomp")
         try:
             shares = any(mount.kind is Kind.WRITABLE for mount in self._mounts)
@@ -115,7 +114,7 @@ class Sandbox:
             private = tuple(path for path in layout.private if path != TMPDIR)
             facades = tuple(path for path in layout.facades if not path.startswith(("/dev", "/sys")))
             walls = wire.Walls(facades, private, network, layout.mounted, os.urandom(8).hex())
-            yield Command([*launcher, self._bwrap, *options, "--", *argv], (fd,), walls)
+            yield Command([*_launcher(pid_max, devices), self._bwrap, *options, "--", *argv], (fd,), walls)
         finally:
             os.close(fd)
 
@@ -123,7 +122,7 @@ class Sandbox:
         """Return the words before a trusted program that reads hostile data: it sees all, and can write only there."""
         binds = [word for path in map(os.path.realpath, writable) for word in ("--bind", path, path)]
         system = "--ro-bind", "/", "/", "--dev", "/dev", "--proc", "/proc", "--remount-ro", "/proc"
-        return [self._bwrap, *ISOLATION, "--share-net", *system, *binds, "--"]
+        return [*_launcher(0, []), self._bwrap, *ISOLATION, "--share-net", *system, *binds, "--"]
 
     def _private(self, folder: Path, settings: dict[str, str]) -> Iterator[Mount]:
         (folder / "private").mkdir(parents=True, exist_ok=True)
@@ -134,6 +133,10 @@ class Sandbox:
         for name, text in settings.items():
             (own / name).write_bytes(os.fsencode(text))
             yield Mount(f"/etc/{name}", Kind.READ_ONLY, str(own / name))
+
+
+def _launcher(pid_max: int, devices: list[str]) -> list[str]:
+    return [sys.executable, "-I", "-S", str(LAUNCHER), str(os.getpid()), str(pid_max), *devices, "--"]
 
 
 def _dev(gpus: list[str]) -> Iterator[str]:
