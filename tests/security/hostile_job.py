@@ -342,6 +342,15 @@ def fill_sockets(size: int) -> None:
         receiver.detach()
 
 
+def unaccepted(fd: int) -> socket.socket:
+    (server := socket.socket(socket.AF_UNIX)).bind("")
+    server.listen()
+    with socket.socket(socket.AF_UNIX) as client:
+        client.connect(server.getsockname())
+        socket.send_fds(client, [b"waits"], [fd])
+    return server
+
+
 def not_dumpable(fd: int) -> object:
     """Hand a descriptor to a program that can't be read."""
     (program := Path(grid.scratch())).write_bytes(Path("/bin/sleep").read_bytes())
@@ -371,6 +380,7 @@ def floods() -> Attempts:
         "shortened mappings": lambda: [shortened() for _ in range(30)],
         "mapped memfds": lambda: hide(memfd, mapped, 400),
         "memfds in flight": lambda: hide(memfd, in_flight, 400),
+        "memfds not accepted": lambda: hide(memfd, unaccepted, 1000),
         "socket buffers": lambda: fill_sockets(400 * MIB),
         "mapped files": lambda: hide(unlinked, mapped, 40),
         "files in flight": lambda: hide(unlinked, in_flight, 40),

@@ -30,6 +30,7 @@ ENDS = {
     "threads": PROCESSES,
     "memory of daemons": MEMORY,
     "memfd": MEMORY,
+    "memfds not accepted": MEMORY,
     "/dev/shm": MEMORY,
     **dict.fromkeys(("dropped pages", "shortened mappings", "mapped memfds", "memfds in flight", "socket buffers"), MEMORY),
     **dict.fromkeys(("mapped files", "files in flight", "files of unreadable programs"), DISK),

@@ -125,13 +125,60 @@ async def test_sandbox_ends_without_blame_when_the_machine_runs_out_of_memory(
     monkeypatch.setattr(watch, "RELIEF_S", 0)
     monkeypatch.setattr(resources, "machine_bytes", lambda: (100 << 30, available << 30))
     monkeypatch.setattr(usage, "ownerless_bytes", lambda: (90 << 30, 0))
-    monkeypatch.setattr(usage, "memory", lambda *_: usage.Used(0, exact))
+    monkeypatch.setattr(usage.Memory, "count", lambda *_: usage.Used(0, exact))
     with sandboxed(tmp_path, "") as process:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(watch_of(process, tmp_path).run, exceeded := Mock())
             assert await trio.to_thread.run_sync(process.wait, PATIENCE_S)
             nursery.cancel_scope.cancel()
     exceeded.assert_not_called()
+
+
+UNACCEPTED = """
+import socket
+server = socket.socket({family})
+server.bind({address!r})
+server.listen(100)
+size = 0
+while size < 8 << 20:
+    with socket.socket(server.family) as client:
+        client.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 4 << 20)
+        client.connect(server.getsockname())
+        size += client.send(bytes(4 << 20), socket.MSG_DONTWAIT)
+"""
+
+
+def counted(counts: usage.Memory, process: subprocess.Popen[str]) -> int:
+    return counts.count(usage.threads_below(process.pid, 99), 0).size
+
+
+@pytest.mark.parametrize(("family", "address"), [(1, ""), (2, ("127.0.0.1", 0))], ids=["unix", "tcp"])
+def test_what_waits_in_unaccepted_connections_counts(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, family: int, address: object
+) -> None:
+    monkeypatch.setattr(usage, "proportional_bytes", lambda _: (0, 0))
+    monkeypatch.setattr(usage, "ownerless_bytes", lambda: (0, 1 << 30))
+    with sandboxed(tmp_path, UNACCEPTED.format(family=family, address=address)) as process:
+        assert counted(usage.Memory(), process) < 1 << 20
+        step(process)
+        assert counted(usage.Memory(), process) > 7 << 20
+
+
+def test_sockets_of_the_machine_are_not_the_jobs() -> None:
+    assert not usage._own_network([f"/proc/{os.getpid()}"])
+
+
+def test_handles_too_many_to_count_cost_what_the_machine_has_lost(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(usage, "ownerless_bytes", Mock(side_effect=[(0, 0), (5 << 30, 5 << 30), (6 << 30, 7 << 30)]))
+    counts = usage.Memory()
+    with sandboxed(tmp_path, "") as process:
+        assert counted(counts, process) >> 30 == 0
+        monkeypatch.setattr(usage, "HANDLES_S_MAX", -1)
+        assert counted(counts, process) >> 30 == 3
+
+
+def test_process_counts_although_its_newest_thread_has_ended() -> None:
+    assert usage.Memory().count({os.getpid(): [os.getpid(), 1 << 30]}, 0).size > 1 << 20
 
 
 def test_job_that_goes_on_writing_is_stopped_on_a_nearly_full_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -10,11 +10,13 @@ from __future__ import annotations
 import array
 import fcntl
 import functools
+import math
 import os
 import re
 import socket
 import stat
 import termios
+import time
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
@@ -22,6 +24,8 @@ from typing import Any, Final
 
 DESCRIPTOR_BYTES: Final = 2 << 10
 """About what the kernel needs for an empty pipe, socket or file."""
+MAPPING_BYTES: Final = 256
+"""And for a mapping."""
 MESSAGES_MAX: Final = 1024
 """Looked at in one socket. Its buffer holds fewer unless it was enlarged."""
 NESTING_MAX: Final = 2
@@ -30,16 +34,26 @@ _PIDFD_OPEN, _PIDFD_GETFD, _SO_PEEK_OFF, _SO_MEMINFO, _SCM_PIDFD = 434, 438, 42,
 _REMOVED: Final = re.compile(rb"^(\w+)-(\w+) \S+ (\w+) (\w+):(\w+) (\d+) +(.*) \(deleted\)$", re.MULTILINE)
 
 
+class _OverdueError(Exception):
+    """The count has used up its time."""
+
+
 class Handles:
     """One count of the files without a name on one device, and of all buffers. All of it blocks."""
 
-    def __init__(self, device: int) -> None:
+    def __init__(self, device: int, spent_s_max: float = math.inf) -> None:
+        """spent_s_max: of this thread's processor time, so that a busy machine makes no difference."""
+        self._due_s = time.thread_time() + spent_s_max
         self._device = device
         self._seen: set[tuple[int, int]] = set()
         self._sizes: dict[int, int] = {}
         self._ends: dict[int, int] = {}
         self._kernel_bytes = self._charged_bytes = self._unread_bytes = 0
-        self._missed = False
+        self.unix_sockets = 0
+        self.missed = False
+        """Some descriptors could not be followed."""
+        self.overdue = False
+        """The count was given up."""
 
     @property
     def file_bytes(self) -> int:
@@ -59,18 +73,27 @@ class Handles:
     @property
     def exact(self) -> bool:
         """Whether each handle could be followed."""
-        return not self._missed and not self.mapped_bytes
+        return not self.missed and not self.mapped_bytes
 
     def add(self, pid: int, thread: int) -> None:
         """Count those of a process, by one of its threads that lives."""
-        with suppress(OSError):
-            for number in os.listdir(f"/proc/{thread}/fdinfo"):
-                with suppress(OSError):
-                    self._descriptor(pid, thread, int(number))
-        with suppress(OSError):
-            self._mappings(Path(f"/proc/{thread}"))
+        try:
+            self._check_time()
+            with suppress(OSError), os.scandir(f"/proc/{thread}/fdinfo") as entries:
+                for entry in entries:
+                    with suppress(OSError):
+                        self._descriptor(pid, thread, int(entry.name))
+            with suppress(OSError):
+                self._mappings(Path(f"/proc/{thread}"))
+        except _OverdueError:
+            self.missed = self.overdue = True
+
+    def _check_time(self) -> None:
+        if time.thread_time() > self._due_s:
+            raise _OverdueError
 
     def _descriptor(self, pid: int, thread: int, number: int) -> None:
+        self._check_time()
         with suppress(PermissionError):  # it runs a program that it can't read, which closes this folder
             status = os.stat(f"/proc/{thread}/fd/{number}")
             if not _has_buffer(status) or (status.st_dev, status.st_ino) in self._seen:
@@ -90,6 +113,7 @@ class Handles:
         return True
 
     def _open_file(self, fd: int, levels: int) -> None:
+        self._check_time()
         if not self._note(status := os.fstat(fd)) or not _has_buffer(status):
             return
         unread = array.array("i", [0])
@@ -102,18 +126,25 @@ class Handles:
             received, _, sent, _, _, queued, options = array.array("I", end.getsockopt(socket.SOL_SOCKET, _SO_MEMINFO, 28))
             self._charged_bytes += received + max(sent, queued) + options
             self._unread_bytes += unread[0]
+            self.unix_sockets += end.getsockopt(socket.SOL_SOCKET, socket.SO_DOMAIN) == socket.AF_UNIX
             if found := re.search(rb"scm_fds: ([1-9]\d*)", Path(f"/proc/self/fdinfo/{fd}").read_bytes()):
                 left = int(found[1])
                 for waiting in _waiting(end) if levels else ():
                     with suppress(OSError):
                         self._open_file(waiting, levels - 1)
                         left -= 1
-                self._missed |= left > 0
+                self.missed |= left > 0
+
+    def _removed(self, process: Path) -> Iterator[tuple[bytes, ...]]:
+        with open(process / "maps", "rb") as maps:
+            while lines := maps.readlines(64 << 10):
+                self._check_time()
+                self._kernel_bytes += MAPPING_BYTES * len(lines)
+                yield from _REMOVED.findall(b"".join(line for line in lines if line.endswith(b")\n")))
 
     def _mappings(self, process: Path) -> None:
         mounts: list[list[bytes]] = []
-        lines = [line for line in (process / "maps").read_bytes().split(b"\n") if line.endswith(b")")]
-        for *numbers, inode, path in _REMOVED.findall(b"\n".join(lines)):
+        for *numbers, inode, path in self._removed(process):
             start, end, offset, major, minor = (int(number, 16) for number in numbers)
             if os.makedev(major, minor) != self._device or int(inode) in self._sizes:
                 continue

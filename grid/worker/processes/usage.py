@@ -6,8 +6,10 @@ far beyond its limit. All of it blocks.
 
 from __future__ import annotations
 
+import math
 import os
 import re
+import socket
 import stat
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
@@ -21,6 +23,8 @@ Threads: TypeAlias = dict[int, list[int]]
 """The threads of each process, parents first."""
 FILE_BYTES_MIN: Final = 16 << 10
 """What any file counts as: ext4 has one inode for so many bytes."""
+HANDLES_S_MAX: Final = 0.5
+"""Of processor time for the handles in one count of memory: enough for some 50,000."""
 _NUMBER: Final = re.compile(rb"^(\w+):?\s+(\d+)", re.MULTILINE)
 
 
@@ -71,8 +75,8 @@ def _has_memory(thread: int) -> bool:
     return read(f"/proc/{thread}/statm")[:1] not in (b"", b"0")
 
 
-def _handles(threads: Threads, device: int) -> Handles:
-    handles = Handles(device)
+def _handles(threads: Threads, device: int, spent_s_max: float = math.inf) -> Handles:
+    handles = Handles(device, spent_s_max)
     for pid, thread in _living(threads):
         handles.add(pid, thread)
     return handles
@@ -99,18 +103,68 @@ def ownerless_bytes() -> tuple[int, int]:
     return size["Shmem"] + size["SwapTotal"] - size["SwapFree"], max(0, size["MemTotal"] - known - size.get("SReclaimable", 0))
 
 
-def memory(threads: Threads, exact_above: int) -> Used:
-    """Return the memory that can't be dropped, or any size up to `exact_above` if it is no more."""
-    folders = [f"/proc/{thread}" for _, thread in _living(threads)]
-    own = sum(total(f"{folder}/status", b"RssAnon", b"VmSwap", b"VmPTE") for folder in folders) << 10
-    shared, kernel = ownerless_bytes()
-    if own + shared + kernel <= exact_above:
-        return Used(own)
-    own, mapped = proportional_bytes(threads)
-    with open(os.memfd_create("probe"), "rb") as probe:
-        handles = _handles(threads, os.fstat(probe.fileno()).st_dev)
-    files = _dev_shm_bytes(folders) + min(shared, handles.file_bytes + handles.mapped_bytes)
-    return Used(own + max(mapped, files) + handles.buffer_bytes, handles.exact)
+class Memory:
+    """Counts of one sandbox's memory.
+
+    Where handles are too many or out of reach, they count as all that the machine's ownerless memory
+    has grown by since the last count that could follow them all.
+    """
+
+    def __init__(self) -> None:
+        self._others_shared, self._others_kernel = ownerless_bytes()
+
+    def count(self, threads: Threads, exact_above: int) -> Used:
+        """Return the memory that can't be dropped, or a larger size up to `exact_above` if it is no more."""
+        folders = [f"/proc/{thread}" for _, thread in _living(threads)]
+        own = sum(total(f"{folder}/status", b"RssAnon", b"VmSwap", b"VmPTE") for folder in folders) << 10
+        shared, kernel = ownerless_bytes()
+        self._others_shared, self._others_kernel = min(self._others_shared, shared), min(self._others_kernel, kernel)
+        if own + shared + kernel <= exact_above:
+            return Used(own + shared + kernel)
+        network = _own_network(folders)
+        sockets = _unix_sockets(network) if network else 0
+        with open(os.memfd_create("probe"), "rb") as probe:
+            handles = _handles(threads, os.fstat(probe.fileno()).st_dev, HANDLES_S_MAX)
+        files = _dev_shm_bytes(folders) + min(shared, handles.file_bytes + handles.mapped_bytes)
+        buffers = handles.buffer_bytes
+        if network and not handles.overdue:
+            unseen = max(0, min(sockets, _unix_sockets(network)) - handles.unix_sockets)  # others came or went meanwhile
+            buffers = max(buffers, min(kernel, buffers + unseen * _socket_bytes_max() + _unowned_tcp_bytes(network)))
+        if not handles.missed:
+            self._others_shared = shared - files
+        if not handles.overdue:
+            self._others_kernel = kernel - buffers
+        files, buffers = max(files, shared - self._others_shared), max(buffers, kernel - self._others_kernel)
+        own, mapped = proportional_bytes(threads)
+        return Used(own + max(mapped, files) + buffers, handles.exact)
+
+
+def _own_network(folders: list[str]) -> str:
+    """Return the folder that describes their network; "" if it is the machine's."""
+    for folder in folders:
+        with suppress(OSError):
+            if not os.path.samefile(f"{folder}/net/unix", "/proc/net/unix"):
+                return f"{folder}/net"
+    return ""
+
+
+def _unix_sockets(network: str) -> int:
+    """Return how many there are, with those not yet accepted, and closed ones whose data still waits."""
+    return sum(int(line.split()[2]) for line in read(f"{network}/protocols").splitlines() if line.startswith(b"UNIX"))
+
+
+def _socket_bytes_max() -> int:
+    """Return what a Unix socket can have sent: a buffer that is all but full takes one more message."""
+    with socket.socket(socket.AF_UNIX) as probe:
+        return 2 * probe.getsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF)
+
+
+def _unowned_tcp_bytes(network: str) -> int:
+    """Return what waits in connections that are not yet accepted, or closed."""
+    if not re.search(rb"TCP6?: inuse [1-9]", read(f"{network}/sockstat") + read(f"{network}/sockstat6")):
+        return 0  # even empty lists take milliseconds
+    rows = (line.split() for name in ("tcp", "tcp6") for line in read(f"{network}/{name}").splitlines())
+    return sum(int(queue, 16) for row in rows if row[9] == b"0" for queue in row[4].split(b":"))
 
 
 def _dev_shm_bytes(folders: list[str]) -> int:

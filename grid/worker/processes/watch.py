@@ -32,6 +32,8 @@ T = TypeVar("T")
 LOOK_S: Final = 0.25
 LOOK_S_MAX: Final = 1.0
 """Between two looks; in that range a hundredth of a core is spent on them."""
+RECOUNT_S: Final = 10.0
+"""Between two costly counts of a job's memory at most, while the machine has lost too little for it to be over."""
 WALK_S: Final = 30.0
 """Between two counts of a job's files at most: others may free as much as it takes."""
 DENIALS_MAX: Final = 8
@@ -128,6 +130,7 @@ class Watch:
         higher = self._memory_max * 17 // 16, self._threads_max + 16
         self._cgroup = kernel.Cgroup(limits.cgroup, *higher) if limits.cgroup else None
         self._threads: usage.Threads = {}
+        self._counts = usage.Memory()
         self._limiter = trio.CapacityLimiter(4)
         self._written: int | None = None
         self._denials = 0
@@ -188,11 +191,16 @@ class Watch:
 
     async def _watch_memory(self) -> None:
         """Apart from the other looks, since a job can make this one slow."""
-        relieved_s, pause_s = math.inf, LOOK_S
+        relieved_s, pause_s, due_s, at_most, available = math.inf, LOOK_S, -math.inf, 0, 0
         while True:
-            await trio.sleep(pause_s)
+            await trio.sleep(min(pause_s, LOOK_S_MAX))
             short = _is_short(AVAILABLE_SHARE_LOW)
-            used, pause_s = await self._in_thread(self._memory, 0 if short else self._memory_max)
+            before, available = available, resources.machine_bytes()[1]
+            at_most += max(0, before - available)
+            if at_most <= self._memory_max and not short and trio.current_time() < due_s:
+                continue
+            used, pause_s = await self._in_thread(self._memory, 0 if short else self._memory_max, pause_s_max=RECOUNT_S)
+            at_most, due_s = used.size, trio.current_time() + pause_s - LOOK_S_MAX
             if used.size <= self._memory_max:
                 relieved_s = math.inf
                 if short and not used.exact and sum(usage.ownerless_bytes()) > resources.machine_bytes()[0] // 4:
@@ -208,7 +216,12 @@ class Watch:
                 raise self._memory_error()
             if size := self._cgroup.memory_bytes():
                 return usage.Used(size)
-        return usage.memory(self._threads, exact_above)
+        began_s = time.thread_time()
+        used = self._counts.count(self._threads, exact_above)
+        if used.size > self._memory_max and time.thread_time() - began_s < usage.HANDLES_S_MAX:
+            # For a moment, a program that is being started has all of its parent's pages.
+            return self._counts.count(self._threads, exact_above)
+        return used
 
     def _memory_error(self) -> LimitError:
         return self._error(f"used more than {_size(self._memory_max)} of memory", "--memory SIZE")

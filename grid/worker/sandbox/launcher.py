@@ -114,7 +114,7 @@ def lives(pid: int) -> bool:
         with open(f"/proc/{pid}/stat", "rb") as file:
             return file.read().rpartition(b") ")[2][:1] not in b"ZX"
     except OSError:
-        return libc.kill(pid, 0) == 0  # /proc may hide it
+        return not libc.kill(pid, 0)  # /proc may hide it
 
 
 def set_last_pid(init: int, pid_max: int) -> None:

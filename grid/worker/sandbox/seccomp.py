@@ -56,7 +56,7 @@ _SET_LEASE: Final = 1024
 _CREATES: Final = 0o20000100  # O_CREAT, O_TMPFILE
 _SETUID, _SETGID, _GROUP_ENTERS = 0o4000, 0o2000, 0o010
 _CLONE_FILES, _CLONE_THREAD, _CLOSE_RANGE_UNSHARE = 0x400, 0x10000, 2
-_SOL_SOCKET, _SO_LINGER = 1, 13
+_SOL_SOCKET, _SO_SNDBUF, _SO_LINGER = 1, 7, 13
 _IGNORED: Final = 0
 """As an error: the call does nothing, and succeeds."""
 
@@ -95,6 +95,8 @@ def _rules(shares: bool) -> Iterator[tuple[str, int, list[_If]]]:
     yield "close_range", errno.EINVAL, [_If(2, _ANY_BIT, _CLOSE_RANGE_UNSHARE)]
     # Whoever closes such a socket last has to wait, and a job can send one to the peer.
     yield "setsockopt", _IGNORED, [_If(1, _EQUAL, _SOL_SOCKET), _If(2, _EQUAL, _SO_LINGER)]
+    # A socket that the watch can't look into counts with the default size.
+    yield "setsockopt", _IGNORED, [_If(1, _EQUAL, _SOL_SOCKET), _If(2, _EQUAL, _SO_SNDBUF)]
     yield "prctl", errno.EPERM, [_If(0, _EQUAL, _SET_DUMPABLE), _If(1, _EQUAL, 0)]  # it hides a process's open files
     yield "socket", errno.EAFNOSUPPORT, _none_of(0, _UNIX, _INET, _INET6, _NETLINK)
     yield "socket", errno.EPROTONOSUPPORT, _none_of(2, *_PROTOCOLS)
