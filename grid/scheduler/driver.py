@@ -120,7 +120,7 @@ def killed(driver: Child, machine: str) -> str:
     if driver.status not in (None, -signal.SIGKILL) or driver.why not in ("", "memory"):
         return ""
     total, _ = resources.machine_bytes()
-    why = " (more than was free, or than grid join --memory allows)" if driver.why else ""
+    why = " (more than was free)" if driver.why else ""
     return f"on {machine}, where it used {driver.used_bytes / 1e9:.1f} of {total / 1e9:.1f} GB of memory{why}"
 
 

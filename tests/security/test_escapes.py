@@ -165,11 +165,11 @@ def test_flood_or_lie_ends_in_an_error(victim: Victim, what: str, role: str) -> 
     victim.check_unharmed()
 
 
-@pytest.mark.full
 def test_script_that_takes_too_much_memory_is_told_the_option(victim: Victim) -> None:
     done = victim.job("import signal\nheld = b'x' * (600 << 20)\nsignal.pause()")
     assert done.status != 0
     assert "grid join --memory" in done.error
+    assert "the limit of 128 MiB" in done.error
     victim.check_unharmed()
 
 

@@ -224,7 +224,9 @@ class Watch:
         return used
 
     def _memory_error(self) -> LimitError:
-        return self._error(f"used more than {_size(self._memory_max)} of memory", "--memory SIZE")
+        given = self._limits.memory_bytes
+        parts = f" (the limit of {_size(given)}, and {_size(OVERHEAD_BYTES)} for Python itself)" if given else ""
+        return self._error(f"used more than {_size(self._memory_max)} of memory{parts}", "--memory SIZE")
 
     async def _watch_machine(self) -> None:
         enough_s = trio.current_time()
@@ -243,10 +245,11 @@ class Watch:
         self._kill()
 
     def _relieve(self, excess_bytes: int) -> bool:
-        """End one process, a worker if possible, if that is enough. Its task fails, and the job may go on."""
-        enough = [child for child in self._watched.children if child.used_bytes >= max(excess_bytes, self._memory_max // 4)]
+        """End one worker, if that is enough. Its task fails, and the job may go on."""
+        least = max(excess_bytes, self._memory_max // 4)
+        enough = [child for child in self._watched.children if child.role == "worker" and child.used_bytes >= least]
         if enough:
-            max(enough, key=lambda child: (child.role == "worker", child.used_bytes)).kill("memory")
+            max(enough, key=lambda child: child.used_bytes).kill("memory")
         return bool(enough)
 
     def _look(self, root: int) -> None:
