@@ -44,6 +44,7 @@ MANY_FILES = "Send this file, folder or pattern along; open it with grid.files()
 
 
 def submit(
+    context: typer.Context,
     script: Annotated[Path, typer.Argument(metavar="JOB.py", help="The script.", show_default=False)],
     arguments: Annotated[list[str] | None, typer.Argument(metavar="ARGS", help="The script's own arguments.")] = None,
     file: Annotated[list[str] | None, typer.Option(metavar="PATH", help=MANY_FILES, rich_help_panel=ENVIRONMENT)] = None,
@@ -145,7 +146,8 @@ def submit(
         "name": name,
     }
     given = {key: value for key, value in options.items() if value is not None}
-    job = Job(script, arguments or [], given, stdin, detach, output)
+    names = [word for parameter in context.command.params for word in parameter.opts if word.startswith("-")]
+    job = Job(script, arguments or [], given, stdin, detach, output, option_names=names)
     try:
         with termination_raises():
             status = _submit(job, local)
@@ -166,6 +168,7 @@ class Job:
     detach: bool
     output: Path | None
     notes: list[str] = field(default_factory=list)  # for stderr, below the job's id, which comes first
+    option_names: Sequence[str] = ()
 
     @property
     def called(self) -> str:
@@ -175,7 +178,7 @@ class Job:
     def tell_notes(self) -> None:
         """Say what there is to say."""
         for note in self.notes:
-            console.say(note, "dim")
+            console.say(note, "yellow" if note.startswith("warning:") else "dim")
 
 
 def _submit(job: Job, local: int | None) -> int:
@@ -325,7 +328,7 @@ def pack_job(job: Job, staging: Path) -> Any:
     if stdin is not None:
         options["stdin"] = str(_stdin_file(stdin, staging))
     try:
-        submission = pack(job.script, job.arguments, options, staging)
+        submission = pack(job.script, job.arguments, options, staging, option_names=job.option_names)
     except PackError as error:
         raise Failure(error.code, error.message, error.hint, status=WRONG_USE) from None
     job.notes.extend(submission.notes)

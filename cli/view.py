@@ -103,9 +103,9 @@ def plain_jobs(jobs: Sequence[Mapping[str, Any]]) -> list[Line]:
 
 def plain_machines(status: Mapping[str, Any]) -> list[Line]:
     """The same of machines."""
-    jobs = list(status.get("jobs", ()))
+    jobs, peers = list(status.get("jobs", ())), list(status.get("peers", ()))
     return table(
-        ["machine", "id", "state", "cores", "address", "owner", "version", "note"],
+        ["machine", "id", "state", "cores", "address", "owner", "role", "version", "note"],
         [
             [
                 str(peer.get("name", "")) + " (this)" * (peer.get("id") == status.get("self")),
@@ -113,11 +113,12 @@ def plain_machines(status: Mapping[str, Any]) -> list[Line]:
                 str(peer.get("state", "")),
                 "{}/{}".format(*_cores(peer)),
                 str(peer.get("address", "")),
-                owner_of(peer),
+                owner,
+                str(peer.get("role", "")),
                 str(peer.get("version", "")),
                 _note(peer, jobs)[0],
             ]
-            for peer in status.get("peers", ())
+            for peer, owner in zip(peers, _owners(peers), strict=True)
         ],
     )
 
@@ -171,6 +172,13 @@ def job_state(job: Mapping[str, Any]) -> str:
 def owner_of(row: Mapping[str, Any]) -> str:
     """Return who a peer or job belongs to: the user's name as the machine gives it, else the owner's short id."""
     return clean(str(row.get("owner_name") or "").partition("@")[0] or short(str(row.get("owner", ""))))
+
+
+def _owners(peers: Sequence[Mapping[str, Any]]) -> list[str]:
+    """Return each machine's owner, with the owner's id where several have one name."""
+    owners = [(owner_of(peer), str(peer.get("owner", ""))) for peer in peers]
+    counts = Counter(name for name, _ in set(owners))
+    return [f"{name}/{short(id_)}" if counts[name] > 1 else name for name, id_ in owners]
 
 
 def _left(job: Mapping[str, Any], done: int, total: int) -> Cell:
@@ -245,16 +253,16 @@ def _machines(
 def _machine_table(rows: Sequence[tuple[str, Mapping[str, Any], Cell]], width: int) -> list[Line]:
     wide = width >= WIDE
     return table(
-        ["machine", "cores", "", *(["address", "owner"] if wide else []), ""],
+        ["machine", "cores", "", *(["address", "owner", "role"] if wide else []), ""],
         [
             [
                 name,
                 (bar(*_cores(peer), BAR_CHARS), "green") if _cores(peer)[1] else "",
                 _cores_of(peer),
-                *([str(peer.get("address", "")), fit(owner_of(peer), OWNER_CHARS_MAX)] if wide else []),
+                *([str(peer.get("address", "")), fit(owner, OWNER_CHARS_MAX), str(peer.get("role", ""))] if wide else []),
                 note,
             ]
-            for name, peer, note in rows
+            for (name, peer, note), owner in zip(rows, _owners([row[1] for row in rows]), strict=True)
         ],
         width,
     )

@@ -13,10 +13,12 @@ import ast
 import dataclasses
 import json
 import os
+import re
 import shlex
 import sys
-from collections.abc import Iterable, Mapping
+from collections.abc import Container, Iterable, Mapping
 from fnmatch import fnmatch
+from itertools import islice
 from pathlib import Path
 from typing import Any
 
@@ -37,6 +39,8 @@ GIVEN_VARIABLES = ("PATH", "HOME", "USER", "LOGNAME", "SHELL", "TMPDIR", "PWD")
 """What each peer's processes have of their own."""
 PREFIX_MIN = 3
 """Characters of a word such as "APP_" that stands for all variables which begin so."""
+PARSERS = re.compile(r"\bparse_args|\b(?:import|from)\b.*\b(?:click|typer|fire|docopt|getopt|absl|hydra|tyro|cyclopts)\b")
+"""In a source that itself refuses the options that it doesn't know."""
 LISTS_THAT_ADD_UP = ("files", "with")
 
 
@@ -79,11 +83,13 @@ def pack(
     staging: Path,
     *,
     cache: Path | None = None,
+    option_names: Container[str] = (),
 ) -> Submission:
     """Check the script, resolve what it needs, stage what it takes along. Raises PackError.
 
     `options`: the command line's; they beat the script's header, but "files" and "with" add up and "env" is merged.
     `cache`: where resolved dependencies are remembered (default: this user's cache folder).
+    `option_names`: all that the command has, such as "--verify".
     """
     path = Path(script)
     text, tree = _read(path)
@@ -104,6 +110,8 @@ def pack(
     if lock is not None:
         imports.check_after(path, found, requirements, lock)
     notes: list[str] = []
+    words = dict.fromkeys(word.partition("=")[0] for word in args)
+    _check_misplaced([word for word in words if word in option_names], [path, *found.files], notes)
     inputs = [*((spec, Path.cwd()) for spec in options.get("files") or ())]
     inputs += [(spec, path.absolute().parent) for spec in header.options.get("files", ())]
     merged.pop("files", None)
@@ -177,6 +185,19 @@ def _check_outside(collector: FileCollector, inputs: Mapping[str, int], notes: l
         name = os.path.relpath(head, collector.cwd)
         if not any(Path(sent).is_relative_to(head) or fnmatch(sent, head) for sent in inputs):
             notes.append(f"not sent, for it lies outside the script's folder: {name}; to send it, add --file {shlex.quote(name)}")
+    links = (link for link in collector.links if link not in inputs and not any(sent.startswith(f"{link}/") for sent in inputs))
+    for link in islice(links, file_collector.SHOWN_MAX):
+        name = os.path.relpath(link, collector.cwd)
+        notes.append(f"not sent, for it is a link out of the script's folder: {name}; to send it, add --file {shlex.quote(name)}")
+
+
+def _check_misplaced(options: list[str], modules: Iterable[Path], notes: list[str]) -> None:
+    """Tell of the command's options among the script's arguments, unless the script may know them."""
+    if options:
+        code = "\n".join(path.read_text("utf-8", "replace") for path in modules if path.suffix in (".py", ""))
+        unknown = [option for option in options if not re.search(f"[\"']{option}[\"'=]", code)]
+        if unknown and not PARSERS.search(code):
+            notes.append(f"warning: {', '.join(unknown)} went to the script, not to the grid: put options before the script")
 
 
 def _snapshot(

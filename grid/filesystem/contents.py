@@ -35,7 +35,7 @@ from grid.storage.blobs.transfer import READ_S_PER_BYTE
 
 CACHED_MAX: Final = 4_096
 """Cached contents of which it is remembered when they were checked."""
-NO_ROOM: Final = "no room for its copies: see grid fsck, then remove files or give a machine more with grid join --storage SIZE"
+NO_ROOM: Final = "no room for its copies: see grid fsck, then remove files or add room: grid leave; grid join -d --storage SIZE"
 UNAVAILABLE: Final = "no machine that answers has a good copy of this file, or it was removed meanwhile: see grid fsck"
 
 

@@ -92,6 +92,9 @@ class GridCommands:
                 rows[peer] = _unanswered(peer, "gone", presence) | {"gone_s": gone_s, "left": self.node.has_left(peer)}
         rows = {peer: found for peer, found in rows.items() if peer not in self.members.out or found["state"] == "alive"}
         own = {"id": me.hex(), "address": self.profile.address} | read_info(self.profile.info())
+        roles = self.members.directory.roles()
+        for peer, found in (*rows.items(), (me, own)):
+            found["role"] = roles.get(peer, "")
         for peer, address in presence.copies().items():
             (own if peer == me else rows.get(peer, {}))["copy"] = address
         for peer, owner, job, until_s in self.quarantine.findings():

@@ -1,7 +1,7 @@
 """The files that a job has made or changed in the script's copy of its folders.
 
 They become durable blobs, small ones together in packs: ten thousand files take some fifty writes
-that wait for the disk. Files that can't be kept stay on this peer, and the error says where.
+that wait for the disk. If files can't be kept, the error says how many and why.
 The job's other processes still run, so its folders are read through `trees` alone.
 """
 
@@ -12,7 +12,6 @@ import posixpath
 import stat
 import sys
 from collections.abc import Iterator
-from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, TypeAlias
 
@@ -65,7 +64,8 @@ async def _keep(place: Workspace, top: int, root: Path, services: Services, owne
                 break
             if alone := _alone(batch[0]):
                 folder, name = os.path.split(batch[0][0])
-                with trees.opened(top, folder) as inner:
+                with trees.opened(top, folder, stat.S_IRWXU) as inner:
+                    trees.make_readable(inner, name)
                     path = exchange.take_from(inner, name)
             else:
                 path = exchange.private_path()
@@ -82,11 +82,8 @@ async def _keep(place: Workspace, top: int, root: Path, services: Services, owne
         why = str(error)
     if not why:
         return tuple(files), ""
-    rest = place.folder / "left"
-    with suppress(OSError):
-        await trio.to_thread.run_sync(root.rename, rest)
     missing = len(found) - len(files)
-    return tuple(files), f"{missing} of {len(found)} files that the script left are on {services.name} in {rest}: {why}"
+    return tuple(files), f"{missing} of {len(found)} files that the script left on {services.name} are lost: {why}"
 
 
 def left_in(top: int, root: Path, picture: str) -> list[Found]:
@@ -142,5 +139,6 @@ def _content(top: int, root: Path, name: str, mode: int, bytes_max: int) -> byte
     with trees.opened(top, os.path.dirname(name)) as folder:
         if stat.S_ISLNK(mode):
             return os.fsencode(changes.target_of(str(root / name), str(root), folder))
+        trees.make_readable(folder, os.path.basename(name))
         with trees.open_file(folder, os.path.basename(name)) as file:
             return file.read(bytes_max)

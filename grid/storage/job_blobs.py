@@ -161,7 +161,8 @@ class JobData:
             allowed = min(self.quota.size or math.inf, own + max(0, room))
             if own + self._coming_bytes + size > allowed:
                 self._flooded = True
-                more = "use grid join --scratch SIZE" if allowed == self.quota.size else "free some space and restart the peer"
+                rejoin = "use grid leave; grid join -d --scratch SIZE"
+                more = rejoin if allowed == self.quota.size else "free some space and restart the peer"
                 what = f"the job stored more than {int(allowed) >> 20:,} MiB on {self.quota.machine}"
                 raise RefusedError(f"{what}: call grid.discard on what it no longer needs, or {more} there")
         self._coming_bytes += size

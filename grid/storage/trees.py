@@ -25,25 +25,35 @@ class TooDeepError(Exception):
 
 
 @contextmanager
-def opened(base: Path | int, name: str) -> Iterator[int]:
+def opened(base: Path | int, name: str, needed: int = stat.S_IRUSR | stat.S_IXUSR) -> Iterator[int]:
     """Open a folder below `base`, which no job can replace, or which is open. Raises OSError."""
     folder = os.dup(base) if isinstance(base, int) else os.open(base, os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         for part in filter(None, name.split("/")):
-            outer, folder = folder, _enter(folder, part)
+            outer, folder = folder, _enter(folder, part, needed)
             os.close(outer)
         yield folder
     finally:
         os.close(folder)
 
 
-def _enter(folder: int, name: str, needed: int = stat.S_IRUSR | stat.S_IXUSR) -> int:
+def _enter(folder: int, name: str, needed: int) -> int:
     """Open a folder in another, and give its owner the `needed` rights back."""
     handle = os.open(name, _FOLDER | getattr(os, "O_PATH", 0), dir_fd=folder)
     try:
         if (mode := os.fstat(handle).st_mode) & needed != needed:
             os.chmod(f"/dev/fd/{handle}", mode | needed)  # the name may be a link by now
         return os.open(".", _FOLDER, dir_fd=handle)
+    finally:
+        os.close(handle)
+
+
+def make_readable(folder: int, name: str) -> None:
+    """Let its owner read a regular file in a folder. Raises OSError."""
+    handle = os.open(name, os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC | getattr(os, "O_PATH", 0), dir_fd=folder)
+    try:
+        if stat.S_ISREG(mode := os.fstat(handle).st_mode) and not mode & stat.S_IRUSR:
+            os.chmod(f"/dev/fd/{handle}", stat.S_IRUSR)  # the name may be a link by now
     finally:
         os.close(handle)
 

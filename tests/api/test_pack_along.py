@@ -203,6 +203,13 @@ def test_links_that_lead_out_stay_at_home(home: Path) -> None:
     assert sent(home, "open('link.csv'); open('hidden.json'); open('inside.json')") == ["config.json", "inside.json"]
 
 
+@pytest.mark.parametrize("text", ["open('data/far/a.csv')", "import glob; glob.glob('data/*/*.csv')"])
+def test_link_that_stays_at_home_is_told_of(home: Path, text: str) -> None:
+    (home / "data/far").symlink_to(write(home.parent, "lab/a.csv").parent)
+    assert "add --file data/far" in str(packed(home, text).notes)
+    assert "not sent" not in str(packed(home, text, files=["data/far"]).notes)
+
+
 def test_peers_home_never_goes_along(home: Path) -> None:
     for name in ("identity", "machine.json", "membership"):
         write(home, f"state/{name}", "secret")

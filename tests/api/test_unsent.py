@@ -68,7 +68,7 @@ def test_hidden_file_is_not_said_to_be_absent() -> None:
     missing, nameless = FileNotFoundError(2, "No such file", "/nowhere/a.csv"), Exception("unable to open database file")
     for error in (missing, nameless):
         unsent.explain(error, msgspec.structs.replace(SETUP, walls=wire.Walls(("/",), (), False)))
-        assert "grid join --share" in error.__notes__[-1]
+        assert "grid leave; grid join -d --share" in error.__notes__[-1]
     assert missing.__notes__[0].startswith("/nowhere/a.csv is out of reach on peer red")
 
 

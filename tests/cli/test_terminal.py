@@ -279,6 +279,12 @@ def test_machine_that_left_is_not_shown_as_lost() -> None:
     assert [note.split()[0] for note in notes] == ["left", "gone"]
 
 
+def test_owners_of_one_name_are_told_apart() -> None:
+    peers = [machine(1, owner="a" * 40), machine(2, owner="b" * 40), *[machine(3, owner="c" * 40, owner_name="bo")] * 2]
+    words = {text.strip() for line in plain_machines({"peers": peers}) for text, _ in line}
+    assert {"ana/aaaaaaaa", "ana/bbbbbbbb", "bo"} <= words
+
+
 def test_job_is_called_by_its_id_where_names_repeat() -> None:
     same = [job(number, name="pi.py", files=2) for number in (1, 2)]
     text = "\n".join("".join(text for text, _ in line) for line in overview({"peers": [], "jobs": same}, 100, 24))

@@ -81,6 +81,20 @@ for n in range(3):
     print(*grid.map(work, range(2)), grid.submit(work, 0).result())
 base.close()
 """,
+    "with a write-ahead log": """
+import contextlib, sqlite3
+base = sqlite3.connect("rows.db", isolation_level=None)
+base.executescript("pragma journal_mode=wal; create table t (i)")
+def ask(query):
+    with contextlib.closing(sqlite3.connect("rows.db", isolation_level=None)) as mine:
+        return mine.execute(query).fetchall()
+for n in range(3):
+    base.execute("insert into t values (?)", (n,))
+    print(*grid.map(ask, ["select sum(i) from t"] * 4))
+grid.submit(ask, "insert into t values (10)").result()
+print(base.execute("select sum(i) from t").fetchall())
+base.close()
+""",
     "that tasks leave open": """
 import io
 log = rows = None

@@ -59,6 +59,7 @@ WALLS = {
     "list(os.walk(Path.home() / 'photos'))": "/photos ",
     "os.listdir('/etc')": "--share /etc ",
     "open('/usr/result.txt', 'w')": "--share /usr:rw ",
+    "open(Path.home() / 'lab/notes.txt', 'a')": "/lab:rw ",
     "subprocess.run(['cat', '/lab/a.csv'], capture_output=True, check=True)": "--share /lab ",
     "socket.create_connection(('127.0.0.1', 9))": "grid submit --network",
 }
@@ -68,18 +69,54 @@ def test_script_is_told_what_to_type_at_each_wall(one: Peer) -> None:
     script = "import glob, os, socket, subprocess\nfrom pathlib import Path\nimport grid\n"
     for code in WALLS:
         script += f"error = grid.submit(lambda: {code}).exception(); print(error, *getattr(error, '__notes__', ()))\n"
-    script += """
+    done = one.job(script)
+    for line, advice in zip(done.out.splitlines(), WALLS.values(), strict=True):
+        assert advice in line
+    script = """
+import grid, os, subprocess
 grid.submit(lambda: os.path.exists("/lab/settings.json") or os.system("cat /lab/in/*.csv | wc -l >&2")).result()
+subprocess.run(["cat", "/lab/a.csv"])
 subprocess.run(["false", "https://lab.invalid/a.csv"])
 subprocess.run("sed '/lab/d' job.py >/tmp/a; rm /tmp/a", shell=True)
 """
     done = one.job(script)
     assert done.status == 0, done.err
-    for line, advice in zip(done.out.splitlines(), WALLS.values(), strict=True):
-        assert advice in line
     for warning in ("hides /lab/settings.json", "hides /lab/in:", "hides /lab/a.csv", "grid submit --network"):
         assert done.err.count(warning) == 1, done.err
     assert done.err.count("grid: the sandbox") == 4, done.err
+
+
+CATCHES = """
+import configparser, contextlib, gzip, socket, traceback
+import grid
+
+library = {"__name__": "library"}
+exec("def start(name): open('/probed/settings.ini')", library)
+
+class Reader:
+    opener = open
+
+def attempt(function, argument):
+    with contextlib.suppress(OSError):
+        function(argument)
+
+attempt(library["start"], "a")
+configparser.ConfigParser().read(["/settings/c.ini"])
+list(grid.map(attempt, [open, Reader().opener, gzip.open], ["/lab/1.csv", "/lab/2.csv", "/packed/3.gz"]))
+list(grid.map(attempt, [socket.create_connection] * 2, [("localhost", 9), ("192.0.2.1", 9)]))
+try:
+    Reader().opener("absent")
+except OSError as error:
+    print(len(traceback.extract_tb(error.__traceback__)))
+"""
+
+
+def test_wall_is_told_of_though_its_error_is_caught(one: Peer) -> None:
+    done = one.job(CATCHES)
+    runs(done, "1\n")
+    for warning in ("hides /settings:", "hides /lab:", "hides /packed:", "localhost refused", "grid: the sandbox has no network"):
+        assert done.err.count(warning) == 1, done.err
+    assert "probed" not in done.err
 
 
 def test_job_sees_only_its_own_blobs_and_changes_none(one: Peer) -> None:
@@ -110,7 +147,7 @@ def test_shares_are_remembered_until_they_are_ended(grid: Grid, tmp_path: Path) 
     peer.stop()
     done = peer.start("--share", "").job(script)
     assert done.status == 1
-    assert f"grid join --share {data}" in done.err
+    assert f"grid leave; grid join -d --share {data}" in done.err
 
 
 def waiting_sandboxes(peer: Peer, count: int) -> set[str]:

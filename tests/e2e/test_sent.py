@@ -235,3 +235,23 @@ def test_folder_whose_name_is_that_of_a_module_stops_no_worker(one: Peer) -> Non
     (one.folder / "notes.py" / "a.txt").write_text("noted")
     done = one.job("import grid, pathlib\nprint(grid.submit(pathlib.Path('notes.py/a.txt').read_text).result())")
     assert (done.status, done.out) == (0, "noted\n"), done.err
+
+
+def test_folder_behind_a_link_never_passes_for_an_empty_one(one: Peer, tmp_path: Path) -> None:
+    (tmp_path / "a.csv").touch()
+    (one.folder / "linked").symlink_to(tmp_path)
+    script = "import glob; print(glob.glob('linked/*.csv'), glob.glob('linked/*.none'))"
+    done = one.job(script)
+    assert (done.status, done.out) == (1, "")
+    assert "grid submit --file linked job.py" in done.err
+    runs(one.job(script, "--file", "linked/*.csv"), "['linked/a.csv'] []\n")
+
+
+def test_option_after_the_script_is_told_of_unless_the_script_knows_it(one: Peer) -> None:
+    done = one.job("import sys; print('--seed' in sys.argv)", arguments=["--verify=quorum:2", "--seed", "1", "--other", "-d"])
+    runs(done, "True\n")
+    assert "warning: --verify, -d went to the script" in done.err
+
+
+def test_status_shows_roles(peer: Peer) -> None:
+    assert {"admin", "member"} <= {*peer("status").out.split()}

@@ -126,6 +126,16 @@ def test_files_that_stay_in_a_sandbox_are_told_in_the_log(three: list[Peer]) -> 
     assert three[0]("logs", job).err.count("on other machines doesn't come home") == 1
 
 
+def test_warning_of_a_sandbox_is_no_part_of_a_result(three: list[Peer]) -> None:
+    if probe().why:
+        pytest.skip(f"no sandbox here: {probe().why}")
+    script = "import configparser, grid; print(grid.submit(lambda: configparser.ConfigParser().read('/lab/c.ini')).result())"
+    done = three[0].job(script, "--verify", "quorum:2")
+    runs(done, "[]\n")
+    assert "hides /lab:" in done.err
+    assert "1 checked (quorum:2)\n" in done.err
+
+
 def test_honest_differences_are_told_and_not_punished(three: list[Peer]) -> None:
     done = three[0].job(VARIES, "--verify", "quorum:2")
     runs(done, "15\n15\n15\n")

@@ -1,4 +1,4 @@
-"""What a job left becomes blobs, or is told of with the place where it still lies."""
+"""What a job left becomes blobs, or is told of."""
 
 from __future__ import annotations
 
@@ -52,9 +52,8 @@ async def test_what_is_new_or_changed_is_kept(tmp_path: Path) -> None:
     }
 
 
-async def test_what_is_too_much_is_told_and_stays(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_what_is_too_much_is_told(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "OUTPUT_FILES_MAX", 250)
     found, error = await leave(tmp_path, [f"job/{i:03}" for i in range(300)])
     assert len(found) == 200
-    assert error.startswith(f"103 of 303 files that the script left are on this peer in {tmp_path / 'left'}: ")
-    assert (tmp_path / "left/job/299").read_text() == "job/299"
+    assert error.startswith("103 of 303 files that the script left on this peer are lost: ")

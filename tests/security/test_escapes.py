@@ -168,8 +168,8 @@ def test_flood_or_lie_ends_in_an_error(victim: Victim, what: str, role: str) -> 
 def test_script_that_takes_too_much_memory_is_told_the_option(victim: Victim) -> None:
     done = victim.job("import signal\nheld = b'x' * (600 << 20)\nsignal.pause()")
     assert done.status != 0
-    assert "grid join --memory" in done.error
     assert "the limit of 128 MiB" in done.error
+    assert "grid leave; grid join -d --memory" in done.error
     victim.check_unharmed()
 
 
@@ -189,6 +189,25 @@ print(idle[0][1].recv(6, socket.MSG_PEEK), len(socket.recv_fds(idle[0][1], 6, 1)
 """
     with mmap.mmap(-1, 400 << 20, mmap.MAP_SHARED | mmap.MAP_POPULATE):
         runs(victim.job(text), "b'waited' 1\n")
+
+
+def test_output_files_come_home_whatever_their_modes(victim: Victim) -> None:
+    text = """
+import os, pathlib, grid
+def leave(who):
+    os.makedirs(f"{who}/shut/inner")
+    for name, size in ("plain", 1), ("small", 2), ("shut/inner/large", 2 << 20):
+        pathlib.Path(who, name).write_bytes(bytes(size))
+    for name in "small", "shut/inner/large", "shut/inner", "shut":
+        os.chmod(f"{who}/{name}", 0)
+leave("modes/driver")
+grid.submit(leave, "modes/task").result()
+print(os.stat("modes/task/shut").st_mode & 0o777, grid.submit(abs, 1).result())
+"""
+    runs(victim.job(text), "0 1\n")
+    for who in ("driver", "task"):
+        found = [(victim.folder / "modes" / who / name).stat() for name in ("plain", "small", "shut/inner/large")]
+        assert [(each.st_size, each.st_mode & 0o400) for each in found] == [(1, 0o400), (2, 0), (2 << 20, 0)]
 
 
 def test_output_files_bring_nothing_of_the_machine(victim: Victim) -> None:

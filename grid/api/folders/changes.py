@@ -22,9 +22,11 @@ import threading
 import time
 from bisect import bisect
 from collections.abc import Iterable, Sequence
+from io import BufferedReader
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from grid.api.errors import GridError
+from grid.api.folders import wal
 
 WHOLE, PART, EDIT, FOLDER, LINK, GONE, AWAY = range(7)
 """A file written anew, added to at its end, or changed in place; a folder made; a symbolic link;
@@ -63,6 +65,11 @@ class State(NamedTuple):
     def is_folder(self) -> bool:
         """Whether this is a folder's."""
         return stat.S_ISDIR(self.mode)
+
+    @property
+    def is_shut(self) -> bool:
+        """Whether this is a folder's whose owner may not list, enter or change it."""
+        return self.is_folder and self.mode & stat.S_IRWXU != stat.S_IRWXU
 
     @property
     def is_link(self) -> bool:
@@ -104,7 +111,7 @@ def state_of(path: str) -> State | None:
         return None
     if stat.S_ISDIR(found.st_mode):
         return State(found.st_mode)
-    if stat.S_ISREG(found.st_mode) or stat.S_ISLNK(found.st_mode):
+    if (stat.S_ISREG(found.st_mode) and not wal.holds_no_data(path, found.st_size)) or stat.S_ISLNK(found.st_mode):
         return State(found.st_mode, found.st_size, found.st_mtime_ns, found.st_ino)
     return None
 
@@ -147,9 +154,22 @@ def target_of(path: str, root: str, folder: int | None = None) -> str:
     return os.path.relpath(target, os.path.dirname(path)) if target.startswith(root + os.sep) else target
 
 
+def _opened(path: str) -> BufferedReader:
+    """Open a file of the job's for reading, whatever mode the job has given it."""
+    try:
+        return open(path, "rb")
+    except PermissionError:
+        mode = os.stat(path).st_mode
+    os.chmod(path, mode | stat.S_IRUSR)
+    try:
+        return open(path, "rb")
+    finally:
+        os.chmod(path, mode)
+
+
 def read(path: str, start: int = 0) -> Any:
     """A file's contents from `start` on. They stay what they are when the file is removed."""
-    with open(path, "rb") as file:
+    with _opened(path) as file:
         size = os.fstat(file.fileno()).st_size
         if size - start < MAP_BYTES:
             file.seek(start)
@@ -160,7 +180,7 @@ def read(path: str, start: int = 0) -> Any:
 def digest(path: str) -> bytes:
     """Names what a file holds; b"": there is none."""
     try:
-        with open(path, "rb") as file:
+        with _opened(path) as file:
             return hashlib.file_digest(file, "blake2b").digest()[:32]
     except FileNotFoundError:
         return b""
@@ -212,7 +232,8 @@ def make(root: str, change: Change) -> None:
     """Change this folder alike. Raises GridError, OSError."""
     path = path_of(root, change.name)
     if change.kind == GONE:
-        remove(path)
+        if not wal.empty(path):
+            remove(path)
         return
     os.makedirs(os.path.dirname(path), exist_ok=True)
     if change.kind == FOLDER:
@@ -233,6 +254,7 @@ def make(root: str, change: Change) -> None:
             if stat.S_IMODE(os.fstat(file.fileno()).st_mode) != stat.S_IMODE(change.mode):
                 os.fchmod(file.fileno(), stat.S_IMODE(change.mode))
         _keep_order(path, change.time_ns)
+        wal.arrived(path)
 
 
 _made_ns = 0
@@ -342,7 +364,8 @@ class Arrivals:
         Where there was none, both may have made the same: a cache, say. To a file that was there,
         both have added something.
         """
-        now = digest(path_of(self._root, change.name))
+        path = path_of(self._root, change.name)
+        now = digest(path) if state_of(path) else b""
         if now == change.before:
             return
         if not change.before and now == hashlib.blake2b(change.data).digest()[:32]:

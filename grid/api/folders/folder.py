@@ -11,6 +11,7 @@ Every process of a submitted job works in its own copy of the folders that were 
 
 from __future__ import annotations
 
+import contextlib
 import itertools
 import os
 import pickle
@@ -20,16 +21,15 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final
 
 from grid.api.channel import requests
-from grid.api.folders import changes, outside, watch
+from grid.api.folders import changes, outside, wal, watch
 from grid.api.folders.changes import AWAY, EDIT, FOLDER, GONE, LINK, PART, WHOLE, Change, State
 from grid.api.folders.local_copy import LocalCopy, no_folder_now, open_inodes, removals
 from grid.api.folders.sent import Layers, Sent
 from grid.api.refs import Ref
 
 REMOVED_SHOWN_MAX: Final = 5
-_DATABASES: Final = (b"SQLite format 3\0", b"\x89HDF\r\n\x1a\n", b"\xce\x9a\x57\x13", b"\xcf\x9a\x57\x13")
-"""How files begin that programs add to in place: SQLite, HDF5, GDBM."""
-
+_DATABASES: Final = (b"SQLite format 3\0", b"\x89HDF\r\n\x1a\n", b"\xce\x9a\x57\x13", b"\xcf\x9a\x57\x13", *wal.LOG_STARTS)
+"""How files begin that programs add to in place: SQLite, HDF5, GDBM, SQLite's log."""
 
 
 class Folder:
@@ -51,6 +51,9 @@ class Folder:
         """What files that stay open held when a task ended."""
         self._stored: dict[str, State | None] = {}
         """By real path: the files that the task has handed to `grid.store`, as they were then."""
+        self._logs: list[str] = []
+        """Paths of the caller's write-ahead logs."""
+        self._locks = contextlib.ExitStack()
 
     # ---- tasks -----------------------------------------------------------------------------------
 
@@ -72,6 +75,12 @@ class Folder:
         stored, self._stored = self._stored, {}
         if not changed:
             return []
+        closing: dict[str, Change] = {}  # a folder gets a mode that shuts its owner out only after its files
+        while shut := {name: state for name, state in changed.items() if state and state.is_shut and name not in closing}:
+            for name, folder in shut.items():
+                os.chmod(self.copy.path(name), folder.mode | stat.S_IRWXU)
+                closing[name] = Change(name, FOLDER, folder.mode)
+            changed = self.copy.changed({**events, watch.FOLDERS: 0}, self._base)
         held = open_inodes(self.copy.root)
         read = {name for name in changed if events.get(name, 0) & watch.READ_FIRST}
         known = {name for name in changed if name in read or self.copy.path(name) in watch.opened}
@@ -110,7 +119,7 @@ class Folder:
         for at in edited:
             found[at] = self._compared(found[at], found[at].name in known)
         self._settle()
-        return gone + found
+        return [*gone, *found, *reversed(closing.values())]
 
     def _of_held(self, name: str, state: State, old: State | None) -> Change:
         """Return what a task has done to a file that is still open. The file stays as it is."""
@@ -184,6 +193,7 @@ class Folder:
                 changes.make(self.copy.root, change)
                 if change.kind == GONE:
                     self._laid[change.name] = []
+                    self._digests.pop(change.name, None)
                 self._laid.setdefault(change.name, []).append(change)
                 self._away.pop(change.name, None)
                 if change.kind == AWAY:
@@ -192,10 +202,13 @@ class Folder:
                     self._digests[change.name] = changes.digest(self.copy.path(change.name))
         self._layers = layers
         self._base = changes.scan(self.copy.root)
+        self._logs = [self.copy.path(name) for name in self._laid if name.endswith(wal.LOG) and name in self._base]
         self.copy.follow(self._base)
         self._settle()
 
     def _settle(self) -> None:
+        self._locks.close()
+        wal.lock(self._logs, self._locks)
         self.copy.settle()
         self.sent.begin(self._base, self._layers)
 

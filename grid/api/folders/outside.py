@@ -162,10 +162,15 @@ class Outside:
         self._known.add(place)
         if self._setup is not None and self._setup.role == "worker":
             self.new.append(place)
-        elif not place.data:
-            print(f"grid: {place.name}", file=sys.stderr)
         else:
-            print(f"grid: what tasks wrote to {place.name} stays on {place.data}: only relative paths come home", file=sys.stderr)
+            print(line(place), file=sys.stderr)
+
+
+def line(place: Change) -> str:
+    """Return what the user is told of a change of the kind OUTSIDE."""
+    if not place.data:
+        return f"grid: {place.name}"
+    return f"grid: what tasks wrote to {place.name} stays on {place.data}: only relative paths come home"
 
 
 current = Outside()

@@ -35,10 +35,11 @@ _ASKING: Final = {
 def guard(setup: wire.Setup) -> None:
     """Have errors raised from now on."""
     if setup.walls is not None:
-        from grid.api.folders import scratch  # and shutil, which `python job.py` does without
+        from grid.api.folders import caught, scratch  # and shutil, which `python job.py` does without
 
         lookups = walls.Lookups(setup, setup.walls, outside.current.tell)
         programs.guard(setup, lookups)
+        caught.guard(setup)
         scratch.guard(setup.role == "worker")
         _replace(os.stat, lookups.looking(os.stat))
         _replace(os.listdir, lookups.listing(os.listdir))
@@ -169,6 +170,8 @@ class _Unsent:
             pattern = self._relative(os.path.join(*(os.fsdecode(part) for part in parts if part)))
             if not pattern:  # it leads out of the job's folders
                 return real(*arguments, **options)
+            # Nothing is known of what lies behind a link, or in a very large folder.
+            self._check(pattern, self._is_missed(patterns.split(pattern)[0]) and self._is_missed(pattern))
             matches = patterns.matcher(pattern, whole=True)
             self._check(pattern, any(matches(name) and self._is_missed(name) for names in self._names.values() for name in names))
             return real(*arguments, **options)

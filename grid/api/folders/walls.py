@@ -15,6 +15,7 @@ import shlex
 import sys
 from collections.abc import Callable
 from stat import S_ISDIR
+from types import FrameType
 from typing import Any, Final
 
 from grid.api import wire
@@ -27,6 +28,7 @@ _OFFLINE: Final = (
 )
 """In the messages of Python and of libraries."""
 _MISSING: Final = r"(?i)no such|not ?found|no files|not exist|non-existent|read-only|open|were empty|find|not a (file|dir)"
+_WRITING: Final = r"(?i)cannot save|for writing|(cannot|unable to) create"
 _NAMELESS: Final = "unable to open database file|no such table"
 """SQLite doesn't say which file it means, and makes an empty one where it can."""
 _SEARCHING: Final = "glob", "walk", "select"
@@ -54,17 +56,18 @@ def hidden_by(path: str, walls: wire.Walls) -> str:
 def how_to_share(folder: str, mode: str = "") -> str:
     """Return what to type so that jobs see a folder. mode: "" or ":rw"."""
     share = shlex.quote(folder + mode)
-    return f"grid join --share {share} (without a grid: GRID_SHARE={share} grid submit ...)"
+    return f"grid leave; grid join -d --share {share} (without a grid: GRID_SHARE={share} grid submit ...)"
 
 
-def not_shown(path: str, setup: wire.Setup) -> str:
-    """Return a line about a path that is hidden."""
+def not_shown(path: str, setup: wire.Setup, mode: str = "", by_folder: bool = False) -> str:
+    """Return a line about a path that is hidden. mode: "" or ":rw". by_folder: the same line for all files of a folder."""
     if outside.current.elsewhere(path):
         return f"the sandbox on {setup.name} lacks what tasks on other machines wrote to {path}: use a relative path"
     is_file = "." in os.path.basename(path)[1:] and os.path.dirname(path) != "/"
     is_alone = setup.walls is not None and os.path.dirname(path) in setup.walls.private  # never suggest the whole home
-    how = how_to_share(os.path.dirname(path) if is_file and not is_alone else path)
-    return f"the sandbox on {setup.name} hides {path}: if that machine has it, start its peer with {how}"
+    share = os.path.dirname(path) if is_file and not is_alone else path
+    what = share if by_folder else path
+    return f"the sandbox on {setup.name} hides {what}: if that machine has it, type there: {how_to_share(share, mode)}"
 
 
 def read_only(path: str, setup: wire.Setup) -> str:
@@ -73,13 +76,14 @@ def read_only(path: str, setup: wire.Setup) -> str:
     if not os.path.isabs(path) or path.startswith(os.path.dirname(setup.spool)):
         return f"the sandbox keeps inputs and the machine's files read-only: {how}, under a new name"
     folder = os.path.dirname(path).rstrip("/") or path
-    return f"the sandbox on {setup.name} is read-only there: {how}, or start its peer with {how_to_share(folder, ':rw')}"
+    return f"the sandbox on {setup.name} is read-only there: {how}, or type on that machine: {how_to_share(folder, ':rw')}"
 
 
 def no_network(session: bool) -> str:
     """Return a line about the network. session: of `grid.connect`."""
     how = "grid.connect(network=True)" if session else "grid submit --network"
-    return f"the sandbox has no network: ask for it with {how}, on machines that allow it (grid join --allow-network)"
+    allow = "grid leave; grid join -d --allow-network"
+    return f"the sandbox has no network: ask for it with {how}, on machines that allow it ({allow})"
 
 
 def note(error: BaseException, setup: wire.Setup, session: bool) -> str:
@@ -104,7 +108,15 @@ def note(error: BaseException, setup: wire.Setup, session: bool) -> str:
     if os.strerror(errno.EROFS) in text:
         return read_only(path, setup)
     is_hidden = os.path.isabs(path) and "\0" not in path and (hides(path, setup.walls) or outside.current.elsewhere(path))
-    return not_shown(path, setup) if is_hidden else ""
+    return not_shown(path, setup, ":rw" if re.search(_WRITING, text) else "") if is_hidden else ""
+
+
+def is_of_job(frame: FrameType, setup: wire.Setup) -> bool:
+    """Return whether a frame runs the job's own code, or calls a task's function."""
+    module, file = str(frame.f_globals.get("__name__")), str(frame.f_globals.get("__file__"))
+    folders = setup.code + "/", os.path.dirname(setup.script) + "/"
+    is_own = file.startswith(folders) and "site-packages" not in file and not module.startswith("grid.")
+    return is_own or module in ("__main__", "grid.worker.child.tasks")
 
 
 class Lookups:
@@ -163,9 +175,6 @@ class Lookups:
             if module.partition(".")[0] in _ON_BEHALF or module == "grid.worker.child.prints":  # which wraps os.system
                 through.append(function)
             elif not (module.startswith("grid.api.folders.") and function in ("stat", "listing", "globbing")):
-                folders = self._setup.code + "/", os.path.dirname(self._setup.script) + "/"
-                file = str(frame.f_globals.get("__file__"))
-                is_own = file.startswith(folders) and "site-packages" not in file and not module.startswith("grid.")
-                return through if is_own or module in ("__main__", "grid.worker.child.tasks") else None
+                return through if is_of_job(frame, self._setup) else None
             frame = frame.f_back
         return None

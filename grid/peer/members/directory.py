@@ -14,7 +14,7 @@ import trio
 
 from dht.core import lineage
 from dht.core.identity import PeerId, peer_id
-from dht.core.membership import Chain, Membership
+from dht.core.membership import ROLES, Chain, Membership
 from dht.core.roster import Roster
 from dht.core.statements import NAME_CHARS_MAX
 from grid.api.client import ControlError
@@ -89,6 +89,11 @@ class Directory:
     def machines(self) -> dict[bytes, lineage.Machine]:
         """Return all known machines by key, this one and revoked ones included."""
         return lineage.machines(self._roster, [*self._met.values(), (self._name, self._membership.chain)])
+
+    def roles(self) -> dict[PeerId, str]:
+        """Return the role of each machine whose certificate is known, as `grid invite --role` names it."""
+        names = {int(roles): name for name, roles in ROLES.items()}
+        return {peer_id(key): names.get(each.chains[-1][-1].roles, "") for key, each in self.machines().items() if each.chains}
 
     def is_out(self, machine: lineage.Machine) -> bool:
         """Return whether all of a machine's chains are revoked."""

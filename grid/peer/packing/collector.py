@@ -75,6 +75,8 @@ class FileCollector:
     """Folders that will exist on each peer, whatever is packed of them."""
     outside: dict[str, None] = field(default_factory=dict)
     """Paths and patterns that lead out of both folders, and that the user did not ask to send."""
+    links: dict[str, None] = field(default_factory=dict)
+    """Symbolic links that lead out of both folders, with something named behind them."""
     variables: dict[str, None] = field(default_factory=dict)
     """Environment variables that modules and scripts may read, or how their names begin."""
     elsewhere: dict[str, None] = field(default_factory=dict)
@@ -99,6 +101,7 @@ class FileCollector:
             group.is_listed |= text.startswith(ROOTED) and patterns.has_magic(text)
         if not found:
             for path in self._places(text, near):
+                self._note_link(fixed(path))
                 if self._is_outside(fixed(path)):
                     self.outside[fixed(path)] = None
                 elif self._matches_above(path):
@@ -197,6 +200,14 @@ class FileCollector:
         within = any(Path(path).is_relative_to(folder) for folder in (self.cwd, self.script.parent, *self.asked))
         return not within and not self._is_above(path) and os.path.exists(path)
 
+    def _note_link(self, path: str) -> None:
+        for folder in (self.cwd, self.script.parent) if os.path.exists(path) else ():
+            for step in reversed((Path(path), *Path(path).parents)):
+                if folder in step.parents and step.is_symlink() and not step.resolve().is_relative_to(folder.resolve()):
+                    if not _is_hidden(os.path.relpath(path, folder)) and not self._allowed(path):
+                        self.links[str(step)] = None
+                    return
+
     def _matches_above(self, path: str) -> bool:
         """Return whether a pattern such as ../*.csv finds anything in a folder above both."""
         folder, pattern = os.path.split(path)
@@ -254,6 +265,8 @@ class FileCollector:
         for looked_at, (path, size) in enumerate(matching):
             if self._allowed(path):
                 found[path] = size
+            else:
+                self._note_link(path)
             if len(found) > FILES_MAX or looked_at > LOOKED_AT_MAX:
                 return None
         return found

@@ -8,6 +8,7 @@ done by then.
 from __future__ import annotations
 
 import atexit
+import builtins
 import io
 import os
 import signal
@@ -40,7 +41,7 @@ def main(sock: socket.socket, direct_fd: int | None = None) -> int:
     seeder.seed(seed)
     seeder.watch(lambda: seed)
     module = types.ModuleType("__main__")
-    module.__dict__.update(__file__=setup.script, __builtins__=__builtins__, __cached__=None)
+    module.__dict__.update(__file__=setup.script, __builtins__=builtins, __cached__=None)
     sys.modules["__main__"] = module
     atexit.register(folder.tell_removed, os.getcwd())
     try:

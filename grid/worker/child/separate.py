@@ -8,11 +8,13 @@ sandbox's /tmp and home are those of all its tasks, so they go with no result.
 from __future__ import annotations
 
 import contextlib
+import os
 from collections.abc import Callable
 from typing import Any
 
 from grid.api import wire
-from grid.api.folders.changes import LEFT, Change
+from grid.api.folders import outside
+from grid.api.folders.changes import LEFT, OUTSIDE, Change
 from grid.api.pickling.class_table import ClassTable
 from grid.api.pickling.classes import set_namespace
 from grid.api.pickling.serialize import ResultWriter
@@ -63,7 +65,10 @@ class SeparateReporter(Reporter):
         found = super()._take_outside(index)
         if any(change.kind == LEFT and change.before for change in found):  # each time, as prints may be dropped
             self._session.channel.send(wire.Print(self._run.stage, index, 2), LEFT_BEHIND)
-        return [change for change in found if change.kind != LEFT]
+        for change in found:
+            if change.kind == OUTSIDE:  # it names the machine, and only a worker's first task has it
+                self._session.channel.send(wire.Print(self._run.stage, index, 2), os.fsencode(f"{outside.line(change)}\n"))
+        return [change for change in found if change.kind not in (LEFT, OUTSIDE)]
 
     def _attach(self, index: int, files: list[Change]) -> None:
         super()._attach(max(index, self._lo + self._writer.count), files)

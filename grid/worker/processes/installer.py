@@ -85,7 +85,7 @@ class Installer:
         empty = await trio.to_thread.run_sync(_listing, venv)
         while True:
             if sources and not self.builds:
-                how = "start its peer with grid join --allow-network, or trust the submitter there: grid trust PEER"
+                how = "type there: grid leave; grid join -d --allow-network. Or trust the submitter there: grid trust PEER"
                 why = f"{_name(sources[0])} has no wheel on the index, and building it on {self.limits.name} takes the network"
                 raise EnvironmentFailed(f"{CANT_BUILD}{why}: {how}")
             wheels = [line for line in lines if line not in sources]

@@ -172,7 +172,7 @@ class Watch:
                 os.kill(pid, signal.SIGKILL)
 
     def _error(self, what: str, option: str) -> LimitError:
-        return LimitError(f"the job {what} on {self._limits.name}: to allow more there, use grid join {option}")
+        return LimitError(f"the job {what} on {self._limits.name}: to allow more there, use grid leave; grid join -d {option}")
 
     async def _in_thread(self, look: Callable[..., T], *arguments: object, pause_s_max: float = LOOK_S_MAX) -> tuple[T, float]:
         """Return what a look finds, and the pause that it has earned."""
