@@ -7,10 +7,12 @@ what nobody has read is waited for. Under `grid submit` the driver's process end
 
 from __future__ import annotations
 
+import contextlib
 import sys
+from types import ModuleType
 from typing import Any
 
-from grid.api import current, prints
+from grid.api import current, prints, sources
 from grid.api.errors import GridError
 from grid.api.folders import outside
 
@@ -34,11 +36,24 @@ def finish() -> None:
         _fail()
     finally:
         current.leave(session)
+        _keep_modules()
     try:
         outside.current.bring_home()
     except GridError as error:
         print(f"grid: {error}", file=sys.stderr)
         _fail()
+
+
+def _keep_modules() -> None:
+    """Have Python close the files that the script has left open in its globals.
+
+    The session's daemon threads may hold the script's functions, and so their globals, for ever.
+    Python clears those at its end only if their module is still alive, too.
+    """
+    for name, module in list(sys.modules.items()):
+        with contextlib.suppress(OSError):  # the script has removed its working folder
+            if type(module) is ModuleType and (name == "__main__" or sources.is_own(vars(module).get("__file__"))):
+                vars(module)["__grid_module__"] = module
 
 
 def _fail() -> None:

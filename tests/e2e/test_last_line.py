@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.e2e.grids import Run
+from tests.e2e.grids import Peer, Run
 
 pytestmark = pytest.mark.real
 
@@ -130,3 +130,8 @@ def test_tasks_that_wait_for_their_own_calls_in_ways_of_their_own(run: Run) -> N
     assert [line.partition(" ")[2] for line in others] == ["1 2 3"] * 6, done.err
     assert deep == "deep 0 1 2"
     assert done.status == 0
+
+
+def test_file_that_the_script_leaves_open_is_written(run: Run, three: list[Peer]) -> None:
+    done = run("import grid\nout = open('unclosed.txt', 'w')\ndef same(x): return x\nprint(*grid.map(same, [1, 2]), file=out)")
+    assert (three[0].folder / "unclosed.txt").read_text() == "1 2\n", done.err
