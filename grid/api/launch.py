@@ -77,11 +77,13 @@ def start() -> Embedded:
     with contextlib.suppress(OSError), started.stdin as pipe:
         pipe.write(data.encode())
     channel = Channel(ours, wire.to_child_decoder)
-    setup = greet(channel)
-    if setup is None:
+    setup = _first_message(channel)
+    if not isinstance(setup, wire.Setup):
         channel.close()
         direct.close()
         status = _stop(started)
+        if isinstance(setup, wire.Broken):
+            raise GridError(setup.reason)
         advice = "stderr says why" if status == EXIT_HEADER else "look with: grid doctor"
         raise GridError(f"the embedded grid did not start (exit status {status}): {advice}")
     return Embedded(started, channel, setup, direct)
@@ -111,14 +113,20 @@ def origin() -> dict[str, Any]:
 
 def greet(channel: Channel) -> wire.Setup | None:
     """Introduce this process as a driver; return the peer's Setup, or None if there is none."""
-    try:
+    message = _first_message(channel)
+    return message if isinstance(message, wire.Setup) else None
+
+
+def _first_message(channel: Channel) -> object:
+    with contextlib.suppress(ChannelClosed):  # it may have said why before it ended
         channel.send(wire.Ready(os.getpid(), platform.python_version()))
+    try:
         if not select.select([channel], [], [], START_S)[0]:
             return None
         message, _ = channel.receive()
     except (ChannelClosed, frames.FrameError):
         return None
-    return message if isinstance(message, wire.Setup) else None
+    return message
 
 
 def _stop(started: subprocess.Popen[bytes]) -> int:

@@ -96,6 +96,8 @@ class Session:
                 stage.on_throttle(message.hold)
         elif kind is wire.Released:
             self.shared_memory.released(message.path, message.reusable)
+        elif kind is wire.Broken:
+            self._fail(message.reason)
         elif kind is wire.Reply:
             self.requests.answer(message)
         elif kind is wire.Printed and self.callers is not None:
@@ -130,6 +132,9 @@ class Session:
             text = "the grid's session is closed"
         else:
             text = "the grid went away in the middle of this job: its peer stopped or was killed"
+        self._fail(text)
+
+    def _fail(self, text: str) -> None:
         with self.stages.lock:
             if self.error is not None:
                 return

@@ -243,6 +243,12 @@ class Released(ToChild, tag=13, frozen=True):
     reusable: bool
 
 
+class Broken(ToChild, tag=17, frozen=True):
+    """To the driver of an embedded grid: no task can run. reason: one line for the user."""
+
+    reason: str
+
+
 class Printed(ToChild, tag=15, frozen=True):
     """To a connected driver: task `index` of a stage (the peer's number) wrote body, whole lines.
 

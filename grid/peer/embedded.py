@@ -38,7 +38,7 @@ from grid.storage.blobs.store import BlobStore
 from grid.storage.job_blobs import JobData
 from grid.worker.processes import resources
 from grid.worker.processes.environment import Environment
-from grid.worker.processes.pool import WorkerPool
+from grid.worker.processes.pool import ChildGone, WorkerPool, WorkerStartError
 from grid.worker.processes.process import Child
 from grid.worker.runner import TaskRunner
 from grid.worker.slots import Slots
@@ -58,6 +58,18 @@ class EveryTag(frozenset[str]):
     def issuperset(self, other: Iterable[object]) -> bool:
         """Return True, whatever is asked for."""
         return True
+
+
+class OnlyRunner(TaskRunner):
+    """The runner of a job that has no other machine to go to."""
+
+    driver: Child
+
+    def give_up(self, error: WorkerStartError) -> None:
+        """Have the script's calls raise the reason."""
+        self.closed = True
+        with contextlib.suppress(ChildGone):
+            self.driver.post(wire.Broken(f"{error}; to run tasks in the script's own process, set GRID_IN_PROCESS=1"))
 
 
 async def run(connection: socket.socket, direct: socket.socket, origin: dict[str, Any]) -> None:
@@ -117,7 +129,12 @@ async def _serve(
     driver = Child("driver", connection, None)
     nursery.start_soon(driver.write)
     environment = Environment.caller(sys.executable, origin["path"], sys.prefix, origin["flags"])
-    processes = await pool.open_job(setup=setup, environment=environment, direct=direct)
+    try:
+        processes = await pool.open_job(setup=setup, environment=environment, direct=direct)
+    except WorkerStartError as error:
+        with contextlib.suppress(ChildGone):
+            driver.post(wire.Broken(str(error)))
+        return
 
     async def count_slots() -> int:
         return slots.total
@@ -125,7 +142,8 @@ async def _serve(
     data.count_slots = count_slots
 
     fetch = functools.partial(fetch_segment, data)
-    runner = scheduler.runner = TaskRunner(slots, processes, spool, scheduler, nursery, fetch, data.serve)
+    runner = scheduler.runner = OnlyRunner(slots, processes, spool, scheduler, nursery, fetch, data.serve)
+    runner.driver = driver
     slots.runners.append(runner)
     for _ in range(min(PRESTARTED, slots.total)):
         runner.start_worker()

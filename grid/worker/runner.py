@@ -267,14 +267,18 @@ class TaskRunner:
         self.starting += 1
         self._nursery.start_soon(self._run_worker)
 
+    def give_up(self, error: WorkerStartError) -> None:
+        """Workers fail to start again and again: raise that in the nursery."""
+        raise error
+
     async def _run_worker(self) -> None:
         child: Child | None = None
         try:
             child = await self._processes.start_worker()
-        except WorkerStartError:
+        except WorkerStartError as error:
             self._start_failures += 1
             if self._start_failures > limits.RETRIES_LOST_MAX:
-                raise
+                self.give_up(error)
             await trio.sleep(limits.WORKER_RESTART_S)
         finally:
             self.starting -= 1
