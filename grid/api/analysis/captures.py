@@ -101,7 +101,7 @@ class Captures:
         self._attributes.append((attributes, len(attributes)))
         self._note(attributes).update(attributes)
         for name, value in attributes.items():
-            if name[:2] != "__":  # Python's own notes are not changed in place
+            if name[:2] != "__" and name != "_abc_impl":  # Python's own notes are not changed in place
                 yield f"attribute {name!r}", value
 
     def _note(self, namespace: Any) -> dict[str, Any]:
@@ -126,7 +126,10 @@ class Captures:
         return (self._look_inside or self._data != []) and self._data_changed(thing)
 
     def _data_changed(self, thing: Any) -> bool:
-        now = self._dump(thing)
+        try:
+            now = self._dump(thing)
+        except Exception:  # it could be pickled before; sending it anew names the part that can't
+            return True
         if len(now) != len(self._before) or not all(map(_same_bytes, now, self._before)):
             return True
         self._compared += sum(map(len, self._before))

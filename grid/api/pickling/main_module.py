@@ -331,6 +331,11 @@ def add_looked_up(function: types.FunctionType, slots: dict[str, Any]) -> None:
             for name in re.findall(_WORD, text):
                 if name in values:
                     used.setdefault(name, values[name])
+    for text in function.__code__.co_consts:
+        if isinstance(text, str) and "~" in text:  # statsmodels evaluates "y ~ np.log(x)" in its caller's globals
+            for name in re.findall(rf"\b({_WORD})\.\w+\(", text):
+                if isinstance(values.get(name), types.ModuleType):
+                    used.setdefault(name, values[name])
 
 
 def answer() -> None:

@@ -2,6 +2,7 @@
 
 A handler that writes to stdout, stderr or a file does so in a worker, too; files are appended to.
 Other handlers (sockets, queues) are sent if they can be pickled. If not, there is one warning.
+One that can't be made again in a worker says so there, when it gets its first record.
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ import fcntl
 import functools
 import logging
 import os
+import pickle
 import sys
 from collections.abc import Mapping
 from typing import Any
@@ -75,7 +77,7 @@ def _captures() -> bool:
 def _pack_handler(handler: logging.Handler) -> _Packed | None:
     state = {name: paths.portable(value) for name, value in vars(handler).items() if name not in _LIVE}
     try:
-        stream = None if isinstance(handler, logging.FileHandler) else _Standard.of(getattr(handler, "stream", None))
+        stream = None if isinstance(handler, logging.FileHandler) else _Standard.of(vars(handler).get("stream"))
         cloud_dumps((type(handler), state))
     except Exception as error:
         loss = f"what tasks log doesn't reach the logging handler {type(handler).__qualname__}, which can't be sent"
@@ -93,7 +95,27 @@ class _Packed:
         self._parts = parts
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return _make_handler, self._parts
+        return _load_handler, (self._parts[0].__qualname__, cloud_dumps(self._parts))
+
+
+def _load_handler(name: str, data: bytes) -> logging.Handler:
+    try:
+        return _make_handler(*pickle.loads(data))
+    except Exception as error:  # of any library that the script imports, whether tasks use it or not
+        return _Missing(f"what tasks log doesn't reach the logging handler {name}, which can't be loaded: {error}")
+
+
+class _Missing(logging.Handler):
+    """Stands for a handler that this process can't have, and says so once."""
+
+    def __init__(self, loss: str) -> None:
+        super().__init__()
+        self._loss = loss
+
+    def emit(self, record: logging.LogRecord) -> None:
+        loss, self._loss = self._loss, ""
+        if loss:
+            print(f"grid: {loss}", file=sys.stderr)
 
 
 def _share(handler: logging.FileHandler) -> None:

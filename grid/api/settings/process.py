@@ -25,8 +25,9 @@ from grid.api.pickling.pickler import can_send, cloud_dumps
 from grid.api.settings.attributes import ATTRIBUTES, assigned
 from grid.api.settings.libraries import LIBRARIES, PRIVATE
 from grid.api.settings.standard import PYTHONS, SYSTEMS, Setting, getcontext, started_with
+from grid.api.settings.switches import SWITCHES, any_loaded
 
-TABLE = SYSTEMS | PYTHONS | LIBRARIES | {"attributes": ATTRIBUTES}
+TABLE = SYSTEMS | PYTHONS | LIBRARIES | {"switches": SWITCHES, "attributes": ATTRIBUTES}
 
 _UNSET = object()
 """Stands for a setting that no process has: so what this one has is sent."""
@@ -85,18 +86,25 @@ class Process:
         """Names of which the script assigns attributes: nobody tells when it does."""
         self._names = vars(sys.modules["__main__"]).keys()
         """Those of `__main__`."""
+        self._switches = False
+        """Whether a library is loaded whose switches have to be read at each call."""
         self._base: dict[str, Any] = {}
         self._local = threading.local()
         self._target: dict[str, Any] = {}
         self._entered: bytes | None = None
         self._sent: frozenset[str] = frozenset()
+        self._inherited: frozenset[str] = frozenset()
+        """The settings that the script had changed before this process began."""
         self._changes = -1
         """Of `_Seen`, when this process was as `enter` left it."""
 
     def begin(self, inherited: bytes = b"") -> None:
         """Take this process, with what `inherit` returned elsewhere, as a fresh one of its job."""
         if inherited:
-            self._apply({name: self._table[name].unpack(value, {}) for name, value in pickle.loads(inherited).items()})
+            fresh = dict(self._look().values)
+            values = self._load(inherited, {})
+            self._inherited = frozenset(name for name in PYTHONS if name in values and values[name] != fresh[name])
+            self._apply(values)
         self._watch()
         seen = self._look()
         self._base, self._target, seen.state = dict(seen.values), dict(seen.values), None
@@ -104,7 +112,7 @@ class Process:
     def begin_elsewhere(self) -> None:
         """Take a process of another machine, which inherits nothing from here, as a fresh one."""
         self.begin()
-        self._base |= dict.fromkeys(("time zone", *PYTHONS, *LIBRARIES), _UNSET) | {"environment": started_with()}
+        self._base |= dict.fromkeys(("time zone", *PYTHONS, *LIBRARIES, "switches"), _UNSET) | {"environment": started_with()}
         self._look().state = _UNKNOWN
 
     def inherit(self) -> bytes:
@@ -129,6 +137,9 @@ class Process:
             return None
         if self._assigned:
             self._changed("attributes")
+        self._switches = any_loaded()
+        if self._switches:
+            self._changed("switches")
         seen = self._look()
         if seen.state is _UNKNOWN:
             own = {name: value for name, value in seen.values.items() if value != self._base[name]}
@@ -141,6 +152,8 @@ class Process:
         """See `grid.api.process_state`."""
         seen: _Seen | None = getattr(self._local, "seen", None)
         if seen is None or seen.state is _UNKNOWN or not seen.holds(self._version) or (self._assigned and self._assigns(seen)):
+            return self._state() != state
+        if self._switches and SWITCHES.read() != seen.values["switches"]:
             return self._state() != state
         return seen.state != state
 
@@ -164,11 +177,9 @@ class Process:
     def enter(self, state: bytes | None) -> None:
         """See `grid.api.process_state`. Raises GridError if a setting can't be applied here."""
         if state != self._entered:
-            packed = pickle.loads(state) if state is not None else {}
-            self._target = self._base | {
-                name: self._table[name].unpack(value, self._base[name]) for name, value in packed.items()
-            }
-            self._sent = frozenset(packed)
+            values = self._load(state, self._base) if state is not None else {}
+            self._target = self._base | values
+            self._sent = frozenset(values)
             self._entered = state
         self._apply(self._target)
         seen = self._look()
@@ -189,7 +200,7 @@ class Process:
     def adopt(self) -> None:
         """Keep what modules have set while they were imported, unless the caller has set it."""
         for name, value in self._look().values.items():
-            if value != self._target[name] and name not in self._sent:
+            if value != self._target[name] and name not in self._sent | self._inherited:
                 self._base[name] = self._target[name] = value
 
     # ---- reading ---------------------------------------------------------------------------------
@@ -224,6 +235,12 @@ class Process:
             seen.changes += 1
 
     def _dump(self, packed: dict[str, Any]) -> bytes:
+        """Pickle the system's settings and the others apart: see `_load`."""
+        system = {name: value for name, value in packed.items() if name in SYSTEMS and name != "signals"}
+        others = {name: value for name, value in packed.items() if name not in system}
+        return pickle.dumps((self._dump_part(system), self._dump_part(others)), 5)
+
+    def _dump_part(self, packed: dict[str, Any]) -> bytes:
         try:
             return cloud_dumps(packed)
         except Exception:
@@ -231,6 +248,18 @@ class Process:
             return cloud_dumps({name: value for name, value in packed.items() if can_send(value, loss.format(name))})
 
     # ---- changing --------------------------------------------------------------------------------
+
+    def _load(self, data: bytes, base: dict[str, Any]) -> dict[str, Any]:
+        """Return the settings that `_dump` was given, of which the system's are applied already.
+
+        Loading the others imports libraries, for their warnings and logging handlers. These must be
+        on the path by then, and they read variables such as KERAS_BACKEND only once.
+        """
+        values: dict[str, Any] = {}
+        for part in pickle.loads(data):
+            self._apply(values)
+            values |= {name: self._table[name].unpack(value, base.get(name, {})) for name, value in pickle.loads(part).items()}
+        return values
 
     def _apply(self, values: dict[str, Any]) -> None:
         now = self._look().values

@@ -186,6 +186,29 @@ def _apply_filters(value: list[Any]) -> None:
         pass  # which makes Python look at the list anew
 
 
+def _pack_filters(value: list[Any], _base: Any) -> list[Any]:
+    """Pickle those apart whose category has to be imported."""
+    return [entry if entry[2].__module__ == "builtins" else _Apart(entry) for entry in value]
+
+
+class _Apart:
+    """Is loaded as the pickle of its value."""
+
+    def __init__(self, value: Any) -> None:
+        self._value = value
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return bytes, (cloud_dumps(self._value),)
+
+
+def _unpack_filters(packed: list[Any], _base: Any) -> list[Any]:
+    filters = []
+    for entry in packed:
+        with contextlib.suppress(ImportError, AttributeError):  # no task gives a warning whose category it can't import
+            filters.append(pickle.loads(entry) if isinstance(entry, bytes) else entry)
+    return filters
+
+
 def _read_umask(umask: Callable[[int], int] = os.umask) -> int:
     """The umask, if possible without setting it for a moment: another thread may make a file."""
     with contextlib.suppress(OSError, IndexError), open("/proc/self/status", "rb") as file:
@@ -352,7 +375,7 @@ PYTHONS: dict[str, Setting] = {
         _apply_dialects,
         ("_csv.register_dialect", "csv.register_dialect", "_csv.unregister_dialect", "csv.unregister_dialect"),
     ),
-    "warnings": Setting(lambda: list(warnings.filters), _apply_filters),
+    "warnings": Setting(lambda: list(warnings.filters), _apply_filters, pack=_pack_filters, unpack=_unpack_filters),
     "names of levels": Setting(logging.getLevelNamesMapping, _apply_levels, ("logging.addLevelName",)),
     "log records": Setting(logging.getLogRecordFactory, logging.setLogRecordFactory, ("logging.setLogRecordFactory",)),
     "logging": Setting(

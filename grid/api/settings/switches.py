@@ -1,0 +1,107 @@
+"""Switches of libraries that change what a task computes, such as PyTorch's default type.
+
+Their setters are not wrapped, since these libraries' compilers know them by identity: a script that
+has loaded one is asked at each call. A worker takes back only what it has set for a caller, for a
+package may set a switch once, as it is imported.
+"""
+
+from __future__ import annotations
+
+import importlib
+import sys
+from collections.abc import Callable
+from typing import Any, Final, NamedTuple
+
+from grid.api.pickling.pickler import can_send
+from grid.api.settings.standard import Setting
+
+Key = tuple[str, str]
+"""A module and the name of a switch."""
+
+
+class Switch(NamedTuple):
+    """What a fresh process has, and two functions that take the library's module."""
+
+    default: Any
+    get: Callable[[Any], Any]
+    set: Callable[[Any, Any], Any]
+
+
+def _jax(name: str, default: Any) -> Switch:
+    return Switch(default, lambda jax: getattr(jax.config, name), lambda jax, value: jax.config.update(name, value))
+
+
+def _keyword(getter: str, setter: str, name: str, default: Any) -> Switch:
+    return Switch(
+        default, lambda module: getattr(module, getter)()[name], lambda module, value: getattr(module, setter)(**{name: value})
+    )
+
+
+_JAX: Final = {"jax_enable_x64": False, "jax_debug_nans": False, "jax_default_matmul_precision": None}
+_SKLEARN: Final = {"transform_output": "default", "enable_metadata_routing": False}
+
+KNOWN: Final = {
+    "torch": {
+        "default type": Switch(
+            "float32",
+            lambda torch: str(torch.get_default_dtype()).removeprefix("torch."),
+            lambda torch, name: torch.set_default_dtype(getattr(torch, name)),
+        ),
+        "gradients": Switch(True, lambda torch: torch.is_grad_enabled(), lambda torch, on: torch.set_grad_enabled(on)),
+        "deterministic algorithms": Switch(
+            0, lambda torch: torch.get_deterministic_debug_mode(), lambda torch, mode: torch.set_deterministic_debug_mode(mode)
+        ),
+    },
+    "jax": {name: _jax(name, default) for name, default in _JAX.items()},
+    "keras": {
+        "floatx": Switch("float32", lambda keras: keras.backend.floatx(), lambda keras, name: keras.backend.set_floatx(name))
+    },
+    "sklearn": {name: _keyword("get_config", "set_config", name, default) for name, default in _SKLEARN.items()},
+    "xarray": {
+        "arithmetic_join": _keyword("get_options", "set_options", "arithmetic_join", "inner"),
+        "keep_attrs": _keyword("get_options", "set_options", "keep_attrs", "default"),
+    },
+    "structlog": {
+        "configuration": Switch(
+            False,
+            lambda structlog: structlog.is_configured() and structlog.get_config(),
+            lambda structlog, options: structlog.configure(**options) if options else structlog.reset_defaults(),
+        )
+    },
+}
+_first: dict[Key, Any] = {}
+"""What this process had before a function wanted it otherwise."""
+
+
+def any_loaded() -> bool:
+    """Return whether this process has imported a library that has switches."""
+    return not sys.modules.keys().isdisjoint(KNOWN)
+
+
+def _read() -> dict[Key, Any]:
+    found = {}
+    for module, switches in KNOWN.items():
+        for name, switch in switches.items() if module in sys.modules else ():
+            try:
+                value = switch.get(sys.modules[module])
+            except (AttributeError, KeyError):  # it isn't loaded to the end, or this version lacks the switch
+                continue
+            if value != switch.default:
+                found[module, name] = value
+    return found
+
+
+def _apply(values: dict[Key, Any]) -> None:
+    undone = {key: _first.pop(key) for key in list(_first) if key not in values}
+    for key, value in (undone | values).items():
+        library, switch = importlib.import_module(key[0]), KNOWN[key[0]][key[1]]
+        if key in values:
+            _first.setdefault(key, switch.get(library))
+        switch.set(library, value)
+
+
+def _pack(values: dict[Key, Any], _base: Any) -> list[tuple[Key, Any]]:
+    return [(key, value) for key, value in values.items() if can_send(value, f"tasks run without {key[0]}'s {key[1]}, which")]
+
+
+SWITCHES: Final = Setting(_read, _apply, pack=_pack, unpack=lambda packed, _: dict(packed))

@@ -1,0 +1,132 @@
+"""What well-known libraries do to a process, each played by a few lines."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from tests.api.test_embedded import run
+
+pytestmark = [pytest.mark.real, pytest.mark.long]
+
+BOTH_WAYS = pytest.mark.parametrize("start", ["", "grid.submit(int).result()"], ids=["inherited", "sent"])
+"""Workers inherit what is set before the first call. The rest is sent, as all is under `grid submit`."""
+
+
+def script(folder: Path, start: str, text: str, **libraries: str) -> tuple[str, str]:
+    """Run a script that can import these libraries; return its stdout and stderr."""
+    (folder / "site-packages").mkdir()
+    for name, source in libraries.items():
+        (folder / f"site-packages/{name}.py").write_text(source)
+    head = f"import grid, logging, os, sys, warnings\nos.environ['GRID_SLOTS'] = '1'\n{start}\n"
+    done = run(folder, f"{head}sys.path.insert(1, os.path.abspath('site-packages'))\n{text}")
+    assert done.returncode == 0, done.stderr
+    return done.stdout, done.stderr
+
+
+EARLY = """
+import os, warnings
+BACKEND = os.environ.get("BACKEND")
+class Odd(Warning): pass
+warnings.simplefilter("always", Odd)
+"""
+CHATTY = """
+import logging, warnings
+logging.getLogger("chatty").addHandler(logging.StreamHandler())
+warnings.simplefilter("always", FutureWarning)
+"""
+IMPORTS = """
+os.environ["BACKEND"] = "chosen"
+import early, chatty
+warnings.simplefilter("ignore")
+print(*grid.submit(lambda: (early.BACKEND, len(logging.getLogger(chatty.__name__).handlers), warnings.filters[0][0])).result())
+"""
+
+
+@BOTH_WAYS
+def test_libraries_are_imported_with_the_scripts_variables_and_set_nothing_up_twice(tmp_path: Path, start: str) -> None:
+    assert script(tmp_path, start, IMPORTS, early=EARLY, chatty=CHATTY) == ("chosen 1 ignore\n", "")
+
+
+UNLOADABLE = """
+made = sys.modules["made"] = type(sys)("made")
+exec("import logging\\nclass Odd(Warning): pass\\nclass Handler(logging.NullHandler): pass", vars(made))
+warnings.simplefilter("ignore", made.Odd)
+logging.root.addHandler(made.Handler())
+print(list(grid.map(logging.warning, "ab")))
+"""
+
+
+def test_a_handler_or_filter_that_workers_cannot_load_stops_no_task(tmp_path: Path) -> None:
+    out, err = script(tmp_path, "", UNLOADABLE)
+    assert out == "[None, None]\n"
+    assert err.count("handler Handler, which can't be loaded: No module named 'made'") == 1
+
+
+TORCH = """
+import os
+def is_grad_enabled(): return not hasattr(os, "no_grad")
+def set_grad_enabled(on): vars(os).pop("no_grad", None) if on else setattr(os, "no_grad", 1)
+"""
+SWITCHED = """
+import torch
+for on in (False, True, False):
+    torch.set_grad_enabled(on)
+    print(grid.submit(torch.is_grad_enabled).result())
+"""
+
+
+@BOTH_WAYS
+def test_a_librarys_switch_is_as_it_was_at_each_call(tmp_path: Path, start: str) -> None:
+    assert script(tmp_path, start, SWITCHED, torch=TORCH) == ("False\nTrue\nFalse\n", "")
+
+
+CAPTURED = """
+import abc, math
+class Model(abc.ABC):
+    size = 3
+print(grid.submit(lambda: Model().size).result())
+
+from formulas import fit
+print(grid.submit(lambda: fit("y ~ math.sqrt(4)")).result())
+
+sinks = []
+def log(): return len(sinks)
+grid.submit(log).result()
+sinks.append(open("log", "a"))
+try:
+    grid.submit(log)
+except TypeError as error:
+    print("sinks" in str(error))
+"""
+FORMULAS = "import sys\ndef fit(text): return eval(text[4:], sys._getframe(1).f_globals)"
+
+
+def test_functions_may_use_abstract_classes_and_formulas_and_are_told_of_open_files(tmp_path: Path) -> None:
+    assert script(tmp_path, "", CAPTURED, formulas=FORMULAS)[0] == "3\n2.0\nTrue\n"
+
+
+NO_WORKER = """
+import grid, logging
+class Factory:
+    def __reduce__(self): return int, ("no worker",)
+logging.setLogRecordFactory(Factory())
+grid.submit(int).result()
+"""
+NO_PYTHON = """
+import grid
+from grid.api import launch
+origin = launch.origin()
+launch.origin = lambda: origin | {"flags": ["-c", "raise SystemExit('no worker')"]}
+grid.submit(int).result()
+"""
+
+
+@pytest.mark.parametrize("text", [NO_WORKER, NO_PYTHON], ids=["worker", "fork server"])
+def test_the_script_is_told_why_workers_cannot_start(tmp_path: Path, text: str) -> None:
+    done = run(tmp_path, text)
+    last = done.stderr.splitlines()[-1]
+    assert (done.returncode, done.stderr.count("Traceback")) == (1, 1), done.stderr
+    assert "GridError" in last
+    assert "no worker" in last
