@@ -26,7 +26,22 @@ def is_own(path: Any) -> bool:
         return False
     script = os.path.dirname(os.path.abspath(sys.argv[0])) if sys.argv and sys.argv[0] else ""
     folders = [script, *sys.path[:1], *os.environ.get("PYTHONPATH", "").split(os.pathsep)]
-    return any(folder and path.startswith(os.path.join(os.path.abspath(folder), "")) for folder in folders)
+    roots = [root for folder in folders if folder and path.startswith(root := os.path.join(os.path.abspath(folder), ""))]
+    return bool(roots) and not any(path[len(root) :].partition(os.sep)[0] in _installed_in(root) for root in roots)
+
+
+@functools.lru_cache(256)
+def _installed_in(folder: str) -> frozenset[str]:
+    """Return the names of the files and folders that `pip install --target` has put there."""
+    names: set[str] = set()
+    try:
+        for name in os.listdir(folder):
+            if name.endswith(".dist-info"):
+                with open(os.path.join(folder, name, "RECORD"), encoding="utf-8", errors="replace") as record:
+                    names.update(line.partition(",")[0].partition("/")[0] for line in record)
+    except OSError:
+        pass
+    return frozenset(names)
 
 
 def is_own_module(name: str) -> bool:

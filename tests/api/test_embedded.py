@@ -32,6 +32,15 @@ def run(folder: Path, text: str, *args: str, timeout_s: float = PATIENCE_S) -> s
     )
 
 
+def test_globals_of_a_package_installed_with_target_are_not_pickled(tmp_path: Path) -> None:
+    """Some of torch's crash the process then."""
+    for name in ("library", "own"):
+        (tmp_path / f"{name}.py").write_text("class Thing:\n    def __reduce__(self): print(__name__)\nthing = Thing()")
+    (tmp_path / "library-1.dist-info").mkdir()
+    (tmp_path / "library-1.dist-info/RECORD").write_text("library.py,,\n")
+    assert run(tmp_path, "import grid, library, own").stdout == "own\n"
+
+
 def test_import_grid_is_light(tmp_path: Path) -> None:
     done = run(
         tmp_path,
