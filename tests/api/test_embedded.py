@@ -41,6 +41,17 @@ def test_globals_of_a_package_installed_with_target_are_not_pickled(tmp_path: Pa
     assert run(tmp_path, "import grid, library, own").stdout == "own\n"
 
 
+def test_tasks_log_to_a_handler_whose_stream_is_a_property(tmp_path: Path) -> None:
+    """`import torch` adds one."""
+    script = """
+        import logging, grid
+        logging.root.addHandler(logging.lastResort)
+        grid.submit(lambda: logging.warning("heard")).result()
+        """
+    done = run(tmp_path, script)
+    assert (done.returncode, done.stderr) == (0, "[0:0] heard\n")
+
+
 def test_import_grid_is_light(tmp_path: Path) -> None:
     done = run(
         tmp_path,
