@@ -73,6 +73,7 @@ class Session:
         self.functions = Functions(self.send, self.requests)
         self.flusher = Flusher()
         self.shared_memory = SharedMemory(setup.shared_bytes)
+        self.on_close: list[Callable[[], None]] = [self.flusher.stop, self.shared_memory.closed.set]
         self.record = Record("" if self.worker else setup.replay)
         """How maps were cut by an earlier run of the same script."""
         if not self.worker:
@@ -208,9 +209,11 @@ class Session:
         self.slot.resume()
 
     def close(self) -> None:
-        """Close the channel."""
+        """Close the channel, and have the threads end."""
         self.closing = True
         self.channel.close()
+        for stop in self.on_close:
+            stop()
         direct, self.direct = self.direct, None
         if direct is not None:
             with contextlib.suppress(OSError):  # the script may have closed its descriptor

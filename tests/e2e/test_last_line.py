@@ -135,3 +135,32 @@ def test_tasks_that_wait_for_their_own_calls_in_ways_of_their_own(run: Run) -> N
 def test_file_that_the_script_leaves_open_is_written(run: Run, three: list[Peer]) -> None:
     done = run("import grid\nout = open('unclosed.txt', 'w')\ndef same(x): return x\nprint(*grid.map(same, [1, 2]), file=out)")
     assert (three[0].folder / "unclosed.txt").read_text() == "1 2\n", done.err
+
+
+def test_finalizer_at_exit_finds_the_scripts_globals(run: Run) -> None:
+    script = """
+import grid, math
+seen = []
+class Report:
+    def __del__(self): print(WORD, math.prod(seen))
+report = Report()
+WORD = "product"
+def same(x): return x
+seen += grid.map(same, [2, grid.submit(same, 3).result()])
+"""
+    done = run(script)
+    assert done.out == "product 6\n", done.err
+
+
+def test_open_files_of_functions_and_modules_are_written(run: Run, three: list[Peer]) -> None:
+    three[0].script("out = open('of_module.txt', 'w')", "journal.py")
+    script = """
+import grid, journal
+out = open("of_function.txt", "w")
+def note(x):
+    for file in (out, journal.out):
+        print(x, file=file)
+note(grid.submit(lambda: 7).result())
+"""
+    done = run(script)
+    assert [(three[0].folder / f"of_{name}.txt").read_text() for name in ("function", "module")] == ["7\n"] * 2, done.err

@@ -57,7 +57,7 @@ class CallLock:
     def __enter__(self) -> None:
         if self._lock.acquire(blocking=False):
             return
-        if _latest is None or not _latest.read_on(lambda: self._lock.acquire(blocking=False)):
+        if (reading := _latest) is None or not reading.read_on(lambda: self._lock.acquire(blocking=False)):
             self._lock.acquire()
 
     def __exit__(self, *_: object) -> None:
@@ -284,3 +284,9 @@ class Reading:
 
 _latest: Reading | None = None
 """That of this process's session."""
+
+
+def release() -> None:
+    """The script has ended: let go of its session."""
+    global _latest
+    _latest = None

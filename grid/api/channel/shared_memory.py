@@ -39,6 +39,8 @@ class SharedMemory:
 
     def __init__(self, bytes_max: int) -> None:
         self.bytes_max = bytes_max if hasattr(os, "memfd_create") and os.path.isdir("/proc/self/fd") else 0
+        self.closed = threading.Event()
+        """Set it to have all spare blocks given up at once."""
         self._lock = threading.Lock()
         self._sent: dict[str, _Block] = {}
         self._spares: list[_Block] = []  # the one used last, whose pages are warm, is last
@@ -102,10 +104,10 @@ class SharedMemory:
     def _sweep(self) -> None:
         """Give up spare blocks until none is left. Runs in a thread of its own."""
         while True:
-            time.sleep(SPARE_S / 2)
+            closed = self.closed.wait(SPARE_S / 2)
             with self._lock:
                 before_s = time.monotonic() - SPARE_S
-                while self._spares and self._spares[0].since_s < before_s:
+                while self._spares and (closed or self._spares[0].since_s < before_s):
                     self._spares.pop(0).close()
                 if not self._spares:
                     self._sweeping = False

@@ -49,7 +49,7 @@ class Comparer:
 
     def __init__(self, send: Callable[[wire.Message], None]) -> None:
         self._send = send
-        self._asked: queue.SimpleQueue[tuple[wire.Compare, wire.Buffer]] = queue.SimpleQueue()
+        self._asked: queue.SimpleQueue[tuple[wire.Compare, wire.Buffer] | None] = queue.SimpleQueue()
         self._thread: threading.Thread | None = None
 
     def take(self, message: Any, body: wire.Buffer) -> None:
@@ -60,10 +60,14 @@ class Comparer:
                 self._thread = threading.Thread(target=self._answer, name="grid-comparer", daemon=True)
                 self._thread.start()
 
+    def stop(self) -> None:
+        """Have the thread end."""
+        self._asked.put(None)
+
     def _answer(self) -> None:
         with contextlib.suppress(ChannelClosed):
-            while True:
-                message, body = self._asked.get()
+            while asked := self._asked.get():
+                message, body = asked
                 self._send(wire.Same(message.id, same_items(message, body)))
 
 

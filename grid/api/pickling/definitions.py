@@ -112,6 +112,10 @@ class Definitions:
             return False
         return self.capture() is not state
 
+    def release(self) -> None:
+        """The script has ended: let go of its globals."""
+        self._last = None
+
     def enter(self, state: Script | None) -> None:
         """Make the `__main__` that came with a function this worker's."""
         main_module.enter(state or Script({}, (), b"", b""))

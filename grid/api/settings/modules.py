@@ -170,6 +170,10 @@ class Modules:
             if isinstance(value, type) and value.__module__ == name:
                 self._imported[f"{name}:{key}"] = _Imported(value)
 
+    def release(self) -> None:
+        """The script has ended: let go of its globals."""
+        self._imported, self._last = {}, (None, [])
+
     def large_in(self, module: types.ModuleType) -> dict[str, Any]:
         """What a function that uses this module has to look at itself, by name."""
         imported = self._imported.get(module.__name__)

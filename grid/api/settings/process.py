@@ -115,6 +115,10 @@ class Process:
         self._base |= dict.fromkeys(("time zone", *PYTHONS, *LIBRARIES, "switches"), _UNSET) | {"environment": started_with()}
         self._look().state = _UNKNOWN
 
+    def release(self) -> None:
+        """The script has ended: let go of its globals."""
+        self._names = {}.keys()
+
     def inherit(self) -> bytes:
         """Return the settings, pickled, that child processes don't inherit by themselves."""
         self._watch()

@@ -16,13 +16,13 @@ import socket
 import sys
 import threading
 import types
-from collections.abc import Callable
 from typing import Any
 
 from grid.api import completion, current, wire
 from grid.api.channel.channel import Channel
 from grid.api.folders import folder, unsent
 from grid.api.seeds import stage_seed
+from grid.api.session import Session
 from grid.worker.child.prints import errors_of
 from grid.worker.child.seeding import Seeder
 from grid.worker.child.start import start_child
@@ -34,7 +34,7 @@ def main(sock: socket.socket, direct_fd: int | None = None) -> int:
     setup = start_child(channel)
     _renew_streams()
     completion.install()
-    session = current.attach(channel, setup, _comparing(channel) if setup.replay else None)
+    session = _attach(channel, setup)
     session.direct = None if direct_fd is None else socket.socket(fileno=direct_fd)
     seeder = Seeder(setup.seed)
     seed = stage_seed(setup.seed, -1)
@@ -56,10 +56,15 @@ def main(sock: socket.socket, direct_fd: int | None = None) -> int:
     return 0
 
 
-def _comparing(channel: Channel) -> Callable[[Any, Any], None]:
+def _attach(channel: Channel, setup: wire.Setup) -> Session:
+    if not setup.replay:
+        return current.attach(channel, setup)
     from grid.api.pickling.compare import Comparer
 
-    return Comparer(channel.send).take
+    comparer = Comparer(channel.send)
+    session = current.attach(channel, setup, comparer.take)
+    session.on_close.append(comparer.stop)
+    return session
 
 
 def _renew_streams() -> None:
