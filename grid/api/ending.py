@@ -9,18 +9,12 @@ from __future__ import annotations
 
 import contextlib
 import sys
-import threading
 from types import ModuleType
 from typing import Any
 
 from grid.api import current, prints, sources
 from grid.api.errors import GridError
 from grid.api.folders import outside
-
-JOIN_S_MAX = 2.0
-"""A thread of a closed session ends in milliseconds, unless it is in a callback of the script's."""
-THREADS = "grid-reader", "grid-flusher", "grid-shared", "grid-comparer"
-"""Those that end with their session. Others may wait for the script's iterators for ever."""
 
 
 def finish() -> None:
@@ -42,7 +36,8 @@ def finish() -> None:
         _fail()
     finally:
         current.leave(session)
-        _release_globals()
+        session.release()
+        _keep_modules()
     try:
         outside.current.bring_home()
     except GridError as error:
@@ -50,23 +45,11 @@ def finish() -> None:
         _fail()
 
 
-def _release_globals() -> None:
-    """Let Python close the files, and run the finalizers, that the script has left in its globals.
+def _keep_modules() -> None:
+    """Have Python clear the script's globals, and so close its files, even if something still holds them.
 
-    It never frees what daemon threads hold, nor what the grid's hooks lead to. In case something
-    still holds the globals, they hold their module: Python clears each one that outlives the others.
+    It does that at its end only if their module is still alive, too.
     """
-    from grid.api.channel import reading
-    from grid.api.pickling.definitions import DEFINITIONS
-    from grid.api.settings.modules import MODULES
-    from grid.api.settings.process import PROCESS
-
-    for thread in threading.enumerate():
-        if thread.name in THREADS:
-            with contextlib.suppress(RuntimeError):  # it is only just being started
-                thread.join(JOIN_S_MAX)
-    for holder in (DEFINITIONS, MODULES, PROCESS, reading):
-        holder.release()
     for name, module in list(sys.modules.items()):
         with contextlib.suppress(OSError):  # the script has removed its working folder
             if type(module) is ModuleType and (name == "__main__" or sources.is_own(vars(module).get("__file__"))):

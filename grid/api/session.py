@@ -16,11 +16,13 @@ from __future__ import annotations
 import contextlib
 import socket
 import struct
+import threading
 import weakref
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 from grid.api import frames, prints, wire
+from grid.api.channel import reading
 from grid.api.channel.channel import Channel, ChannelClosed
 from grid.api.channel.flusher import Flusher
 from grid.api.channel.open_stages import OpenStages, Stage
@@ -30,12 +32,19 @@ from grid.api.channel.shared_memory import SharedMemory
 from grid.api.channel.task_slot import TaskSlot
 from grid.api.errors import GridError
 from grid.api.functions import Functions
+from grid.api.pickling.definitions import DEFINITIONS
 from grid.api.replay import Record
+from grid.api.settings.modules import MODULES
+from grid.api.settings.process import PROCESS
 
 if TYPE_CHECKING:
     from grid.api.callers import Callers
 
 _OF_STAGES = frozenset({wire.Result, wire.Failure, wire.Cancelled, wire.Throttle})
+JOIN_S_MAX = 2.0
+"""A thread of a closed session ends in milliseconds, unless it is in a callback of the script's."""
+THREADS = "grid-reader", "grid-flusher", "grid-shared", "grid-comparer"
+"""Those that end with their session. Others may wait for the script's iterators for ever."""
 
 
 class Session:
@@ -218,3 +227,15 @@ class Session:
         if direct is not None:
             with contextlib.suppress(OSError):  # the script may have closed its descriptor
                 direct.close()
+
+    def release(self) -> None:
+        """After `close`, at exit: let Python close the files, and run the finalizers, in the script's globals.
+
+        It never frees what daemon threads hold, nor what the grid's hooks lead to.
+        """
+        for thread in threading.enumerate():
+            if thread.name in THREADS:
+                with contextlib.suppress(RuntimeError):  # it is only just being started
+                    thread.join(JOIN_S_MAX)
+        for holder in (DEFINITIONS, MODULES, PROCESS, reading):
+            holder.release()
