@@ -36,7 +36,6 @@ from grid.api.pickling.values import pickle_call
 from grid.api.refs import bind
 from grid.api.seeds import stage_seed, task_seed
 from grid.api.session import Session
-from grid.api.settings.modules import MODULES
 
 Task = tuple[int, int, int]
 _MAIN: Task = (-1, -1, 0)
@@ -183,10 +182,6 @@ class InProcess(Session):
         """Remove what was stored."""
         self.closing = True
         shutil.rmtree(self._folder, ignore_errors=True)
-
-    def release(self) -> None:
-        """See `Session.release`."""
-        MODULES.release()
 
 
 class InProcessMap:
