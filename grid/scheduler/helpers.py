@@ -283,7 +283,7 @@ class Helpers:
 
     def _over(self, message: Claims) -> Iterator[tuple[int, tuple[Range, ...]]]:
         """Yield what a peer holds though it is cancelled or done, perhaps by somebody else."""
-        for stage, ranges in message.held:
+        for stage, ranges in dict(message.held).items():  # as `sift` has checked them
             if self.scheduler.is_dropped(stage):
                 yield stage, ranges
             with suppress(RefusedError):  # a replay has not come to that stage yet

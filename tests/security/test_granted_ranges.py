@@ -62,6 +62,11 @@ async def test_results_and_failures_count_only_for_granted_tasks(team: Team) -> 
     assert report(team, THIEF, (0, 40), (19, 21), (30, 40), failed=(3, 20)) == [(20, 21), (30, 40)]
 
 
+async def test_of_a_stage_that_is_claimed_twice_only_the_last_claim_is_read(team: Team) -> None:
+    team.helpers.handle(THIEF.id, Claims(JOB, 1, ((0, ((9, 0),)), (0, ((20, 40),))), 1, 1))
+    assert list(team.scheduler.claims.held(THIEF.id, 0)) == [(20, 40)]
+
+
 async def test_claims_prints_calls_and_give_backs_count_only_for_granted_tasks(team: Team) -> None:
     for _ in range(UNPROVEN_HEARTBEATS_MAX):
         team.helpers.handle(THIEF.id, Claims(JOB, 1, ((0, ((0, 40),)),), 1, 1))
