@@ -201,8 +201,11 @@ def leave(who):
     for name in "small", "shut/inner/large", "shut/inner", "shut":
         os.chmod(f"{who}/{name}", 0)
 leave("modes/driver")
+os.chmod("modes/driver", 0o500)
 grid.submit(leave, "modes/task").result()
-print(os.stat("modes/task/shut").st_mode & 0o777, grid.submit(abs, 1).result())
+os.chmod("modes/driver", 0o700)
+# To count a job's files, the peer may give their owner the right to read and enter a folder at any time.
+print(os.stat("modes/task/shut").st_mode & 0o277, grid.submit(abs, 1).result())
 """
     runs(victim.job(text), "0 1\n")
     for who in ("driver", "task"):

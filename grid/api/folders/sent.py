@@ -121,7 +121,7 @@ class Sent:
     def _as_it_is(self, name: str, state: State) -> Change:
         path = self._copy.path(name)
         if state.is_folder:
-            return Change(name, FOLDER, state.mode)
+            return Change(name, FOLDER, state.mode | stat.S_IRWXU)  # or a worker couldn't put its files there
         if state.is_link:
             return Change(name, LINK, state.mode, changes.target_of(path, self._copy.root))
         if self._bytes + state.size > LAID_OUT_BYTES_MAX:
