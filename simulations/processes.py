@@ -56,7 +56,6 @@ class SimChild:
         self.why = ""
         self.root = ""
         self.memory_bytes_max = 0
-        self.takes_direct = False
         self.cell = (-1, 0)
         self.task = (-1, -1, 0)
         self.closed = False

@@ -89,9 +89,7 @@ def start() -> Session:
     from grid.api import launch
 
     _embedded = launch.start()
-    session = attach(_embedded.channel, _embedded.setup)
-    session.direct = _embedded.direct
-    return session
+    return attach(_embedded.channel, _embedded.setup)
 
 
 def wants_in_process() -> bool:

@@ -1,6 +1,6 @@
 """The embedded grid of a plain `python job.py`: this machine alone, as a process of its own.
 
-It is `python -P -m grid.peer.embedded --fd N --direct N`, in its own process group, so that Ctrl-C
+It is `python -P -m grid.peer.embedded --fd N`, in its own process group, so that Ctrl-C
 reaches only the script. Its stdin is one JSON object, what `origin` returns. On the socket `--fd`
 it speaks the driver's protocol (`wire.py`): we send Ready, it sends Setup. It ends when the socket
 is closed; what tasks write to stderr goes to its stderr, which is ours.
@@ -34,12 +34,11 @@ OWN_PYTHON = "peergrid-python"
 
 
 class Embedded(NamedTuple):
-    """A running embedded grid and this process's ends of its sockets."""
+    """A running embedded grid and this process's end of the channel to it."""
 
     process: subprocess.Popen[bytes]
     channel: Channel
     setup: wire.Setup
-    direct: socket.socket
 
     def stop(self) -> None:
         """Wait for it to end by itself, which it does once the channel is closed; else end it."""
@@ -49,8 +48,7 @@ class Embedded(NamedTuple):
 def start() -> Embedded:
     """Start a one-machine grid whose driver is this process. Raises GridError."""
     ours, theirs = socket.socketpair()
-    direct, workers = socket.socketpair(socket.AF_UNIX, socket.SOCK_DGRAM)
-    command = [_own_python(), "-P", "-m", "grid.peer.embedded", "--fd", str(theirs.fileno()), "--direct", str(workers.fileno())]
+    command = [_own_python(), "-P", "-m", "grid.peer.embedded", "--fd", str(theirs.fileno())]
     environment = dict(os.environ)
     root = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
     inherited = environment.get("PYTHONPATH")
@@ -60,17 +58,15 @@ def start() -> Embedded:
             command,
             stdin=subprocess.PIPE,
             stdout=subprocess.DEVNULL,
-            pass_fds=[theirs.fileno(), workers.fileno()],
+            pass_fds=[theirs.fileno()],
             env=environment,
             process_group=0,
         )
     except OSError as error:
         ours.close()
-        direct.close()
         raise GridError(f"the embedded grid can't be started with {sys.executable!r}: {error.strerror}") from error
     finally:
         theirs.close()
-        workers.close()
     assert started.stdin is not None
     data = json.dumps({**origin(), "inherited": process.PROCESS.inherit().hex()})
     process.PROCESS.begin()
@@ -80,13 +76,12 @@ def start() -> Embedded:
     setup = _first_message(channel)
     if not isinstance(setup, wire.Setup):
         channel.close()
-        direct.close()
         status = _stop(started)
         if isinstance(setup, wire.Broken):
             raise GridError(setup.reason)
         advice = "stderr says why" if status == EXIT_HEADER else "look with: grid doctor"
         raise GridError(f"the embedded grid did not start (exit status {status}): {advice}")
-    return Embedded(started, channel, setup, direct)
+    return Embedded(started, channel, setup)
 
 
 def _own_python() -> str:

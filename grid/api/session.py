@@ -14,8 +14,6 @@ A worker sets `session.task` before each task. If `session.nested` is true after
 from __future__ import annotations
 
 import contextlib
-import socket
-import struct
 import threading
 import weakref
 from collections.abc import Callable
@@ -68,8 +66,6 @@ class Session:
         self.error: GridError | None = None
         self.closing = False
         self._lost = False  # the channel went while calls were under way
-        self.direct: socket.socket | None = None
-        """In a driver: where workers of its machine send results that it alone waits for."""
         self.callers: Callers | None = None
         """In a driver that shows itself what its tasks print."""
         self._on_other = on_other
@@ -116,23 +112,6 @@ class Session:
             self.requests.unlink(message.path)
         elif kind not in _OF_STAGES and self._on_other is not None:
             self._on_other(message, body)
-
-    def take_direct(self) -> None:
-        """Take a result that a worker sent here itself, unless calls are under way whose results
-        might come before it.
-
-        The peer, which the worker told first, hears what this process says next only after that.
-        """
-        if (direct := self.direct) is None:
-            return
-        try:
-            data = direct.recv(wire.DIRECT.size + wire.DIRECT_BYTES_MAX, socket.MSG_DONTWAIT)
-            number, index = wire.DIRECT.unpack_from(data)
-        except (OSError, struct.error):  # nothing is there, or another thread closes this session
-            return
-        stage = self.stages.only(number)
-        if stage is not None:
-            stage.on_direct(index, data[wire.DIRECT.size :])
 
     def lose(self, cause: BaseException) -> None:
         """The channel is gone: fail everything that waits for it."""
@@ -223,10 +202,6 @@ class Session:
         self.channel.close()
         for stop in self.on_close:
             stop()
-        direct, self.direct = self.direct, None
-        if direct is not None:
-            with contextlib.suppress(OSError):  # the script may have closed its descriptor
-                direct.close()
 
     def release(self) -> None:
         """After `close`, at exit: let Python close the files, and run the finalizers, in the script's globals.

@@ -27,12 +27,6 @@ INLINE_BYTES_MAX = 1 << 20
 NAMES_SUFFIX = ".names"
 """After a blob's hex name: the folder in the spool where children link it under its files' names."""
 
-DIRECT = struct.Struct("<qq")
-"""What a direct result begins with: the driver's number for the stage, the task's index."""
-DIRECT_BYTES_MAX = 4 << 10
-"""A larger segment comes from the peer alone."""
-DIRECT_NS = 50_000_000
-"""The result of a longer task comes from the peer alone: another peer might run it by then."""
 PROGRESS = struct.Struct("<qqqq")
 """A worker's progress cell in shared memory: the running task or -1, its start (monotonic ns), its
 bundle's number, the last task that ended."""
@@ -158,8 +152,8 @@ class Run(ToChild, tag=3, frozen=True):
     path: str = ""
     timed: bool = False  # a task's time is limited: the progress cell must say when each began
     shared: bool = False  # path is shared memory: answer Unmapped, too
-    direct: int = -1  # the driver's number for the stage if it is to get the result directly, too
-    given_ns: int = 0  # CLOCK_MONOTONIC when a task with `direct` was given
+    reserved: int = -1  # this field and the next are unused, and keep the later ones in their places
+    reserved_too: int = 0
     threads: int = 0  # that numerical libraries may start for a task; 0: any number
     probe: bool = False  # results have differed: report what the tasks read that varies
 
@@ -343,7 +337,6 @@ class Done(FromChild, tag=27, frozen=True):
     elapsed_us: int
     final: bool
     path: str = ""
-    direct: bool = False  # the worker sends the result to the driver, too, after this frame
 
 
 class Failed(FromChild, tag=28, frozen=True):

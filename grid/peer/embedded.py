@@ -1,6 +1,6 @@
 """The embedded grid: what `python job.py` runs on. One machine, no network, gone with the script.
 
-Started by `grid.api.launch` as `python -P -m grid.peer.embedded --fd N --direct N`; the protocol
+Started by `grid.api.launch` as `python -P -m grid.peer.embedded --fd N`; the protocol
 is described there. Rules: it imports neither the DHT nor the transport; its files lie in one
 temporary folder, removed at the end; it ends when its socket does. The options of the script's
 header that say how tasks run hold here, too; tags don't choose among one machine.
@@ -72,14 +72,14 @@ class OnlyRunner(TaskRunner):
             self.driver.post(wire.Broken(f"{error}; to run tasks in the script's own process, set GRID_IN_PROCESS=1"))
 
 
-async def run(connection: socket.socket, direct: socket.socket, origin: dict[str, Any]) -> None:
+async def run(connection: socket.socket, origin: dict[str, Any]) -> None:
     """Serve one driver until it goes. Raises PackError: the script's header is wrong."""
     options = script_header.options_of(origin["script"])
     folder = Path(tempfile.mkdtemp(prefix="grid-"))
     try:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(_end_on_signal, nursery.cancel_scope)
-            await _serve(connection, direct, origin, options, folder, nursery)
+            await _serve(connection, origin, options, folder, nursery)
             nursery.cancel_scope.cancel()
     finally:
         shutil.rmtree(folder, ignore_errors=True)
@@ -87,7 +87,6 @@ async def run(connection: socket.socket, direct: socket.socket, origin: dict[str
 
 async def _serve(
     connection: socket.socket,
-    direct: socket.socket,
     origin: dict[str, Any],
     options: dict[str, Any],
     folder: Path,
@@ -125,12 +124,11 @@ async def _serve(
         memory_bytes=options.get("memory", 0),
     )
     scheduler = Scheduler(job, PeerId(bytes(20)), defaults, spool, functools.partial(_print, origin["terminal"]))
-    scheduler.direct = True
     driver = Child("driver", connection, None)
     nursery.start_soon(driver.write)
     environment = Environment.caller(sys.executable, origin["path"], sys.prefix, origin["flags"])
     try:
-        processes = await pool.open_job(setup=setup, environment=environment, direct=direct)
+        processes = await pool.open_job(setup=setup, environment=environment)
     except WorkerStartError as error:
         with contextlib.suppress(ChildGone):
             driver.post(wire.Broken(str(error)))
@@ -177,12 +175,11 @@ def main() -> None:
     """Entry point."""
     parser = argparse.ArgumentParser()
     parser.add_argument("--fd", type=int, required=True)
-    parser.add_argument("--direct", type=int, required=True)
     arguments = parser.parse_args()
     origin = json.load(sys.stdin)
-    connection, direct = socket.socket(fileno=arguments.fd), socket.socket(fileno=arguments.direct)
+    connection = socket.socket(fileno=arguments.fd)
     try:
-        trio.run(run, connection, direct, origin)
+        trio.run(run, connection, origin)
     except KeyboardInterrupt:
         pass
     except PackError as error:

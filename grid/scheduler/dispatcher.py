@@ -110,8 +110,6 @@ class Dispatcher:
     ) -> None:
         self.recorder = Recorder()
         self.speculator: Speculator | None = None
-        self.direct = False
-        """Whether the driver also takes results straight from this machine's workers."""
         self.job = job
         self.me = me
         self.defaults = defaults
@@ -172,14 +170,12 @@ class Dispatcher:
         pieces: list[tuple[int, int, tuple[bytes, ...]]],
         body: Payload,
         digests: list[bytes],
-        made_as: int = -1,
         declare: Declare | None = None,
     ) -> None:
         """Declare a page's tasks and queue them.
 
-        digests: BLAKE3 of each segment, or none. made_as: the driver's number for the stage, if its
-        calls are submitted one by one. declare: finds the page in the record of an earlier leader
-        and returns what of it must run.
+        digests: BLAKE3 of each segment, or none. declare: finds the page in the record of an
+        earlier leader and returns what of it must run.
         """
         lo, hi = self.ledger.add_segments(stage.index, first, pieces)
         if lo == hi or stage.cancelled:
@@ -213,8 +209,7 @@ class Dispatcher:
             parts = [TaskRange(stage.index, *part) for work in works for part in stage.settled.gaps(work.lo, work.hi)]
             self.runner.push(parts, head=stage.parent is not None)
         else:
-            alone = self.direct and made_as >= 0 and self.ledger.unsettled == 1
-            self.runner.push([TaskRange(stage.index, lo, hi)], head=stage.parent is not None, direct=made_as if alone else -1)
+            self.runner.push([TaskRange(stage.index, lo, hi)], head=stage.parent is not None)
             if digests:  # a worker has begun meanwhile; what it says is heard after this call
                 self.recorder.segments(stage.index, lo, _table(pieces, digests), data)
             elif self.recorder.keeps and isinstance(body, FileSlice):
@@ -267,8 +262,6 @@ class Dispatcher:
     ) -> int:
         """A peer finished tasks [lo, hi). Return how many are new. Raises RefusedError."""
         stage = self.ledger.stage(index)
-        if peer != self.me:
-            self.runner.direct.hear()  # the driver may act on it already: then it counts
         new = self.ledger.complete(index, function, lo, hi)
         tally = self.tallies[peer]
         tally.executed += hi - lo
@@ -288,8 +281,6 @@ class Dispatcher:
         if not deliver_first:
             self._deliver(stage, new, first, body)
         for a, b in new:
-            if peer != self.me:
-                self.runner.direct.contest(index, a, b)
             self._settled(stage, a, b, peer)
         count = size_of(new)
         tally.done += count
@@ -343,8 +334,6 @@ class Dispatcher:
     def fail(self, peer: PeerId, index: int, function: bytes, failure: wire.Failed, exception: bytes) -> None:
         """A task failed on a peer: run it again, or tell the stage's owner. Raises RefusedError."""
         stage = self.ledger.stage(index)
-        if peer != self.me:
-            self.runner.direct.hear()  # as in `complete`
         self.tallies[peer].executed += 1
         again = self.ledger.fail(index, function, failure.index, failure.kind)
         if again is None:
@@ -353,8 +342,6 @@ class Dispatcher:
             self.runner.store.stages[index].attempts[failure.index] = self.ledger.attempt(index, failure.index)
             self.runner.push([TaskRange(index, failure.index, failure.index + 1)], head=True)
             return
-        if peer != self.me:
-            self.runner.direct.contest(index, failure.index, failure.index + 1)
         self.recorder.failed(index, failure, exception, peer)
         self._owners[index].settle(stage, failure.index, failure.index + 1, Item(None, 0, failure, exception))
         self._settled(stage, failure.index, failure.index + 1, peer)

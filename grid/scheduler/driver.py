@@ -67,7 +67,6 @@ async def serve_driver(
     producer = Producer(scheduler, partial(post_body, place.spool, post), nested=False, replayer=scheduler.replayer)
     try:
         async for message, data in driver.frames:
-            place.runner.direct.hear()
             match message:
                 case wire.Page() if not message.path:
                     producer.handle(message, data)
@@ -94,8 +93,6 @@ async def serve_driver(
                     nursery.start_soon(checkpoints.serve, post, message, bytes(data))
                 case _:
                     producer.handle(message, data)
-            if place.runner.direct.bundles:
-                await place.runner.direct.stay_awake()
         if checkpoints.files is not None:
             checkpoints.files.forget()
     except (RefusedError, ValueError) as error:
@@ -105,7 +102,6 @@ async def serve_driver(
         driver.kill("disk")
         return f"the job's data can't be kept: {error.strerror or error}"
     finally:
-        place.runner.direct.hear()
         producer.close()
     return "the driver broke the protocol: it sent what is no frame" if driver.why == "protocol" else ""
 

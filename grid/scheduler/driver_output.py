@@ -34,13 +34,10 @@ class DriverOutput:
         recorder: EventRecorder,
         job_state: JobState,
         shown: JobOutput,
-        hear: Callable[[], None],
         disk_failed: Callable[[OSError], None],
     ) -> None:
-        """hear: records the results that the script may have seen, which come before its output."""
         self._pipes = {fd: trio.lowlevel.FdStream(pipe) for fd, pipe in enumerate(pipes, start=1)}
         self._recorder = recorder
-        self._hear = hear
         self._disk_failed = disk_failed
         self._replayed = {
             1: ReplayedOutput(recorder.length[1], shown.log(1).read),
@@ -74,7 +71,6 @@ class DriverOutput:
             replayed.skip_to(length)
 
     async def _record(self, fd: int, data: bytes) -> None:
-        self._hear()
         try:
             await self._recorder.output(fd, self._replayed[fd].feed(data))
         except OSError as error:

@@ -371,13 +371,11 @@ class JobRun:
         replica, recorder = self.replica, self._recorder
         assert replica is not None
         assert recorder is not None
-        written = DriverOutput(pipes, recorder, replica.job_state, self.output, place.runner.direct.hear, self.disk_failed)
+        written = DriverOutput(pipes, recorder, replica.job_state, self.output, self.disk_failed)
         checkpoints = LoggedCheckpoints(scheduler, place, self.copies, replica, recorder, written) if self.copies else None
         async with trio.open_nursery() as output:
             for fd in (1, 2):
                 output.start_soon(written.copy, fd)
-            scheduler.direct = driver.takes_direct and scheduler.replayer is None and scheduler.verifier is None
-            scheduler.on_disputed = self._disputed
             broken = await serve_driver(driver, scheduler, place, nursery, checkpoints)
             await driver.exited.wait()
             if scheduler.replayer is not None and not broken:
@@ -411,15 +409,6 @@ class JobRun:
         await self._driver.exited.wait()
         root = Path(self._driver.root or place.setup.code)
         return await keep_output(place, root, self._services, f"outcome:{self.job.hex()}")
-
-    def _disputed(self) -> None:
-        """The script may have seen a result that didn't count: it starts anew, and sees the other.
-
-        This takes a worker that stood still for half a second just before it sent its result.
-        """
-        assert self.replica is not None
-        self.abandon()
-        self.replica.resign()
 
     def _tell_blocked(self, peer: PeerId, reason: str) -> None:
         if self._recorder is not None:  # each reason is told once, however many peers have it

@@ -46,7 +46,6 @@ class Producer:
         self._unopened: dict[int, wire.Stage] = {}
         self._stages: dict[int, StageState] = {}
         self._numbers: dict[int, int] = {}
-        self._submitted: set[int] = set()  # a driver's stages whose calls are submitted one by one
         self._deliveries: dict[int, Delivery[Item]] = {}
         self._throttled: set[int] = set()
         self._result_bytes = 0
@@ -104,7 +103,6 @@ class Producer:
         self._abandon(index)
         number = self._numbers.pop(index)
         del self._stages[number]
-        self._submitted.discard(number)
         self._removed = max(self._removed, number)
 
     def checkpointed(self) -> None:
@@ -145,8 +143,6 @@ class Producer:
         if self._replayer is not None and index is None:
             self._replayer.opened(stage)
         self._stages[message.stage] = stage
-        if submitted and not self._nested:
-            self._submitted.add(message.stage)
         self._numbers[stage.index] = message.stage
         self._deliveries[stage.index] = Delivery(message.ordered)
         return stage
@@ -160,11 +156,10 @@ class Producer:
         pieces = list(zip(message.counts, message.lengths, refs, strict=True))
         digests = self._digests(message.lengths, body)
         stage = self._stage(message.stage, (pieces[0][0], digests[0]) if digests else None)
-        made_as = message.stage if message.stage in self._submitted else -1
         declare = self._replayer.declare if self._replayer is not None else None
         if message.reads:
             self._scheduler.will_read(stage.index, message.reads)
-        self._scheduler.add_page(stage, message.first, pieces, body, digests, made_as, declare)
+        self._scheduler.add_page(stage, message.first, pieces, body, digests, declare)
         if message.final:
             recorded = self._replayer is not None and self._replayer.is_closed(stage.index, stage.declared)
             self._scheduler.close_stage(stage, stage.declared, recorded)

@@ -47,7 +47,6 @@ class Scheduler(Dispatcher):
         self.replayer: Replayer | None = None
         self.verifier: Verifier | None = None
         """If there is one, all results and failures go through it."""
-        self.on_disputed: Callable[[], None] = lambda: None
         self._printed = printed
         self._children: dict[WorkerHandle | tuple[PeerId, int], Producer] = {}
         self._retired: dict[int, None] = {}
@@ -131,10 +130,6 @@ class Scheduler(Dispatcher):
     def relay_closed(self, worker: WorkerHandle) -> None:
         """See `SchedulerLink.relay_closed`."""
         self.close_child(worker)
-
-    def disputed(self) -> None:
-        """See `SchedulerLink.disputed`."""
-        self.on_disputed()
 
     # ---- tasks that make stages, on any peer ----
 

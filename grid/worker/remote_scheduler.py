@@ -233,9 +233,6 @@ class RemoteScheduler:
         """See `SchedulerLink.relay_closed`."""
         self._post(RelayClosed(self.job, worker.token))
 
-    def disputed(self) -> None:
-        """See `SchedulerLink.disputed`: the driver is not on this peer."""
-
     def give_back(self, task: Task) -> None:
         """A task can't go on here now: leave it to the leader."""
         for worker in self.runner.workers:

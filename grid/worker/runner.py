@@ -23,7 +23,6 @@ from grid.api import wire
 from grid.protocol import limits
 from grid.protocol.ranges import RangeSet, TaskRange
 from grid.storage.payload import Spool
-from grid.worker.direct_results import DirectResults
 from grid.worker.fetches import Fetches
 from grid.worker.processes.fork_server import WorkerStartError
 from grid.worker.scheduler_link import SchedulerLink
@@ -59,7 +58,6 @@ class TaskRunner:
         self.queue = TaskQueue()
         self.store = SegmentStore()
         self.workers: list[WorkerHandle] = []
-        self.direct = DirectResults(self._handle)
         self.starting = 0
         """How many workers are being started."""
         self.closed = False
@@ -75,16 +73,14 @@ class TaskRunner:
 
     # ---- ranges that come and go ----
 
-    def push(self, works: list[TaskRange], head: bool = False, direct: int = -1) -> None:
-        """Queue ranges. head: see `TaskQueue.push`. direct: see `HeldStage.direct`."""
+    def push(self, works: list[TaskRange], head: bool = False) -> None:
+        """Queue ranges. head: see `TaskQueue.push`."""
         for work in works:
-            self.store.stages[work.stage].direct = direct
             self.queue.push(work, first=head)
         self.slots.fill()
 
     def put_back(self, work: TaskRange) -> None:
         """Queue a range that was here before."""
-        self.store.stages[work.stage].direct = -1  # another peer may have run it meanwhile
         self.queue.push(work, first=True)
 
     def drop(self, stage: int, lo: int, hi: int) -> None:
@@ -241,13 +237,10 @@ class TaskRunner:
             return 0
         self._last_bundle += 1
         bundle = Bundle(self._last_bundle, work.stage, work.lo, work.hi, work.lo)
-        direct = stage.direct if work.size == 1 and not worker.bundles and work.lo not in stage.attempts else -1
-        if direct >= 0:
-            self.direct.expect(worker, bundle)
         if stage.options.task_timeout_s:
             self.slots.timed.set()
         cpus = min(stage.options.cpus, self.slots.total)
-        worker.run(bundle, stage, held, self.spool, cpus, self.slots.threads * cpus, direct)
+        worker.run(bundle, stage, held, self.spool, cpus, self.slots.threads * cpus)
         return 1
 
     def _fetched(self, works: list[TaskRange]) -> None:
@@ -302,7 +295,6 @@ class TaskRunner:
         worker.end("closed its channel")
         await child.exited.wait()
         self.workers.remove(worker)
-        self.direct.forget(worker)
         self._ended(worker)
 
     def _handle(self, worker: WorkerHandle, message: wire.Message, data: bytes) -> None:
@@ -340,8 +332,6 @@ class TaskRunner:
         body = worker.adopt(self.spool, message.path) if message.path else data
         if body is None:
             return
-        if message.direct and bundle.contested:
-            self.scheduler.disputed()
         self._progress(worker, bundle, message.hi, message.elapsed_us, message.final)
         self.scheduler.result(bundle.stage, message.lo, message.hi, body, message.elapsed_us)
         if message.final:
@@ -379,7 +369,6 @@ class TaskRunner:
             stage.forget_attempts(bundle.at, at)
         self._start_failures = 0
         bundle.at = at
-        self.direct.settle(worker, bundle)
         if final:
             worker.close(bundle)
         self._idle_since_s = trio.current_time()

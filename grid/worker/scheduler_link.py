@@ -27,6 +27,3 @@ class SchedulerLink(Protocol):
 
     def relay_closed(self, worker: WorkerHandle) -> None:
         """A worker whose tasks had made calls is gone."""
-
-    def disputed(self) -> None:
-        """A worker here may have sent the driver a result, and another peer's has counted."""

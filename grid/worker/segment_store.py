@@ -66,11 +66,6 @@ class HeldStage:
     """Its tasks were sent here because their data is: no other peer gets them before (trio's time)."""
     probed: RangeSet | None = None
     """See `wire.Run.probe`."""
-    direct: int = -1
-    """The driver's number for this stage while the driver waits for a single task of it, which no
-    other peer has had; else -1.
-
-    The worker then sends the result to the driver, too."""
 
     def forget_attempts(self, lo: int, hi: int) -> None:
         """Tasks [lo, hi) are done here."""

@@ -32,10 +32,6 @@ class Bundle(msgspec.Struct):
     at: int
     dropped: RangeSet | None = None
     """Of [lo, hi): settled elsewhere or cancelled, not to be run again."""
-    given_ns: int = 0
-    """When it was given (monotonic), if its result may reach the driver first; else 0."""
-    contested: bool = False
-    """Another peer's result of its task has counted."""
 
 
 class WorkerHandle:
@@ -84,13 +80,8 @@ class WorkerHandle:
         self.gone = True
         self.child.kill(why)
 
-    def run(
-        self, bundle: Bundle, stage: HeldStage, held: HeldSegment, spool: Spool, cpus: int, threads: int, direct: int = -1
-    ) -> None:
-        """Give it a bundle, whose tasks take `cpus` slots and may start `threads` threads.
-
-        direct: the driver's number for the stage if the result is to go there, too, else -1.
-        """
+    def run(self, bundle: Bundle, stage: HeldStage, held: HeldSegment, spool: Spool, cpus: int, threads: int) -> None:
+        """Give it a bundle, whose tasks take `cpus` slots and may start `threads` threads."""
         function, options = stage.function, stage.options
         if not self.bundles:
             self.cpus = cpus
@@ -106,7 +97,7 @@ class WorkerHandle:
         attempt, timed = stage.attempts.get(bundle.lo, 0), bool(options.task_timeout_s)
         place = bundle.number, bundle.stage, function.number, held.segment.first, bundle.lo, bundle.hi
         probe = stage.probed is not None and stage.probed.touches(bundle.lo, bundle.hi)
-        self.post(wire.Run(*place, attempt, path, timed, shared, direct, bundle.given_ns, threads, probe), data)
+        self.post(wire.Run(*place, attempt, path, timed, shared, threads=threads, probe=probe), data)
 
     def _arguments(self, bundle: Bundle, held: HeldSegment, spool: Spool) -> tuple[str, bytes, bool]:
         """Return how it gets a segment: a path or bytes, and whether the file is shared memory."""

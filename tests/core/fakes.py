@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from collections import deque
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Callable
 from pathlib import Path
 from typing import Any, cast
 
@@ -75,10 +75,6 @@ class FakeChild:
         if self.exited.is_set():
             raise ChildGone
         self.posted.append((message, body))
-
-    def arrived(self) -> Iterator[tuple[Any, bytes]]:
-        while self._said:
-            yield self._said.popleft()
 
     def progress(self) -> tuple[int, int]:
         return self.cell
@@ -169,9 +165,6 @@ class FakeScheduler:
 
     def relay_closed(self, worker: WorkerHandle) -> None:
         self.closed.append(worker)
-
-    def disputed(self) -> None:
-        raise AssertionError("no result of these tests is early")
 
 
 class Fetches:

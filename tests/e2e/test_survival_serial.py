@@ -1,7 +1,6 @@
 """A script that goes from result to result, whose tasks give something else each time: what it showed stays, whoever dies.
 
-Its results reach it before the peer that leads has taken them in (`grid.worker.runner`, `hear`):
-nothing that follows from them may be on record without them.
+Nothing that follows from a result may be on record without that result.
 """
 
 from __future__ import annotations

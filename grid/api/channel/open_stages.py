@@ -13,8 +13,6 @@ from grid.api.errors import GridError
 
 UNREAD_MAX = 16
 """Stages with errors that nobody read, which the end of the script reports."""
-DIRECT_STAGES_MAX = 8
-"""With more stages open, looking at all costs more than a direct result saves."""
 
 
 class Stage:
@@ -31,9 +29,6 @@ class Stage:
 
     def on_result(self, lo: int, hi: int, body: bytes | bytearray, path: str, skip: int = 0) -> None:
         """Tasks [lo, hi) are done: values [skip, skip + hi - lo) of the segment."""
-
-    def on_direct(self, index: int, body: bytes) -> None:
-        """A worker says that task `index` of a submitted call is done; the peer will say so, too."""
 
     def on_failure(self, failure: wire.Failure, body: bytes | bytearray) -> None:
         """A task failed for good."""
@@ -85,16 +80,6 @@ class OpenStages:
     def busy(self) -> bool:
         """Whether calls are under way."""
         return any(not stage.idle for stage in self.all())
-
-    def only(self, number: int) -> Stage | None:
-        """Return the stage of this number if no other one has calls under way."""
-        stage = self.by_number.get(number)
-        if stage is None or len(self.by_number) > DIRECT_STAGES_MAX:
-            return None
-        for other in list(self.by_number.values()):
-            if other is not stage and not other.idle:
-                return None
-        return stage
 
     def remove(self, stage: Stage) -> None:
         """Forget a stage of which nothing more will be heard."""

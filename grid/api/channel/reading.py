@@ -18,7 +18,6 @@ from __future__ import annotations
 import _signal  # type: ignore[import-not-found]  # signal's own functions are slow: they make enums
 import contextlib
 import signal
-import socket
 import threading
 import time
 from collections.abc import Callable
@@ -68,10 +67,6 @@ class Session(Protocol):
     """What reading needs of its session."""
 
     error: GridError | None
-    direct: socket.socket | None
-
-    def take_direct(self) -> None:
-        """Take what has arrived at `direct`."""
 
     def lose(self, cause: BaseException) -> None:
         """The channel is lost."""
@@ -268,12 +263,10 @@ class Reading:
             if left_s < 0 or self._interrupted or self._session.error is not None:
                 return bool(ready())
             self._open = True
-            there = self._channel.ready(left_s, self._session.direct)
+            there = self._channel.ready(left_s)
             self._open = False
             if there:
                 self._take_one()
-            else:
-                self._session.take_direct()
         return True
 
     def _interrupt(self, number: int, frame: FrameType | None) -> None:

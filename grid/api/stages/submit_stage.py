@@ -129,19 +129,6 @@ class SubmitStage(Stage):
             return error
         return None
 
-    def on_direct(self, index: int, body: bytes) -> None:
-        if len(self._futures) != 1 or index not in self._futures:
-            return
-        try:
-            value = serialize.load_results(body, 0, 1)[0]
-        except Exception:  # the peer's frame will say it again
-            return
-        self._telling += 1
-        future = self._futures.pop(index, None)
-        if future is not None:
-            future.settle(value)
-        self._told()
-
     def _settle_singly(self, futures: list[GridFuture | None], data: wire.Buffer, skip: int) -> None:
         """Load results one by one, for one of them can't be loaded: the others must not suffer."""
         for offset, future in enumerate(futures, start=skip):

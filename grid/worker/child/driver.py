@@ -28,14 +28,13 @@ from grid.worker.child.seeding import Seeder
 from grid.worker.child.start import start_child
 
 
-def main(sock: socket.socket, direct_fd: int | None = None) -> int:
+def main(sock: socket.socket) -> int:
     """Run the script; return the exit status, or raise SystemExit with it."""
     channel = Channel(sock, wire.to_child_decoder)
     setup = start_child(channel)
     _renew_streams()
     completion.install()
     session = _attach(channel, setup)
-    session.direct = None if direct_fd is None else socket.socket(fileno=direct_fd)
     seeder = Seeder(setup.seed)
     seed = stage_seed(setup.seed, -1)
     seeder.seed(seed)

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import contextlib
 import pickle
-import socket
 import threading
 import time
 import traceback
@@ -63,16 +62,13 @@ class Reporter:
 
     tiny_types: frozenset[object] = TINY
 
-    def __init__(
-        self, session: Session, prints: Prints, direct: socket.socket | None = None, folder: Folder | None = None
-    ) -> None:
+    def __init__(self, session: Session, prints: Prints, folder: Folder | None = None) -> None:
         self.tiny: list[Any] = []
         """Append results of TINY types here; `keep` others."""
         self.flush_at_ns = 0
         """When the next flush is due."""
         self._session = session
         self._prints = prints
-        self._direct = direct
         self._lock = threading.RLock()
         self._run = wire.Run(-1, -1, -1, 0, 0, 0)
         self._lo = 0
@@ -219,18 +215,8 @@ class Reporter:
                 for index in range(lo, lo + count):
                     self._send_failure(index, "failed", "GridError", str(error), "", b"", elapsed_us // count)
                 return
-        run, final = self._run, lo + count == self._hi
-        direct = run.direct >= 0 and final and size <= wire.DIRECT_BYTES_MAX and now_ns - run.given_ns < wire.DIRECT_NS
-        direct = direct and not files
-        self._session.channel.send(wire.Done(run.bundle, lo, lo + count, elapsed_us, final, path, direct), *parts)
-        if direct:
-            self._send_direct(run, parts)
-
-    def _send_direct(self, run: wire.Run, parts: list[wire.Buffer]) -> None:
-        """Send it to the driver, which waits for it. If this fails, it comes from the peer."""
-        if self._direct is not None:
-            with contextlib.suppress(OSError):
-                self._direct.send(b"".join((wire.DIRECT.pack(run.direct, run.lo), *parts)), socket.MSG_DONTWAIT)
+        final = lo + count == self._hi
+        self._session.channel.send(wire.Done(self._run.bundle, lo, lo + count, elapsed_us, final, path), *parts)
 
     def flush_stale(self) -> None:
         """Called by the clock: report what is due, unless files may have to go with it."""

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import contextlib
 import os
-import socket
 import sys
 import time
 from collections.abc import Callable, Iterable, Sequence
@@ -41,14 +40,7 @@ LOOK_TASKS_MAX: Final = 1024
 class TaskLoop:
     """What a worker's tasks share: session, results, and the state of the process."""
 
-    def __init__(
-        self,
-        channel: Channel,
-        setup: wire.Setup,
-        cell: memoryview,
-        direct: socket.socket | None,
-        take: Callable[[Any, Any], None],
-    ) -> None:
+    def __init__(self, channel: Channel, setup: wire.Setup, cell: memoryview, take: Callable[[Any, Any], None]) -> None:
         """cell: shows the peer which task runs. take: gets frames that aren't the session's."""
         self.loader = Loader()
         self._cell = cell
@@ -65,7 +57,7 @@ class TaskLoop:
         self.session = current.attach(channel, setup, take, partial(_TaskSession, cell, self._left))
         self.prints = Prints(channel.send, lambda: self.session.task, lambda: self._left.append("its prints"), setup)
         self.prints.install()
-        self.reporter = _reporter_for(setup)(self.session, self.prints, direct, self._files)
+        self.reporter = _reporter_for(setup)(self.session, self.prints, self._files)
         self._tidy = Tidy(self.prints, lambda: self._left.append("its process"))
         self._seeder.watch(lambda: self._seeder.of(*self.session.task[:2]))
 

@@ -30,7 +30,7 @@ IDLE_S: Final = 1.0
 """Between two looks of an idle worker at whether its peer is still there."""
 
 
-def main(sock: socket.socket, progress_fd: int, direct_fd: int | None = None) -> NoReturn:
+def main(sock: socket.socket, progress_fd: int) -> NoReturn:
     """Serve until the peer is gone."""
     channel = Channel(sock, wire.to_child_decoder)
     os.register_at_fork(after_in_child=lambda: os.close(channel.fileno()))  # what a task forks is no worker
@@ -40,7 +40,7 @@ def main(sock: socket.socket, progress_fd: int, direct_fd: int | None = None) ->
         cell = mmap.mmap(progress_fd, wire.PROGRESS.size)
         os.close(progress_fd)
         with memoryview(cell).cast("q") as view:
-            Worker(channel, setup, view, None if direct_fd is None else socket.socket(fileno=direct_fd)).serve()
+            Worker(channel, setup, view).serve()
     except (ChannelClosed, frames.FrameError):
         os._exit(1)  # nobody is left to hear of it
 
@@ -48,13 +48,13 @@ def main(sock: socket.socket, progress_fd: int, direct_fd: int | None = None) ->
 class Worker:
     """The bundles that wait in this process, and the clock that looks after long tasks."""
 
-    def __init__(self, channel: Channel, setup: wire.Setup, cell: memoryview, direct: socket.socket | None = None) -> None:
+    def __init__(self, channel: Channel, setup: wire.Setup, cell: memoryview) -> None:
         self._channel = channel
         self._queue: deque[tuple[wire.Run, Any]] = deque()
         self._lock = threading.RLock()
         self._arrived = threading.Condition(self._lock)
         self._busy = False
-        self._tasks = TaskLoop(channel, setup, cell, direct, self._take)
+        self._tasks = TaskLoop(channel, setup, cell, self._take)
         self._session = self._tasks.session
 
     def serve(self) -> NoReturn:

@@ -194,17 +194,17 @@ def enter_child(order: control.Fork, fds: dict[str, int], parent: int) -> Callab
     if order.role == "driver":
         from grid.worker.child import driver
 
-        return lambda: driver.main(socket.socket(fileno=kept["channel"]), kept.get("direct"))
+        return lambda: driver.main(socket.socket(fileno=kept["channel"]))
     from grid.worker.child import worker as child
 
-    return lambda: child.main(socket.socket(fileno=kept["channel"]), kept["progress"], kept.get("direct"))
+    return lambda: child.main(socket.socket(fileno=kept["channel"]), kept["progress"])
 
 
 def _arrange_descriptors(fds: dict[str, int]) -> dict[str, int]:
     """Arrange the descriptors: standard streams, then what is kept. Return where that is."""
     null = os.open(os.devnull, os.O_RDWR)
     floor = 16 + max([null, *fds.values()])  # first out of each other's way
-    kept = [name for name in ("channel", "progress", "direct") if name in fds]
+    kept = [name for name in ("channel", "progress") if name in fds]
     places = [fds.get("stdin", null), fds.get("stdout", null), fds.get("stderr", null), *(fds[name] for name in kept)]
     for place, fd in enumerate(places):
         os.dup2(fd, floor + place, inheritable=False)

@@ -14,7 +14,7 @@ import mmap
 import os
 import socket
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from typing import Any
 
 import trio
@@ -23,8 +23,6 @@ from grid.api import frames, wire
 
 RECEIVE_BYTES = 256 << 10
 """One read of a channel."""
-ARRIVED_READS_MAX = 16
-"""Of what arrived: several times what a child's socket holds."""
 _INPUT = bytearray(RECEIVE_BYTES)
 """All reads go here, one after the other: a new buffer for each costs more than a small frame."""
 TURN_FRAMES = 256
@@ -130,24 +128,10 @@ class ChildChannel:
                 self.close()
                 raise StopAsyncIteration
             await self._read()
-        return self._next_frame()
-
-    def _next_frame(self) -> tuple[Any, bytes]:
         message, body = self._frames.popleft()
         if type(message) in _ENDS and message.final:
             self._finished = message.bundle, self._stages.pop(message.bundle, -1)
         return message, body
-
-    def arrived(self) -> Iterator[tuple[Any, bytes]]:
-        """Yield the frames that the child has sent by now, without waiting."""
-        for _ in range(ARRIVED_READS_MAX):
-            if self._ended or self._socket.fileno() < 0:
-                break
-            self._receive()
-            if self._drained:
-                break
-        while self._frames:
-            yield self._next_frame()
 
     async def _read(self) -> None:
         """Take in what the socket has, waiting for it if it was empty. One checkpoint, always."""

@@ -75,7 +75,6 @@ class WorkerPool:
         setup: wire.Setup,
         environment: Environment | None = None,
         memory_bytes_max: int | None = None,
-        direct: socket.socket | None = None,
         enclosure: Enclosure | None = None,
         spare: ForkServer | None = None,
     ) -> JobProcesses:
@@ -83,13 +82,11 @@ class WorkerPool:
         WorkerStartError.
 
         `setup` is what its workers get. No `environment`: the bare standard library.
-        `memory_bytes_max`: a worker's. `direct`: the workers' end of a datagram socket to a driver
-        that is not one of these processes; it is theirs from now on. `enclosure`: their sandbox.
+        `memory_bytes_max`: a worker's. `enclosure`: their sandbox.
         `spare`: from `spares`, in that sandbox.
         """
         if self._nursery is None:
             raise WorkerStartError("the pool does not run")
-        ends = (direct,) if direct is not None else socket.socketpair(socket.AF_UNIX, socket.SOCK_DGRAM)
         environment = environment or Environment.bare()
         if enclosure is None:
             spare = self.spares.take(None) if environment == Environment.bare() else None
@@ -97,7 +94,7 @@ class WorkerPool:
             spare.close()
             await spare.gone.wait()
             spare = None
-        job = JobProcesses(self, setup, environment, memory_bytes_max or 0, ends, enclosure, spare)
+        job = JobProcesses(self, setup, environment, memory_bytes_max or 0, enclosure, spare)
         self._jobs.add(job)
         self._parts.start_soon(job.watch)  # at once: the job's packages run while its fork server starts
         try:
@@ -176,7 +173,6 @@ class JobProcesses:
         setup: wire.Setup,
         environment: Environment,
         memory_bytes_max: int,
-        direct: tuple[socket.socket, ...],
         enclosure: Enclosure | None,
         spare: ForkServer | None,
     ) -> None:
@@ -187,8 +183,6 @@ class JobProcesses:
         self.children: list[Child] = []
         """Those that live."""
         self._opened: list[Child] = []
-        self._direct = direct
-        """The workers' end of the socket for direct results, and the driver's if it is here."""
         self._pool = pool
         self._setup = setup
         self.on_exceeded: Callable[[LimitError], None] = lambda error: None
@@ -227,8 +221,6 @@ class JobProcesses:
                 child.close()
                 child.printed = lambda message, data: None
             self.on_exceeded = lambda error: None  # these two would keep all of the job's tables alive
-            for end in self._direct:
-                end.close()
             self._watching.cancel()
             self._pool.forget(self)
             self._closed.set()
@@ -295,9 +287,7 @@ class JobProcesses:
         assert self._nursery is not None
         self._roots += 1
         setup = with_root(setup, f"{role}-{self._roots}")
-        direct = self._direct[role == "driver"].fileno()
-        async with _open_child(role, {**fds, "direct": direct}) as (child, handed, pipes):
-            child.takes_direct = True
+        async with _open_child(role, fds) as (child, handed, pipes):
             number, pid = await server.fork(role, handed, memory_bytes_max, functools.partial(self._on_exit, child))
             if self._closing.is_set():  # meanwhile; the fork server takes the child along
                 raise WorkerStartError("the job's processes are closed")

@@ -34,8 +34,6 @@ class Child(ChildChannel):
         """Memory that it had when the pool last looked."""
         self.shared_bytes = 0
         """Memory of another process that it was given to map, and need not answer for."""
-        self.takes_direct = False
-        """It has an end of the socket between its job's workers and driver on this machine."""
         self._kill: Callable[[], None] = lambda: None
 
     def rss_bytes(self) -> int:
