@@ -79,6 +79,7 @@ RULES: Final[dict[type[messages.Message], Who]] = {
     messages.Mail: Who.WORKER,
     messages.Dismissed: Who.WORKER,
     messages.Endorse: Who.WORKER,
+    messages.Prepare: Who.WORKER,
 }
 
 

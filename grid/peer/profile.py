@@ -21,7 +21,7 @@ from dht.node import Node, Unanswered
 from grid.peer.home import JoinOptions, format_address
 from grid.peer.jobs import JobRegistry
 from grid.peer.trust import TrustList
-from grid.protocol import codec
+from grid.protocol import codec, features
 from grid.protocol.codec import CodecError
 from grid.protocol.job import FINAL
 from grid.replication import placement
@@ -66,7 +66,7 @@ class Profile:
     def hello(self) -> HelloInfo:
         """Return what a peer is told when a connection to it begins."""
         info = placement.hello_info(self.started_s, self.trust.policy)
-        return HelloInfo(address=self.address, name=self.name, version=grid.__version__, info=info)
+        return HelloInfo(self.address, self.name, grid.__version__, info, features.SUPPORTED)
 
     def info(self) -> bytes:
         """Return this peer's line of `grid status`, encoded in less than 1 KiB."""

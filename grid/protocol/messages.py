@@ -7,7 +7,7 @@ checked by the receiver's handler, with the session's peer id, never with a fiel
 
 from __future__ import annotations
 
-from typing import Annotated, TypeAlias
+from typing import Annotated, Literal, TypeAlias
 
 import msgspec
 
@@ -404,6 +404,24 @@ class Endorsed(Message, tag=57, frozen=True):
     endorsement: Endorsement
 
 
+class Prepare(Message, tag=62, frozen=True):
+    """Request from a job's leader or submitter: find out whether you can start the job.
+
+    The receiver answers at once with what it knows, and works on the question in the background, so
+    the sender asks again. Only peers with the feature `PREPARE` understand this message.
+    """
+
+    job: bytes
+    key: bytes = b""  # the job's: see grid/protocol/sealing.py
+
+
+class Prepared(Message, tag=63, frozen=True):
+    """Reply to Prepare. `reason` tells people why the sender is unable to start the job."""
+
+    state: Literal["preparing", "ready", "unable"]
+    reason: str = ""
+
+
 class Fetching(Message, tag=60, frozen=True):
     """Request: I fetch this blob. Who else does, and which chunks of it do you have?"""
 
@@ -489,6 +507,8 @@ AnyMessage: TypeAlias = (
     | Surveyed
     | Endorse
     | Endorsed
+    | Prepare
+    | Prepared
     | Keep
     | Release
     | Files

@@ -10,6 +10,9 @@ Rules:
   off, so what is left of the group may go on as a whole one;
 - a voter begins as an empty learner under a new incarnation, and votes once it has caught up. The
   core allows one change at a time (`grid.replication.raft.leader`);
+- a full group takes in one more peer when the job needs it (`Replica.recruit`), because none of
+  its voters can run the job. No voter is removed in exchange, since each may hold the only copy of
+  a blob. The group returns to its size as lost members are not replaced;
 - a branch of survivors is confirmed, which means that its output is shown, once most of the old
   replicas have joined it, or when it has waited for them as long as the job's submitter wants;
 - an outcome is final when it is in the log. Once all members have it, or after FAREWELL_S, the
@@ -112,11 +115,11 @@ class GroupRepair:
         if gone := self._to_remove(config, silent):
             self._change(config, remove=gone)
         elif ready := [node for node in config.learners if raft.caught_up(node)]:
-            if len(config.voters) < wanted:
+            if len(config.voters) < wanted or ready[0].peer == self._replica.recruit:
                 self._replica.change(config_of((*config.voters, ready[0]), set(config.learners) - {ready[0]}))
             else:
                 self._change(config, remove=ready[0])
-        elif len(config.members) < wanted and not config.learners:
+        elif not config.learners and (len(config.members) < wanted or self._can_recruit()):
             await self._grow()
 
     def _is_lost(self, node: NodeId) -> bool:
@@ -146,7 +149,11 @@ class GroupRepair:
     def _newcomers(self) -> list[PeerId]:
         now_s = self._clock()
         shunned = [peer for peer, until_s in self._shunned.items() if now_s < until_s]
-        return newcomers(self._client.candidates(self._replica.spec), self._replica.members, shunned)
+        found = newcomers(self._client.candidates(self._replica.spec), self._replica.members, shunned)
+        return sorted(found, key=lambda peer: peer != self._replica.recruit)
+
+    def _can_recruit(self) -> bool:
+        return self._replica.recruit is not None and self._replica.recruit in self._newcomers()
 
     async def _grow(self) -> None:
         """Ask the best peer that is no member to become a learner."""

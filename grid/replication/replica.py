@@ -134,6 +134,8 @@ class Replica:
         """Woken when events were applied, when the leadership or the members changed, and at the
         end."""
         self.closed = trio.Event()
+        self.recruit: PeerId | None = None
+        """A peer that is to become a voter while this member leads, even if the group is full."""
         self._enlister = enlister
         self._hooks = hooks
         self._collect = collect
@@ -426,6 +428,7 @@ class Replica:
     def _lose(self, why: str) -> None:
         """This member does not lead any more, if it did."""
         self._own_term = 0
+        self.recruit = None
         self._batch.lose()
         if self._ruling:
             self._ruling = 0

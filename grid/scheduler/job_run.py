@@ -24,7 +24,7 @@ import trio
 from dht.core.identity import BadSignature, PeerId
 from grid.protocol import codec, limits
 from grid.protocol.codec import CodecError
-from grid.protocol.errors import GridError, NotLeadingError, in_one_line
+from grid.protocol.errors import GridError, NotLeadingError, cause_of, in_one_line
 from grid.protocol.job import FAILED, FINISHED, RUNNING, JobId, JobSpec, Outcome, OutputFile, first_leader
 from grid.protocol.signed import StageOptions
 from grid.scheduler.checkpoints import LoggedCheckpoints
@@ -66,6 +66,15 @@ EXIT_TIMEOUT = 124
 """As with timeout(1)."""
 
 log = logging.getLogger(__name__)
+
+
+def reason_for(job: JobId, error: Exception) -> str:
+    """Return the text that users see for an error of a job. An unexpected error is also logged."""
+    cause = cause_of(error)
+    if isinstance(cause, GridError | OSError):
+        return str(cause)
+    log.error("job %s", job.hex()[:8], exc_info=error)
+    return in_one_line(error)
 
 
 class JobRun:
@@ -129,8 +138,7 @@ class JobRun:
             with self._scope:
                 outcome = await self._run()
         except Exception as error:  # it ends the job, not the peer
-            log.exception("job %s", self.job.hex()[:8])
-            outcome = Outcome(FAILED, None, in_one_line(error))
+            outcome = Outcome(FAILED, None, reason_for(self.job, error))
         except BaseException:
             if self.replica is None:
                 self._finish(outcome)
@@ -266,7 +274,7 @@ class JobRun:
                     scheduler.runner = place.runner
                     scheduler.spool = place.spool
                     self.place = place
-                    place.processes.on_exceeded = lambda error: self.end(FAILED, None, str(error), error.code)
+                    place.processes.on_exceeded = self._exceeded
                     if self.replica is not None:
                         self._record(self.replica, scheduler, place, nursery)
                     self.helpers = self._reach(self, place, nursery)
@@ -282,10 +290,12 @@ class JobRun:
                     self.output.changed()
                     self.announce()
                     return await self._conclude(place, scheduler, nursery)
-            except (GridError, OSError) as error:
-                return Outcome(FAILED, None, str(error))
             finally:
                 nursery.cancel_scope.cancel()
+
+    def _exceeded(self, error: GridError) -> None:
+        """End the job, whose processes were killed for taking more than this machine allows."""
+        self.end(FAILED, None, str(error), error.code)
 
     def _record(self, replica: Replica, scheduler: Scheduler, place: Workspace, nursery: trio.Nursery) -> None:
         """Write what happens to the log, and replay what it says already."""

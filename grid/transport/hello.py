@@ -48,6 +48,7 @@ class Hello(codec.Struct, frozen=True):
     invite: bytes = b""  # joiner: the invite's public key
     invite_signature: bytes = b""  # joiner: by the invite's key, over its own key and Noise static key
     started_s: float = 0.0  # unix time at which this process began
+    features: tuple[str, ...] = ()  # optional parts of the protocol: see grid/protocol/features.py
 
     @property
     def id(self) -> PeerId:
@@ -83,6 +84,7 @@ class HelloInfo:
     name: str = ""
     version: str = ""
     info: bytes = b""
+    features: tuple[str, ...] = ()
 
 
 @dataclass
@@ -134,6 +136,7 @@ class Credentials:
                 mine.version,
                 mine.info,
                 started_s=self.started_s,
+                features=mine.features,
             )
         data = codec.encode(hello)
         if len(data) > HELLO_BYTES_MAX:

@@ -37,6 +37,7 @@ from tests.core.material import LEADER, MEMBERSHIP, NOW_S, OTHER, ROOT, THIEF, a
 
 JOB = job_id(signed_spec().payload)
 REPLIES = {"Give", "Nothing", "Answer", "Holders", "Renewed", "Enlisted", "Surveyed", "Endorsed", "Chunks", "RosterPage"}
+REPLIES |= {"Prepared"}
 FOR_ALL = {"Announcement", "JobsWanted", "PolicyChanged", "Ask", "Renew", "Fetching", "Files", "RosterDigest", "RosterWanted"}
 FOR_ALL |= {"Evidence", "Survey"}
 
