@@ -16,6 +16,7 @@ import importlib
 import sys
 from typing import TYPE_CHECKING, Any
 
+from grid import platform  # noqa: F401 - first, because on Windows it ends the program with advice
 from grid.api.settings.modules import watch
 
 __version__ = "0.1.0"

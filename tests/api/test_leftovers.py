@@ -49,7 +49,7 @@ def workers(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[list[Wo
 
 
 def close(made: Iterable[Worker]) -> None:
-    for fd in (fd for worker in made for fd in (worker.watch._fd, worker.journal._fd) if fd >= 0):
+    for fd in (fd for worker in made for fd in (worker.watch._events._fd, worker.journal._fd) if fd >= 0):
         os.close(fd)
 
 

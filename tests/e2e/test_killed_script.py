@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from grid.worker.processes import resources
+from grid.platform.processes import inner_pid
 from tests.e2e.gates import GATE, Gate
 from tests.e2e.grids import Peer, until
 
@@ -45,7 +45,7 @@ def start_of(pids: Path, number: int) -> list[int]:
     for process in Path("/proc").glob("[0-9]*"):
         with contextlib.suppress(OSError):
             if os.readlink(process / "ns" / "pid") == namespace:
-                outer[resources.inner_pid(int(process.name))] = int(process.name)
+                outer[inner_pid(int(process.name))] = int(process.name)
     return [outer[int(word)] for word in inner]
 
 

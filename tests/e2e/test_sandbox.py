@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from grid.worker.processes.resources import children, inner_pid
+from grid.platform.processes import children, inner_pid
 from grid.worker.sandbox.probe import probe
 from tests.e2e.grids import NO_PACKAGES, Command, Grid, Peer, runs
 from tests.e2e.survival import NOTE, see_each_other, submit

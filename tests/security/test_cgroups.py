@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from grid.worker.processes import kernel, usage
+from grid.worker.sandbox import kernel, usage
 from tests.e2e.grids import runs, until
 from tests.security.test_escapes import ENDS, NOBODY, Victim, started
 

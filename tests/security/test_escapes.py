@@ -13,8 +13,8 @@ from pathlib import Path
 
 import pytest
 
+from grid.platform.resources import own_bytes
 from grid.storage import trees
-from grid.worker.processes.resources import own_bytes
 from grid.worker.sandbox.probe import probe
 from tests.e2e.grids import Command, Done, Grid, Peer, runs, until
 from tests.program import PROGRAM

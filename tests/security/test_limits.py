@@ -16,12 +16,14 @@ import trio
 import trio.testing
 
 from grid.api import wire
+from grid.platform import processes, resources
 from grid.storage.blobs.store import BlobStore
 from grid.storage.job_blobs import REQUESTS_MAX, JobData, Quota
-from grid.worker.processes import fork_server, kernel, resources, usage, watch
+from grid.worker.processes import fork_server, watch
 from grid.worker.processes.enclosure import Enclosure
 from grid.worker.processes.environment import Environment
 from grid.worker.processes.pool import _open_child
+from grid.worker.sandbox import kernel, usage
 from grid.worker.sandbox.probe import probe
 from grid.worker.sandbox.sandbox import Sandbox
 from tests import PATIENCE_S
@@ -40,8 +42,8 @@ async def test_job_that_stops_its_fork_server_is_killed_all_the_same(tmp_path: P
         nursery.start_soon(server.run)
         await server.wait_ready()
         number, _pid = await server.fork("worker", handed, 0, ended)
-        (init,) = resources.children(server.pid)
-        os.kill(resources.children(init)[0], signal.SIGSTOP)
+        (init,) = processes.children(server.pid)
+        os.kill(processes.children(init)[0], signal.SIGSTOP)
         server.kill(number)
         with trio.fail_after(60):
             await server.gone.wait()

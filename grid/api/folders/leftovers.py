@@ -33,6 +33,7 @@ from grid.api.folders import changes
 from grid.api.folders.changes import Change
 from grid.api.folders.local_copy import open_inodes
 from grid.api.folders.private import Version
+from grid.platform.files import path_of
 
 FOLDER: Final = "grid-outside"
 BYTES_MAX: Final = 1 << 30
@@ -264,7 +265,7 @@ def _close(paths: Iterable[str]) -> None:
     for thing in gc.get_objects() if wanted else ():
         with contextlib.suppress(Exception):  # it is closed, or of a class of the script's
             is_stream = issubclass(type(thing), io.IOBase)
-            if is_stream and thing.fileno() > 2 and os.readlink(f"/proc/self/fd/{thing.fileno()}") in wanted:
+            if is_stream and thing.fileno() > 2 and path_of(thing.fileno()) in wanted:
                 streams.append(thing)
     layers: dict[type, int] = {io.TextIOWrapper: 0, io.BufferedWriter: 2, io.BufferedRandom: 2, io.FileIO: 3}
     for stream in sorted(streams, key=lambda stream: layers.get(type(stream), 1)):

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-import contextlib
 import os
 from collections.abc import Iterable
 from typing import TypeAlias
 
 from grid.api.folders import changes, watch
 from grid.api.folders.changes import Change, State
+from grid.platform.files import open_files
+from grid.platform.notifications import CLOSE_WRITE, MODIFY
 
 Events: TypeAlias = dict[str, int]
 """As `Watch.take` returns them."""
@@ -67,7 +68,7 @@ class LocalCopy:
         else:
             now = {name: state for name in events if (state := changes.state_of(self.path(name))) is not None}
             names = events
-        written = watch.CLOSE_WRITE | (watch.MODIFY if self._worker else 0)
+        written = CLOSE_WRITE | (MODIFY if self._worker else 0)
         return {
             name: now.get(name)
             for name in sorted(names)
@@ -95,14 +96,5 @@ def _together(one: Events, other: Events) -> Events:
 
 def open_inodes(root: str, *modes: int) -> dict[int, str]:
     """Return the files below `root` that this process has open for writing, or in these modes."""
-    found: dict[int, str] = {}
-    with contextlib.suppress(FileNotFoundError):  # macOS has no /proc
-        for number in os.listdir("/proc/self/fd"):
-            with contextlib.suppress(OSError):
-                path = os.readlink(f"/proc/self/fd/{number}")
-                if path.startswith(root):
-                    with open(f"/proc/self/fdinfo/{number}", encoding="ascii") as file:
-                        flags = int(file.read().split("flags:")[1].split()[0], 8)
-                    if flags & os.O_ACCMODE in (modes or (os.O_WRONLY, os.O_RDWR)):
-                        found[os.fstat(int(number)).st_ino] = os.path.relpath(path, root)
-    return found
+    modes = modes or (os.O_WRONLY, os.O_RDWR)
+    return {inode: os.path.relpath(path, root) for path, inode, mode in open_files(root) if mode in modes}

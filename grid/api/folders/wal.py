@@ -9,18 +9,18 @@ Rules:
 from __future__ import annotations
 
 import contextlib
-import fcntl
 import os
-import struct
 from collections.abc import Iterable
 from typing import Final
+
+from grid.platform.files import shared_lock
 
 LOG, INDEX = "-wal", "-shm"
 LOG_STARTS: Final = b"\x37\x7f\x06\x82", b"\x37\x7f\x06\x83"
 _INDEX_BLOCK_BYTES: Final = 32 << 10
 _INDEX_HEADER_BYTES: Final = 96
-_SHARED_LOCK: Final = struct.pack("hhqqi4x", fcntl.F_RDLCK, os.SEEK_SET, (1 << 30) + 2, 510, 0)
-"""A `struct flock` for the bytes that each connection locks."""
+_LOCKED_RANGE: Final = (1 << 30) + 2, 510
+"""The start and length of the bytes that each connection locks."""
 
 
 def holds_no_data(path: str, size: int) -> bool:
@@ -54,7 +54,6 @@ def empty(path: str) -> bool:
 
 def lock(logs: Iterable[str], held: contextlib.ExitStack) -> None:
     """Lock the databases of these logs as another process's connection does, until `held` is closed."""
-    for log in logs if hasattr(fcntl, "F_OFD_SETLK") else ():  # only Linux has it
+    for log in logs:
         with contextlib.suppress(OSError):
-            file = held.enter_context(open(log.removesuffix(LOG), "rb"))  # noqa: SIM115
-            fcntl.fcntl(file, fcntl.F_OFD_SETLK, _SHARED_LOCK)
+            held.enter_context(shared_lock(log.removesuffix(LOG), *_LOCKED_RANGE))

@@ -14,13 +14,24 @@ import contextlib
 import functools
 import os
 import re
-import select
-import struct
 import sys
 from collections.abc import Callable, Iterable
 from typing import Any, Final
 
-READ, MODIFY, ATTRIB, CLOSE_WRITE, MOVED, CREATE, DELETE = 0x1, 0x2, 0x4, 0x8, 0xC0, 0x100, 0x200
+from grid.platform.notifications import (
+    ATTRIB,
+    CLOSE_WRITE,
+    CREATE,
+    DELETE,
+    IS_FOLDER,
+    MODIFY,
+    MOVED,
+    OVERFLOW,
+    READ,
+    WATCH_ENDED,
+    Notifications,
+)
+
 READ_FIRST: Final = 1 << 16
 """Of a file's events together: it was read before it was changed."""
 FOLDERS: Final = ""
@@ -28,17 +39,12 @@ FOLDERS: Final = ""
 FINISHED: Final = ATTRIB | CLOSE_WRITE | MOVED | CREATE | DELETE
 """Without what is written to a file that stays open."""
 ALL: Final = FINISHED | MODIFY | READ
-_OVERFLOW, _IGNORED, _FOLDER = 0x4000, 0x8000, 0x40000000
-_EVENT: Final = struct.Struct("iIII")
-_READ_BYTES: Final = 64 << 10
 
 
 class Watch:
     """What happened below a folder since it was last taken."""
 
     def __init__(self, root: str, kinds: int = ALL) -> None:
-        import ctypes  # a script that runs at home watches nothing
-
         self._root = root
         self._kinds = kinds
         self._folders: dict[int, str] = {}
@@ -46,66 +52,48 @@ class Watch:
         self._unwatched: dict[str, bool] = {}
         self.elsewhere: dict[str, bool] = {}
         """Paths that have changed in the folders given to `notice`; True: anything below may have."""
-        self._libc = ctypes.CDLL(None, use_errno=True)
-        start = getattr(self._libc, "inotify_init1", None)  # macOS has none
-        self._fd = -1 if start is None else start(os.O_NONBLOCK | os.O_CLOEXEC)
-        self._poll = ctypes.PyDLL(None).poll
-        """The C library's, called with the GIL held, for it waits for nothing here. `select.poll`
-        lets go of it, and whoever reads results then keeps it for a while at each submitted call."""
-        self._polled = ctypes.create_string_buffer(struct.pack("ihh", self._fd, select.POLLIN, 0))
+        self._events = Notifications()
 
     def follow(self, names: Iterable[str]) -> None:
         """Watch these folders, too (relative names, "" is the root)."""
         for name in names:
-            path = os.fsencode(os.path.join(self._root, name))
-            number = self._libc.inotify_add_watch(self._fd, path, self._kinds) if self._fd >= 0 else -1
-            if number >= 0:
+            path = os.path.join(self._root, name)
+            if (number := self._events.watch(path, self._kinds)) is not None:
                 self._folders[number] = name
-            elif self._fd >= 0 and os.path.isdir(path):
-                os.close(self._fd)
-                self._fd = -1
+            elif self._events.active and os.path.isdir(path):
+                self._events.close()
 
     def notice(self, folder: str) -> None:
         """Watch a folder that lies elsewhere, too."""
-        number = self._libc.inotify_add_watch(self._fd, os.fsencode(folder), FINISHED | MODIFY) if self._fd >= 0 else -1
-        if number >= 0:
+        if (number := self._events.watch(folder, FINISHED | MODIFY)) is not None:
             self._noticed[number] = folder
         elif os.access(folder, os.R_OK):
             self._unwatched[folder] = True
 
     def quiet(self) -> bool:
         """Whether nothing has changed for certain."""
-        return self._fd >= 0 and not (self.elsewhere or self._unwatched or self._poll(self._polled, 1, 0))
+        return not (self.elsewhere or self._unwatched) and self._events.quiet()
 
     def take(self) -> dict[str, int]:
         """What happened: relative name → kinds of event."""
-        found: dict[str, int] = {} if self._fd >= 0 else {FOLDERS: 0}
-        missed = self._fd < 0
-        while self._fd >= 0:
-            try:
-                data = os.read(self._fd, _READ_BYTES)
-            except BlockingIOError:
-                break
-            at = 0
-            while at < len(data):
-                number, mask, _, length = _EVENT.unpack_from(data, at)
-                at += _EVENT.size + length
-                name = os.fsdecode(data[at - length : at].rstrip(b"\0"))
-                missed |= bool(mask & _OVERFLOW)
-                if number in self._noticed:
-                    if mask & _IGNORED:
-                        del self._noticed[number]
-                    elif name:
-                        path = f"{self._noticed[number]}/{name}"
-                        self.elsewhere[path] = self.elsewhere.get(path) or bool(mask & _FOLDER and mask & (MOVED | DELETE))
-                    continue
-                if mask & _OVERFLOW or (mask & _FOLDER and mask & ~(_FOLDER | READ)):
-                    found[FOLDERS] = 0
-                if mask & _IGNORED:
-                    self._folders.pop(number, None)
-                elif name and number in self._folders:
-                    path = os.path.join(self._folders[number], name)
-                    found[path] = found.get(path, READ_FIRST if mask & READ else 0) | mask
+        missed = not self._events.active
+        found: dict[str, int] = {FOLDERS: 0} if missed else {}
+        for number, mask, name in self._events.take():
+            missed |= bool(mask & OVERFLOW)
+            if number in self._noticed:
+                if mask & WATCH_ENDED:
+                    del self._noticed[number]
+                elif name:
+                    path = f"{self._noticed[number]}/{name}"
+                    self.elsewhere[path] = self.elsewhere.get(path) or bool(mask & IS_FOLDER and mask & (MOVED | DELETE))
+                continue
+            if mask & OVERFLOW or (mask & IS_FOLDER and mask & ~(IS_FOLDER | READ)):
+                found[FOLDERS] = 0
+            if mask & WATCH_ENDED:
+                self._folders.pop(number, None)
+            elif name and number in self._folders:
+                path = os.path.join(self._folders[number], name)
+                found[path] = found.get(path, READ_FIRST if mask & READ else 0) | mask
         self.elsewhere |= self._unwatched | dict.fromkeys(self._noticed.values() if missed else (), True)
         return found
 

@@ -28,6 +28,7 @@ from typing import Any, NamedTuple
 from grid.api.pickling import paths
 from grid.api.pickling.pickler import cloud_dumps
 from grid.api.settings.loggers import apply_logging, pack_logging, read_logging
+from grid.platform import processes
 
 Pack = Callable[[Any, Any], Any]
 
@@ -63,11 +64,7 @@ Environment = dict[bytes, bytes]
 
 def started_with() -> Environment:
     """Return the variables that this process was started with, without language and time zone."""
-    try:
-        with open("/proc/self/environ", "rb") as file:
-            pairs = [(name, text) for name, _, text in (entry.partition(b"=") for entry in file.read().split(b"\0") if entry)]
-    except OSError:  # no Linux
-        pairs = list(os.environb.items())
+    pairs = processes.initial_environment().items()
     return {name: text for name, text in pairs if not name.startswith((b"LANG", b"LC_", b"TZ"))}
 
 
@@ -209,15 +206,6 @@ def _unpack_filters(packed: list[Any], _base: Any) -> list[Any]:
     return filters
 
 
-def _read_umask(umask: Callable[[int], int] = os.umask) -> int:
-    """The umask, if possible without setting it for a moment: another thread may make a file."""
-    with contextlib.suppress(OSError, IndexError), open("/proc/self/status", "rb") as file:
-        return int(file.read().split(b"Umask:")[1].split()[0], 8)
-    now = umask(0o022)
-    umask(now)
-    return now
-
-
 SIGNALS = tuple(number for number in range(1, signal.NSIG) if number not in (signal.SIGKILL, signal.SIGSTOP))
 SIGNALS_SENT = (signal.SIGALRM, signal.SIGVTALRM, signal.SIGPROF, signal.SIGUSR1, signal.SIGUSR2)
 """Signals that tasks send to themselves. Handlers of others stay with the script."""
@@ -337,7 +325,7 @@ SYSTEMS: dict[str, Setting] = {
     ),
     "path": Setting(lambda: list(sys.path), _apply_path, pack=_pack_path, unpack=_unpack_path, inherited=True),
     "arguments": Setting(lambda: list(sys.argv), _apply_arguments, pack=lambda value, _: list(map(paths.portable, value))),
-    "umask": Setting(_read_umask, os.umask, ("os.umask",), inherited=True),
+    "umask": Setting(processes.umask, os.umask, ("os.umask",), inherited=True),
     "limits": Setting(
         _read_limits, _apply_limits, ("resource.setrlimit",), pack=_pack_changed, unpack=_unpack_limits, inherited=True
     ),

@@ -9,9 +9,7 @@ prints, which task it runs.
 from __future__ import annotations
 
 import contextlib
-import fcntl
 import mmap
-import os
 import socket
 from collections import deque
 from collections.abc import Callable
@@ -20,6 +18,7 @@ from typing import Any
 import trio
 
 from grid.api import frames, wire
+from grid.platform.memory import anonymous_file
 
 RECEIVE_BYTES = 256 << 10
 """One read of a channel."""
@@ -27,8 +26,6 @@ _INPUT = bytearray(RECEIVE_BYTES)
 """All reads go here, one after the other: a new buffer for each costs more than a small frame."""
 TURN_FRAMES = 256
 """Handled before others have a turn: one read can hold twenty thousand."""
-F_ADD_SEALS, SEALED_SIZE = 1033, 0x2 | 0x4
-"""Portable builds of Python lack these names."""
 LINGER_S = 0.2
 """For the last prints after a child's end: a process that it left behind may hold the pipe open."""
 
@@ -209,9 +206,7 @@ _ENDS = frozenset({wire.Done, wire.Failed})
 
 def shared_cell() -> tuple[int, mmap.mmap]:
     """Return a progress cell that says that nothing runs: its descriptor, and our view."""
-    fd = os.memfd_create("progress", os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING)
-    os.ftruncate(fd, wire.PROGRESS.size)
-    fcntl.fcntl(fd, F_ADD_SEALS, SEALED_SIZE)  # reading a cell that the worker has shortened would kill the peer
+    fd = anonymous_file("progress", fixed_size=wire.PROGRESS.size)
     cell = mmap.mmap(fd, wire.PROGRESS.size)
     wire.PROGRESS.pack_into(cell, 0, -1, 0, -1, -1)
     return fd, cell

@@ -28,6 +28,7 @@ import trio
 from blake3 import blake3
 
 from dht.faults import Nursery
+from grid.platform import features
 from grid.storage import trees
 from grid.worker.processes.tools import EnvironmentFailed as EnvironmentFailed
 from grid.worker.processes.tools import run_uv
@@ -103,7 +104,7 @@ class Environment:
             found["PATH"] = os.path.join(self.prefix, "bin") + os.pathsep + found["PATH"]
         if os.path.isdir(os.environ.get("TMPDIR", "")):
             found["TMPDIR"] = os.environ["TMPDIR"]
-        return found
+        return found | features.variables()
 
 
 def base_python() -> str:

@@ -1,7 +1,7 @@
 """The peer's side of a zygote: it starts it, orders forks and kills, and hears of exits.
 
 When the control socket ends, the zygote and all it has forked are gone. Processes are started in
-trio's own thread: PR_SET_PDEATHSIG counts the end of the thread that started them.
+trio's own thread: a sandbox dies with the thread that started it.
 """
 
 from __future__ import annotations
@@ -18,9 +18,10 @@ from pathlib import Path
 import trio
 
 from grid.api import frames, wire
+from grid.platform import features, processes, resources
+from grid.platform.memory import anonymous_file
 from grid.protocol.errors import GridError
 from grid.worker.child import orders
-from grid.worker.processes import resources
 from grid.worker.processes.enclosure import Enclosure, libraries
 from grid.worker.processes.environment import Environment
 
@@ -69,6 +70,8 @@ class ForkServer:
         self._last = 0
         self._forks: dict[int, tuple[trio.Event, list[orders.Forked]]] = {}
         self._on_exit: dict[int, Callable[[int | None], None]] = {}
+        self._groups: dict[int, int] = {}
+        """The process group of each living child by its number, where there is no sandbox."""
         self._kills_due_s: dict[int, float] = {}
         self._waiting = trio.CancelScope()
         self._closed = False
@@ -85,7 +88,7 @@ class ForkServer:
     def start(cls, environment: Environment, enclosure: Enclosure | None = None) -> ForkServer:
         """Start a zygote, with next to no environment variables. Raises WorkerStartError."""
         ours, theirs = socket.socketpair()
-        stderr = os.memfd_create("stderr")
+        stderr = anonymous_file("stderr")
         argv, fds, walls = command(environment, theirs.fileno()), tuple[int, ...](), None
         starting = contextlib.ExitStack()
         try:
@@ -94,7 +97,7 @@ class ForkServer:
             # All PYTHON* variables count (there is no -E, for it would switch this one off): so there are none but this.
             process = subprocess.Popen(
                 argv,
-                env={"PYTHONHASHSEED": "0"},
+                env={"PYTHONHASHSEED": "0", **features.variables()},
                 cwd="/",
                 pass_fds=[theirs.fileno(), *fds],
                 stdin=subprocess.DEVNULL,
@@ -178,10 +181,10 @@ class ForkServer:
 
     def _outer_pid(self, inner: int) -> int:
         """Return our number for a child of the zygote in a sandbox; 0 if it has ended, or never was."""
-        for init in resources.children(self.pid):
-            for zygote in resources.children(init)[:1]:
-                for pid in resources.children(zygote)[: -resources.PROCESSES_MAX : -1]:
-                    if resources.inner_pid(pid) == inner:
+        for init in processes.children(self.pid):
+            for zygote in processes.children(init)[:1]:
+                for pid in processes.children(zygote)[: -resources.PROCESSES_MAX : -1]:
+                    if processes.inner_pid(pid) == inner:
                         return pid
         return 0
 
@@ -193,7 +196,7 @@ class ForkServer:
         try:
             orders.send_order(self._socket, orders.Kill(number), [])
         except BlockingIOError:
-            self._kill_zygote()  # it does not read its orders: PR_SET_PDEATHSIG takes its children along
+            self._kill_zygote()  # it does not read its orders, and its children end with it
         except OSError:
             pass  # gone already, and its children with it
 
@@ -202,7 +205,7 @@ class ForkServer:
         if not self._closed:
             self._closed = True
             if self.enclosure is not None and self._process.poll() is None:
-                for init in resources.children(self.pid):  # bubblewrap then ends only after all that is inside
+                for init in processes.children(self.pid):  # bubblewrap then ends only after all that is inside
                     with contextlib.suppress(OSError):
                         os.kill(init, signal.SIGKILL)
             with contextlib.suppress(OSError):
@@ -241,16 +244,24 @@ class ForkServer:
         if isinstance(report, orders.Hello):
             self.ready.set()
         elif isinstance(report, orders.Forked):
+            if self.enclosure is None and report.pid > 0:
+                self._groups[report.child] = report.pid
             waiting = self._forks.get(report.child)
             if waiting is not None:
                 waiting[1].append(report)
                 waiting[0].set()
         else:
+            self._groups.pop(report.child, None)
             on_exit = self._on_exit.pop(report.child, None)
             if on_exit is not None:
                 on_exit(report.status if -signal.NSIG < report.status <= 0xFF else None)
 
     def _forget_children(self) -> None:
+        # A zygote that exits has killed its children. One that was killed could not, and only Linux
+        # ends them with it, without the programs that they have started.
+        for group in self._groups.values() if self._process.returncode < 0 else ():
+            with contextlib.suppress(OSError):
+                os.killpg(group, signal.SIGKILL)
         for forked, _ in self._forks.values():
             forked.set()
         for on_exit in list(self._on_exit.values()):

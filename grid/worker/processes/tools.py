@@ -15,6 +15,7 @@ from typing import Final
 
 import trio
 
+from grid.platform.memory import anonymous_file
 from grid.protocol.errors import GridError
 from grid.worker.processes.watch import LimitError, Limits, Watch
 
@@ -55,7 +56,7 @@ async def run(
 ) -> str:
     """Run a program in a folder and return its stdout. Raises EnvironmentFailed with what it said, OSError."""
     exceeded: list[LimitError] = []
-    with FileIO(os.memfd_create("stdout")) as out, FileIO(os.memfd_create("stderr")) as err:
+    with FileIO(anonymous_file("stdout")) as out, FileIO(anonymous_file("stderr")) as err:
         # Not trio's, which starts it in a thread: a sandbox dies with the thread that started it.
         start = partial(subprocess.Popen, cwd=folder, env=env, pass_fds=fds, start_new_session=True)
         process = start(argv, stdin=subprocess.DEVNULL, stdout=out, stderr=err)
@@ -68,7 +69,7 @@ async def run(
                 nursery.cancel_scope.cancel()
         finally:
             if process.returncode is None:
-                with contextlib.suppress(ProcessLookupError):
+                with contextlib.suppress(ProcessLookupError, PermissionError):  # macOS refuses a group that has just ended
                     os.killpg(process.pid, signal.SIGKILL)
                 process.wait()
         stdout, stderr = _tail(out.fileno()), _tail(err.fileno())

@@ -22,10 +22,11 @@ from typing import Final, Protocol, TypeVar
 
 import trio
 
+from grid.platform import capacity, memory, resources
 from grid.protocol.errors import GridError
 from grid.storage import trees
-from grid.worker.processes import kernel, resources, usage
 from grid.worker.processes.process import Child
+from grid.worker.sandbox import kernel, usage
 
 T = TypeVar("T")
 
@@ -83,7 +84,7 @@ class Limits:
     @property
     def threads_max(self) -> int:
         """`processes`, or its default."""
-        return self.processes or 4096 + 128 * resources.cpus()
+        return self.processes or 4096 + 128 * capacity.cpus()
 
     @property
     def pid_max(self) -> int:
@@ -94,10 +95,7 @@ class Limits:
 def take_limits(limits: Limits) -> Limits:
     """Keep this process, and all that it starts, to its cores. Return the limits with its cgroup, if it has one."""
     if limits.cores:
-        cores = sorted(os.sched_getaffinity(0))[-limits.cores :]
-        for thread in os.listdir("/proc/self/task"):
-            with suppress(ProcessLookupError):
-                os.sched_setaffinity(int(thread), cores)
+        capacity.pin_to_cores(limits.cores)
     return replace(limits, cgroup=kernel.take_cgroup(kernel.own_cgroup()))
 
 
@@ -269,14 +267,14 @@ class Watch:
             self._cgroup.add(pids)
 
     def _check_cores(self, threads: usage.Threads) -> None:
-        every, cores = [thread for own in threads.values() for thread in own], os.sched_getaffinity(0)
+        every, cores = [thread for own in threads.values() for thread in own], capacity.allowed_cores()
         running_max = RUNNING_PER_CORE_MAX * len(cores)
         crowds = len(every) > running_max and usage.running(threads) > running_max
         for thread in every:
             with suppress(OSError):
                 if crowds:
                     os.setpriority(os.PRIO_PROCESS, thread, 19)
-                if self._limits.cores and not os.sched_getaffinity(thread) <= cores:
+                if self._limits.cores and not capacity.allowed_cores(thread) <= cores:
                     raise self._error(f"took other cores than the {len(cores)} that it may use", "--cores N")
 
     def _check_free_disk(self, threads: usage.Threads) -> None:
@@ -339,13 +337,10 @@ class Watch:
 
 async def shrink() -> None:
     """Give back the memory that a job made this process take, as its tables go. The next job could add to it."""
-    import ctypes
-
     for pause_s in (1, 4, 16):
         await trio.sleep(pause_s)
         gc.collect()
-        with suppress(AttributeError):  # only glibc has it
-            ctypes.CDLL(None).malloc_trim(0)
+        memory.release_freed_memory()
 
 
 def _is_short(share: float) -> bool:

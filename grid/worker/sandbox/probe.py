@@ -13,6 +13,8 @@ import tempfile
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from grid.platform import features
+from grid.platform.memory import has_memfd
 from grid.worker.sandbox import seccomp
 from grid.worker.sandbox.sandbox import Sandbox
 
@@ -39,7 +41,9 @@ def probe() -> Probe:
     """Return what this machine can do. The first call blocks while it tries."""
     if os.environ.get("GRID_SANDBOX") == "off":
         return Probe("", "GRID_SANDBOX is off", "start the peer without that variable")
-    if sys.platform != "linux" or os.uname().machine not in seccomp.ARCHITECTURES or sys.maxsize < 1 << 32:
+    if features.FORCED:
+        return Probe("", f"{features.VARIABLE} is set", "start the peer without that variable")
+    if not has_memfd() or os.uname().machine not in seccomp.ARCHITECTURES or sys.maxsize < 1 << 32:
         return Probe("", "the sandbox needs 64-bit Linux on x86 or ARM", "run the peer in a virtual machine")
     return _first_working(candidates())
 

@@ -19,6 +19,8 @@ from pathlib import Path
 from typing import Final, NamedTuple, TypeAlias
 
 from grid.api import wire
+from grid.platform.capacity import physical_bytes
+from grid.platform.memory import anonymous_file
 from grid.worker.sandbox import seccomp, visible
 from grid.worker.sandbox.mounts import Kind, Mount, is_within, lay_out, resolve, show
 
@@ -105,7 +107,7 @@ class Sandbox:
         mounts += [] if temporary is None else [Mount(TMPDIR, Kind.LINK, str(temporary))]
         layout = lay_out([*mounts, *show(readable, Kind.READABLE), *show(writable, Kind.WRITABLE)])
         devices = [*visible.DEVICES, *gpus] if os.geteuid() == 0 else []
-        fd = os.memfd_create("seccomp")
+        fd = anonymous_file("seccomp")
         try:
             shares = any(mount.kind is Kind.WRITABLE for mount in self._mounts)
             os.pwrite(fd, seccomp.program(os.uname().machine, shares), 0)
@@ -140,7 +142,7 @@ def _launcher(pid_max: int, devices: list[str]) -> list[str]:
 
 
 def _dev(gpus: list[str]) -> Iterator[str]:
-    size = int(os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") * SHARED_MEMORY_SHARE)
+    size = int(physical_bytes() * SHARED_MEMORY_SHARE)
     yield from ("--dev", "/dev", "--size", str(size), "--tmpfs", "/dev/shm")
     for device in gpus:
         yield from ("--dev-bind", device, device)

@@ -14,7 +14,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from grid.worker.processes.usage import read, total
+from grid.platform.features import read_kernel_file
+from grid.worker.sandbox.usage import read, total
 
 CGROUPS: Final = Path("/sys/fs/cgroup")
 CONTROLLERS: Final = ("cpu", "memory", "pids")
@@ -24,7 +25,7 @@ LINUX: Final = tuple(int(part) for part in re.findall(r"\d+", os.uname().release
 
 def own_cgroup() -> Path | None:
     """Return the folder of this process's cgroup v2."""
-    found = re.search(rb"^0::/(.*)$", read("/proc/self/cgroup"), re.MULTILINE)
+    found = re.search(rb"^0::/(.*)$", read_kernel_file("/proc/self/cgroup"), re.MULTILINE)
     return CGROUPS / os.fsdecode(found[1]) if found else None
 
 

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import array
 import fcntl
-import functools
 import math
 import os
 import re
@@ -20,7 +19,9 @@ import time
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
+
+from grid.platform.features import libc
 
 DESCRIPTOR_BYTES: Final = 2 << 10
 """About what the kernel needs for an empty pipe, socket or file."""
@@ -168,21 +169,14 @@ def _is_read_only(path: bytes, mounts: list[list[bytes]]) -> bool:
     return bool(above) and max(above)[1].startswith(b"ro")
 
 
-@functools.cache
-def _libc() -> Any:
-    import ctypes
-
-    return ctypes.CDLL(None)
-
-
 @contextmanager
 def _borrowed(pid: int, number: int) -> Iterator[int]:
     """Yield a copy of another process's descriptor. Raises OSError, as always before Linux 5.6."""
     with ExitStack() as stack:
-        if (process := _libc().syscall(_PIDFD_OPEN, pid, 0)) < 0:  # not every Python has os.pidfd_open
+        if (process := libc().syscall(_PIDFD_OPEN, pid, 0)) < 0:  # not every Python has os.pidfd_open
             raise ProcessLookupError
         stack.callback(os.close, process)
-        if (fd := _libc().syscall(_PIDFD_GETFD, process, number, 0)) < 0:
+        if (fd := libc().syscall(_PIDFD_GETFD, process, number, 0)) < 0:
             raise FileNotFoundError
         stack.callback(os.close, fd)
         yield fd

@@ -11,13 +11,15 @@ import os
 import re
 import socket
 import stat
-from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple, TypeAlias
 
+from grid.platform.memory import anonymous_file
+from grid.platform.resources import living
+from grid.platform.resources import proportional_bytes as proportional_bytes
 from grid.storage import trees
-from grid.worker.processes.handles import Handles
+from grid.worker.sandbox.handles import Handles
 
 Threads: TypeAlias = dict[int, list[int]]
 """The threads of each process, parents first."""
@@ -61,39 +63,11 @@ def threads_below(root: int, count_max: int) -> Threads:
     return found
 
 
-def _living(pids: Iterable[int]) -> Iterator[tuple[int, int]]:
-    """Yield each process that has not ended, with its oldest thread that has not."""
-    for pid in pids:
-        if _has_memory(pid):
-            yield pid, pid
-        else:
-            with suppress(OSError, StopIteration):
-                yield pid, next(filter(_has_memory, map(int, os.listdir(f"/proc/{pid}/task"))))
-
-
-def _has_memory(thread: int) -> bool:
-    return read(f"/proc/{thread}/statm")[:1] not in (b"", b"0")
-
-
 def _handles(threads: Threads, device: int, spent_s_max: float = math.inf) -> Handles:
     handles = Handles(device, spent_s_max)
-    for pid, thread in _living(threads):
+    for pid, thread in living(threads):
         handles.add(pid, thread)
     return handles
-
-
-def proportional_bytes(pids: Iterable[int]) -> tuple[int, int]:
-    """Return their private memory and the shared memory that they map, each page once. It takes some 10 ms for each GB."""
-    sizes = {}
-    for pid, thread in _living(pids):
-        text = read(f"/proc/{thread}/status") + read(f"/proc/{thread}/smaps_rollup")
-        sizes[pid] = {key: int(number) for key, number in _NUMBER.findall(text)}
-    own = mapped = 0
-    for pid, _ in _living(sizes):  # the share of one that has ended meanwhile went to the others
-        kib = sizes[pid]
-        own += kib.get(b"Pss_Anon", kib.get(b"RssAnon", 0)) + kib.get(b"SwapPss", kib.get(b"VmSwap", 0)) + kib.get(b"VmPTE", 0)
-        mapped += kib.get(b"Pss_Shmem", kib.get(b"RssShmem", 0))
-    return own << 10, mapped << 10
 
 
 def ownerless_bytes() -> tuple[int, int]:
@@ -115,7 +89,7 @@ class Memory:
 
     def count(self, threads: Threads, exact_above: int) -> Used:
         """Return the memory that can't be dropped, or a larger size up to `exact_above` if it is no more."""
-        folders = [f"/proc/{thread}" for _, thread in _living(threads)]
+        folders = [f"/proc/{thread}" for _, thread in living(threads)]
         own = sum(total(f"{folder}/status", b"RssAnon", b"VmSwap", b"VmPTE") for folder in folders) << 10
         shared, kernel = ownerless_bytes()
         self._others_shared, self._others_kernel = min(self._others_shared, shared), min(self._others_kernel, kernel)
@@ -123,7 +97,7 @@ class Memory:
             return Used(own + shared + kernel)
         network = _own_network(folders)
         sockets = _unix_sockets(network) if network else 0
-        with open(os.memfd_create("probe"), "rb") as probe:
+        with open(anonymous_file("probe"), "rb") as probe:
             handles = _handles(threads, os.fstat(probe.fileno()).st_dev, HANDLES_S_MAX)
         files = _dev_shm_bytes(folders) + min(shared, handles.file_bytes + handles.mapped_bytes)
         buffers = handles.buffer_bytes

@@ -1,0 +1,62 @@
+"""Notifications of changes in folders, from Linux's inotify.
+
+Where there is no inotify, no folder can be watched, and callers compare the folders' contents.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import os
+import select
+import struct
+from collections.abc import Iterator
+from typing import Final
+
+from grid.platform.features import c_function
+
+READ, MODIFY, ATTRIB, CLOSE_WRITE, MOVED, CREATE, DELETE = 0x1, 0x2, 0x4, 0x8, 0xC0, 0x100, 0x200
+OVERFLOW, WATCH_ENDED, IS_FOLDER = 0x4000, 0x8000, 0x40000000
+_EVENT: Final = struct.Struct("iIII")
+_READ_BYTES: Final = 64 << 10
+
+
+class Notifications:
+    """One queue of events for any number of watched folders."""
+
+    def __init__(self) -> None:
+        start = c_function("inotify_init1")
+        self._fd: int = -1 if start is None else start(os.O_NONBLOCK | os.O_CLOEXEC)
+        self.active = self._fd >= 0
+        """False if the system has no queue to give, and after `close`."""
+        # The C library's poll is called with the GIL held, since it waits for nothing here.
+        # `select.poll` would release the GIL, and another thread could then keep it for a while.
+        self._poll = ctypes.PyDLL(None).poll
+        self._polled = ctypes.create_string_buffer(struct.pack("ihh", self._fd, select.POLLIN, 0))
+
+    def watch(self, folder: str, kinds: int) -> int | None:
+        """Watch a folder for these kinds of event. Return the watch's number, or None on failure."""
+        number = c_function("inotify_add_watch")(self._fd, os.fsencode(folder), kinds) if self.active else -1
+        return number if number >= 0 else None
+
+    def quiet(self) -> bool:
+        """Return whether it is certain that no event waits. This takes half a microsecond."""
+        return self.active and not self._poll(self._polled, 1, 0)
+
+    def take(self) -> Iterator[tuple[int, int, str]]:
+        """Yield the watch's number, the kinds and the entry's name for each event that waits."""
+        while self.active:
+            try:
+                data = os.read(self._fd, _READ_BYTES)
+            except BlockingIOError:
+                return
+            at = 0
+            while at < len(data):
+                number, kinds, _, length = _EVENT.unpack_from(data, at)
+                at += _EVENT.size + length
+                yield number, kinds, os.fsdecode(data[at - length : at].rstrip(b"\0"))
+
+    def close(self) -> None:
+        """End all watches."""
+        if self.active:
+            os.close(self._fd)
+            self._fd, self.active = -1, False

@@ -1,0 +1,106 @@
+"""How much memory the machine has, and how much processes use. For the peer and the command line.
+
+The peer looks at every worker several times a second. It reads /proc directly where it can, because
+psutil finds the children of a process by reading the state of every process on the machine, and
+does not tell shared memory from mapped files. Elsewhere psutil answers. A process that has ended
+uses nothing.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from typing import Final
+
+import psutil
+
+from grid.platform.capacity import cpus as cpus
+from grid.platform.features import HAS_PROC, read_kernel_file
+
+PROCESSES_MAX: Final = 256
+"""The most processes of one tree that are counted, so that a fork bomb can't hold the peer up."""
+_NUMBER: Final = re.compile(rb"^(\w+):\s+(\d+)", re.MULTILINE)
+
+
+def machine_bytes() -> tuple[int, int]:
+    """Return the size of this machine's memory and how much of it is available."""
+    memory = psutil.virtual_memory()
+    return memory.total, memory.available
+
+
+def tree(pid: int) -> Iterator[int]:
+    """Yield a process and its descendants, at most PROCESSES_MAX in all."""
+    if not HAS_PROC:
+        yield pid
+        with suppress(psutil.Error):
+            yield from [child.pid for child in psutil.Process(pid).children(recursive=True)][: PROCESSES_MAX - 1]
+        return
+    pending = [pid]
+    for _ in range(PROCESSES_MAX):
+        if not pending:
+            return
+        pid = pending.pop()
+        yield pid
+        for thread in _threads(pid):
+            pending += map(int, read_kernel_file(f"/proc/{pid}/task/{thread}/children").split())
+
+
+def own_bytes(pid: int) -> int:
+    """Return the resident memory of one process, without mapped files where the system can tell."""
+    if HAS_PROC:
+        lines = read_kernel_file(f"/proc/{pid}/status").splitlines()
+        return sum(int(line.split()[1]) for line in lines if line.startswith((b"RssAnon:", b"RssShmem:"))) << 10
+    with suppress(psutil.Error):
+        memory = psutil.Process(pid).memory_info()
+        return int(memory.rss - getattr(memory, "shared", 0))
+    return 0
+
+
+def tree_bytes(pid: int) -> int:
+    """Return the sum of `own_bytes` over a process and its descendants."""
+    return sum(map(own_bytes, tree(pid)))
+
+
+def proportional_bytes(pids: Iterable[int]) -> tuple[int, int]:
+    """Return the private memory of these processes and the shared memory that they map.
+
+    A page that several of them share, as after a fork, counts once. The fallback leaves such pages
+    out, so it never blames a task for more than it uses. This takes some 10 ms for each GB.
+    """
+    if not HAS_PROC:
+        return sum(map(_unique_bytes, pids)), 0
+    sizes = {}
+    for pid, thread in living(pids):
+        text = read_kernel_file(f"/proc/{thread}/status") + read_kernel_file(f"/proc/{thread}/smaps_rollup")
+        sizes[pid] = {key: int(number) for key, number in _NUMBER.findall(text)}
+    own = mapped = 0
+    for pid, _ in living(sizes):  # the share of one that has ended meanwhile went to the others
+        kib = sizes[pid]
+        own += kib.get(b"Pss_Anon", kib.get(b"RssAnon", 0)) + kib.get(b"SwapPss", kib.get(b"VmSwap", 0)) + kib.get(b"VmPTE", 0)
+        mapped += kib.get(b"Pss_Shmem", kib.get(b"RssShmem", 0))
+    return own << 10, mapped << 10
+
+
+def living(pids: Iterable[int]) -> Iterator[tuple[int, int]]:
+    """Yield each process that /proc shows as alive, with its oldest thread that has not ended."""
+    for pid in pids:
+        if thread := pid if _has_memory(pid) else next(filter(_has_memory, _threads(pid)), 0):
+            yield pid, thread
+
+
+def _has_memory(thread: int) -> bool:
+    return read_kernel_file(f"/proc/{thread}/statm")[:1] not in (b"", b"0")
+
+
+def _threads(pid: int) -> list[int]:
+    with suppress(OSError):
+        return [int(name) for name in os.listdir(f"/proc/{pid}/task")]
+    return []
+
+
+def _unique_bytes(pid: int) -> int:
+    with suppress(psutil.Error):
+        return int(psutil.Process(pid).memory_full_info().uss)
+    return 0

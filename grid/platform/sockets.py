@@ -1,0 +1,54 @@
+"""Unix sockets: long addresses, and the user at the other end."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import socket
+import struct
+from collections.abc import Iterator
+from typing import Final, Protocol
+
+from grid.platform.features import HAS_PROC, optional
+
+ADDRESS_BYTES_MAX: Final = 100
+"""An address holds 108 bytes on Linux and 104 on macOS, including the final zero."""
+_CREDENTIALS: Final = struct.Struct("iII")
+
+
+class Connected(Protocol):
+    """A connected socket of the standard library or of trio."""
+
+    def getsockopt(self, level: int, option: int, size: int, /) -> bytes: ...
+
+
+@contextlib.contextmanager
+def short_address(folder: str | os.PathLike[str], name: str) -> Iterator[str]:
+    """Yield an address for binding or connecting to a socket in a folder, however deep that lies.
+
+    The address is valid only within the block. Raises OSError.
+    """
+    path = os.path.join(folder, name)
+    if len(os.fsencode(path)) <= ADDRESS_BYTES_MAX:
+        yield path
+    elif HAS_PROC:
+        fd = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
+        try:
+            yield f"/proc/self/fd/{fd}/{name}"
+        finally:
+            os.close(fd)
+    else:
+        import tempfile
+
+        with tempfile.TemporaryDirectory(prefix="grid-", dir="/tmp") as short:  # TMPDIR may be deep too
+            os.symlink(os.path.abspath(folder), f"{short}/link")
+            yield f"{short}/link/{name}"
+
+
+def peer_uid(connection: Connected) -> int | None:
+    """Return the user id of the process at the other end, or None if the system doesn't tell."""
+    option = optional(socket, "SO_PEERCRED")
+    if option is None:
+        return None
+    _pid, uid, _gid = _CREDENTIALS.unpack(connection.getsockopt(socket.SOL_SOCKET, option, _CREDENTIALS.size))
+    return int(uid)
