@@ -9,7 +9,7 @@ import tempfile
 import time
 from pathlib import Path
 
-from grid.worker.processes import resources
+from grid.platform import capacity
 from grid.worker.sandbox.probe import probe
 from tests.e2e.grids import PROGRAM, Grid, Peer
 
@@ -68,7 +68,7 @@ def main(words: list[str]) -> None:
     with tempfile.TemporaryDirectory() as root, Grid(Path(root)) as grid:
         for switch in ("off", "on"):
             grid.wrapper = ["env", f"GRID_SANDBOX={switch}"]
-            measure(grid.home().start("--allow-network", slots=resources.cpus()), 1)
+            measure(grid.home().start("--allow-network", slots=capacity.cpus()), 1)
         rounds = [[measure(peer, arguments.tasks) for peer in grid.peers] for _ in range(arguments.rounds)]
     print("| | without | in the sandbox | difference |\n| --- | --- | --- | --- |")
     for row in rounds[0][0]:

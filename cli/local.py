@@ -18,8 +18,8 @@ from types import TracebackType
 from cli.interrupts import handled, interrupted_later
 from cli.spawn import start_peer, wait_ready
 from grid.api.client import Client
+from grid.platform import capacity
 from grid.storage import trees
-from grid.worker.processes import resources
 
 PEERS_MAX = 64
 STOP_TIMEOUT_S = 5.0
@@ -32,7 +32,7 @@ class LocalGrid:
 
     def __init__(self, peers: int) -> None:
         self._peers = peers
-        self._slots = max(1, resources.cpus() // peers)
+        self._slots = max(1, capacity.cpus() // peers)
         self._processes: list[subprocess.Popen[bytes]] = []
         self._root = Path()
         self._stopped = False

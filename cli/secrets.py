@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import getpass
 import os
+import re
 import sys
 import tempfile
 from collections.abc import Iterator
@@ -49,8 +50,11 @@ def secret(
 @contextlib.contextmanager
 def lent(value: str) -> Iterator[str]:
     """Keep a password while one command runs; yield its name."""
+    import psutil
+
     for name in secrets.names(Home.open().path):
-        if name.startswith("_lent-") and not os.path.exists(f"/proc/{name.split('-')[1]}"):  # its command was killed
+        lender = re.match(r"_lent-(\d{1,9})-", name)
+        if lender and not psutil.pid_exists(int(lender[1])):  # its command was killed
             _change(name, None)
     name = f"_lent-{os.getpid()}-{os.urandom(4).hex()}"
     try:

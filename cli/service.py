@@ -16,8 +16,9 @@ from pathlib import Path
 from typing import Any
 
 from cli.console import console
-from grid.api.client import Client, ControlError, NoPeer, machine_id
+from grid.api.client import Client, ControlError, NoPeer
 from grid.peer.home import Home, JoinOptions
+from grid.platform.host import machine_id
 
 START_S_MAX = 60.0
 """For the peer to serve; on a laden machine that takes many seconds."""

@@ -23,6 +23,7 @@ import trio._core._run as trio_run
 import trio._path as trio_path
 
 from grid.api.folders import changes
+from grid.platform.host import BOOT_CLOCK
 from grid.scheduler import output_files
 from simulations.clock import WorldClock
 
@@ -94,7 +95,7 @@ def installed(seed: int, freezes: bool = True) -> Iterator[None]:
         return world if host is None else host.rng
 
     def clock_gettime(clock: int) -> float:
-        return boot_s() if clock == getattr(time, "CLOCK_BOOTTIME", -1) else real_gettime(clock)
+        return boot_s() if clock == BOOT_CLOCK else real_gettime(clock)
 
     def randbytes(count: int | None = None) -> bytes:
         return rng().randbytes(32 if count is None else count)

@@ -28,6 +28,8 @@ from pathlib import Path
 from typing import NoReturn, TypeVar
 
 from cli.main import COMMANDS, main
+from grid.platform import features
+from grid.platform.memory import anonymous_file
 from tests import PATIENCE_S
 
 T = TypeVar("T")
@@ -69,7 +71,7 @@ class Program:
         """Start it; its stderr is added to `log` if there is one."""
         self.command = command
         self.returncode: int | None = None
-        self._files = {name: os.memfd_create(name) for name in ("stdin", "stdout", "stderr")}
+        self._files = {name: anonymous_file(name) for name in ("stdin", "stdout", "stderr")}
         if log is not None:
             os.close(self._files["stderr"])
             self._files["stderr"] = os.open(log, os.O_RDWR | os.O_APPEND | os.O_CREAT, 0o600)
@@ -174,7 +176,7 @@ def shell(path: str = str(ROOT), **more: str) -> dict[str, str]:
     """What a user's shell exports, of what this process has: nothing that only concerns the tests. And this PYTHONPATH."""
     kept = {name: value for name, value in os.environ.items() if not name.startswith(DROPPED_PREFIXES)}
     kept |= {name: os.environ.get(name, "") for name in ("GRID_SHARE", "GRID_SANDBOX")}
-    return {**kept, "PYTHONPATH": path, **more}
+    return {**kept, **features.variables(), "PYTHONPATH": path, **more}
 
 
 # ---- the process that forks --------------------------------------------------------------------------------------------

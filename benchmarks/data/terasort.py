@@ -22,13 +22,14 @@ from typing import Any
 
 import grid
 from benchmarks.rivals import processes
+from grid.platform import capacity
 
 ROOT = Path(__file__).parents[2]
 EXAMPLE = ROOT / "examples" / "terasort.py"
 ENGINES = ("grid", "spark", "dask", "sort")
 FILE_RECORDS = 500_000
 """50 MB: a partition that Dask's workers can sort in 1 GB."""
-CORES = len(os.sched_getaffinity(0))
+CORES = capacity.cpus()
 LOOK_S = 1.0
 """Between two looks at the memory in use."""
 

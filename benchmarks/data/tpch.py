@@ -20,9 +20,11 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
+from grid.platform import capacity
+
 QUERIES = dict(enumerate(Path(__file__).with_suffix(".sql").read_text().split(";")[:-1], 1))
 TABLES = ("customer", "lineitem", "nation", "orders", "part", "partsupp", "region", "supplier")
-CORES = len(os.sched_getaffinity(0))
+CORES = capacity.cpus()
 
 Rows = Sequence[Sequence[Any]]
 Engine = Callable[[int], Rows]

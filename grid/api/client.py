@@ -14,7 +14,6 @@ from __future__ import annotations
 import contextlib
 import os
 import socket
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, TypeAlias
 
@@ -23,10 +22,10 @@ import msgspec
 from grid import msgpack
 from grid.api import frames
 from grid.api.channel.channel import Channel, ChannelClosed
+from grid.platform.host import machine_id
+from grid.platform.sockets import short_address
 
 SOCKET_NAME = "control.sock"
-ADDRESS_BYTES_MAX = 100
-"""A Unix socket's address holds 108 bytes, with the final zero."""
 CONNECT_TIMEOUT_S = 5.0
 """Accepting on a local socket takes microseconds, unless the peer is stopped or wedged."""
 ANSWER_TIMEOUT_S = 60.0
@@ -113,21 +112,9 @@ from_peer_decoder: msgpack.Decoder[FromPeer] = msgpack.Decoder(FromPeer)
 request_decoder: msgpack.Decoder[Request] = msgpack.Decoder(Request)
 
 
-@contextlib.contextmanager
-def socket_address(home: str | os.PathLike[str]) -> Iterator[str]:
-    """Yield an address of the home's control socket, to bind or connect to. Raises OSError.
-
-    The path of a deep home is too long for one. Its folder is named by a descriptor then.
-    """
-    path = os.path.join(home, SOCKET_NAME)
-    if len(os.fsencode(path)) <= ADDRESS_BYTES_MAX:
-        yield path
-        return
-    folder = os.open(home, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        yield f"/proc/self/fd/{folder}/{SOCKET_NAME}"
-    finally:
-        os.close(folder)
+def socket_address(home: str | os.PathLike[str]) -> contextlib.AbstractContextManager[str]:
+    """Provide an address of the home's control socket, to bind or connect to. Raises OSError."""
+    return short_address(home, SOCKET_NAME)
 
 
 class Client:
@@ -258,21 +245,3 @@ def home_folder(path: str | os.PathLike[str] | None = None) -> Path:
     import platformdirs
 
     return Path(platformdirs.user_state_dir("peergrid")) / machine_id()
-
-
-def machine_id() -> str:
-    """Return a name of this machine that outlives a reboot: /etc/machine-id, else a hash."""
-    for name in ("/etc/machine-id", "/var/lib/dbus/machine-id"):
-        try:
-            with open(name, encoding="ascii") as file:
-                text = file.read(64).strip()
-        except (OSError, UnicodeError):
-            continue
-        if len(text) == 32 and text.isalnum():
-            return text
-    import hashlib
-    import uuid
-
-    card = uuid.getnode()
-    stable_card = "" if card >> 40 & 1 else f"{card:x}"  # multicast bit: getnode made it up
-    return hashlib.blake2b(f"{socket.gethostname()}/{stable_card}".encode(), digest_size=16).hexdigest()

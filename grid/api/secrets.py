@@ -31,7 +31,7 @@ def names(home: str | os.PathLike[str]) -> list[str]:
 
 def machine() -> str:
     """Return a name for this machine that people recognise and no other has."""
-    from grid.api.client import machine_id
+    from grid.platform.host import machine_id
 
     # Of one length, so that a simulated grid's messages are as long on every machine.
     host = os.uname().nodename

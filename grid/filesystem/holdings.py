@@ -24,6 +24,7 @@ import trio
 from dht.core.identity import PeerId
 from grid.filesystem.events import Content
 from grid.filesystem.peers import each
+from grid.platform.files import uncache
 from grid.replication.replica import boot_time_s
 from grid.storage.blobs import disk as files
 from grid.storage.blobs.blob import CHUNK_BYTES, BlobId, blob_id_from_hex, chunk_count
@@ -156,14 +157,14 @@ class Holdings:
         disk, secured = self.store.disk, []
         for _, path, size, _ in batch:
             if size <= CHUNK_BYTES:  # all are on their way before the first is waited for; unwritten pages stay cached
-                files.uncache(path)
+                uncache(path)
         for blob, path, size, cold in batch:
             try:
                 if size > CHUNK_BYTES:
                     self.path(blob, "sums").write_bytes(files.hash_chunks(disk, path, size, 0, chunk_count(size)))
                 files.sync_file(disk, path)
                 if cold:
-                    files.uncache(path)
+                    uncache(path)
                 self._link(blob, path, temp)
                 secured.append((blob, path.stat()))
             except OSError as error:

@@ -17,8 +17,6 @@ import contextlib
 import functools
 import os
 import socket
-import struct
-import sys
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Any
 
@@ -29,6 +27,7 @@ from grid.api import frames
 from grid.api.client import REQUEST_BYTES_MAX, ControlError, Error, Event, Reply, Request, request_decoder, socket_address
 from grid.peer.home import ConfigError, Home
 from grid.peer.params import Params
+from grid.platform.sockets import peer_uid
 
 CLIENTS_MAX = 64
 """Commands of one user at once; each may hold a frame in memory."""
@@ -238,9 +237,5 @@ def _listen(home: Home) -> trio.SocketListener:
 
 
 def _same_user(sock: trio.socket.SocketType) -> bool:
-    """Return whether the client is this user's. Elsewhere than on Linux, the folder's mode guards.
-    """
-    if sys.platform != "linux":
-        return True
-    _pid, uid, _gid = struct.unpack("3i", sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, struct.calcsize("3i")))
-    return bool(uid == os.getuid())
+    """Return whether the client is this user's. Where that is unknown, the folder's mode guards."""
+    return peer_uid(sock) in (None, os.getuid())

@@ -29,6 +29,7 @@ import trio
 from dht.core.identity import PeerId
 from grid.api import script_header, wire
 from grid.api.errors import PackError
+from grid.platform import capacity, resources
 from grid.protocol.job import JobId
 from grid.protocol.signed import StageOptions
 from grid.scheduler.driver import serve_driver, shared_bytes
@@ -36,7 +37,6 @@ from grid.scheduler.scheduler import Scheduler
 from grid.storage import payload as payloads
 from grid.storage.blobs.store import BlobStore
 from grid.storage.job_blobs import JobData
-from grid.worker.processes import resources
 from grid.worker.processes.environment import Environment
 from grid.worker.processes.pool import ChildGone, WorkerPool, WorkerStartError
 from grid.worker.processes.process import Child
@@ -95,7 +95,7 @@ async def _serve(
     job = JobId(secrets.token_bytes(32))
     store = BlobStore(folder / "blobs", int(shutil.disk_usage(folder).free * STORE_SHARE))
     pool = WorkerPool(keeps_spares=False)
-    slots = Slots(pool, int(os.environ.get("GRID_SLOTS") or resources.cpus()), memory_bytes=resources.machine_bytes()[0])
+    slots = Slots(pool, int(os.environ.get("GRID_SLOTS") or capacity.cpus()), memory_bytes=resources.machine_bytes()[0])
     slots.tags = EveryTag()
     await nursery.start(pool.run)
     nursery.start_soon(slots.watch)

@@ -23,9 +23,10 @@ from pathlib import Path
 from typing import Any
 
 from grid.api import units
-from grid.api.client import OUT, SOCKET_NAME, ControlError, home_folder, machine_id
+from grid.api.client import OUT, SOCKET_NAME, ControlError, home_folder
+from grid.platform import capacity
+from grid.platform.host import machine_id, network_cards
 from grid.storage.disk import write_file
-from grid.worker.processes import resources
 
 DEFAULT_PORT = 4743
 SETTINGS_BYTES_MAX = 64 << 10
@@ -215,7 +216,7 @@ class Home:
             write_file(self.settings, json.dumps(known, default=list).encode())
         known["tags"] = tuple(known.get("tags", ()))
         known.setdefault("listen", f"0.0.0.0:{DEFAULT_PORT}")
-        known.setdefault("slots", min(resources.cpus(), known.get("cores") or resources.cpus()))
+        known.setdefault("slots", min(capacity.cpus(), known.get("cores") or capacity.cpus()))
         known.setdefault("name", socket.gethostname().split(".")[0] or "peer")
         known.setdefault("no_work", False)
         known.setdefault("discovery", True)
@@ -276,11 +277,7 @@ class Home:
 
 def _host() -> dict[str, Any]:
     """Return what distinguishes machines with the same machine id: host name and network cards."""
-    cards: list[str] = []
-    with contextlib.suppress(OSError):
-        real = [card for card in Path("/sys/class/net").iterdir() if (card / "device").exists()]
-        cards = [(card / "address").read_text("ascii").strip() for card in real]  # containers' cards come and go
-    return {"host": socket.gethostname(), "cards": sorted(cards)}
+    return {"host": socket.gethostname(), "cards": network_cards()}
 
 
 def read_json(path: Path) -> dict[str, Any]:
@@ -291,5 +288,3 @@ def read_json(path: Path) -> dict[str, Any]:
     except (OSError, ValueError):
         return {}
     return value if isinstance(value, dict) else {}
-
-

@@ -16,7 +16,6 @@ from typing import Final
 
 import psutil
 
-from grid.platform.capacity import cpus as cpus
 from grid.platform.features import HAS_PROC, read_kernel_file
 
 PROCESSES_MAX: Final = 256

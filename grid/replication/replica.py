@@ -22,6 +22,7 @@ import msgspec
 import trio
 
 from dht.core.identity import PeerId
+from grid.platform.host import BOOT_CLOCK
 from grid.protocol.branches import Branch, LeaderProof
 from grid.protocol.codec import CodecError
 from grid.protocol.errors import NotLeadingError
@@ -52,7 +53,7 @@ def boot_time_s() -> float:
     Leases are checked with it: trio's clock stands still while a laptop sleeps, so a lease measured
     by it would outlive the sleep.
     """
-    return time.clock_gettime(time.CLOCK_BOOTTIME)
+    return time.clock_gettime(BOOT_CLOCK)
 
 
 @dataclass(frozen=True)

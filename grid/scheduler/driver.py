@@ -13,11 +13,11 @@ import msgspec
 import trio
 
 from grid.api import wire
+from grid.platform import resources
 from grid.protocol import limits
 from grid.protocol.errors import NotLeadingError, RefusedError
 from grid.scheduler.checkpoints import Checkpoints
 from grid.scheduler.producer import Producer, post_body
-from grid.worker.processes import resources
 
 if TYPE_CHECKING:
     from grid.protocol.job import BlobRef

@@ -7,6 +7,8 @@ import os
 import tempfile
 from pathlib import Path
 
+from grid.platform.files import sync
+
 
 def write_file(path: Path, data: bytes, mode: int = 0o600) -> None:
     """Replace a small file whole or not at all, durably. Raises OSError."""
@@ -16,7 +18,7 @@ def write_file(path: Path, data: bytes, mode: int = 0o600) -> None:
             os.fchmod(file.fileno(), mode)
             file.write(data)
             file.flush()
-            os.fsync(file.fileno())
+            sync(file.fileno())
         os.replace(temporary, path)
     except BaseException:
         with contextlib.suppress(OSError):

@@ -20,6 +20,7 @@ from typing import Any
 import trio
 
 from dht.core.identity import PeerId
+from grid.platform.files import sync
 from grid.protocol import limits
 from grid.protocol.job import FINAL, PENDING, Outcome
 from grid.protocol.ranges import RangeSet
@@ -110,7 +111,7 @@ class JobLog:
         """Have what was written on the disk. Raises OSError."""
         if self._unsynced:
             with self.path.open("rb") as file:
-                os.fsync(file.fileno())
+                sync(file.fileno())
             self._unsynced = False
 
 

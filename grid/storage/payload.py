@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import errno
 import os
-import re
 import shutil
 from collections.abc import Callable
 from contextlib import suppress
@@ -22,12 +21,13 @@ from typing import TypeAlias
 from blake3 import blake3
 
 from grid.api.channel.shared_memory import BLOCKS_MAX
+from grid.platform import capacity, memory
 from grid.protocol.limits import SHARED_BYTES_MAX
 from grid.storage.exchange import Exchange, name_of
 
 HASH_BYTES = 256 << 10
 """One read, which stays in the processor's cache."""
-READ_BYTES_MAX = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") // 2
+READ_BYTES_MAX = capacity.physical_bytes() // 2
 SPARSE_BYTES_MAX = 1 << 30
 """Holes cost a job nothing, but the peer memory and time. Some file systems make them of zeros."""
 
@@ -60,8 +60,8 @@ class SharedFile(SpoolFile):
     __slots__ = ("_fd", "_released", "clean", "lent", "name", "size")
 
     def __init__(self, path: str, released: Callable[[bool], None], pid: int | None = None) -> None:
-        self._fd = _open_memory(path, pid)
-        super().__init__(f"/proc/{os.getpid()}/fd/{self._fd}", owned=False)
+        self._fd = memory.open_shared(path, SHARED_BYTES_MAX, pid)
+        super().__init__(memory.shared_path(self._fd), owned=False)
         self.name = self.path if pid is None else path
         """For workers, which can't see the peer from a sandbox."""
         self.size = os.fstat(self._fd).st_size
@@ -89,19 +89,6 @@ class SharedFile(SpoolFile):
         if self._fd >= 0:
             os.close(self._fd)
             self._fd, self.path = -1, ""  # the number may be another file's next
-
-
-def _open_memory(path: str, pid: int | None) -> int:
-    """Open a memfd by its name in /proc. Anything else is only looked at, for it could be a device."""
-    named = re.fullmatch(r"/proc/[0-9]+/fd/([0-9]+)", path)
-    if named is not None:
-        handle = os.open(path if pid is None else f"/proc/{pid}/fd/{named[1]}", os.O_PATH)
-        try:
-            if os.readlink(f"/proc/self/fd/{handle}").startswith("/memfd:") and os.fstat(handle).st_size <= SHARED_BYTES_MAX:
-                return os.open(f"/proc/self/fd/{handle}", os.O_RDONLY | os.O_NONBLOCK)
-        finally:
-            os.close(handle)
-    raise OSError(errno.EINVAL, f"{path} is no memory")
 
 
 @dataclass(frozen=True, slots=True)

@@ -15,6 +15,8 @@ from io import FileIO
 from pathlib import Path
 from typing import Final
 
+from grid.platform.files import grant_rights
+
 DEPTH_MAX: Final = 128
 """Each level that is open takes two descriptors and a stack frame."""
 _FOLDER: Final = os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
@@ -39,23 +41,13 @@ def opened(base: Path | int, name: str, needed: int = stat.S_IRUSR | stat.S_IXUS
 
 def _enter(folder: int, name: str, needed: int) -> int:
     """Open a folder in another, and give its owner the `needed` rights back."""
-    handle = os.open(name, _FOLDER | getattr(os, "O_PATH", 0), dir_fd=folder)
-    try:
-        if (mode := os.fstat(handle).st_mode) & needed != needed:
-            os.chmod(f"/dev/fd/{handle}", mode | needed)  # the name may be a link by now
-        return os.open(".", _FOLDER, dir_fd=handle)
-    finally:
-        os.close(handle)
+    grant_rights(folder, name, stat.S_IFDIR, needed)
+    return os.open(name, _FOLDER, dir_fd=folder)
 
 
 def make_readable(folder: int, name: str) -> None:
     """Let its owner read a regular file in a folder. Raises OSError."""
-    handle = os.open(name, os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC | getattr(os, "O_PATH", 0), dir_fd=folder)
-    try:
-        if stat.S_ISREG(mode := os.fstat(handle).st_mode) and not mode & stat.S_IRUSR:
-            os.chmod(f"/dev/fd/{handle}", stat.S_IRUSR)  # the name may be a link by now
-    finally:
-        os.close(handle)
+    grant_rights(folder, name, stat.S_IFREG, stat.S_IRUSR)
 
 
 def open_file(folder: int, name: str) -> FileIO:

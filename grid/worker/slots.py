@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, ParamSpec, Protocol
 
 import trio
 
-from grid.worker.processes import resources
+from grid.platform import capacity
 from grid.worker.task_queue import TaskQueue
 
 if TYPE_CHECKING:
@@ -54,7 +54,7 @@ class Slots:
         self.given_tags = self.tags = frozenset(tags)
         self.pool = pool
         self.total = total
-        self.threads = max(1, resources.cpus() // max(1, total))
+        self.threads = max(1, capacity.cpus() // max(1, total))
         """A slot's share of this machine's cores, for libraries that start threads of their own."""
         self.memory_bytes = memory_bytes
         self.runners: list[Runner] = []

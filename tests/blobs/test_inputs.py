@@ -114,8 +114,8 @@ async def test_with_and_without_kernel_copies(job: Job, monkeypatch: pytest.Monk
         raise OSError(18, "Invalid cross-device link")
 
     if not in_kernel:
-        monkeypatch.setattr(extract.os, "copy_file_range", refuse)
-        monkeypatch.setattr(extract, "COPY_BYTES", 1000)
+        monkeypatch.setattr(extract.os, "copy_file_range", refuse, raising=False)
+        monkeypatch.setattr("grid.platform.files.COPY_BYTES", 1000)
     await job.pack(whole=bytes_of(BIG))
     await job.pack(one=b"1" * 5000, two=b"2" * 5000)
     tree = await job.open()
@@ -245,7 +245,7 @@ async def test_full_disk_is_told(job: Job, monkeypatch: pytest.MonkeyPatch, disk
         raise OSError(28, "No space left on device")
 
     with monkeypatch.context() as patch:
-        patch.setattr(extract.os, "copy_file_range", full)
+        patch.setattr(extract, "copy_some", full)
         with pytest.raises(StoreFull, match="the disk is full"):
             await tree.materialize("a")
     assert job.extracted() == {}

@@ -13,8 +13,8 @@ import pytest
 
 from grid.peer import home as config
 from grid.peer.home import ConfigError, Home, JoinOptions, parse_address, parse_duration, parse_size
+from grid.platform import capacity
 from grid.storage.disk import write_file
-from grid.worker.processes import resources
 
 
 @pytest.mark.parametrize(
@@ -147,7 +147,7 @@ def test_settings_saved_and_beaten(tmp_path: Path) -> None:
     home = Home.open(tmp_path / "h", create=True)
     bare = home.settle(JoinOptions(), save=False)
     assert bare.listen == "0.0.0.0:4743"
-    assert bare.slots == resources.cpus()
+    assert bare.slots == capacity.cpus()
     assert bare.name
     assert bare.tags == ()
     assert not home.settings.exists()
@@ -158,7 +158,7 @@ def test_settings_saved_and_beaten(tmp_path: Path) -> None:
     assert home.settle(JoinOptions(), save=False).no_work is True
     assert json.loads(home.settings.read_text())["slots"] == 5
     home.settings.write_text("{damaged")
-    assert home.settle(JoinOptions(), save=False).slots == resources.cpus()
+    assert home.settle(JoinOptions(), save=False).slots == capacity.cpus()
 
 
 def test_last_port(tmp_path: Path) -> None:

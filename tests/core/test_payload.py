@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from grid.platform.memory import anonymous_file, has_memfd
 from grid.storage import payload as payloads
 from grid.storage.payload import FileSlice, SharedFile
 
@@ -17,7 +18,7 @@ class World:
 
     def __init__(self, folder: Path) -> None:
         self.spool = payloads.Spool(folder / "spool")
-        self.memory = open(os.memfd_create("page"), "rb")  # noqa: SIM115
+        self.memory = open(anonymous_file("page"), "rb")  # noqa: SIM115
         self.path = Path(f"/proc/{os.getpid()}/fd/{self.memory.fileno()}")
         self.path.write_bytes(b"page")
         self.told: list[tuple[str, bool]] = []
@@ -30,6 +31,8 @@ class World:
 
 @pytest.fixture
 def world(tmp_path: Path) -> Iterator[World]:
+    if not has_memfd():
+        pytest.skip("without memfds, large pages travel as files")
     made = World(tmp_path)
     with made.memory:
         yield made

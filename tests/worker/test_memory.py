@@ -14,7 +14,8 @@ import trio
 
 from grid.api import wire
 from grid.api.pickling import serialize
-from grid.worker.processes import resources, usage
+from grid.platform import resources
+from grid.platform.memory import anonymous_file
 from grid.worker.processes.pool import WorkerPool
 from tests import PATIENCE_S
 from tests.worker.conftest import Tasks
@@ -90,7 +91,7 @@ async def test_pages_that_forks_share_count_once(pool: WorkerPool, setup: wire.S
                 signal.pause()
 
     monkeypatch.setattr("grid.worker.processes.pool.RECOUNT_S_MAX", 0)
-    monkeypatch.setattr(usage, "proportional_bytes", counts := Mock(wraps=usage.proportional_bytes))
+    monkeypatch.setattr(resources, "proportional_bytes", counts := Mock(wraps=resources.proportional_bytes))
     with trio.fail_after(PATIENCE_S):
         job = await pool.open_job(setup=setup, memory_bytes_max=LIMIT)
         tasks = Tasks(await job.start_worker())
@@ -116,7 +117,7 @@ async def test_shared_arguments_do_not_count(pool: WorkerPool, setup: wire.Setup
         job = await pool.open_job(setup=setup, memory_bytes_max=LIMIT)
         tasks = Tasks(await job.start_worker())
     parts, _ = serialize.dump_segment([Shared()])
-    fd = os.memfd_create("page")
+    fd = anonymous_file("page")
     os.writev(fd, parts)
     tasks.child.shared_bytes = os.fstat(fd).st_size
     await tasks.define(task)

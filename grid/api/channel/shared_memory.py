@@ -20,6 +20,8 @@ import threading
 import time
 from typing import TypeAlias
 
+from grid.platform import memory
+
 Buffer: TypeAlias = bytes | bytearray | memoryview
 
 BLOCKS_MAX = 64
@@ -30,15 +32,13 @@ SPARE_S = 5.0
 """After so long, a spare block is given up."""
 STEP_BYTES = 16 << 20
 """How much is copied before other threads get a turn."""
-MADV_POPULATE_WRITE = 23
-"""Linux 5.14. Where memory is short it raises; touching the page would kill the process."""
 
 
 class SharedMemory:
     """The blocks of a driver. Threads may use it at once."""
 
     def __init__(self, bytes_max: int) -> None:
-        self.bytes_max = bytes_max if hasattr(os, "memfd_create") and os.path.isdir("/proc/self/fd") else 0
+        self.bytes_max = bytes_max if memory.has_memfd() else 0
         self.closed = threading.Event()
         """Set it to have all spare blocks given up at once."""
         self._lock = threading.Lock()
@@ -122,8 +122,8 @@ class _Block:
         self.since_s = 0.0
         self._is_new = True
         self._map: mmap.mmap | None = None
-        self._fd = os.memfd_create("grid-page")
-        self.path = f"/proc/{os.getpid()}/fd/{self._fd}"
+        self._fd = memory.anonymous_file("grid-page")
+        self.path = memory.shared_path(self._fd)
 
     def write(self, parts: list[Buffer]) -> None:
         """Hold the parts, `size` bytes together. Raises OSError, ValueError."""
@@ -153,7 +153,7 @@ class _Block:
         else:
             return self._map
         for at in range(there, self.size, STEP_BYTES):
-            self._map.madvise(MADV_POPULATE_WRITE, at, min(STEP_BYTES, self.size - at))
+            memory.populate(self._map, at, min(STEP_BYTES, self.size - at), writable=True)
         return self._map
 
     def close(self) -> None:

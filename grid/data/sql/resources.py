@@ -8,6 +8,7 @@ import sys
 
 from grid.api.current import current
 from grid.api.wire import RESERVED_BYTES
+from grid.platform import capacity, processes
 
 OVERHEAD_BYTES = 150 << 20
 """What Python and the libraries take of a task's memory."""
@@ -22,7 +23,7 @@ def limit_bytes() -> int:
 
 def pool_bytes() -> int:
     """Return how much memory a core's operators may hold before they spill."""
-    limit = limit_bytes() or os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") // len(os.sched_getaffinity(0))
+    limit = limit_bytes() or capacity.memory_bytes() // capacity.cpus()
     return max(POOL_BYTES_MIN, (limit - OVERHEAD_BYTES) // 3)  # DataFusion counts neither batches under way nor waste
 
 
@@ -32,7 +33,7 @@ def prepare_worker() -> None:
     if not session.worker:
         return
     if limit and resource.getrlimit(resource.RLIMIT_DATA)[1] == resource.RLIM_INFINITY:
-        resource.prlimit(0, resource.RLIMIT_DATA, (limit + RESERVED_BYTES, resource.RLIM_INFINITY))
+        processes.limit_allocations(os.getpid(), limit + RESERVED_BYTES)
     if "datafusion" in sys.modules:
         return
     variables = {"MIMALLOC_PURGE_DELAY": "10" if limit else "2000"}  # ms until freed memory goes back; fresh pages are slow

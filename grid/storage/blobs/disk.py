@@ -20,6 +20,7 @@ from typing import Protocol, TypeVar, TypeVarTuple, Unpack
 import trio
 from blake3 import blake3
 
+from grid.platform import files
 from grid.storage.blobs.blob import PARALLEL_HASH_BYTES_MIN, BlobId, Buffer, chunk_span
 
 T = TypeVar("T")
@@ -84,7 +85,7 @@ class RealDisk:
         return os.pwrite(fd, data, offset)
 
     def fsync(self, fd: int) -> None:
-        os.fsync(fd)
+        files.sync(fd)
 
     def replace(self, source: Path, target: Path) -> None:
         os.replace(source, target)
@@ -241,17 +242,6 @@ def sync_file(disk: Disk, path: Path) -> None:
         disk.fsync(fd)
     finally:
         disk.close(fd)
-
-
-def uncache(path: Path) -> None:
-    """Have the kernel begin to write a file out, and free the memory of what is written. Only a hint."""
-    if hasattr(os, "posix_fadvise"):
-        with suppress(OSError):
-            fd = os.open(path, os.O_RDONLY)
-            try:
-                os.posix_fadvise(fd, 0, 0, os.POSIX_FADV_DONTNEED)
-            finally:
-                os.close(fd)
 
 
 def sync_folder(disk: Disk, folder: Path) -> None:

@@ -15,11 +15,10 @@ from contextlib import contextmanager, suppress
 from itertools import count
 from pathlib import Path
 
+from grid.platform.files import copy_some
 from grid.storage.blobs.disk import FILE_MODE
 from grid.storage.blobs.manifest import InputFile
 
-COPY_BYTES = 1 << 20
-CANT_COPY_HERE = frozenset({errno.EXDEV, errno.ENOSYS, errno.EINVAL, errno.EOPNOTSUPP, errno.EPERM})
 _numbers = count(1)
 
 
@@ -66,15 +65,8 @@ class Extractor:
     def _copy(self, source: int, file: InputFile, temp: str) -> None:
         with self._create(temp, FILE_MODE | file.mode & 0o111) as target:
             at, end = file.offset, file.offset + file.size
-            in_kernel = hasattr(os, "copy_file_range")
             while at < end:
-                try:
-                    copied = _copy_some(source, target, at, end - at, in_kernel=in_kernel)
-                except OSError as error:
-                    if not in_kernel or error.errno not in CANT_COPY_HERE:
-                        raise
-                    in_kernel = False
-                    continue
+                copied = copy_some(source, target, at, end - at)
                 if not copied:
                     raise OSError(errno.EIO, f"the pack ends before input file {file.name}")
                 at += copied
@@ -98,13 +90,3 @@ def _step(folder: int, part: str) -> int:
     inner = os.open(part, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=folder)
     os.close(folder)
     return inner
-
-
-def _copy_some(source: int, target: int, at: int, length: int, *, in_kernel: bool) -> int:
-    if in_kernel:
-        return os.copy_file_range(source, target, length, offset_src=at)
-    data = os.pread(source, min(length, COPY_BYTES), at)
-    written = 0
-    while written < len(data):
-        written += os.write(target, data[written:])
-    return written

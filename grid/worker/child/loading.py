@@ -16,12 +16,11 @@ from grid.api import functions, process_state, refs, wire
 from grid.api.analysis import losses
 from grid.api.pickling import serialize
 from grid.api.pickling.functions import States, load_function, load_states, unwrap
+from grid.platform import memory
 from grid.worker.child import threads
 
 SEGMENTS_KEPT: Final = 2
 """Segments of which parts were run: the next bundle most likely is the rest of one."""
-MADV_POPULATE_READ: Final = 22
-"""Linux 5.14; where there is none, pages come one after the other."""
 _USED: Final = object()
 
 
@@ -122,7 +121,7 @@ class Loader:
         if run.shared and isinstance(view.obj, mmap.mmap):
             self._mapped = view.obj
             with contextlib.suppress(OSError):
-                view.obj.madvise(MADV_POPULATE_READ)
+                memory.populate(view.obj, 0, len(view.obj), writable=False)
         return view
 
     def unmap(self) -> bool:

@@ -8,7 +8,6 @@ copies of one task are bounded.
 
 from __future__ import annotations
 
-import ctypes
 import functools
 import io
 import os
@@ -20,6 +19,7 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from grid.api import wire
+from grid.platform import processes
 
 PRINT_FLUSH_BYTES: Final = 8 << 10
 """A frame's worth."""
@@ -30,7 +30,6 @@ TOO_MUCH: Final = b"\n[this task printed more than 1 MiB: the rest is dropped he
 
 _BYTES_PASS: Final = ("C", "POSIX", "C.UTF-8", "C.utf8", "UTF-8")
 """Locales in which Python's stdin and stdout pass bytes that are not valid UTF-8."""
-_UNBUFFERED: Final = 2  # C's _IONBF
 
 Tag = tuple[int, int, int]
 """(stage, index, attempt) of the task that prints."""
@@ -71,9 +70,7 @@ class Prints:
         self._file = os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_APPEND | os.O_CLOEXEC, 0o600)
         os.unlink(path)
         os.dup2(self._file, 1)
-        libc = ctypes.CDLL(None)
-        # C's own stream must not keep what belongs to a task.
-        libc.setvbuf(ctypes.c_void_p.in_dll(libc, "stdout"), None, _UNBUFFERED, ctypes.c_size_t(0))
+        processes.unbuffer_c_stdout()  # C's own stream must not keep what belongs to a task
         os.register_at_fork(before=self._starting, after_in_child=_restore)
         self._watch(os, "system")
         self._watch(subprocess, "_cleanup")  # which each Popen begins with
@@ -155,7 +152,7 @@ class Prints:
     def _cut(self, size: int) -> bytes:
         """Take the first bytes. The file is emptied unless other processes may write to it."""
         data = self._read(0, size)
-        if self._shared and _has_children():
+        if self._shared and processes.may_have_children():
             self._base += size - len(self._held)
         else:
             os.ftruncate(self._file, 0)
@@ -266,14 +263,6 @@ def errors_of(fd: int) -> str:
     if fd == 2:
         return "backslashreplace"
     return chosen or ("surrogateescape" if locale in _BYTES_PASS or os.environ.get("PYTHONUTF8") == "1" else "strict")
-
-
-def _has_children() -> bool:
-    try:
-        os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
-    except ChildProcessError:
-        return False
-    return True
 
 
 def _restore() -> None:

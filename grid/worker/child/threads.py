@@ -13,6 +13,8 @@ import sys
 from collections.abc import Callable
 from typing import Any, Final
 
+from grid.platform.processes import loaded_libraries
+
 OMP: Final = "OMP_NUM_THREADS"
 FOLLOWERS: Final = ("OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS", "BLIS_NUM_THREADS", "NUMEXPR_NUM_THREADS")
 """Their libraries go by OMP_NUM_THREADS where these are not set."""
@@ -63,9 +65,7 @@ def limit(count: int) -> None:
 
 
 def _tell_loaded(count: int) -> None:
-    with open("/proc/self/maps", encoding="utf-8", errors="surrogateescape") as file:
-        paths = {line.split(maxsplit=5)[5].rstrip("\n"): None for line in file if "/" in line}
-    for path in paths:
+    for path in loaded_libraries():
         for part, (name, functions) in LOADED.items():
             if part in os.path.basename(path) and name in _ours:
                 library: Any = ctypes.CDLL(path)

@@ -4,16 +4,15 @@ It imports what every child needs, so that a child starts in the time of a fork 
 memory.
 
 - It has one thread and runs no user's code.
-- A child has its own session and process group, dies with the zygote (PR_SET_PDEATHSIG), and keeps
-  no descriptor but its own.
-- What a child leaves behind is killed: its group, and processes that the kernel hands to us as
-  subreaper. When the peer closes the control socket, all children are.
+- A child has its own session and process group, and keeps no descriptor but its own. If the zygote
+  is killed, the kernel or else the peer kills its children.
+- What a child leaves behind is killed: its group, and on Linux also orphans that have left the
+  group. When the peer closes the control socket, all children are killed.
 """
 
 from __future__ import annotations
 
 import contextlib
-import ctypes
 import gc
 import importlib
 import os
@@ -26,18 +25,11 @@ from typing import NoReturn
 
 from grid.api import frames
 from grid.api.wire import RESERVED_BYTES
+from grid.platform import files, processes
 from grid.worker.child import orders as control
 
 API_MODULES = ("calls", "context", "errors", "files", "refs")
 """What scripts and tasks are likely to use of grid.api."""
-PR_SET_PDEATHSIG = 1
-PR_SET_CHILD_SUBREAPER = 36
-
-_libc = ctypes.CDLL(None)
-
-
-def _prctl(option: int, value: int) -> None:
-    _libc.prctl(option, ctypes.c_ulong(value), 0, 0, 0)
 
 
 def preload() -> None:
@@ -56,7 +48,7 @@ def serve(control_fd: int) -> Callable[[], int]:
     """Serve until the peer is gone. Return in forked children only, with what they are to run."""
     connection = socket.socket(fileno=control_fd)
     connection.setblocking(True)
-    _prctl(PR_SET_CHILD_SUBREAPER, 1)
+    processes.adopt_orphans()
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     preload()
     gc.collect()
@@ -119,7 +111,7 @@ class Zygote:
                 os.killpg(pid, signal.SIGKILL)
         with contextlib.suppress(ChildProcessError):
             while True:  # orphans that become ours as their parents die are found by the next round
-                for pid in _children_of(self.pid) or self._children:
+                for pid in processes.children(self.pid) or self._children:
                     with contextlib.suppress(OSError):
                         os.kill(pid, signal.SIGKILL)
                 pid, _ = os.waitpid(-1, 0)
@@ -157,28 +149,22 @@ class Zygote:
         return None
 
     def _reap(self) -> None:
-        while True:
-            try:
-                ended = os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
-            except ChildProcessError:
-                return
-            if ended is None:
-                return
-            pid = ended.si_pid
-            child = self._children.pop(pid, None)
-            if child is not None:  # while it is not waited for, its pid and group number stay its own
-                with contextlib.suppress(OSError):
-                    os.killpg(pid, signal.SIGKILL)
-            _, status = os.waitpid(pid, 0)
-            if child is not None:
+        while ended := processes.reap(self._kill_group):
+            pid, status = ended
+            if (child := self._children.pop(pid, None)) is not None:
                 del self._pids[child]
-                self._report(control.Exited(child, os.waitstatus_to_exitcode(status)))
+                self._report(control.Exited(child, status))
+
+    def _kill_group(self, pid: int) -> None:
+        if pid in self._children:  # an adopted orphan has no group of its own
+            with contextlib.suppress(OSError):
+                os.killpg(pid, signal.SIGKILL)
 
 
 def enter_child(order: control.Fork, fds: dict[str, int], parent: int) -> Callable[[], int]:
     """Turn the freshly forked process into a child of its own; return its main function."""
     os.setsid()
-    _prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
+    processes.die_with_parent()
     if os.getppid() != parent:  # it died before the line above took effect
         os._exit(1)
     signal.set_wakeup_fd(-1)
@@ -210,13 +196,5 @@ def _arrange_descriptors(fds: dict[str, int]) -> dict[str, int]:
         os.dup2(fd, floor + place, inheritable=False)
     for place in range(len(places)):
         os.dup2(floor + place, place, inheritable=place < 3)
-    os.closerange(len(places), max(map(int, os.listdir("/proc/self/fd"))) + 1)
+    os.closerange(len(places), max(files.descriptors()) + 1)
     return {name: place for place, name in enumerate(kept, start=3)}
-
-
-def _children_of(pid: int) -> list[int]:
-    try:
-        with open(f"/proc/{pid}/task/{pid}/children", encoding="ascii") as file:
-            return [int(word) for word in file.read().split()]
-    except OSError:
-        return []

@@ -5,4 +5,3 @@ The code inside those processes is `grid.worker.child`. Start with `pool.py`.
 """
 
 from grid.platform import resources as resources
-from grid.worker.sandbox import usage as usage

@@ -19,8 +19,9 @@ import trio
 
 from dht.faults import Overseer, contained
 from grid.api import wire
+from grid.platform import resources
 from grid.storage import trees
-from grid.worker.processes import bytecode, resources, usage
+from grid.worker.processes import bytecode
 from grid.worker.processes.channel import ChildGone, shared_cell
 from grid.worker.processes.enclosure import Enclosure
 from grid.worker.processes.environment import Environment
@@ -153,7 +154,7 @@ class WorkerPool:
         """Kill a worker if it is over its limit even when the pages that its subprocesses share count once."""
 
         def exceeds() -> bool:  # twice: for a moment, a program that is being started has all of its parent's pages
-            return all(child.exceeds(sum(usage.proportional_bytes(list(resources.tree(child.pid))))) for _ in range(2))
+            return all(child.exceeds(sum(resources.proportional_bytes(list(resources.tree(child.pid))))) for _ in range(2))
 
         began_s = trio.current_time()
         try:

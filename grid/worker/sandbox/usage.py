@@ -16,8 +16,7 @@ from pathlib import Path
 from typing import Final, NamedTuple, TypeAlias
 
 from grid.platform.memory import anonymous_file
-from grid.platform.resources import living
-from grid.platform.resources import proportional_bytes as proportional_bytes
+from grid.platform.resources import living, proportional_bytes
 from grid.storage import trees
 from grid.worker.sandbox.handles import Handles
 
