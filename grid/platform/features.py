@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import functools
 import os
+from io import FileIO
 from types import ModuleType
 from typing import Any, Final
 
@@ -45,7 +46,7 @@ def read_kernel_file(path: str) -> bytes:
     if not HAS_PROC:
         return b""
     try:
-        with open(path, "rb", buffering=0) as file:
+        with FileIO(path) as file:  # not `open`, which a script may have replaced
             return file.readall()
     except OSError:
         return b""

@@ -9,6 +9,7 @@ import stat
 import struct
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from io import FileIO
 from typing import Final
 
 from grid.platform.features import HAS_PROC, optional
@@ -37,7 +38,7 @@ def sync(fd: int) -> None:
 def uncache(path: os.PathLike[str]) -> None:
     """Advise the kernel to begin writing a file out, and to free the memory of what is written."""
     if advise := optional(os, "posix_fadvise"):
-        with suppress(OSError), open(path, "rb", buffering=0) as file:
+        with suppress(OSError), FileIO(path) as file:
             advise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
 
 
@@ -86,7 +87,7 @@ def shared_lock(path: str, start: int, length: int) -> Iterator[None]:
     if not HAS_PROC or optional(fcntl, "F_OFD_SETLK") is None:  # the layout below is Linux's
         yield
         return
-    with open(path, "rb") as file:
+    with FileIO(path) as file:
         fcntl.fcntl(file, fcntl.F_OFD_SETLK, struct.pack("hhqqi4x", fcntl.F_RDLCK, os.SEEK_SET, start, length, 0))
         yield
 

@@ -6,6 +6,7 @@ import contextlib
 import os
 import socket
 import time
+from io import FileIO
 from typing import Final
 
 from grid.platform.features import HAS_PROC, c_function, optional, read_kernel_file
@@ -20,8 +21,8 @@ def machine_id() -> str:
     The default home is named after them, so forcing the fallbacks does not hide Linux's id.
     """
     for name in ("/etc/machine-id", "/var/lib/dbus/machine-id"):
-        with contextlib.suppress(OSError, UnicodeError), open(name, encoding="ascii") as file:
-            text = file.read(64).strip()
+        with contextlib.suppress(OSError, UnicodeError), FileIO(name) as file:
+            text = file.read(64).decode("ascii").strip()
             if len(text) == 32 and text.isalnum():
                 return text
     import ctypes
