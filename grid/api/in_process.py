@@ -33,6 +33,7 @@ from grid.api.functions import function_name
 from grid.api.pickling import serialize
 from grid.api.pickling.class_table import ClassTable
 from grid.api.pickling.values import pickle_call
+from grid.api.ref_cache import cache
 from grid.api.refs import bind
 from grid.api.seeds import stage_seed, task_seed
 from grid.api.session import Session
@@ -97,6 +98,7 @@ class InProcess(Session):
         self.callers = None
         self.in_process = self
         self._running: contextvars.ContextVar[Task] = contextvars.ContextVar("task", default=_MAIN)
+        cache.running_task = self._running.get
         self._retries: int = options.get("retries", 0)
         self._numbers = itertools.count()
         self._submitted: defaultdict[Any, list[int]] = defaultdict(lambda: [next(self._numbers), 0])

@@ -2,25 +2,21 @@
 
 A task gets the object in place of a Ref that is one of its arguments, or stands directly in a list,
 tuple or dict that is one. Deeper ones, and those that a function captures, stay Refs: call `get()`.
-Each process loads an object once, for all of its tasks: treat it as read-only. Arrays in it are
+A task may change its object, and no other task sees that (`ref_cache.py`). Large arrays in it are
 read-only maps of the blob's file.
 """
 
 from __future__ import annotations
 
-import threading
-from collections import OrderedDict
-from collections.abc import Callable, Container
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 from grid.api.channel import requests
 from grid.api.pickling import serialize
 from grid.api.pickling.values import holders, note_read
+from grid.api.ref_cache import cache
 
 T = TypeVar("T")
-
-CACHE_BYTES_MAX = 256 << 20
-"""Blobs whose values stay loaded. The one used longest ago goes first, the last one never."""
 
 if TYPE_CHECKING:
 
@@ -44,8 +40,17 @@ class Ref(_Argument, Generic[T]):
         holders[id(self)] = self
 
     def get(self, *, copy: bool = False) -> T:
-        """Return the object; with `copy`, one that the caller may change. Raises GridError if it is lost."""
-        value: T = _load(self, private=True) if copy else _cache.get(self)
+        """Return the object as it was stored. Raises GridError if it is lost.
+
+        Calls within one task, or within the script, may return the same object. With `copy`, each
+        call returns a new one, and its large arrays are writable (copy-on-write).
+        """
+        value: T
+        if copy:
+            path = requests.current().fetch(self.name, self.size)
+            value = serialize.load_results(serialize.map_file(path))[0]
+        else:
+            value = cache.get(self.name, self.size, cache.running_task())
         return value
 
     def __repr__(self) -> str:
@@ -62,46 +67,15 @@ class Ref(_Argument, Generic[T]):
         return Ref, (self.name, self.size)
 
 
-def _load(ref: Ref[Any], private: bool) -> Any:
-    path = requests.current().fetch(ref.name, ref.size)
-    return serialize.load_results(serialize.map_file(path, private))[0]
-
-
-class _Cache:
-    """The values of the Refs used last."""
-
-    def __init__(self) -> None:
-        self._lock = threading.Lock()
-        self._values: OrderedDict[str, tuple[int, Any]] = OrderedDict()
-        self._size = 0
-
-    def get(self, ref: Ref[Any]) -> Any:
-        with self._lock:
-            known = self._values.get(ref.name)
-            if known is not None:
-                self._values.move_to_end(ref.name)
-                return known[1]
-        value = _load(ref, private=False)
-        with self._lock:
-            if ref.name not in self._values:
-                self._values[ref.name] = (ref.size, value)
-                self._size += ref.size
-                while self._size > CACHE_BYTES_MAX and len(self._values) > 1:
-                    self._size -= self._values.popitem(last=False)[1][0]
-            return value
-
-    def keep(self, names: Container[str]) -> None:
-        with self._lock:
-            for name in [name for name in self._values if name not in names]:
-                self._size -= self._values.pop(name)[0]
-
-
-_cache = _Cache()
+def get_shared(ref: Ref[T]) -> T:
+    """Return an object that all callers in this process share, for code that never changes it."""
+    value: T = cache.get(ref.name, ref.size, user=get_shared)
+    return value
 
 
 def unload_unused() -> None:
     """Drop the loaded values of which this process has no Ref any more, and so the Refs in them."""
-    _cache.keep({holder.name for holder in list(holders.values()) if isinstance(holder, Ref)})
+    cache.keep({holder.name for holder in list(holders.values()) if isinstance(holder, Ref)})
 
 
 def bind(segment: serialize.Segment, function: Callable[..., Any]) -> Callable[[Any], Any]:

@@ -156,6 +156,7 @@ class Run(ToChild, tag=3, frozen=True):
     reserved_too: int = 0
     threads: int = 0  # that numerical libraries may start for a task; 0: any number
     probe: bool = False  # results have differed: report what the tasks read that varies
+    checks_late: bool = False  # tasks may get a stored object unchecked: see `grid.api.ref_cache`
 
 
 class Result(ToChild, tag=4, frozen=True):
@@ -460,6 +461,13 @@ class Unmapped(FromChild, tag=37, frozen=True):
 
     bundle: int
     clean: bool
+
+
+class Tainted(FromChild, tag=49, frozen=True):
+    """The worker ends, because one task may have seen another's change to a stored object.
+
+    The tasks that it has not reported must run again, without `Run.checks_late`.
+    """
 
 
 class Unlink(FromChild, tag=48, frozen=True):

@@ -70,6 +70,8 @@ class TaskRunner:
         self._start_failures = 0
         self._last_bundle = 0
         self._last_token = 0
+        self._was_tainted = False
+        """A worker has sent `wire.Tainted`, so this job's tasks do change stored objects."""
 
     # ---- ranges that come and go ----
 
@@ -240,7 +242,8 @@ class TaskRunner:
         if stage.options.task_timeout_s:
             self.slots.timed.set()
         cpus = min(stage.options.cpus, self.slots.total)
-        worker.run(bundle, stage, held, self.spool, cpus, self.slots.threads * cpus)
+        checks_late = stage.options.pure and not self._was_tainted  # a late check may make tasks run twice
+        worker.run(bundle, stage, held, self.spool, cpus, self.slots.threads * cpus, checks_late)
         return 1
 
     def _fetched(self, works: list[TaskRange]) -> None:
@@ -314,6 +317,9 @@ class TaskRunner:
                 self.scheduler.printed(message, data)
             case wire.Unlink():
                 self.spool.unlink(message.path)
+            case wire.Tainted():
+                self._was_tainted = True
+                worker.retire()
             case wire.Ready():
                 pass
             case wire.Put() | wire.Fetch() | wire.OpenInput() | wire.ListInputs() | wire.CountSlots() | wire.Files():
@@ -387,7 +393,7 @@ class TaskRunner:
         if self.closed or worker.child.why == "given back":  # nobody claims its tasks any more, and they run elsewhere
             return
         index, _ = worker.child.progress()
-        blamed = worker.child.why not in ON_PURPOSE
+        blamed = not worker.retired and worker.child.why not in ON_PURPOSE
         bundles = list(worker.bundles.values())
         culprit = next((bundle for bundle in bundles if blamed and bundle.at <= index < bundle.hi), None)
         for bundle in bundles:

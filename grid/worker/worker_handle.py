@@ -44,6 +44,8 @@ class WorkerHandle:
         self.bundles: dict[int, Bundle] = {}
         self.blocked = False
         self.gone = False
+        self.retired = False
+        """It was ended because of the state of its process. No task is to blame for its end."""
         self.nests = False
         """Its tasks have made calls of their own."""
         self.cpus = 1
@@ -80,8 +82,18 @@ class WorkerHandle:
         self.gone = True
         self.child.kill(why)
 
-    def run(self, bundle: Bundle, stage: HeldStage, held: HeldSegment, spool: Spool, cpus: int, threads: int) -> None:
-        """Give it a bundle, whose tasks take `cpus` slots and may start `threads` threads."""
+    def retire(self) -> None:
+        """Kill it, and have the tasks that it has not reported run again without a failure."""
+        self.retired = True
+        self.end("retired")
+
+    def run(
+        self, bundle: Bundle, stage: HeldStage, held: HeldSegment, spool: Spool, cpus: int, threads: int, checks_late: bool
+    ) -> None:
+        """Give it a bundle, whose tasks take `cpus` slots and may start `threads` threads.
+
+        `checks_late` is passed on in `wire.Run`.
+        """
         function, options = stage.function, stage.options
         if not self.bundles:
             self.cpus = cpus
@@ -97,7 +109,7 @@ class WorkerHandle:
         attempt, timed = stage.attempts.get(bundle.lo, 0), bool(options.task_timeout_s)
         place = bundle.number, bundle.stage, function.number, held.segment.first, bundle.lo, bundle.hi
         probe = stage.probed is not None and stage.probed.touches(bundle.lo, bundle.hi)
-        self.post(wire.Run(*place, attempt, path, timed, shared, threads=threads, probe=probe), data)
+        self.post(wire.Run(*place, attempt, path, timed, shared, threads=threads, probe=probe, checks_late=checks_late), data)
 
     def _arguments(self, bundle: Bundle, held: HeldSegment, spool: Spool) -> tuple[str, bytes, bool]:
         """Return how it gets a segment: a path or bytes, and whether the file is shared memory."""

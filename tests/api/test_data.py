@@ -13,14 +13,14 @@ import pytest
 
 import grid
 from grid.api import files as files_module
-from grid.api import refs, wire
+from grid.api import ref_cache, refs, wire
 from tests import PATIENCE_S
 from tests.api.fake_peer import FakePeer, driving
 
 
 @pytest.fixture(autouse=True)
 def _fresh_caches(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(refs, "_cache", refs._Cache())
+    monkeypatch.setattr(refs, "cache", ref_cache.RefCache())
 
 
 def total(values: Any, extra: Any = 0) -> Any:
@@ -66,7 +66,7 @@ def test_put_large_array_arrives_as_a_read_only_map(peer: FakePeer) -> None:
 
 
 def test_put_cache_keeps_what_was_used_last(peer: FakePeer, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(refs, "CACHE_BYTES_MAX", 3000)
+    monkeypatch.setattr(ref_cache, "CACHE_BYTES_MAX", 3000)
     made = [grid.put(bytes([n]) * 1000) for n in range(5)]
     for ref in made:
         ref.get()

@@ -17,6 +17,7 @@ from typing import Any
 from dask.sizeof import sizeof
 
 import grid
+from grid.api.refs import get_shared
 
 BLOB_BYTES_MIN = 4 << 20
 """Smaller shares of neighbouring readers lie in one blob, or there would be one for each pair of tasks."""
@@ -74,7 +75,7 @@ def _pieces(writers: list[Written], reader: int, copy: bool) -> Iterator[Any]:
         at = bisect.bisect_left(written, reader, key=lambda blob: blob[0])
         if at < len(written):
             ref: grid.Ref[dict[int, list[Any]]] = grid.Ref(*written[at][1:])
-            yield from ref.get(copy=copy).get(reader, ())
+            yield from (ref.get(copy=True) if copy else get_shared(ref)).get(reader, ())
 
 
 def _read_frame(_collect: Any, _folder: None, reader: int, empty: Any, writers: list[Written]) -> Any:

@@ -9,6 +9,7 @@ to without the lock.
 from __future__ import annotations
 
 import contextlib
+import os
 import pickle
 import threading
 import time
@@ -26,6 +27,7 @@ from grid.api.folders.folder import Folder
 from grid.api.pickling import paths, serialize
 from grid.api.pickling.classes import set_namespace
 from grid.api.pickling.values import OUT_OF_BAND_BYTES
+from grid.api.ref_cache import cache
 from grid.api.session import Session
 from grid.worker.child.prints import Prints
 
@@ -113,6 +115,8 @@ class Reporter:
         with self._lock:
             now_ns = time.monotonic_ns()
             if self._run.lo < self._begun < self._hi and now_ns - self._began_ns > GIVE_BACK_NS:
+                if cache.is_warming_up or cache.overhead_s:  # the delay says nothing about the tasks
+                    return
                 self._hi = self._begun
                 returned = wire.Returned(self._run.bundle, self._hi, (now_ns - self._since_ns) // 1000)
                 self._session.channel.send(returned)
@@ -188,6 +192,13 @@ class Reporter:
             if self.tiny:
                 self._gather()
             count = self._writer.count
+            if cache.needs_verifying and not cache.verify():
+                self._session.channel.send(wire.Tainted())
+                os._exit(0)
+            if cache.overhead_s:
+                now_ns = time.monotonic_ns()
+                self._since_ns = min(now_ns, self._since_ns + int(cache.overhead_s * 1e9))
+                cache.overhead_s = 0.0
             now_ns = now_ns or time.monotonic_ns()
             self.flush_at_ns = now_ns + FLUSH_NS
             if not count:
@@ -221,7 +232,8 @@ class Reporter:
     def flush_stale(self) -> None:
         """Called by the clock: report what is due, unless files may have to go with it."""
         with self._lock:
-            if time.monotonic_ns() < self.flush_at_ns:
+            # A stored object is not compared from this thread while a task may be using it.
+            if time.monotonic_ns() < self.flush_at_ns or cache.needs_verifying:
                 return
             done = self._lo + self._writer.count + len(self.tiny)
             if self._folder is None or done <= self._looked or not self._folder.touched():

@@ -19,6 +19,7 @@ from grid.api import current, wire
 from grid.api.channel.channel import Channel, ChannelClosed
 from grid.api.folders import folder, outside
 from grid.api.pickling import main_module
+from grid.api.ref_cache import cache
 from grid.api.seeds import stage_seed, task_seed
 from grid.api.session import Session
 from grid.api.settings import process
@@ -59,6 +60,7 @@ class TaskLoop:
         self.prints.install()
         self.reporter = _reporter_for(setup)(self.session, self.prints, self._files)
         self._tidy = Tidy(self.prints, lambda: self._left.append("its process"))
+        cache.reuses, cache.running_task = True, lambda: (cell[2], cell[0])
         self._seeder.watch(lambda: self._seeder.of(*self.session.task[:2]))
 
     def run(self, run: wire.Run, body: Any) -> None:
@@ -68,6 +70,7 @@ class TaskLoop:
         reporter.take_prints(run.lo)  # by what earlier tasks have left running
         self.session.task = (run.stage, run.lo, run.attempt)  # of what its function and arguments run as they are loaded
         self._cell[2] = run.bundle
+        cache.checks_late = run.checks_late
         try:
             loaded = self.loader.function(run)
         except BaseException as error:

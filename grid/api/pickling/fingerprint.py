@@ -1,0 +1,90 @@
+"""Fingerprints, which tell whether an object in this process has been changed in place.
+
+A fingerprint is a checksum of the object's pickle. It therefore covers exactly the state that would
+travel to another process, including the state of extension types. It contains addresses, so it can
+only be compared with an earlier fingerprint of the same object.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import pickle
+import types
+import zlib
+from typing import Any, Final
+
+import cloudpickle
+
+GROWTH_MAX: Final = 8
+"""A pickle without a memo repeats shared parts, in the worst case exponentially often. The attempt
+is given up when it has grown to this multiple of the stored pickle."""
+
+
+def fingerprint(value: Any, stored: memoryview) -> int | None:
+    """Return a checksum of `value`, or None if it can't be pickled.
+
+    `stored` is the read-only memory from which the value was loaded. Arrays that still lie in it
+    can't have changed, so only their addresses count and their pages are never read.
+    """
+    for kind in (_PlainDataPickler, _ObjectPickler):
+        checksum = _Checksum(stored)
+        try:
+            kind(checksum, 5, buffer_callback=checksum.add_buffer).dump(value)
+        except Exception:  # a class's own pickling methods may raise anything
+            continue
+        return checksum.value
+    return None
+
+
+class _Checksum:
+    """A file that keeps only the checksum of what is written to it."""
+
+    def __init__(self, stored: memoryview) -> None:
+        self.value = 0
+        self._stored = stored
+        self._bytes_left = GROWTH_MAX * stored.nbytes
+
+    def write(self, data: Any) -> None:
+        self.value = zlib.crc32(data, self.value)
+        self._bytes_left -= memoryview(data).nbytes
+        if self._bytes_left < 0:
+            raise OverflowError("the pickle is much larger than the one that was stored")
+
+    def add_buffer(self, buffer: pickle.PickleBuffer) -> None:
+        view = buffer.raw()
+        offset = _address(view) - _address(self._stored) if view.readonly else -1
+        is_stored = 0 <= offset < self._stored.nbytes
+        self.write(b"%d+%d" % (offset, view.nbytes) if is_stored else view)
+
+
+class _PlainDataPickler(pickle.Pickler):
+    """Pickles only built-in containers and scalars, without a memo. That is several times faster."""
+
+    def __init__(self, *arguments: Any, **options: Any) -> None:
+        super().__init__(*arguments, **options)
+        self.fast = True
+
+    def reducer_override(self, obj: Any) -> Any:
+        raise pickle.PicklingError(f"{type(obj).__name__} is not plain data")
+
+
+class _ObjectPickler(cloudpickle.Pickler):  # type: ignore[misc]
+    """Pickles any object. Classes and the globals of functions are not part of an object's state."""
+
+    def reducer_override(self, obj: Any) -> Any:
+        if isinstance(obj, types.FunctionType):
+            # The cells are given as list items, which are pickled after the list is in the memo.
+            # That ends the recursion for a function that refers to itself.
+            return list, (), None, iter([id(obj), obj.__closure__])
+        if isinstance(obj, type) and obj is not list:
+            return id, (id(obj),)
+        return NotImplemented
+
+
+def _address(view: memoryview) -> int:
+    """Return the address of a view's first byte. `from_buffer` would refuse a read-only view."""
+    buffer = (ctypes.c_void_p * 16)()  # room for a Py_buffer, whose first field is the address
+    ctypes.pythonapi.PyObject_GetBuffer(ctypes.py_object(view), buffer, 0)
+    address: int = buffer[0] or 0
+    ctypes.pythonapi.PyBuffer_Release(buffer)
+    return address

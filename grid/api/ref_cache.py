@@ -1,0 +1,189 @@
+"""The loaded values of Refs, and how one task's change to a value is kept from other tasks.
+
+Every task must find a stored object as it was stored. The obvious way is to unpickle it for each
+task, and that is what happens to most objects. It takes microseconds for a configuration, and no
+longer for large arrays and data frames, whose contents are read-only maps of the blob's file.
+
+A dict with a million keys, however, takes a large fraction of a second to unpickle, and a map may
+have thousands of tasks that each look up one key. A worker therefore *reuses* an object that is slow
+to load. It takes the object's fingerprint once, and compares it before the next task gets the
+object. After a change, the object is loaded again.
+
+Even a fingerprint takes far longer than a very short task. Such tasks get the object *unchecked*,
+and one comparison covers all of them, just before their results leave the worker (`verify`). If the
+object has changed by then, some of those tasks may have seen the change. Their results are
+discarded with the worker, and they run again with a comparison before every task.
+
+A comparison sees what a pickle would contain. It misses a change that a later task of the same
+batch has exactly undone.
+"""
+
+from __future__ import annotations
+
+import math
+import threading
+import time
+from collections import OrderedDict
+from collections.abc import Callable, Container
+from dataclasses import dataclass
+from typing import Any, Final
+
+from grid.api.channel import requests
+from grid.api.pickling import serialize
+from grid.api.pickling.values import OUT_OF_BAND_BYTES
+
+CACHE_BYTES_MAX: Final = 256 << 20
+"""The total size of the blobs that stay loaded. The least recently used goes first."""
+MAPPED_BYTES_MIN: Final = 1 << 20
+"""A mapped blob counts as at least this large, because each one holds a file descriptor."""
+RELOAD_S_MAX: Final = 0.0005
+"""An object that loads within this time is simply loaded again for each task."""
+SHORT_TASK_S: Final = 0.025
+"""Only tasks that follow each other this quickly get an object unchecked. Results are reported
+every 50 ms, so longer tasks would not share a comparison anyway."""
+
+_IMMUTABLE: Final = frozenset({bytes, str, int, float, complex, bool, type(None)})
+
+
+@dataclass(eq=False)
+class _Entry:
+    """One blob, and the object that was loaded from it last."""
+
+    stored: memoryview
+    weight: int
+    """The bytes that it counts against CACHE_BYTES_MAX."""
+    value: Any = None
+    user: object = None
+    """The task that got `value` last."""
+    used_s: float = -math.inf
+    """When that task got it, moved forward by the time spent on comparisons since."""
+    loads: int = 0
+    load_s: float = math.inf
+    """The shortest load so far. The first one says little, as it may have imported libraries."""
+    fingerprint: int | None = None
+    """The fingerprint of `value` as it was loaded. None means that `value` is not reused."""
+
+
+class RefCache:
+    """The stored objects that this process used last. All methods are thread-safe."""
+
+    def __init__(self) -> None:
+        self.running_task: Callable[[], object] = lambda: None
+        """Returns a value that identifies the task that is running in this process."""
+        self.reuses = False
+        """True in workers. They run one task at a time, so a task is done with an object when the
+        next one asks for it."""
+        self.checks_late = False
+        """True while the running tasks may get objects unchecked."""
+        self.overhead_s = 0.0
+        """Time that need not grow with the number of tasks: first loads, and comparisons. The worker
+        subtracts it from its tasks' time and resets it. Otherwise the tasks would seem slow, their
+        bundles would be small, and each bundle needs a comparison of its own."""
+        self.is_warming_up = False
+        """True during a load whose time will be added to `overhead_s`."""
+        self._lock = threading.RLock()  # an object's pickling methods may ask for another object
+        self._entries: OrderedDict[str, _Entry] = OrderedDict()
+        self._weight = 0
+        self._unchecked: dict[_Entry, None] = {}
+        self._tainted = False
+
+    def get(self, name: str, size: int, user: object) -> Any:
+        """Return the object in a blob, free of changes by anyone but `user`.
+
+        The same user gets the same object again. Raises GridError if the blob is lost, and whatever
+        unpickling raises.
+        """
+        entry = self._entry(name, size)
+        with self._lock:
+            if entry.loads and (entry.user == user or type(entry.value) in _IMMUTABLE):
+                return entry.value
+            if self._can_reuse(entry):
+                entry.user, entry.used_s = user, time.monotonic()
+                return entry.value
+        self.is_warming_up = entry.loads < 2
+        try:
+            return self._load(entry, user)
+        finally:
+            self.is_warming_up = False
+
+    @property
+    def needs_verifying(self) -> bool:
+        """True if a task has got an object unchecked since the last successful `verify`."""
+        return self._tainted or bool(self._unchecked)
+
+    def verify(self) -> bool:
+        """Return True if no task can have seen another task's change to a stored object."""
+        with self._lock:
+            for entry in list(self._unchecked):
+                self._is_unchanged(entry)
+            return not self._tainted
+
+    def keep(self, names: Container[str]) -> None:
+        """Forget all blobs except those with these names."""
+        with self._lock:
+            for name in [name for name in self._entries if name not in names]:
+                self._weight -= self._entries.pop(name).weight
+
+    def _load(self, entry: _Entry, user: object) -> Any:
+        # Loading runs the user's code and may wait for the peer, so it happens without the lock.
+        began_s = time.monotonic()
+        value = serialize.load_results(entry.stored)[0]
+        load_s = min(entry.load_s, time.monotonic() - began_s)
+        is_worth_reusing = self.reuses and entry.loads and load_s > RELOAD_S_MAX
+        fingerprint = _fingerprint(value, entry.stored) if is_worth_reusing else None
+        with self._lock:
+            entry.value, entry.user, entry.fingerprint = value, user, fingerprint
+            if entry.loads < 2:
+                self.overhead_s += time.monotonic() - began_s
+            entry.loads, entry.load_s = entry.loads + 1, load_s
+            entry.used_s = -math.inf  # tasks that all change the object are found out at once
+        return value
+
+    def _can_reuse(self, entry: _Entry) -> bool:
+        if entry.fingerprint is None:
+            return False
+        if self.checks_late and time.monotonic() - entry.used_s < SHORT_TASK_S:
+            self._unchecked[entry] = None
+            return True
+        return self._is_unchanged(entry)
+
+    def _is_unchanged(self, entry: _Entry) -> bool:
+        began_s = time.monotonic()
+        unchanged = _fingerprint(entry.value, entry.stored) == entry.fingerprint
+        spent_s = time.monotonic() - began_s
+        entry.used_s += spent_s
+        if self.checks_late:
+            self.overhead_s += spent_s
+        if not unchanged:
+            entry.fingerprint = None
+            self._tainted |= entry in self._unchecked
+        self._unchecked.pop(entry, None)
+        return unchanged
+
+    def _entry(self, name: str, size: int) -> _Entry:
+        with self._lock:
+            if name in self._entries:
+                self._entries.move_to_end(name)
+                return self._entries[name]
+        stored = serialize.map_file(requests.current().fetch(name, size), private=False)
+        if size < OUT_OF_BAND_BYTES:
+            entry = _Entry(memoryview(bytes(stored)), size)
+        else:
+            entry = _Entry(stored, max(size, MAPPED_BYTES_MIN))
+        with self._lock:
+            if self._entries.setdefault(name, entry) is entry:
+                self._weight += entry.weight
+            entry = self._entries[name]
+            while self._weight > CACHE_BYTES_MAX and len(self._entries) > 1:
+                self._weight -= self._entries.popitem(last=False)[1].weight
+            return entry
+
+
+def _fingerprint(value: Any, stored: memoryview) -> int | None:
+    from grid.api.pickling.fingerprint import fingerprint  # scripts needn't import ctypes
+
+    return fingerprint(value, stored)
+
+
+cache = RefCache()
+"""The cache of this process."""
