@@ -15,6 +15,7 @@ from collections.abc import Iterable, Iterator
 from concurrent.futures import _base as _standard
 from typing import Any
 
+from grid.api import patches
 from grid.api.stages.futures import OrderedFuture
 
 _base: Any = _standard  # what as_completed is made of has no public name
@@ -28,9 +29,8 @@ _standard_as_completed = concurrent.futures.as_completed
 
 def install() -> None:
     """Put them in place of the standard ones."""
-    for module in (concurrent.futures, _base):
-        for function in (wait, as_completed):
-            setattr(module, function.__name__, function)
+    patches.replace("concurrent.futures.wait", lambda _: wait)
+    patches.replace("concurrent.futures.as_completed", lambda _: as_completed)
 
 
 def _settled(future: Any) -> int:

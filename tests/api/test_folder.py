@@ -135,8 +135,8 @@ def test_calls_are_known_by_what_their_caller_wrote_not_by_results_that_came_bef
     assert names("again", "wr") == [own, own]
 
 
-def test_without_a_watch_of_the_kernel_everything_is_looked_at(folder: Folder, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(folder.copy.watch, "_fd", -1)
+def test_without_a_watch_of_the_kernel_everything_is_looked_at(folder: Folder) -> None:
+    folder.copy.watch._events.close()
     Path(folder.copy.root, "new").write_text("x")
     assert folder.touched()
     assert [change.name for change in folder.take()] == ["new"]
@@ -173,24 +173,6 @@ def test_no_name_leads_out_of_the_folder(tmp_path: Path) -> None:
         with pytest.raises(GridError, match="leads out"):
             Arrivals(str(root)).make([Change(name, WHOLE, 0o100644, b"")], (0, 0))
     assert os.listdir(tmp_path) == ["root"]
-
-
-@pytest.mark.parametrize(
-    "source",
-    [
-        b"open(p, 'a')",
-        b"Path(p).open('a+', newline='')",
-        b'open(p, mode="ab")',
-        b"open(p, 'a' if more else 'w')",
-        b"open(p, 'w' if new else 'a')",
-        b"mode = 'a'\n",
-        b"np.memmap(p, mode='r+')",
-        b"FileHandler(p)",
-    ],
-)
-def test_sources_in_which_the_mode_matters(source: bytes) -> None:
-    assert watch.depends_on_modes(source)
-    assert not watch.depends_on_modes(b"open(p, 'w'); open(p, 'rb'); print(row['a'], {'a': 1}, ['b', 'a'])")
 
 
 def test_two_threads_may_ask_whether_files_changed(tmp_path: Path) -> None:

@@ -20,12 +20,14 @@ import sys
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final
 
+from grid.api import patches
 from grid.api.channel import requests
-from grid.api.folders import changes, outside, wal, watch
+from grid.api.folders import changes, opens, outside, wal, watch
 from grid.api.folders.changes import AWAY, EDIT, FOLDER, GONE, LINK, PART, WHOLE, Change, State
 from grid.api.folders.local_copy import LocalCopy, no_folder_now, open_inodes, removals
 from grid.api.folders.sent import Layers, Sent
 from grid.api.refs import Ref
+from grid.platform.notifications import DELETE
 
 REMOVED_SHOWN_MAX: Final = 5
 _DATABASES: Final = (b"SQLite format 3\0", b"\x89HDF\r\n\x1a\n", b"\xce\x9a\x57\x13", b"\xcf\x9a\x57\x13", *wal.LOG_STARTS)
@@ -83,7 +85,7 @@ class Folder:
             changed = self.copy.changed({**events, watch.FOLDERS: 0}, self._base)
         held = open_inodes(self.copy.root)
         read = {name for name in changed if events.get(name, 0) & watch.READ_FIRST}
-        known = {name for name in changed if name in read or self.copy.path(name) in watch.opened}
+        known = {name for name in changed if name in read or self.copy.path(name) in opens.opened}
         kept: dict[str, State] = {}
         found: list[Change] = []
         times: dict[str, int] = {}
@@ -102,8 +104,8 @@ class Folder:
                 found.append(self._of_held(name, state, old))
                 kept[name] = state
             else:
-                kind, start = _how(path, state, old, name in read)
-                if _is_dumb_database(name, changed) or (old is None and path in watch.missing):
+                kind, start = _how(path, state, old, events.get(name, 0))
+                if _is_dumb_database(name, changed) or (old is None and path in opens.missing):
                     kind, start = EDIT, 0
                 time_ns = changes.set_time(path, self.copy.since_ns)
                 found.append(Change(name, kind, state.mode, changes.read(path, start), time_ns=time_ns))
@@ -139,7 +141,7 @@ class Folder:
         if not os.path.isfile(path):
             return change
         before, data = memoryview(changes.read(path)), memoryview(change.data)
-        appended = bool(watch.opened.get(path, (0, 0))[0] & os.O_APPEND)  # for reading, too: so it may have been emptied
+        appended = bool(opens.opened.get(path, (0, 0))[0] & os.O_APPEND)  # for reading, too: so it may have been emptied
         if (appended or not sure) and data.nbytes > before.nbytes and data[: before.nbytes] == before:
             return change._replace(kind=PART, data=pickle.PickleBuffer(data[before.nbytes :]))
         if not sure and not _is_database(data):
@@ -252,9 +254,12 @@ class Folder:
         self._settle()
 
 
-def _how(path: str, state: State, old: State | None, read: bool) -> tuple[int, int]:
-    """Return how a file was changed and from where on it is new. `read`: it was read first."""
-    first, together = watch.opened.get(path, (0, 0))
+def _how(path: str, state: State, old: State | None, events: int) -> tuple[int, int]:
+    """Return how a file was changed and from where on it is new. `events` are those of its watch."""
+    first, together = opens.opened.get(path, (0, 0))
+    read = bool(events & watch.READ_FIRST)
+    if first & os.O_APPEND and old is not None and (events & DELETE or old.inode != state.inode):
+        together |= os.O_TRUNC  # the task has appended to another file of the same name
     if first:
         if together & os.O_TRUNC and not (old is None and not first & os.O_CREAT):
             return EDIT if read and old is not None else WHOLE, 0
@@ -290,14 +295,7 @@ def begin(root: str, picture: str, worker: bool) -> None:
     global current
     current = Folder(root, picture, worker)
     if not worker:
-        os.truncate = _truncate
-    else:
-        names = [name for name in changes.scan(picture) if name.endswith(".py") and os.path.isfile(f"{picture}/{name}")]
-        sources = [bytes(memoryview(changes.read(os.path.join(picture, name)))) for name in names]
-        if any(map(watch.depends_on_modes, sources)):
-            watch.note_modes()
-        if any(map(watch.looks_for_files, sources)):
-            watch.note_missing()
+        patches.observe("os.truncate", after=_after_truncate)
 
 
 def tell_removed(beside: str) -> None:
@@ -309,10 +307,9 @@ def tell_removed(beside: str) -> None:
         print(f"grid: the script removed {shown}{more}: a job removes nothing where it was submitted", file=sys.stderr)
 
 
-def _truncate(path: Any, length: int, truncate: Callable[[Any, int], None] = os.truncate) -> None:
-    """As os.truncate, but it opens and closes the file, too, which the watch notices."""
-    truncate(path, length)
-    if not isinstance(path, int):
+def _after_truncate(call: patches.Call) -> None:
+    """Open and close the file, because a script's watch notices only writes that end in a close."""
+    if call.error is None and (path := call.path()):
         os.close(os.open(path, os.O_WRONLY))
 
 

@@ -6,7 +6,7 @@ import os
 from collections.abc import Iterable
 from typing import TypeAlias
 
-from grid.api.folders import changes, watch
+from grid.api.folders import changes, opens, watch
 from grid.api.folders.changes import Change, State
 from grid.platform.files import open_files
 from grid.platform.notifications import CLOSE_WRITE, MODIFY
@@ -37,7 +37,7 @@ class LocalCopy:
     def settle(self) -> None:
         """Take the folder as it is for what the next task finds."""
         self.watch.take()
-        watch.forget()
+        opens.forget()
         self.since_task = self.since_call = {}
         self.since_ns = changes.now_ns()
         """What is changed from now on is changed later."""

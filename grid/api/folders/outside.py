@@ -14,7 +14,7 @@ import os
 import sys
 import threading
 from collections.abc import Iterable
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 from grid.api import wire
 from grid.api.folders.changes import LEFT, OUTSIDE, Change
@@ -52,11 +52,10 @@ class Outside:
         """Have the script print this warning, once."""
         self._add(Change(text, OUTSIDE, data=""))
 
-    def note(self, file: Any) -> None:
-        """A task has opened this file for writing."""
-        if self._setup is None or isinstance(file, int):
+    def note(self, path: str) -> None:
+        """A task has opened the file at this absolute path for writing."""
+        if self._setup is None or not path:
             return
-        path = os.path.abspath(os.fsdecode(file))
         if path.startswith((f"{self._setup.code}/", f"{self._setup.spool}/", f"{sys.prefix}/", *_SYSTEM)) or "/." in path:
             return
         if not self.hold(path) and self._setup.away:
@@ -76,6 +75,12 @@ class Outside:
         """The running task has made sure of this folder, and may write there whoever has made it."""
         if self._private is not None and self._journal is not None and path.startswith(tuple(self._private.roots)):
             self._journal.use_folder(path)
+
+    def claim(self, path: str) -> None:
+        """The job's own code has named this absolute path, so hidden folders on the way there are its own."""
+        for folder in self._private.claim(path) if self._private is not None else ():
+            if self._journal is not None:
+                self._journal.look_again(folder)
 
     def removed(self, path: str) -> None:
         """This process has removed what was at or below this absolute path."""

@@ -7,7 +7,8 @@ keep one journal. Rules:
   while it ran, unless another task has opened the file, named it to a program or is using a folder of its own;
 - what a sandbox can't afford to send is named, so that the script knows what it lacks;
 - a task names what it has removed: another run of it may have been cut short, and left that behind;
-- what libraries keep for themselves stays.
+- what libraries keep for themselves stays: known caches, and hidden folders that the job's own code
+  has not asked for.
 """
 
 from __future__ import annotations
@@ -65,6 +66,7 @@ class Private:
         self.setup = setup
         self.walls = walls
         self.roots = {path: path[1:] if path in ("/tmp", "/var/tmp") else "home" for path in walls.private}
+        self._claimed: set[str] = set()
 
     def name(self, path: str) -> str:
         """Return the name of what is at an absolute path; "" if that isn't private."""
@@ -87,17 +89,24 @@ class Private:
 
     def _is_own(self, path: str) -> bool:
         name = os.path.basename(path)
-        if path in self.walls.mounted or (name.startswith(".") and name not in self._spelled):
+        if path in self.walls.mounted or re.fullmatch(_CACHES, name):
             return False
-        return not re.fullmatch(_CACHES, name)
+        return not name.startswith(".") or not os.path.isdir(path) or os.access(self._marker(name), os.F_OK)
 
-    @functools.cached_property
-    def _spelled(self) -> set[str]:
-        """The hidden names that the script, or its arguments, spell out."""
-        text = " /".join(("", *self.setup.argv))
-        with contextlib.suppress(OSError), open(self.setup.script, encoding="utf-8", errors="replace") as file:
-            text += f" {file.read()}"
-        return set(re.findall(r"""["'/](\.[\w.-]+)""", text))
+    def claim(self, path: str) -> Iterator[str]:
+        """Count the hidden names in a path as the job's own. Yield the paths of those that are new to this process."""
+        while self.name(path) and path not in self.roots:
+            name = os.path.basename(path)
+            if name.startswith(".") and name not in self._claimed and len(self._claimed) < HELD_MAX:
+                self._claimed.add(name)
+                with contextlib.suppress(OSError):
+                    os.close(os.open(self._marker(name), os.O_WRONLY | os.O_CREAT, 0o600))
+                yield path
+            path = os.path.dirname(path)
+
+    def _marker(self, name: str) -> str:
+        """Return the path of the empty file that tells all processes of the sandbox that a name is claimed."""
+        return os.path.join(self.setup.spool, f"claimed-{self.walls.id}-{zlib.crc32(os.fsencode(name))}")
 
 
 class Journal:
@@ -135,6 +144,10 @@ class Journal:
         if len(self._used) >= HELD_MAX:
             self._used.clear()
         self._used.add(path)
+
+    def look_again(self, path: str) -> None:
+        """Have the next `take` list this folder, which may not have been watched so far."""
+        self._watch.elsewhere.setdefault(path, False)
 
     def removed(self, path: str) -> None:
         """The running task has removed this file or folder."""

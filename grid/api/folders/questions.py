@@ -10,21 +10,19 @@ Rules:
 from __future__ import annotations
 
 import functools
-import glob
+import importlib
 import json
 import os
-import pathlib
-import sys
-from collections.abc import Callable
 from typing import Any, Final
 
-from grid.api import patterns, wire
-from grid.api.folders import outside, programs, unsent, walls, watch
+from grid.api import patches, patterns, wire
+from grid.api.folders import opens, unsent, walls
 
 _TASKS: Final = "grid.worker.child.tasks"
 """The module that calls a task's function, which may be `os.path.exists` itself."""
 _ASKING: Final = {
     "genericpath": None,
+    "glob": ("glob",),
     "os": ("walk", "_walk", "fwalk", "_fwalk"),
     "pathlib": ("exists", "is_dir", "is_file", "stat", "iterdir", "walk", "_scandir"),
     "shutil": ("copytree",),
@@ -33,21 +31,35 @@ _ASKING: Final = {
 
 
 def guard(setup: wire.Setup) -> None:
-    """Have errors raised from now on."""
+    """Install the patches that deal with the files of a submitted job."""
+    if setup.picture and setup.role == "worker":
+        opens.note_modes(setup.code)
+        patches.observe("os.stat", after=functools.partial(_note_missing, setup))
+    if setup.unsent:
+        _Unsent(setup).guard()
+    if setup.left:
+        _guard_left(setup)
     if setup.walls is not None:
         from grid.api.folders import caught, scratch  # and shutil, which `python job.py` does without
 
-        lookups = walls.Lookups(setup, setup.walls, outside.current.tell)
-        programs.guard(setup, lookups)
+        walls.Lookups(setup, setup.walls).guard()
         caught.guard(setup)
-        scratch.guard(setup.role == "worker")
-        _replace(os.stat, lookups.looking(os.stat))
-        _replace(os.listdir, lookups.listing(os.listdir))
-        _replace(os.scandir, lookups.listing(os.scandir))
-    if setup.left:
-        _guard_left(setup)
-    if setup.unsent:
-        _Unsent(setup).guard()
+        scratch.guard(setup)
+
+
+def _note_missing(setup: wire.Setup, call: patches.Call) -> None:
+    if isinstance(call.error, FileNotFoundError) and _is_asked_by_job(call, setup):
+        opens.note_missing(call.path())
+
+
+def _is_asked_by_job(call: patches.Call, setup: wire.Setup) -> bool:
+    """Return whether the job's own code asks, and not a library that looks for its own reasons."""
+    for frame in call.callers():
+        module = str(frame.f_globals.get("__name__"))
+        functions = _ASKING.get(module.partition(".")[0], ())
+        if functions is not None and frame.f_code.co_name not in functions:
+            return module in ("__main__", _TASKS) or str(frame.f_globals.get("__file__")).startswith(setup.code + "/")
+    return False
 
 
 def _guard_left(setup: wire.Setup) -> None:
@@ -55,31 +67,18 @@ def _guard_left(setup: wire.Setup) -> None:
     them, but would look empty."""
     left = [os.path.normpath(os.path.join(setup.workdir, name)) for name in setup.left]
 
-    def checked(real: Callable[..., Any]) -> Callable[..., Any]:
-        def listing(path: Any = ".") -> Any:
-            where = "" if isinstance(path, int) else os.path.abspath(os.fsdecode(path))
-            if any(where == folder or where.startswith(folder + "/") for folder in left) and not _is_ours():
-                raise unsent.error(where, setup)
-            return real(path)
+    def check(call: patches.Call) -> None:
+        where = call.path(default=".")
+        if any(where == folder or where.startswith(folder + "/") for folder in left) and not _is_ours(call):
+            raise unsent.error(where, setup)
 
-        return listing
-
-    _replace(os.listdir, checked(os.listdir))
-    _replace(os.scandir, checked(os.scandir))
+    patches.observe("os.listdir", before=check)
+    patches.observe("os.scandir", before=check)
 
 
-def _replace(real: Callable[..., Any], new: Callable[..., Any]) -> None:
-    watch.replace(real, new)
-    globber: Any = getattr(glob, "_StringGlobber", None)  # of Python 3.13: it has taken the function before us
-    if real.__name__ == "scandir" and hasattr(globber, "scandir"):
-        globber.scandir = staticmethod(new)
-
-
-def _is_ours() -> bool:
-    frame = sys._getframe(2)
-    while frame.f_back is not None and frame.f_globals.get("__name__") in ("os", "shutil", __name__):
-        frame = frame.f_back
-    return str(frame.f_globals.get("__name__")).startswith("grid.")
+def _is_ours(call: patches.Call) -> bool:
+    modules = (str(frame.f_globals.get("__name__")) for frame in call.callers())
+    return next((module for module in modules if module not in ("os", "shutil")), "").startswith("grid.")
 
 
 class _Unsent:
@@ -97,9 +96,8 @@ class _Unsent:
                 found.setdefault(os.path.dirname(name.rstrip("/")), []).append(name)
         return found
 
-    def _relative(self, path: Any) -> str:
-        """Return a path as the list has it; "": it leads elsewhere."""
-        where = "" if isinstance(path, int) else os.path.abspath(os.fsdecode(path))
+    def _relative(self, where: str) -> str:
+        """Return an absolute path as the list has it, or "" if it leads elsewhere."""
         return where.removeprefix(self._setup.code + "/") if where.startswith(self._setup.code + "/") else ""
 
     def _is_missed(self, name: str) -> bool:
@@ -113,77 +111,56 @@ class _Unsent:
             above = os.path.dirname(above)
         return bool(above)
 
-    def _check(self, name: str, missed: bool) -> None:
+    def _check(self, call: patches.Call, name: str, missed: bool) -> None:
         """Raise an error that names as much as one option can send."""
-        if missed and self._asked_by_job():
+        if missed and _is_asked_by_job(call, self._setup):
             parts = name.split("/")
             above = ("/".join(parts[:count]) for count in range(1, len(parts)))
-            raise unsent.error(os.path.join(self._setup.code, next(filter(self._is_missed, above), name)), self._setup)
-
-    def _asked_by_job(self) -> bool:
-        frame: Any = sys._getframe(2)
-        while frame.f_back is not None:
-            module = str(frame.f_globals.get("__name__"))
-            functions = _ASKING.get(module.partition(".")[0], ())
-            if module != __name__ and functions is not None and frame.f_code.co_name not in functions:
-                break
-            frame = frame.f_back
-        return module in ("__main__", _TASKS) or str(frame.f_globals.get("__file__")).startswith(self._setup.code + "/")
+            path = os.path.join(self._setup.code, next(filter(self._is_missed, above), name))
+            raise unsent.error(path, self._setup) from None
 
     def guard(self) -> None:
         """Put the checks in place."""
-        import shutil  # with all its compressors: a script that runs at home does without
+        for module in ("glob", "pathlib", "shutil"):  # shutil loads all compressors: a script that runs at home does without
+            importlib.import_module(module)
+        patches.observe("os.stat", after=self._after_stat)
+        patches.observe("os.listdir", before=self._before_listing)
+        patches.observe("os.scandir", before=self._before_listing)
+        patches.observe("glob.iglob", before=self._before_iglob)  # `glob.glob` calls it
+        patches.observe("pathlib.Path.glob", before=functools.partial(self._before_path_glob, ""))
+        patches.observe("pathlib.Path.rglob", before=functools.partial(self._before_path_glob, "**"))
+        patches.observe("shutil.rmtree", before=self._before_rmtree)
 
-        _replace(os.stat, self._looking(os.stat))
-        _replace(os.listdir, self._listing(os.listdir))
-        _replace(os.scandir, self._listing(os.scandir))
-        for owner, name in ((glob, "glob"), (glob, "iglob"), (pathlib.Path, "glob"), (pathlib.Path, "rglob")):
-            real = getattr(owner, name)
-            setattr(owner, name, functools.update_wrapper(self._globbing(real), real))
-        shutil.rmtree = functools.update_wrapper(self._removing(shutil.rmtree), shutil.rmtree)  # type: ignore[assignment]
+    def _after_stat(self, call: patches.Call) -> None:
+        if isinstance(call.error, FileNotFoundError):
+            name = self._relative(call.path())
+            self._check(call, name, self._is_missed(name))
 
-    def _looking(self, real: Callable[..., Any]) -> Callable[..., Any]:
-        def stat(path: Any, *arguments: Any, **options: Any) -> Any:
-            try:
-                return real(path, *arguments, **options)
-            except FileNotFoundError as error:
-                missing = error
-            name = self._relative(path)
-            self._check(name, self._is_missed(name))
-            raise missing
+    def _before_listing(self, call: patches.Call) -> None:
+        if name := self._relative(call.path(default=".")):
+            self._check(call, name, self._is_missed(name) or any(map(self._is_missed, self._names.get(name, ()))))
 
-        return stat
+    def _before_iglob(self, call: patches.Call) -> None:
+        if call.kwargs.get("dir_fd") is None:
+            self._check_pattern(call, call.kwargs.get("root_dir") or "", call.argument(0, "pathname"))
 
-    def _listing(self, real: Callable[..., Any]) -> Callable[..., Any]:
-        def listing(path: Any = ".") -> Any:
-            name = self._relative(path)
-            self._check(name, self._is_missed(name) or any(map(self._is_missed, self._names.get(name, ()) if name else ())))
-            return real(path)
+    def _before_path_glob(self, depth: str, call: patches.Call) -> None:
+        self._check_pattern(call, call.argument(0, "self"), depth, call.argument(1, "pattern"))
 
-        return listing
-
-    def _globbing(self, real: Callable[..., Any]) -> Callable[..., Any]:
-        def globbing(*arguments: Any, **options: Any) -> Any:
-            parts = [options.get("root_dir"), *arguments[:2], options.get("pathname"), options.get("pattern")]
-            if real.__name__ == "rglob":
-                parts.insert(2, "**")
-            pattern = self._relative(os.path.join(*(os.fsdecode(part) for part in parts if part)))
-            if not pattern:  # it leads out of the job's folders
-                return real(*arguments, **options)
+    def _check_pattern(self, call: patches.Call, *parts: Any) -> None:
+        try:
+            pattern = self._relative(os.path.abspath(os.path.join(*map(os.fsdecode, parts))))
+        except (TypeError, OSError):  # the function itself will say what is wrong
+            return
+        if pattern:
             # Nothing is known of what lies behind a link, or in a very large folder.
-            self._check(pattern, self._is_missed(patterns.split(pattern)[0]) and self._is_missed(pattern))
+            self._check(call, pattern, self._is_missed(patterns.split(pattern)[0]) and self._is_missed(pattern))
             matches = patterns.matcher(pattern, whole=True)
-            self._check(pattern, any(matches(name) and self._is_missed(name) for names in self._names.values() for name in names))
-            return real(*arguments, **options)
+            unsent_names = (name for names in self._names.values() for name in names)
+            self._check(call, pattern, any(matches(name) and self._is_missed(name) for name in unsent_names))
 
-        return globbing
-
-    def _removing(self, real: Callable[..., Any]) -> Callable[..., Any]:
-        def rmtree(path: Any, *arguments: Any, **options: Any) -> Any:
-            gone = self._relative(path) + "/"
-            self._names = {
-                folder: [name for name in names if not f"{name}/".startswith(gone)] for folder, names in self._names.items()
-            }
-            return real(path, *arguments, **options)
-
-        return rmtree
+    def _before_rmtree(self, call: patches.Call) -> None:
+        gone = self._relative(call.path()) + "/"
+        self._names = {
+            folder: [name for name in names if not f"{name}/".startswith(gone)] for folder, names in self._names.items()
+        }

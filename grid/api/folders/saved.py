@@ -150,7 +150,8 @@ def _restore_outside(snapshot: Snapshot) -> None:
     own = outside.current.own()
     for name, change in snapshot.private.items():
         if change is not None:
-            _write(outside.current.path(name), change)
+            outside.current.claim(path := outside.current.path(name))
+            _write(path, change)
         elif name in own:
             changes.remove(own[name])
     outside.current.gathered().restore(snapshot.leftovers, _write)

@@ -1,61 +1,93 @@
-"""Notices what a job makes and removes in its sandbox's /tmp and home, so that scratch files don't come home."""
+"""Notices what a job makes and removes in its sandbox's /tmp and home.
+
+Files that are left there come home (`private.py`), but scratch files must not. The workers of a
+sandbox share these folders, and the kernel doesn't say which process wrote a file. These patches
+therefore record which task a file belongs to, and which files have been removed on purpose.
+"""
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import os
-import shutil
-from collections.abc import Callable
+import re
+import shlex
+import shutil  # noqa: F401 - it must be loaded to be patched
+from collections.abc import Iterator
 from typing import Any
 
-from grid.api.folders import outside, watch
+from grid.api import patches, wire
+from grid.api.folders import outside, walls
 
 
-def guard(is_worker: bool) -> None:
+def guard(setup: wire.Setup) -> None:
     """Notice it from now on."""
-    for real in (os.remove, os.unlink):
-        watch.replace(real, _removing(real))
-    vars(shutil)["rmtree"] = functools.wraps(shutil.rmtree)(_removing(shutil.rmtree))
-    if is_worker:
-        _guard_making()
+    for name in ("os.remove", "os.unlink", "shutil.rmtree"):
+        patches.observe(name, before=_before_removal)
+    patches.observe("os.mkdir", before=functools.partial(_before_mkdir, setup), after=_after_mkdir)
+    if setup.role == "worker":
+        patches.observe("os.open", after=_after_open)
+        patches.observe("os.system", before=lambda call: _hold_paths_in(call.argument(0, "command")))
+        patches.observe("subprocess.Popen._execute_child", before=lambda call: _hold_paths_in(call.argument(1, "args")))
 
 
-def _absolute(path: Any, options: dict[str, Any]) -> str:
-    """Return "" if it can't be told."""
-    try:
-        return os.path.abspath(os.fsdecode(path)) if options.get("dir_fd") is None else ""
-    except (TypeError, OSError):
-        return ""
+def _before_removal(call: patches.Call) -> None:
+    """A file that only other machines have can be removed, too: it then doesn't come home."""
+    path = call.path()
+    is_elsewhere = outside.current.elsewhere(path)
+
+    def after(call: patches.Call) -> None:
+        if is_elsewhere and isinstance(call.error, FileNotFoundError):
+            call.error = None
+        if call.error is None:
+            outside.current.removed(path)
+
+    if is_elsewhere or os.access(path, os.F_OK):  # `rmtree` may ignore that there is nothing
+        call.after.append(after)
 
 
-def _removing(real: Callable[..., None]) -> Callable[..., None]:
-    def remove(path: Any, *arguments: Any, **options: Any) -> None:
-        where = _absolute(path, options)
-        is_here = os.access(where, os.F_OK)
-        try:
-            real(path, *arguments, **options)
-        except FileNotFoundError:
-            if not outside.current.elsewhere(where):
-                raise
-        if is_here or outside.current.elsewhere(where):  # rmtree may ignore errors
-            outside.current.removed(where)
-
-    return remove
+def _before_mkdir(setup: wire.Setup, call: patches.Call) -> None:
+    path = call.path()
+    outside.current.use_folder(path)
+    if "/." in path:
+        hidden = {part for part in path.split("/") if part.startswith(".")}
+        with contextlib.suppress(Exception):  # the job's own objects may raise anything
+            if any(not hidden.isdisjoint(text.split("/")) for text in walls.texts_from_job(call, setup)):
+                outside.current.claim(path)
 
 
-def _guard_making() -> None:
-    real_mkdir, real_open = os.mkdir, os.open
+def _after_mkdir(call: patches.Call) -> None:
+    if call.error is None:
+        outside.current.hold(f"{call.path()}/")
 
-    def mkdir(path: Any, *arguments: Any, **options: Any) -> None:
-        outside.current.use_folder(where := _absolute(path, options))
-        real_mkdir(path, *arguments, **options)
-        outside.current.hold(f"{where}/")
 
-    def opening(path: Any, flags: int, *arguments: Any, **options: Any) -> int:
-        fd = real_open(path, flags, *arguments, **options)
-        if flags & os.O_EXCL:  # as tempfile does
-            outside.current.hold(_absolute(path, options))
-        return fd
+def _after_open(call: patches.Call) -> None:
+    if call.error is None and call.argument(1, "flags") & os.O_EXCL:  # as tempfile does
+        outside.current.hold(call.path())
 
-    watch.replace(real_mkdir, mkdir)
-    watch.replace(real_open, opening)
+
+def _hold_paths_in(command: Any) -> None:
+    """Count the files that a command line names as the running task's own."""
+    with contextlib.suppress(TypeError, ValueError):  # no command that could run
+        for path in filter(None, map(_path, _words(command))):
+            outside.current.hold(path)
+            outside.current.claim(path)
+
+
+def _path(word: str) -> str:
+    """Return the absolute path in a word, up to its first wildcard; or ""."""
+    found = re.match(r"(?:[\w-]+=)?((?:~|\$HOME)?/[\w.][^*?[{$:\n]*)", word)
+    return os.path.normpath(os.path.expanduser(found[1].replace("$HOME", "~"))) if found else ""
+
+
+def _words(command: Any) -> Iterator[str]:
+    if isinstance(command, Iterator):  # only Popen may use it up
+        return
+    if isinstance(command, str | bytes | os.PathLike):
+        lexer = shlex.shlex(os.fsdecode(command), posix=True, punctuation_chars=True)
+        lexer.whitespace_split = True
+        yield from lexer
+    elif (words := [*map(os.fsdecode, command)])[1:2] == ["-c"] and words[0].endswith("sh"):
+        yield from _words(" ".join(words[2:]))
+    else:
+        yield from words

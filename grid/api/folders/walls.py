@@ -9,16 +9,15 @@ Rules:
 from __future__ import annotations
 
 import errno
+import inspect
 import os
 import re
 import shlex
-import sys
-from collections.abc import Callable
 from stat import S_ISDIR
 from types import FrameType
-from typing import Any, Final
+from typing import Final
 
-from grid.api import wire
+from grid.api import patches, wire
 from grid.api.errors import GridError
 from grid.api.folders import outside
 
@@ -34,7 +33,9 @@ _NAMELESS: Final = "unable to open database file|no such table"
 _SEARCHING: Final = "glob", "walk", "select"
 """In the names of the functions that take a folder that they can't list for an empty one."""
 _ASKING: Final = "exists", "isdir", "isfile", "is_dir", "is_file"
-_ON_BEHALF: Final = "os", "genericpath", "glob", "pathlib", "subprocess"
+_ON_BEHALF: Final = "os", "genericpath", "glob", "pathlib"
+ITEMS_MAX: Final = 32
+"""So many items of a list among a call's arguments are looked at. A longer list is data."""
 
 
 def hides(path: str, walls: wire.Walls) -> bool:
@@ -119,62 +120,76 @@ def is_of_job(frame: FrameType, setup: wire.Setup) -> bool:
     return is_own or module in ("__main__", "grid.worker.child.tasks")
 
 
-class Lookups:
-    """Wraps the functions of `os` that look at paths. `tell` gets a warning for the user."""
+def entry_frame(call: patches.Call, setup: wire.Setup) -> FrameType | None:
+    """Return the frame of the library function through which the job's own code has made this call.
 
-    def __init__(self, setup: wire.Setup, walls: wire.Walls, tell: Callable[[str], None]) -> None:
+    Return None if the job has made the call itself, or if none of its code is on this thread's stack.
+    """
+    entry = None
+    for frame in call.callers():
+        if is_of_job(frame, setup):
+            return entry
+        entry = frame
+    return None
+
+
+def texts_from_job(call: patches.Call, setup: wire.Setup) -> list[str]:
+    """Return the strings and paths that the job's own code has passed on the way to this call."""
+    if (entry := entry_frame(call, setup)) is not None:
+        names, rest, keywords, values = inspect.getargvalues(entry)
+        given = [*map(values.get, names), *values.get(rest or "", ()), *values.get(keywords or "", {}).values()]
+    elif call.frame is not None and is_of_job(call.frame, setup):
+        given = [*call.args, *call.kwargs.values()]
+    else:
+        return []
+    given += [item for each in given if isinstance(each, list | tuple) for item in each[:ITEMS_MAX]]
+    return [os.fsdecode(each) for each in given if isinstance(each, str | bytes | os.PathLike)]
+
+
+class Lookups:
+    """Keeps a hidden file from passing for a missing one, and a hidden folder for an empty one."""
+
+    def __init__(self, setup: wire.Setup, walls: wire.Walls) -> None:
         self._setup = setup
         self._walls = walls
-        self._tell = tell
 
-    def looking(self, real: Callable[..., Any]) -> Callable[..., Any]:
-        """Wrap `os.stat`."""
+    def guard(self) -> None:
+        """Check the job's lookups from now on."""
+        patches.observe("os.stat", after=self._after_stat)
+        patches.observe("os.listdir", before=self._check)
+        patches.observe("os.scandir", before=self._check)
 
-        def stat(path: Any, *arguments: Any, **options: Any) -> Any:
-            try:
-                found = real(path, *arguments, **options)
-            except FileNotFoundError:
-                self._check(path)
-                raise
-            if S_ISDIR(found.st_mode) and not isinstance(path, int):
-                outside.current.use_folder(os.path.normpath(os.fsdecode(path)))
-            return found
+    def _after_stat(self, call: patches.Call) -> None:
+        if isinstance(call.error, FileNotFoundError):
+            self._check(call)
+        elif call.error is None and S_ISDIR(call.result.st_mode):
+            outside.current.use_folder(_absolute_argument(call))
 
-        return stat
-
-    def listing(self, real: Callable[..., Any]) -> Callable[..., Any]:
-        """Wrap `os.listdir` or `os.scandir`."""
-
-        def listing(path: Any = ".") -> Any:
-            self._check(path)
-            return real(path)
-
-        return listing
-
-    def _check(self, name: Any) -> None:
-        if not isinstance(name, str | bytes | os.PathLike) or (through := self.asked_through(2)) is None:
+    def _check(self, call: patches.Call) -> None:
+        if not (path := _absolute_argument(call)) or (through := self._asked_through(call)) is None:
             return
-        path = os.path.normpath(os.fsdecode(name))
         if outside.current.elsewhere(path) and "makedirs" not in through:
             raise GridError(not_shown(path, self._setup)) from None
-        if not os.path.isabs(path) or not hides(path, self._walls):
+        if not hides(path, self._walls):
             return
         if path in self._walls.private:  # the job may be looking for files of its own
-            self._tell(not_shown(path, self._setup))
+            outside.current.tell(not_shown(path, self._setup))
         elif os.access(path, os.F_OK) or any(word in function for function in through for word in _SEARCHING):
             raise GridError(not_shown(path, self._setup)) from None
         elif through and through[-1] in _ASKING:
-            self._tell(not_shown(path, self._setup))
+            outside.current.tell(not_shown(path, self._setup))
 
-    def asked_through(self, depth: int) -> list[str] | None:
+    def _asked_through(self, call: patches.Call) -> list[str] | None:
         """Return the standard library's functions through which the job's own code asks; None if it doesn't."""
-        frame: Any = sys._getframe(depth)
-        through = []
-        while frame is not None:
-            module, function = str(frame.f_globals.get("__name__")), frame.f_code.co_name
-            if module.partition(".")[0] in _ON_BEHALF or module == "grid.worker.child.prints":  # which wraps os.system
-                through.append(function)
-            elif not (module.startswith("grid.api.folders.") and function in ("stat", "listing", "globbing")):
+        through: list[str] = []
+        for frame in call.callers():
+            if str(frame.f_globals.get("__name__")).partition(".")[0] not in _ON_BEHALF:
                 return through if is_of_job(frame, self._setup) else None
-            frame = frame.f_back
+            through.append(frame.f_code.co_name)
         return None
+
+
+def _absolute_argument(call: patches.Call) -> str:
+    """Return the call's path if it was given as an absolute one, and "" otherwise."""
+    path = call.argument(0, "path")
+    return call.path() if isinstance(path, str | bytes | os.PathLike) and os.path.isabs(path) else ""

@@ -13,17 +13,16 @@ import ast
 import copyreg
 import functools
 import itertools
-import linecache
 import os
 import pickle
 import sys
 import threading
 import traceback
 import types
-import warnings
 from collections.abc import Callable, Generator, Iterator
 from typing import Any, NamedTuple
 
+from grid.api import patches
 from grid.api.errors import RemoteTraceback, TaskError
 from grid.api.pickling import paths
 
@@ -280,35 +279,35 @@ def tidy(error: BaseException | None) -> None:
 
 
 def watch_uncaught() -> None:
-    """From now on, what ends the script is told tidily."""
-    tell: Any = sys.excepthook
-    if tell.__module__ == __name__:
-        return
+    """From now on, leave the grid's frames out of the traceback that ends the script."""
 
-    def excepthook(kind: type[BaseException], error: BaseException, trace: types.TracebackType | None) -> None:
-        tidy(error)
-        tell(kind, error, error.__traceback__)
+    def tidying(tell: Callable[..., None]) -> Callable[..., None]:
+        def excepthook(kind: type[BaseException], error: BaseException, trace: types.TracebackType | None) -> None:
+            tidy(error)
+            # Before Python 3.13 the built-in hook formats frames itself, with their full file names.
+            show = traceback.print_exception if _renames_files and tell == sys.__excepthook__ else tell
+            show(kind, error, error.__traceback__)
 
-    sys.excepthook = excepthook
+        return excepthook
+
+    if sys.excepthook is not patches.installed().get("sys.excepthook"):
+        patches.replace("sys.excepthook", tidying)
+
+
+_renames_files = False
 
 
 def name_files_as_at_home(folder: str) -> None:
     """Have tracebacks and warnings name files below this folder relative to the working folder."""
-    work = os.getcwd()
+    global _renames_files
+    _renames_files, work = True, os.getcwd()
 
-    def shown(path: str) -> str:
-        return os.path.relpath(path, work) if path.startswith(folder + os.sep) else path
+    def rename(call: patches.Call, path: Any) -> None:
+        if isinstance(call.result, str) and isinstance(path, str) and path.startswith(folder + os.sep):
+            call.result = call.result.replace(path, os.path.relpath(path, work), 1)
 
-    format_frame = traceback.StackSummary.format_frame_summary
-    format_warning = warnings.formatwarning
+    def in_frame(call: patches.Call) -> None:
+        rename(call, getattr(call.argument(1, "frame_summary"), "filename", None))
 
-    def format_frame_summary(self: traceback.StackSummary, frame: Any, **options: Any) -> str:
-        return format_frame(self, frame, **options).replace(frame.filename, shown(frame.filename), 1)
-
-    def formatwarning(message: Any, category: type[Warning], filename: str, lineno: int, line: str | None = None) -> str:
-        line = linecache.getline(filename, lineno) if line is None else line
-        return format_warning(message, category, shown(filename), lineno, line)
-
-    traceback.StackSummary.format_frame_summary = format_frame_summary  # type: ignore
-    warnings.formatwarning = formatwarning
-    sys.excepthook = traceback.print_exception  # the standard one of some versions does not ask it
+    patches.observe("traceback.StackSummary.format_frame_summary", after=in_frame)
+    patches.observe("warnings.formatwarning", after=lambda call: rename(call, call.argument(2, "filename")))

@@ -12,7 +12,6 @@ of a script doesn't put the token into the job's log.
 
 from __future__ import annotations
 
-import copyreg
 import functools
 import os
 import pathlib
@@ -109,11 +108,15 @@ def set_code(folder: str) -> None:
     """Set where this process has the job's folders: paths there are rewritten in all texts."""
     global _code, _code_bytes
     _code, _code_bytes = folder, os.fsencode(folder)
-    copyreg.pickle(pathlib.PosixPath, _reduce_path)
 
 
-def _reduce_path(path: pathlib.Path) -> tuple[Any, ...]:
-    return type(path), (str(path),)  # not each part for itself
+def reduce_path(value: Any) -> tuple[Any, ...] | None:
+    """Reduce a Path of a submitted job to one string, in which `relocatable` finds the job's folders.
+
+    Python pickles each part of a path separately. Return None for other values and processes. Only
+    the grid's own picklers use this: users' pickles and cache keys must not change.
+    """
+    return (type(value), (str(value),)) if type(value) is pathlib.PosixPath and _code else None
 
 
 def relocatable(data: bytes) -> bytes:

@@ -20,7 +20,7 @@ from typing import Any
 from grid.api.pickling.class_table import ClassTable
 from grid.api.pickling.definitions import SCALARS
 from grid.api.pickling.exceptions import limit
-from grid.api.pickling.paths import is_bound, relocatable
+from grid.api.pickling.paths import is_bound, reduce_path, relocatable
 from grid.api.pickling.pickler import CloudPickler
 from grid.api.pickling.reducers import reduce_constant
 from grid.api.wire import Buffer
@@ -112,7 +112,7 @@ class _PlainPickler(pickle.Pickler):
         self.instances = True
         if isinstance(obj, BaseException) or type(obj) is object:
             raise pickle.PicklingError("cloud_pickler can do this")
-        return reduce_constant(obj) or NotImplemented
+        return reduce_path(obj) or reduce_constant(obj) or NotImplemented
 
 
 def pickle_value(value: Any, table: ClassTable, large: bool = False) -> bytes | Pickled:

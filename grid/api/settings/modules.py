@@ -27,6 +27,7 @@ from importlib.machinery import SourceFileLoader
 from operator import is_
 from typing import Any, Final
 
+from grid.api import patches
 from grid.api.sources import is_own
 
 QUICK_BYTES_MAX = 16 << 10
@@ -288,7 +289,7 @@ def watch(imported: Callable[[types.ModuleType], None]) -> None:
 
     # Python leaves frames of its import system out of tracebacks: this is one.
     exec_module.__code__ = exec_module.__code__.replace(co_filename="<frozen importlib._bootstrap_external>")
-    SourceFileLoader.exec_module = exec_module  # type: ignore
+    patches.replace("importlib.machinery.SourceFileLoader.exec_module", lambda _: exec_module)
     for module in list(sys.modules.values()):
         if isinstance(module, types.ModuleType) and module.__name__ != "__main__":
             ended(module)

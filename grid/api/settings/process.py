@@ -4,8 +4,9 @@ A function's caller sends the settings that its script has changed. A worker app
 runs the function, and again after a task that changed them. Rules:
 
 - the settings themselves are compared, so a change that was taken back is none;
-- settings that are slow to read are read only after one of their setters was called. Setters are
-  wrapped for that; with an audit hook instead, `id()` would take ten times as long;
+- settings that are quick to read are polled at each call. The others are read only after one of
+  their setters was called, and those setters are patched (`grid.api.patches`). An audit hook would
+  need no patches, but with one `id()` takes ten times as long;
 - what can't be sent is named in one warning.
 """
 
@@ -16,15 +17,15 @@ import functools
 import pickle
 import sys
 import threading
-import warnings
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable
 from typing import Any
 
+from grid.api import patches
 from grid.api.errors import GridError
 from grid.api.pickling.pickler import can_send, cloud_dumps
 from grid.api.settings.attributes import ATTRIBUTES, assigned
 from grid.api.settings.libraries import LIBRARIES, PRIVATE
-from grid.api.settings.standard import PYTHONS, SYSTEMS, Setting, getcontext, started_with
+from grid.api.settings.standard import PYTHONS, SYSTEMS, Setting, getcontext, glance, started_with
 from grid.api.settings.switches import SWITCHES, any_loaded
 
 TABLE = SYSTEMS | PYTHONS | LIBRARIES | {"switches": SWITCHES, "attributes": ATTRIBUTES}
@@ -33,8 +34,6 @@ _UNSET = object()
 """Stands for a setting that no process has: so what this one has is sent."""
 _UNKNOWN = b""
 """It has to be made from the settings."""
-COMPARED = ("recursion limit", "path", "arguments", "warnings", "decimal")
-"""What has no setters, in the order of `_Seen.compared`."""
 
 
 class _Seen:
@@ -42,8 +41,9 @@ class _Seen:
 
     def __init__(self) -> None:
         self.version = -1
-        self.compared: tuple[Any, ...] = ()
-        """The settings of COMPARED and the context variables."""
+        self.glance: tuple[Any, ...] = ()
+        """A copy of what `glance` returned."""
+        self.context: contextvars.Context | None = None
         self.values: dict[str, Any] = {}
         self.versions: dict[str, int] = {}
         self.changes = 0
@@ -53,16 +53,11 @@ class _Seen:
 
     def holds(self, version: int) -> bool:
         """Whether nothing has changed. Asked at each submit. `version`: the process's own."""
-        if self.version != version:
-            return False
-        limit, path, arguments, filters, numbers, context = self.compared
         return (
-            sys.getrecursionlimit() == limit
-            and sys.path == path
-            and sys.argv == arguments
-            and warnings.filters == filters
-            and contextvars.copy_context() == context
-            and bool(numbers.holds(getcontext()))
+            self.version == version
+            and glance() == self.glance
+            and contextvars.copy_context() == self.context
+            and bool(self.values["decimal"].holds(getcontext()))
         )
 
 
@@ -79,7 +74,8 @@ class Process:
         self._table = dict(TABLE)
         self._versions = dict.fromkeys(TABLE, 0)
         self._setters = {path: name for name, setting in TABLE.items() for path in setting.setters}
-        """Those that are not wrapped yet, as "module.name", and which setting they change."""
+        """Those that are not patched yet, as "module.name", and which setting they change."""
+        self._sampled = [name for name, setting in TABLE.items() if setting.sampled]
         self._modules = 0
         """How many were loaded when they were looked for last."""
         self._assigned: frozenset[str] = frozenset()
@@ -132,6 +128,7 @@ class Process:
         for module, name in PRIVATE.items():
             if module in sys.modules:
                 self._changed(name)
+        self._sample()
         self._assigned = frozenset(name for name, _ in assigned())
         self._names = vars(sys.modules["__main__"]).keys()  # a worker gets another one than it began with
         return self._state()
@@ -170,11 +167,8 @@ class Process:
         self._table[name], self._versions[name] = setting, 0
         self._base[name] = self._target[name] = setting.read()
         self._version += 1
-        self.watch({name: setting.setters})
-
-    def watch(self, setters: Mapping[str, Iterable[str]]) -> None:
-        """More functions that change a setting, by its name."""
-        self._setters.update({path: name for name, paths in setters.items() for path in paths})
+        self._sampled += [name] * setting.sampled
+        self._setters.update(dict.fromkeys(setting.setters, name))
         self._modules = 0
         self._watch()
 
@@ -192,6 +186,7 @@ class Process:
     @property
     def right(self) -> bool:
         """Whether nothing was changed since `enter`."""
+        self._sample()
         seen = self._look()
         return seen.changes == self._changes or seen.values == self._target
 
@@ -219,21 +214,29 @@ class Process:
             self._read(seen)
         return seen
 
+    def _sample(self) -> None:
+        """Have the next `_look` notice changes of the sampled settings."""
+        seen: _Seen | None = getattr(self._local, "seen", None)
+        for name in self._sampled:
+            if seen is not None and self._table[name].read() != seen.values.get(name):
+                self._changed(name)
+
     def _read(self, seen: _Seen) -> None:
         self._watch()
         version, context, changed = self._version, contextvars.copy_context(), False
-        same_context = bool(seen.compared) and seen.compared[-1] == context
+        now = tuple(part.copy() if isinstance(part, list | dict) else part for part in glance())
+        same_context, same_glance = seen.context == context, seen.glance == now
         for name, setting in self._table.items():
             touched = seen.versions.get(name) != self._versions[name] or (setting.contextual and not same_context)
-            if not touched and name not in COMPARED:
+            polled = name == "decimal" or (not same_glance and (setting.polled or name == "logging"))  # for `captureWarnings`
+            if not touched and not polled:
                 continue
             seen.versions[name] = self._versions[name]
             value = setting.read()
             if name not in seen.values or value != seen.values[name]:
                 seen.values[name] = value
                 changed = True
-        seen.version = version
-        seen.compared = (*(seen.values[name] for name in COMPARED), context)
+        seen.version, seen.glance, seen.context = version, now, context
         if changed:
             seen.state = _UNKNOWN
             seen.changes += 1
@@ -281,36 +284,17 @@ class Process:
         self._version += 1
 
     def _watch(self) -> None:
-        """Wrap the setters that are there by now, in the modules that have them."""
+        """Patch the setters of the modules that are loaded by now."""
         if self._modules == len(sys.modules):
             return
         self._modules = len(sys.modules)
-        for path, name in list(self._setters.items()):
-            module, *names, last = path.split(".")
-            if module in sys.modules:
-                owner: Any = sys.modules[module]
-                for part in names:
-                    owner = getattr(owner, part, None)
-                if hasattr(owner, last):
-                    del self._setters[path]
-                    self._wrap(name, owner, last)
+        for path in list(self._setters):
+            if patches.is_loaded(path) and (name := self._setters.pop(path, None)):  # another thread may be here, too
+                patches.notify(path, functools.partial(self._set, name))
 
-    def _wrap(self, name: str, owner: Any, attribute: str) -> None:
-        function = getattr(owner, attribute)
-
-        @functools.wraps(function)
-        def setter(*arguments: Any, **options: Any) -> Any:
-            try:
-                return function(*arguments, **options)
-            finally:
-                if name not in COMPARED:
-                    self._changed(name)
-                self.touched()
-
-        home = sys.modules.get(getattr(function, "__module__", ""))
-        for place in (owner, home):  # os.chdir is posix.chdir, under which name it is pickled
-            if getattr(place, attribute, None) is function:
-                setattr(place, attribute, setter)
+    def _set(self, name: str) -> None:
+        self._changed(name)
+        self.touched()
 
 
 PROCESS = Process()

@@ -43,7 +43,7 @@ class Setting(NamedTuple):
     read: Callable[[], Any]
     apply: Callable[[Any], Any]
     setters: tuple[str, ...] = ()
-    """The functions that change it, as "module.name"; none: see `_Seen.holds`."""
+    """The functions that change it, as "module.name". They are patched to report their calls."""
     pack: Pack = _unchanged
     unpack: Pack = _unchanged
     """Make what travels and back, from the value and the same setting of a fresh process."""
@@ -51,6 +51,41 @@ class Setting(NamedTuple):
     """A process has it from the one that starts it."""
     contextual: bool = False
     """It lies in a context variable, so it is read again when one has changed."""
+    polled: bool = False
+    """`glance` notices its changes, so a script's process doesn't patch its setters."""
+    sampled: bool = False
+    """It is too slow to read at each submit. It is read at each new stage, and between a worker's tasks."""
+
+
+def glance() -> tuple[Any, ...]:
+    """Return values of which one changes whenever a polled setting does, except for `decimal`.
+
+    This runs at each submit, so it uses only lookups and C functions that make no system call.
+    Lists and dictionaries are the live ones: copy them to compare them later.
+    """
+    return (
+        sys.path,
+        sys.argv,
+        sys.getrecursionlimit(),
+        sys.get_int_max_str_digits(),
+        _TIME["tzname"],
+        _TIME["timezone"],
+        gc.isenabled(),
+        gc.get_threshold(),
+        socket.getdefaulttimeout(),
+        _field_size_limit(),
+        _DIALECTS,
+        warnings.filters,
+        _LOGGING["_nameToLevel"],
+        _LOGGING["_logRecordFactory"],
+        _LOGGING["_warnings_showwarning"],
+    )
+
+
+_TIME = vars(sys.modules["time"])  # the grid's own copy of this module has the values of when it was made
+_LOGGING = vars(logging)
+_DIALECTS = vars(_csv)["_dialects"]
+_field_size_limit = _csv.field_size_limit  # a worker patches it
 
 
 # ---- how single settings are read, applied and sent ----------------------------------------------
@@ -105,8 +140,7 @@ def _unpack_environment(packed: dict[str, Any], base: Environment) -> Environmen
 
 
 def _time_zone() -> tuple[tuple[str, str], int]:
-    zone = sys.modules["time"]  # the grid's own copy of this module has the names of when it was made
-    return zone.tzname, zone.timezone
+    return _TIME["tzname"], _TIME["timezone"]
 
 
 def _read_folder() -> str | None:
@@ -146,7 +180,7 @@ def _apply_path(value: list[str]) -> None:
     sys.path[:] = value
 
 
-getcontext = decimal.getcontext  # a worker wraps it (grid/worker/child/tidy.py)
+getcontext = decimal.getcontext  # a worker patches it (grid/worker/child/tidy.py)
 
 
 class _Decimal:
@@ -310,11 +344,11 @@ SYSTEMS: dict[str, Setting] = {
         pack=_pack_environment,
         unpack=_unpack_environment,
     ),
-    "time zone": Setting(_time_zone, lambda _: time.tzset(), ("time.tzset",)),
+    "time zone": Setting(_time_zone, lambda _: time.tzset(), polled=True),
     "locale": Setting(
         functools.partial(_locale.setlocale, _locale.LC_ALL, None),
         functools.partial(_locale.setlocale, _locale.LC_ALL),
-        ("_locale.setlocale", "locale._setlocale"),
+        ("_locale.setlocale",),
     ),
     "folder": Setting(
         _read_folder,
@@ -323,8 +357,10 @@ SYSTEMS: dict[str, Setting] = {
         pack=lambda value, _: paths.portable(value),
         inherited=True,
     ),
-    "path": Setting(lambda: list(sys.path), _apply_path, pack=_pack_path, unpack=_unpack_path, inherited=True),
-    "arguments": Setting(lambda: list(sys.argv), _apply_arguments, pack=lambda value, _: list(map(paths.portable, value))),
+    "path": Setting(lambda: list(sys.path), _apply_path, pack=_pack_path, unpack=_unpack_path, inherited=True, polled=True),
+    "arguments": Setting(
+        lambda: list(sys.argv), _apply_arguments, pack=lambda value, _: list(map(paths.portable, value)), polled=True
+    ),
     "umask": Setting(processes.umask, os.umask, ("os.umask",), inherited=True),
     "limits": Setting(
         _read_limits, _apply_limits, ("resource.setrlimit",), pack=_pack_changed, unpack=_unpack_limits, inherited=True
@@ -332,8 +368,8 @@ SYSTEMS: dict[str, Setting] = {
     "priority": Setting(
         lambda: os.getpriority(os.PRIO_PROCESS, 0),
         lambda value: os.setpriority(os.PRIO_PROCESS, 0, value),
-        ("os.nice", "os.setpriority"),
         inherited=True,
+        sampled=True,
     ),
     "signals": Setting(
         _read_signals,
@@ -346,26 +382,17 @@ SYSTEMS: dict[str, Setting] = {
 """What the operating system keeps for a process."""
 
 PYTHONS: dict[str, Setting] = {
-    "recursion limit": Setting(sys.getrecursionlimit, sys.setrecursionlimit),
+    "recursion limit": Setting(sys.getrecursionlimit, sys.setrecursionlimit, polled=True),
     "stack size": Setting(_read_stack_size, threading.stack_size, ("threading.stack_size",)),
-    "digits": Setting(sys.get_int_max_str_digits, sys.set_int_max_str_digits, ("sys.set_int_max_str_digits",)),
-    "collector": Setting(
-        lambda: (gc.isenabled(), gc.get_threshold()), _apply_collector, ("gc.enable", "gc.disable", "gc.set_threshold")
-    ),
-    "decimal": Setting(
-        lambda: _Decimal(getcontext()),
-        lambda value: decimal.setcontext(value.context.copy()),
-    ),
-    "socket timeout": Setting(socket.getdefaulttimeout, socket.setdefaulttimeout, ("socket.setdefaulttimeout",)),
-    "csv field size": Setting(_csv.field_size_limit, _csv.field_size_limit, ("_csv.field_size_limit", "csv.field_size_limit")),
-    "csv dialects": Setting(
-        _read_dialects,
-        _apply_dialects,
-        ("_csv.register_dialect", "csv.register_dialect", "_csv.unregister_dialect", "csv.unregister_dialect"),
-    ),
-    "warnings": Setting(lambda: list(warnings.filters), _apply_filters, pack=_pack_filters, unpack=_unpack_filters),
-    "names of levels": Setting(logging.getLevelNamesMapping, _apply_levels, ("logging.addLevelName",)),
-    "log records": Setting(logging.getLogRecordFactory, logging.setLogRecordFactory, ("logging.setLogRecordFactory",)),
+    "digits": Setting(sys.get_int_max_str_digits, sys.set_int_max_str_digits, polled=True),
+    "collector": Setting(lambda: (gc.isenabled(), gc.get_threshold()), _apply_collector, polled=True),
+    "decimal": Setting(lambda: _Decimal(getcontext()), lambda value: decimal.setcontext(value.context.copy()), polled=True),
+    "socket timeout": Setting(socket.getdefaulttimeout, socket.setdefaulttimeout, polled=True),
+    "csv field size": Setting(_field_size_limit, _field_size_limit, polled=True),
+    "csv dialects": Setting(_read_dialects, _apply_dialects, polled=True),
+    "warnings": Setting(lambda: list(warnings.filters), _apply_filters, pack=_pack_filters, unpack=_unpack_filters, polled=True),
+    "names of levels": Setting(logging.getLevelNamesMapping, _apply_levels, polled=True),
+    "log records": Setting(logging.getLogRecordFactory, logging.setLogRecordFactory, polled=True),
     "logging": Setting(
         read_logging,
         apply_logging,
@@ -375,7 +402,6 @@ PYTHONS: dict[str, Setting] = {
             "logging.Logger.removeHandler",
             "logging.Filterer.addFilter",
             "logging.Filterer.removeFilter",
-            "logging.captureWarnings",
         ),
         pack=pack_logging,
     ),

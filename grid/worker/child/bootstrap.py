@@ -14,7 +14,7 @@ New interpreters that these processes start with multiprocessing find the same (
 from __future__ import annotations
 
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from importlib.machinery import ModuleSpec, PathFinder
 from types import ModuleType
 from typing import Any
@@ -59,17 +59,16 @@ class Spawning:
         return spec
 
     def _tell(self, module: Any) -> None:
-        prepare = module.get_preparation_data
+        from grid.api import patches
 
-        def get_preparation_data(name: str) -> dict[str, Any]:
-            data: dict[str, Any] = prepare(name)
-            if name == "ignore":  # for the fork server, which would run the script before it could import this
-                data.pop("init_main_from_path", None)
-                data.pop("init_main_from_name", None)
-            data["grid"] = _Told(*self._told, type(sys.modules["__main__"]).__name__ == "TaskMain")
-            return data
+        def add(call: patches.Call) -> None:
+            if call.error is None:
+                if call.argument(0, "name") == "ignore":  # the fork server would run the script before it could import this
+                    call.result.pop("init_main_from_path", None)
+                    call.result.pop("init_main_from_name", None)
+                call.result["grid"] = _Told(*self._told, type(sys.modules["__main__"]).__name__ == "TaskMain")
 
-        module.get_preparation_data = get_preparation_data
+        patches.observe("multiprocessing.spawn.get_preparation_data", after=add)
 
 
 OWN_OPTIONS = ("-S", "-s", "-P")
@@ -77,8 +76,12 @@ OWN_OPTIONS = ("-S", "-s", "-P")
 
 
 def _drop_options(module: Any) -> None:
-    options = module._args_from_interpreter_flags
-    module._args_from_interpreter_flags = lambda: [option for option in options() if option not in OWN_OPTIONS]
+    from grid.api import patches
+
+    def dropping(options: Callable[[], list[str]]) -> Callable[[], list[str]]:
+        return lambda: [option for option in options() if option not in OWN_OPTIONS]
+
+    patches.replace("subprocess._args_from_interpreter_flags", dropping)
 
 
 def _register(registry: Any) -> None:

@@ -6,14 +6,11 @@ its files any more, so they are flushed after each task.
 
 from __future__ import annotations
 
-import builtins
 import contextlib
-import functools
-import io
-import sys
 import weakref
 from typing import IO, Any, Final
 
+from grid.api import patches
 from grid.api.folders import outside
 
 _READING: Final = ("r", "rb", "rt")
@@ -28,18 +25,12 @@ class OpenFiles:
 
     def watch(self) -> None:
         """Note each file that this process opens from now on."""
-        real = io.open
+        patches.observe("builtins.open", after=self._opened)
 
-        @functools.wraps(real)
-        def opening(file: Any, mode: str = "r", *arguments: Any, **options: Any) -> IO[Any]:
-            stream: IO[Any] = real(file, mode, *arguments, **options)
-            if mode not in _READING:
-                self.files.add(stream)
-                outside.current.note(file)
-            return stream
-
-        for module in (builtins, io, sys.modules[real.__module__]):  # the last one is where pickle looks for it
-            vars(module)["open"] = opening
+    def _opened(self, call: patches.Call) -> None:
+        if call.error is None and call.argument(1, "mode", "r") not in _READING:
+            self.files.add(call.result)
+            outside.current.note(call.path("file"))
 
     def flush(self) -> None:
         """Write out what is buffered. What a file can't take is its task's to find out, at close."""

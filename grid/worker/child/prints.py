@@ -8,17 +8,16 @@ copies of one task are bounded.
 
 from __future__ import annotations
 
-import functools
 import io
 import os
-import subprocess
+import subprocess  # noqa: F401 - it must be loaded to be patched
 import sys
 import threading
 import time
 from collections.abc import Callable
-from typing import Any, Final
+from typing import Final
 
-from grid.api import wire
+from grid.api import patches, wire
 from grid.platform import processes
 
 PRINT_FLUSH_BYTES: Final = 8 << 10
@@ -72,8 +71,8 @@ class Prints:
         os.dup2(self._file, 1)
         processes.unbuffer_c_stdout()  # C's own stream must not keep what belongs to a task
         os.register_at_fork(before=self._starting, after_in_child=_restore)
-        self._watch(os, "system")
-        self._watch(subprocess, "_cleanup")  # which each Popen begins with
+        for name in ("os.system", "subprocess.Popen._execute_child"):
+            patches.observe(name, before=lambda _: self._starting())
 
     def install(self) -> None:
         """Put streams that end here in place of sys.stdout and sys.stderr."""
@@ -108,18 +107,6 @@ class Prints:
         if not self.noted:
             self.noted = True
             self._wrote()
-
-    def _watch(self, module: Any, name: str) -> None:
-        """Have `_starting` called before this function."""
-        function = getattr(module, name)
-
-        @functools.wraps(function)
-        def start(*arguments: Any, **options: Any) -> Any:
-            self._starting()
-            return function(*arguments, **options)
-
-        for place in (module, sys.modules[function.__module__]):  # os.system is posix.system, under which name it is pickled
-            setattr(place, name, start)
 
     def _starting(self) -> None:
         """A process starts: keep what is there, since opening /dev/stdout empties a file."""

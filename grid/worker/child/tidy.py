@@ -1,7 +1,9 @@
 """Puts a worker's process right after a task that has changed it, for the next task.
 
-A worker looks after each task that called a function which changes the process, and now and then
-for other changes. What can't be undone, such as a closed descriptor, ends the worker.
+Reading all settings takes microseconds, and a trivial task takes a tenth of one. So a worker looks
+about every half millisecond, which means after every task unless its tasks are very short. It also
+looks right after a task that has called a patched setter. Setters are patched if a leaked change
+could alter the next task's result. What can't be undone, such as a closed descriptor, ends the worker.
 """
 
 from __future__ import annotations
@@ -10,22 +12,34 @@ import gc
 import os
 import shlex
 import signal
+import subprocess
 import sys
 import threading
 from collections.abc import Callable
 from typing import Any
 
+from grid.api import patches
 from grid.api.settings.process import PROCESS
 from grid.api.settings.standard import Setting
 from grid.worker.child.prints import Prints
 
 TIMERS = (signal.ITIMER_REAL, signal.ITIMER_VIRTUAL, signal.ITIMER_PROF)
-MORE_SETTERS = {
-    "recursion limit": ("sys.setrecursionlimit",),
-    "decimal": ("decimal.getcontext", "decimal.setcontext"),
-    "warnings": ("warnings.simplefilter", "warnings.filterwarnings", "warnings.resetwarnings"),
-}
-"""Settings that a script's process compares at each call instead of watching these functions."""
+POLLED_SETTERS = (
+    "sys.setrecursionlimit",
+    "sys.set_int_max_str_digits",
+    "decimal.getcontext",
+    "decimal.setcontext",
+    "socket.setdefaulttimeout",
+    "_csv.field_size_limit",
+    "_csv.register_dialect",
+    "_csv.unregister_dialect",
+    "warnings.simplefilter",
+    "warnings.filterwarnings",
+    "warnings.resetwarnings",
+)
+"""These change settings that a script's process polls at each call. A worker can't afford to."""
+STARTERS = ("threading.Thread.start", "subprocess.Popen._execute_child")
+"""After a task that calls one of these, `finish` looks for what is still running."""
 
 
 class Tidy:
@@ -36,11 +50,10 @@ class Tidy:
         self._prints = prints
         prints.touched = touched
         PROCESS.add("timers", Setting(_timers, _set_timers, ("signal.alarm", "signal.setitimer"), pack=_nothing))
-        PROCESS.add("tracing", Setting(_tracing, _set_tracing, ("sys.settrace", "sys.setprofile"), pack=_nothing))
-        PROCESS.add("descriptors", Setting(_descriptors, _refuse, ("os.close", "os.dup2", "os.closerange"), pack=_nothing))
-        started = ("threading.Thread.start", "subprocess.Popen._execute_child")
-        PROCESS.add("left running", Setting(lambda: None, _refuse, started, pack=_nothing))
-        PROCESS.watch(MORE_SETTERS)
+        PROCESS.add("tracing", Setting(_tracing, _set_tracing, pack=_nothing, sampled=True))
+        PROCESS.add("descriptors", Setting(_descriptors, _refuse, ("os.dup2",), pack=_nothing, sampled=True))
+        for name in (*POLLED_SETTERS, *STARTERS):
+            patches.notify(name, touched)
         PROCESS.touched = touched
 
     @property
@@ -64,7 +77,7 @@ def finish(alone: bool) -> None:
     for thread in threading.enumerate():
         if not thread.daemon and thread not in (threading.main_thread(), threading.current_thread()) and not _is_kept(thread):
             thread.join()
-    for program in list(getattr(sys.modules.get("subprocess"), "_active", None) or ()) if alone else ():
+    for program in list(getattr(subprocess, "_active", None) or ()) if alone else ():
         if program.poll() is None:
             text = shlex.join(map(os.fsdecode, program.args)) if isinstance(program.args, list | tuple) else program.args
             print(f"grid: a task ended before what it started, whose files are lost from now on: {text}", file=sys.stderr)

@@ -1,0 +1,65 @@
+"""Records how the running task has opened the files that it wrote.
+
+Each worker has its own copy of the job's folder, so a file's content alone doesn't say how to merge
+it. If two tasks each leave a new `log.txt` with one line, the script must end up with both lines if
+they appended, and with the later one if they overwrote. inotify reports the same events for both.
+Only the flags of the `open` call tell, and `folder.py` reads them from here.
+"""
+
+from __future__ import annotations
+
+import os
+from typing import Final
+
+from grid.api import patches
+
+PATHS_MAX: Final = 1_000_000
+"""A task's record holds this many paths, which is as many files as a job can bring home."""
+_MODE_FLAGS: Final = {
+    "w": os.O_WRONLY | os.O_CREAT | os.O_TRUNC,
+    "a": os.O_WRONLY | os.O_CREAT | os.O_APPEND,
+    "x": os.O_WRONLY | os.O_CREAT | os.O_EXCL,
+    "+": os.O_RDWR,
+}
+_TELLING: Final = os.O_RDWR | os.O_TRUNC | os.O_APPEND | os.O_EXCL
+"""Without one of these flags, an open says nothing about the content: `Path.touch` is an example."""
+
+opened: dict[str, tuple[int, int]] = {}
+"""For each absolute path, the flags of its first open for writing, and those of all opens together."""
+missing: set[str] = set()
+"""Absolute paths where the task found no file. What it writes there may depend on that."""
+
+
+def note_modes(root: str) -> None:
+    """Fill `opened` from now on, for files below `root`. Failed attempts count, too."""
+
+    def note(path: str, flags: int) -> None:
+        if path and flags & os.O_APPEND:
+            path = os.path.realpath(path)  # changes are found under the file's own name, not a link's
+        if path.startswith(root) and (len(opened) < PATHS_MAX or path in opened):
+            first, together = opened.get(path, (flags, 0))
+            opened[path] = first, together | flags
+
+    def before_open(call: patches.Call) -> None:
+        mode = call.argument(1, "mode", "r")
+        if isinstance(mode, str) and mode.strip("rbt"):
+            note(call.path("file"), sum(flags for letter, flags in _MODE_FLAGS.items() if letter in mode))
+
+    def before_os_open(call: patches.Call) -> None:
+        if isinstance(flags := call.argument(1, "flags"), int) and flags & _TELLING:
+            note(call.path(), flags)
+
+    patches.observe("builtins.open", before=before_open)
+    patches.observe("os.open", before=before_os_open)
+
+
+def note_missing(path: str) -> None:
+    """Record that the task has asked for the file at this absolute path, and that there was none."""
+    if len(missing) < PATHS_MAX:
+        missing.add(path)
+
+
+def forget() -> None:
+    """Clear the record, because its task has ended."""
+    opened.clear()
+    missing.clear()

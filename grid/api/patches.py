@@ -1,0 +1,280 @@
+"""The registry of all functions that the grid replaces in users' processes.
+
+docs/patches.md lists the patches and their reasons, and a test compares that list with real
+processes. No other module assigns to a function of the standard library or of a package.
+
+A function gets one wrapper, however many parts of the grid are interested in it. They register
+with `notify`, `observe` or `replace`. The wrapper is meant to pass for the original:
+
+- It is an object, not a function, so it binds as a method only if the original does.
+- It takes all attributes from the original, including `__class__`. It therefore has the same name,
+  docstring and signature, and it is pickled to the same bytes.
+- It equals the original and has the same hash, so it is a member of sets like `os.supports_fd`.
+- Arguments reach the original unchanged, and the original raises the errors for bad ones.
+- Tracebacks and warnings name the caller's line. Patches from `notify` and `replace` add no frame
+  to the stack at all. For those from `observe`, see `_forwarder`.
+
+Only `is` and `type()` tell the two apart. Patches last until the process ends.
+
+`import grid` loads this file, so it imports nothing that a script would notice.
+"""
+
+from __future__ import annotations
+
+import functools
+import os
+import sys
+from collections.abc import Callable, Iterator
+from types import CodeType, FrameType, FunctionType, MethodType
+from typing import Any, Final, cast
+
+CALL_SITES_MAX: Final = 1024
+"""Lines of users' code for which a forwarding code object is cached. A miss costs a microsecond."""
+_FORWARDER_NAME: Final = "<patched call>"
+_ALIASES: Final = {
+    "builtins.open": ("io.open", "_io.open", "bz2._builtin_open", "tarfile.bltn_open", "tokenize._builtin_open"),
+    "os.scandir": ("glob._StringGlobber.scandir",),
+    "_locale.setlocale": ("locale._setlocale",),
+    "_csv.field_size_limit": ("csv.field_size_limit",),
+    "_csv.register_dialect": ("csv.register_dialect",),
+    "_csv.unregister_dialect": ("csv.unregister_dialect",),
+}
+"""Other names under which the standard library may already hold a function when it is patched."""
+
+
+class Call:
+    """One call of an observed function, as its hooks see it.
+
+    A hook that runs after the call may assign another `result`, or set `error` to None to make the
+    call succeed. Any hook may raise an error of its own.
+    """
+
+    __slots__ = ("after", "args", "error", "frame", "kwargs", "result")
+
+    def __init__(self, args: tuple[Any, ...], kwargs: dict[str, Any], frame: FrameType | None) -> None:
+        self.args = args
+        self.kwargs = kwargs
+        self.frame = frame
+        """The caller's frame. It is None if the interpreter calls, as it does for `atexit`."""
+        self.result: Any = None
+        self.error: BaseException | None = None
+        self.after: list[Hook] = []
+        """A hook that runs before the call may add hooks here that run after this call alone."""
+
+    def argument(self, position: int, name: str, default: Any = None) -> Any:
+        """Return an argument, whether it was passed by position or by keyword."""
+        return self.args[position] if position < len(self.args) else self.kwargs.get(name, default)
+
+    def path(self, name: str = "path", default: str | None = None) -> str:
+        """Return the first argument as an absolute path.
+
+        Return "" if it is a descriptor, is relative to one, or is not a valid path. The original
+        function reports invalid paths itself.
+        """
+        try:
+            path = os.fsdecode(self.argument(0, name, default))
+            if not path or "\0" in path or (self.kwargs.get("dir_fd") is not None and not os.path.isabs(path)):
+                return ""
+            return os.path.abspath(path)
+        except (TypeError, OSError):
+            return ""
+
+    def callers(self) -> Iterator[FrameType]:
+        """Yield the caller's frame and those above it, without the frames of other patches."""
+        frame = self.frame
+        while frame is not None:
+            if frame.f_globals is not globals() and frame.f_code.co_name != _FORWARDER_NAME:
+                yield frame
+            frame = frame.f_back
+
+
+Hook = Callable[[Call], object]
+
+
+class _Patch:
+    """Everything that is registered for one function."""
+
+    def __init__(self, original: Any) -> None:
+        self.original = original
+        self.target = original
+        """The function that does the work: the original, or what `replace` has put there."""
+        self.listeners: list[Callable[[], object]] = []
+        self.before: list[Hook] = []
+        self.after: list[Hook] = []
+
+    def resolve(self, is_finalizing: Callable[[], bool] = sys.is_finalizing) -> Any:
+        """Return the callable that receives the arguments of one call."""
+        if is_finalizing():  # `__del__` methods may still call us, but our modules may be gone
+            return self.target
+        function = self._observed if self.before or self.after else self.target
+        if not self.listeners:
+            return function
+        notifying = _Notifying(function)
+        notifying.listeners = self.listeners
+        return notifying
+
+    def _observed(self, /, *args: Any, **kwargs: Any) -> Any:
+        frame = sys._getframe().f_back
+        call = Call(args, kwargs, frame)
+        for hook in self.before:
+            hook(call)
+        after, call.after = [*call.after, *self.after], []
+        caller = frame or sys._getframe()
+        forward = FunctionType(_forwarder(caller.f_code.co_filename, caller.f_lineno or 1), caller.f_globals)
+        del caller
+        try:
+            call.result = forward(self.target, args, kwargs)
+        except Exception as error:
+            call.error = error
+            for hook in after:
+                hook(call)
+            if call.error is None:
+                return call.result
+            call.error = None  # it would form a reference cycle with this frame
+            trace = error.__traceback__
+            error.__traceback__ = trace and trace.tb_next and trace.tb_next.tb_next  # skip this frame and the forwarder's
+            raise
+        for hook in after:
+            hook(call)
+        return call.result
+
+
+@functools.lru_cache(CALL_SITES_MAX)
+def _forwarder(file: str, line: int) -> CodeType:
+    """Return the code of a function that makes a call and claims to stand at this line.
+
+    A warning is attributed to the frame that called the warning function: its file and line are
+    shown, and its globals decide which filters apply and whether the warning was shown before. An
+    observed function is therefore called from a frame that has those of the real caller.
+    """
+    code = (lambda function, args, kwargs: function(*args, **kwargs)).__code__
+    return code.replace(co_filename=file, co_firstlineno=line, co_name=_FORWARDER_NAME)
+
+
+class _Notifying(functools.partial):  # type: ignore[type-arg]
+    """Makes one call without a Python frame, and then tells the listeners.
+
+    The interpreter holds the only reference, and drops it as soon as the call returns or raises.
+    """
+
+    listeners: list[Callable[[], object]]
+
+    def __del__(self) -> None:
+        for listener in self.listeners:
+            listener()
+
+
+class _Wrapper:
+    """Stands in for a function that doesn't bind as a method, such as a built-in one."""
+
+    __slots__ = ("__weakref__", "_patch")
+
+    def __init__(self, patch: _Patch) -> None:
+        object.__setattr__(self, "_patch", patch)
+
+    @property
+    def __call__(self) -> Any:
+        """Python calls what this property returns, so the property's frame is gone by then."""
+        return object.__getattribute__(self, "_patch").resolve()
+
+    def __getattribute__(self, name: str) -> Any:
+        if name == "__call__":
+            return functools.partial(cast(Any, self))
+        if name in ("_patch", "__get__", "__reduce__", "__reduce_ex__"):
+            return object.__getattribute__(self, name)
+        return getattr(self._patch.original, name)
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        setattr(self._patch.original, name, value)
+
+    def __reduce__(self) -> str:
+        return str(self._patch.original.__qualname__)
+
+    def __eq__(self, other: object) -> bool:
+        return other is self or other is self._patch.original
+
+    def __hash__(self) -> int:
+        return hash(self._patch.original)
+
+    def __repr__(self) -> str:
+        return repr(self._patch.original)
+
+
+class _BindingWrapper(_Wrapper):
+    """Stands in for a function that is written in Python, and binds as it does."""
+
+    __slots__ = ()
+
+    def __get__(self, instance: object, owner: type | None = None) -> Any:
+        return self if instance is None else MethodType(self, instance)
+
+
+_installed: dict[str, _Wrapper] = {}
+
+
+def installed() -> dict[str, Any]:
+    """Return this process's wrappers, by the dotted names under which they were registered."""
+    return dict(_installed)
+
+
+def is_loaded(name: str) -> bool:
+    """Return whether the function with this dotted name exists, without importing anything."""
+    owner, attribute = _locate(name)
+    return hasattr(owner, attribute)
+
+
+def notify(name: str, listener: Callable[[], object]) -> None:
+    """Call `listener` after each call of a function, even a failed one. It must not raise."""
+    _patch(name).listeners.append(listener)
+
+
+def observe(name: str, *, before: Hook | None = None, after: Hook | None = None) -> None:
+    """Show each call of a function to these hooks, in the order in which hooks were registered."""
+    patch = _patch(name)
+    if before is not None:
+        patch.before.append(before)
+    if after is not None:
+        patch.after.append(after)
+
+
+def replace(name: str, make: Callable[[Any], Callable[..., Any]]) -> None:
+    """Send all calls of a function to another one. `make` gets the former and returns the latter."""
+    patch = _patch(name)
+    patch.target = make(patch.target)
+
+
+def _patch(name: str) -> _Patch:
+    """Return the patch of a loaded function, and install its wrapper if it has none yet."""
+    owner, attribute = _locate(name)
+    original = getattr(owner, attribute)
+    if isinstance(original, _Wrapper):
+        known: _Patch = original._patch
+        return known
+    patch = _Patch(original)
+    wrapper = _installed[name] = (_BindingWrapper if hasattr(type(original), "__get__") else _Wrapper)(patch)
+    setattr(owner, attribute, wrapper)
+    # Pickle looks a function up in the module that defines it (`os.chdir` is `posix.chdir`), and the
+    # script may have imported it by name. A function that the script itself has defined stays.
+    module, defined_as = getattr(original, "__module__", None), getattr(original, "__name__", attribute)
+    homes = () if module == "__main__" else (f"{module}.{defined_as}", f"__main__.{attribute}")
+    for holder, alias in map(_locate, (*homes, *_ALIASES.get(name, ()))):
+        if _attribute(holder, alias) is original:
+            setattr(holder, alias, wrapper)
+    return patch
+
+
+def _attribute(holder: Any, name: str) -> Any:
+    """Look up an attribute without `__getattr__`, with which a task's `__main__` loads definitions."""
+    try:
+        return cast(Any, type(holder)).__getattribute__(holder, name)
+    except AttributeError:
+        return None
+
+
+def _locate(name: str) -> tuple[Any, str]:
+    """Split a dotted name into the loaded module or class that has it, or None, and the last part."""
+    path, _, attribute = name.rpartition(".")
+    if not path or path in sys.modules:
+        return sys.modules.get(path), attribute
+    owner, part = _locate(path)
+    return getattr(owner, part, None), attribute
