@@ -20,8 +20,9 @@ import stat
 import sys
 import threading
 import time
+import weakref
 from bisect import bisect
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from io import BufferedReader
 from typing import Any, Final, NamedTuple, TypeAlias
 
@@ -42,6 +43,8 @@ LEFT: Final = -3
 """The end of a file in a sandbox's /tmp or home; `before` is its `private.Version`, or b"" if the task has removed it."""
 MAP_BYTES: Final = 64 << 10
 """Contents from this size on are mapped, not read."""
+MAPS_MAX: Final = 256
+"""Files that are mapped at one time. Each mapping holds a descriptor, so further files are read."""
 INPUT_BYTES_COPIED: Final = 64 << 20
 """Of a job's input files each process has so much as copies of its own, the rest as links."""
 STEP_NS: Final = 1_000
@@ -131,12 +134,18 @@ def now_ns() -> int:
     return time.clock_gettime_ns(getattr(time, "CLOCK_REALTIME_COARSE", time.CLOCK_REALTIME))
 
 
-def scan(root: str) -> dict[str, State]:
-    """Return all that is below a folder by name, relative to `root`; folders come first."""
+def scan(root: str, below: str = "", entering: Callable[[str], None] | None = None) -> dict[str, State]:
+    """Return everything in the folder `below`, by its name relative to `root`.
+
+    A folder comes before its contents. `entering` is called with the name of each folder just
+    before that folder is listed.
+    """
     found: dict[str, State] = {}
-    left = [""]
+    left = [below]
     while left:
         folder = left.pop()
+        if entering is not None:
+            entering(folder)
         with contextlib.suppress(OSError), os.scandir(os.path.join(root, folder)) as entries:
             for entry in entries:
                 name = os.path.join(folder, entry.name)
@@ -167,6 +176,9 @@ def _opened(path: str) -> BufferedReader:
         os.chmod(path, mode)
 
 
+_maps: weakref.WeakSet[mmap.mmap] = weakref.WeakSet()
+
+
 def read(path: str, start: int = 0) -> Any:
     """A file's contents from `start` on. They stay what they are when the file is removed."""
     with _opened(path) as file:
@@ -174,7 +186,12 @@ def read(path: str, start: int = 0) -> Any:
         if size - start < MAP_BYTES:
             file.seek(start)
             return file.read()
-        return pickle.PickleBuffer(memoryview(mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ))[start:])
+        if len(_maps) >= MAPS_MAX:
+            file.seek(start)
+            return pickle.PickleBuffer(file.read())
+        mapped = mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ)
+        _maps.add(mapped)
+        return pickle.PickleBuffer(memoryview(mapped)[start:])
 
 
 def digest(path: str) -> bytes:
@@ -220,12 +237,20 @@ def copy(source: str, path: str, linked: bool) -> None:
 def path_of(root: str, name: str) -> str:
     """The path of a name from elsewhere. Raises GridError: it leads out of the folder."""
     path = os.path.join(root, name)
-    parent = os.path.realpath(os.path.dirname(path))
-    home = os.path.realpath(root)
-    inside = parent == home or parent.startswith(home + os.sep)
-    if not inside or not name or name.startswith("/") or ".." in name.split("/") or "\0" in name:
+    if not name or name.startswith("/") or ".." in name.split("/") or "\0" in name or _links_out(root, name):
         raise GridError(f"a task left a file whose name leads out of the job's folder: {name!r}")
     return path
+
+
+def _links_out(root: str, name: str) -> bool:
+    """Return whether a symbolic link on the way to a name leads out of `root`."""
+    folder = root
+    for part in name.split("/")[:-1]:
+        folder = f"{folder}/{part}"
+        if os.path.islink(folder):  # Resolving a whole path costs more than writing a small file.
+            parent, home = os.path.realpath(os.path.dirname(os.path.join(root, name))), os.path.realpath(root)
+            return parent != home and not parent.startswith(home + os.sep)
+    return False
 
 
 def make(root: str, change: Change) -> None:
@@ -235,12 +260,14 @@ def make(root: str, change: Change) -> None:
         if not wal.empty(path):
             remove(path)
         return
-    os.makedirs(os.path.dirname(path), exist_ok=True)
+    if not os.path.isdir(parent := os.path.dirname(path)):
+        os.makedirs(parent, exist_ok=True)
     if change.kind == FOLDER:
         if not os.path.isdir(path):
             remove(path)
             os.mkdir(path)
-        os.chmod(path, stat.S_IMODE(change.mode))
+        if stat.S_IMODE(os.stat(path).st_mode) != stat.S_IMODE(change.mode):  # A chmod has the folder scanned again.
+            os.chmod(path, stat.S_IMODE(change.mode))
     elif change.kind in (LINK, AWAY):
         remove(path)
         os.symlink(change.data if change.kind == LINK else f"/not here yet/{change.data[0]}", path)

@@ -3,6 +3,11 @@
 Each layer is a blob with the changes since the one before. The same script makes the same layers
 each time. A file that the process still writes is not finished, so it is left out. One that is open
 for reading and writing is a database or a memory map: tasks find it as it is on the disk.
+
+A script may make a call after each of a million files, so a call must not cost time in proportion to
+the folder. When there are too many layers, only the newest ones are merged, as in a log-structured
+merge tree: the merge begins at the first layer that is no larger than all later ones together. So
+large layers are seldom sent again, and the workers that have laid them out can keep them.
 """
 
 from __future__ import annotations
@@ -13,6 +18,7 @@ import operator
 import os
 import stat
 from collections.abc import Sequence
+from dataclasses import dataclass, field
 from typing import Final, TypeAlias
 
 from grid.api.channel import requests
@@ -25,7 +31,9 @@ from grid.api.pickling import serialize
 LAID_OUT_BYTES_MAX: Final = 64 << 20
 """Of the files that a caller has made, workers fetch more than this only once a task needs it."""
 LAYERS_MAX: Final = 32
-"""Then they are made one: each worker lays them out one by one."""
+"""Then the newest layers are merged, because a new worker has to fetch them one by one."""
+SMALL_LAYER_NAMES: Final = 64
+"""A layer with no more names always joins a merge, which drops old versions of its files."""
 
 Layers: TypeAlias = tuple[tuple[str, int, int], ...]
 """Blobs that make the picture what a caller's folder is: hex name, size, and what the caller itself
@@ -36,6 +44,17 @@ order.
 """
 
 
+@dataclass
+class _Record:
+    """The facts about one layer that are needed to merge it with others."""
+
+    before: dict[str, State | None] = field(default_factory=dict)
+    """The state of each of its names in the layers below. None means that it did not exist."""
+    laid_out_bytes: int = 0
+    away: list[str] = field(default_factory=list)
+    """The blobs of the files that the layer only names."""
+
+
 class Sent:
     """What has travelled of a process's own copy of the job's folders."""
 
@@ -44,7 +63,6 @@ class Sent:
         self._lock = CallLock()
         self._shared: tuple[str, ...] = ()
         """Files that were sent although they are open: only their state tells of a change."""
-        self._bytes = 0
         self._unsent: list[Change] = []
         """Of the next layer, while it is being stored."""
         self.begin(copy.first, ())
@@ -52,8 +70,12 @@ class Sent:
     def begin(self, states: dict[str, State], layers: Layers) -> None:
         """The folder is like this now, which these layers make it."""
         self._states, self._layers = states, layers
-        self._away: list[str] = []
-        """Blobs of the files that the layers only name."""
+        self._owns_states = False
+        """The table is the caller's, and is copied before the first change."""
+        self._records: list[_Record] = []
+        """One record for each layer that this process has added. These are the last layers."""
+        self._next = _Record()
+        self._bytes = 0
         self._own: dict[str, int] = {}
         self._written = written(layers)
         """What this process itself has changed, and all of it together."""
@@ -71,7 +93,7 @@ class Sent:
 
     def blobs(self) -> list[str]:
         """Return the hex names of the blobs that the next call's tasks may need."""
-        return [*(layer[0] for layer in self._layers), *self._away]
+        return [*(layer[0] for layer in self._layers), *(blob for record in self._records for blob in record.away)]
 
     def capture(self) -> Layers:
         """What makes the picture this folder as it is now."""
@@ -86,6 +108,8 @@ class Sent:
             if self._unsent is layer:  # else a call from within has stored it, with what was new by then
                 self._unsent = []
                 self._layers = *self._layers, (*stored, self._written)
+                self._records.append(self._next)
+                self._next = _Record()
         return self._layers
 
     def _take_layer(self) -> list[Change]:
@@ -101,13 +125,21 @@ class Sent:
         changed = {name: state for name, state in changed.items() if state is None or state.inode not in held}
         arrived = self._copy.arrivals.made
         own = [name for name, state in changed.items() if arrived.get(name, ()) != state]
-        before = self._states
-        self._states = {name: state for name, state in {**before, **changed}.items() if state is not None}
-        if changed and len(self._layers) >= LAYERS_MAX:
-            self._layers, self._bytes, before = (), 0, self._copy.first
-            self._away = []
-            names = sorted(before.keys() | self._states.keys())
-            changed = {name: self._states.get(name) for name in names if self._states.get(name) != before.get(name)}
+        if not changed:
+            return []
+        if not self._owns_states:
+            self._states, self._owns_states = dict(self._states), True
+        earlier = {name: self._states.get(name) for name in changed}
+        for name, state in changed.items():
+            if state is None:
+                self._states.pop(name, None)
+            else:
+                self._states[name] = state
+        if len(self._records) >= LAYERS_MAX and not self._unsent:
+            earlier = self._drop_newest_layers(earlier)
+            changed = {name: self._states.get(name) for name in sorted(earlier) if earlier[name] or name in self._states}
+        before = {name: state for name, state in earlier.items() if state is not None}
+        self._next.before = {name: earlier[name] for name in changed} | self._next.before
         layer = removals(changed, before)
         there = [(name, state) for name, state in changed.items() if state is not None]
         layer += [self._as_it_is(name, state) for name, state in sorted(there, key=lambda each: each[1].changed_ns)]
@@ -118,6 +150,18 @@ class Sent:
             self._own[name] = new
         return layer
 
+    def _drop_newest_layers(self, earlier: dict[str, State | None]) -> dict[str, State | None]:
+        """Drop the layers that the next one will replace. Return `earlier` with their names added."""
+        sizes = [len(record.before) for record in self._records]
+        joins = (at for at, size in enumerate(sizes) if size <= max(SMALL_LAYER_NAMES, sum(sizes[at + 1 :]) + len(earlier)))
+        first = next(joins, 0)
+        dropped, self._records = self._records[first:], self._records[:first]
+        self._layers = self._layers[: -len(dropped)]
+        for record in reversed(dropped):
+            earlier |= record.before
+            self._bytes -= record.laid_out_bytes
+        return earlier
+
     def _as_it_is(self, name: str, state: State) -> Change:
         path = self._copy.path(name)
         if state.is_folder:
@@ -127,13 +171,14 @@ class Sent:
         if self._bytes + state.size > LAID_OUT_BYTES_MAX:
             return Change(name, AWAY, state.mode, changes.read(path))
         self._bytes += state.size
+        self._next.laid_out_bytes += state.size
         data = bytes(memoryview(changes.read(path)))  # what is mapped may yet be written anew
         return Change(name, WHOLE, state.mode, data, time_ns=changes.set_time(path, self._copy.since_ns))
 
     def _put_away(self, change: Change) -> Change:
         size = memoryview(change.data).nbytes
         blob = requests.current().put([change.data], size)
-        self._away.append(blob)
+        self._next.away.append(blob)
         return change._replace(data=(blob, size))
 
     def changed(self, layers: Layers) -> bool:
