@@ -1,11 +1,8 @@
 """Bringing a job's files home: `grid submit` and `grid result -o`.
 
-- They go where `python job.py` would have left them, also over what an earlier run left, with their
-  modes; or all into one folder.
-- Names come from other machines: one that leads out of the folders that the job may write to, or
-  through a symbolic link out of them, is refused, and the command fails.
-- So is what shells, git and editors would run by themselves, unless it goes into a new folder.
-- A file appears whole: it is written under a temporary name and moved.
+They go where `python job.py` would have left them, also over what an earlier run left, or all into
+one folder. `cli.destination` writes them. If it refuses some, the rest are still fetched, and the
+command then fails.
 """
 
 from __future__ import annotations
@@ -13,111 +10,146 @@ from __future__ import annotations
 import contextlib
 import os
 import posixpath
-import re
-import stat
-import tempfile
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeAlias
 
 from cli.console import console
+from cli.destination import Destination, home_folder, lies_within
 from cli.errors import GRID_FAILED, Failure
-from cli.text import clean, files_line, listed
+from cli.text import bar, clean, files_line, listed, plural
 from grid.api.client import Client
-from grid.protocol import limits
+from grid.protocol import limits, listing
 
 OUTPUT_PREFIX = "output/"
-STARTUP_NAMES = re.compile(
-    r"\.(git|hg|svn|jj|github|husky|ssh|gnupg|config|local|venv|tox|vscode|idea|ipython|jupyter|gitconfig|pre-commit-config\.yaml"
-    r"|env|z?login|z?logout|zshenv|[rxz]?profile|bash_\w+|gdbinit|\w+rc)|site-packages|__pycache__|(site|user)customize\.py"
-    r"|uv\.toml",
-    re.IGNORECASE,
-)
-"""Files and folders whose content other programs run unasked. In the home folder, all hidden ones count."""
-STARTUP_MARKS = "pyvenv.cfg", "conda-meta", "control.sock"
-"""What a Python environment or a peer's home holds, whatever its name is."""
 PACK_BYTES_MAX = 16 << 20
 """Kept in memory. An honest peer's packs have half of that."""
-LINK_BYTES_MAX = 4096
+FILES_BETWEEN_UPDATES = 5_000
+"""The progress line is redrawn after this many files, which take about half a second."""
+
+Entry: TypeAlias = Mapping[str, Any]
+"""A file as `grid.protocol.answers.File` describes it."""
 
 
-def bring_home(client: Client, job: str, files: Sequence[Mapping[str, Any]], script: Path, arguments: Sequence[str]) -> None:
+class FileList:
+    """All files of a job, given the entries with which the peer has answered `result`.
+
+    The pages of a long list (`grid.protocol.listing`) are fetched once and kept compressed. Each
+    iteration unpacks them again, because a million entries would take half a gigabyte. Raises
+    Failure if the list is damaged or passes the limits that every leader keeps.
+    """
+
+    def __init__(self, client: Client, job: str, entries: Sequence[Entry]) -> None:
+        self._named = [entry for entry in entries if entry["name"] != listing.STAND_IN]
+        self._pages: list[bytes] = []
+        self.names: list[str] = []
+        self.size = self._name_chars = 0
+        self._count(self._named)
+        packs = Packs(client, job)
+        for entry in entries:
+            if entry["name"] == listing.STAND_IN and entry["start"]:
+                if entry["whole"] > listing.PAGE_BYTES_MAX:
+                    raise _damaged(f"one of its pages has {entry['whole']} bytes")
+                self._pages.append(b"".join(packs.bodies({**entry, "start": 0, "size": entry["whole"]})))
+                try:
+                    self._count(listing.unpack_page(self._pages[-1]))
+                except ValueError as error:
+                    raise _damaged(error) from None
+
+    def _count(self, files: Sequence[Entry]) -> None:
+        self.names += [str(file["name"]) for file in files]
+        self.size += sum(abs(int(file.get("size") or 0)) for file in files)
+        self._name_chars += sum(len(str(file["name"]).lstrip("./")) for file in files)
+        if self.size > limits.OUTPUT_FILE_BYTES_MAX:
+            raise Failure("output", "not written: the job's files are larger than a job can leave", status=GRID_FAILED)
+        if len(self.names) > limits.OUTPUT_FILES_MAX or self._name_chars > limits.OUTPUT_NAME_CHARS_MAX:
+            raise _damaged("it is longer than a job can leave")
+
+    def __iter__(self) -> Iterator[Entry]:
+        yield from self._named
+        for page in self._pages:
+            yield from listing.unpack_page(page)
+
+
+def _damaged(why: object) -> Failure:
+    return Failure("output", f"the job's list of files is damaged: {clean(str(why))}", status=GRID_FAILED)
+
+
+def bring_home(client: Client, job: str, entries: Sequence[Entry], script: Path, arguments: Sequence[str]) -> None:
     """Put the files where the script, started here with these arguments, would have left them. Raises Failure."""
-    here = Path.cwd()
-    beside = script.resolve().parent
-    common = Path(os.path.commonpath([here, beside]))
+    here, beside = os.getcwd(), str(script.resolve().parent)
+    common = os.path.commonpath([here, beside])
+    holds_home = lies_within(home_folder(), common)
     named = "\n".join(arguments)
     with contextlib.suppress(OSError):
         named += script.read_text(errors="replace")
 
-    def bounds(name: str) -> Path:
+    def bounds(name: str) -> str:
         """Beside these folders only what the user or the script names: other machines can't know what lies there."""
-        path = Path(os.path.normpath(here / name))
+        path = os.path.normpath(os.path.join(here, name))
         while name.startswith("../") and name not in named:
             name = posixpath.dirname(name)
-        if name.startswith("../") and not name.endswith("/..") and path.is_relative_to(os.path.normpath(here / name)):
-            return common.parent
-        if _home().is_relative_to(common):  # all of the user's files are no project
-            return beside if path.is_relative_to(beside) and common != here else here
+        if name.startswith("../") and not name.endswith("/..") and lies_within(path, os.path.normpath(os.path.join(here, name))):
+            return os.path.dirname(common)
+        if holds_home:  # all of the user's files are no project
+            return beside if lies_within(path, beside) and common != here else here
         return common
 
-    _fetch(client, job, {str(file["name"]): file for file in files}, here, bounds, fresh=False)
+    files = FileList(client, job, entries)
+    _fetch(client, job, files, files.names, here, bounds, fresh=False)
 
 
-def fetch(client: Client, job: str, files: Sequence[Mapping[str, Any]], into: Path, prefix: str = "") -> None:
+def fetch(client: Client, job: str, entries: Sequence[Entry], into: Path, prefix: str = "") -> None:
     """Put all files into one folder; what lies in `prefix` there, at its top. Raises Failure."""
-    names = [str(file["name"]) for file in files]
+    files = FileList(client, job, entries)
+    names = files.names
     while any(name.startswith("../") for name in names):
         names = [name.removeprefix("../") for name in names]
     shorter = [name.removeprefix(prefix) for name in names]
     if len(set(shorter)) == len(names):
         names = shorter
     if len(set(names)) < len(names):  # one beside the script, one where it was started
-        names = [str(file["name"]).replace("../", "up/") for file in files]
-    into = Path(os.path.abspath(into))
-    _fetch(client, job, dict(zip(names, files, strict=True)), into, lambda name: into, fresh=not into.exists())
+        names = [name.replace("../", "up/") for name in files.names]
+    folder = os.path.abspath(into)
+    _fetch(client, job, files, names, folder, lambda name: folder, fresh=not into.exists())
 
 
 def _fetch(
-    client: Client, job: str, files: Mapping[str, Mapping[str, Any]], into: Path, bounds: Callable[[str], Path], *, fresh: bool
+    client: Client, job: str, files: FileList, names: list[str], into: str, bounds: Callable[[str], str], *, fresh: bool
 ) -> None:
-    """Fetch files, named relative to `into`, that lie within their bounds. Raises Failure after fetching all that may be."""
-    if sum(abs(int(file.get("size") or 0)) for file in files.values()) > limits.OUTPUT_FILE_BYTES_MAX:
-        raise Failure("output", "not written: the job's files are larger than a job can leave", status=GRID_FAILED)
-    packs = Packs(client, job)
-    written: list[Mapping[str, Any]] = []
+    """Fetch the files under these names, which are relative to `into`. Raises Failure after fetching all that may be."""
+    packs, destination = Packs(client, job), Destination(into, bounds)
+    written: list[str] = []
     refused: list[str] = []
     startup: list[str] = []
-
-    def may_lead_to(target: Path) -> bool:
-        """The bounds are the target's own: a link at a `../` path that the script names must not open up its neighbours."""
-        return target.is_relative_to(_real(bounds(os.path.relpath(target, _real(into)))))
-
+    size = 0
     try:
-        for name, file in files.items():
-            path = _target(into, name, bounds(name))
-            mode = int(file.get("mode") or 0o644)
-            if path is None or (path.is_dir() and not path.is_symlink() and not stat.S_ISDIR(mode)):
-                refused.append(clean(name))
-                continue
-            if not fresh and _runs_unasked(path, into):
+        for done, (name, file) in enumerate(zip(names, files, strict=True), 1):
+            mode = int(file.get("mode") or 0o666)
+            path = destination.path_of(name, mode)
+            if path is not None and not fresh and destination.runs_unasked(path):
                 startup.append(clean(name))
-            elif _place(path, mode, int(file.get("time_ns") or 0), packs.bodies(file), may_lead_to):
-                written.append({"name": name, "size": file.get("size")})
+            elif path is not None and destination.place(path, mode, int(file.get("time_ns") or 0), packs.bodies(file)):
+                written.append(name)
+                size += int(file.get("size") or 0)
             else:
                 refused.append(clean(name))
+            if done % FILES_BETWEEN_UPDATES == 0:
+                console.live([[(f"{bar(done, len(names), 20)} {done:,} of {plural(len(names), 'file')} fetched", "")]])
     except OSError as error:
         message = f"can't write {clean(str(error.filename or into))}: {error.strerror}"
         raise Failure("output", message, f"fetch the files with: grid result {job[:8]} -o DIR", status=GRID_FAILED) from None
-    except (ValueError, OverflowError) as error:
-        raise Failure("output", f"the job's list of files is damaged: {clean(str(error))}", status=GRID_FAILED) from None
+    except (ValueError, OverflowError, RecursionError) as error:
+        raise _damaged(error) from None
+    finally:
+        console.live([])
     if written:
-        console.say_line(files_line(written, " in this folder" if into == Path.cwd() else f" in {into}"))
+        console.say_line(files_line(written, size, " in this folder" if into == os.getcwd() else f" in {into}"))
     if startup and not refused:
         message = f"not written: {listed(startup)}, which other programs would run or obey"
         raise Failure("output", message, f"get them with: grid result {job[:8]} -o NEW_FOLDER", status=GRID_FAILED)
     if refused:
-        message = f"not written: {listed(refused)} would lie outside of {clean(str(bounds('')))}, or a folder is in the way"
+        message = f"not written: {listed(refused)} would lie outside of {clean(bounds(''))}, or a folder is in the way"
         raise Failure("output", message, f"get them with: grid result {job[:8]} -o DIR", status=GRID_FAILED)
 
 
@@ -130,11 +162,13 @@ class Packs:
         self._blob = ""
         self._data = b""
 
-    def bodies(self, file: Mapping[str, Any]) -> Iterable[bytes]:
+    def bodies(self, file: Entry) -> Iterable[bytes]:
         """What a file holds, piece by piece."""
         if "blob" not in file:
             return self._fetch(name=file["name"])
         blob, start, size, whole = str(file["blob"]), int(file["start"]), int(file["size"]), int(file["whole"])
+        if not size:
+            return []
         place = {"name": file["name"], "blob": blob, "start": 0, "whole": whole}
         if size == whole or whole > PACK_BYTES_MAX:
             return self._fetch(**place | {"start": start}, size=size)
@@ -145,71 +179,3 @@ class Packs:
     def _fetch(self, **where: Any) -> Iterator[bytes]:
         for _, _, body in self._client.stream("result_file", job=self._job, **where):
             yield body
-
-
-def _target(into: Path, name: str, bounds: Path) -> Path | None:
-    """Where a file of this name goes; None: it leads out of the bounds, or through a link out of them."""
-    if not name or name.startswith("/") or "\0" in name:
-        return None
-    path = Path(os.path.normpath(into / name))
-    inside = path.is_relative_to(bounds) and path not in (into, bounds)
-    return path if inside and _real(path.parent).is_relative_to(_real(bounds)) else None
-
-
-def _runs_unasked(path: Path, into: Path) -> bool:
-    """Whether a file is or lies in one of STARTUP_NAMES or a folder with STARTUP_MARKS, other than those that `into` lies in."""
-    for place, base in ((path, into), (_real(path.parent) / path.name, _real(into))):
-        for part in (place, *place.parents):
-            if base.is_relative_to(part):
-                break
-            if STARTUP_NAMES.fullmatch(part.name) or (part.name.startswith(".") and part.parent == _home()):
-                return True
-            if (part.name == "bin" and part.parent == _home()) or any(os.path.lexists(part / mark) for mark in STARTUP_MARKS):
-                return True
-    return False
-
-
-def _real(path: Path) -> Path:
-    return Path(os.path.realpath(path))  # unlike `resolve`, it raises nothing where links form a loop
-
-
-def _home() -> Path:
-    return _real(Path(os.path.expanduser("~")))
-
-
-def _place(path: Path, mode: int, time_ns: int, bodies: Iterable[bytes], may_lead_to: Callable[[Path], bool]) -> bool:
-    """Make a file, link or empty folder. False: the link leads out of the bounds. Raises OSError."""
-    path.parent.mkdir(parents=True, exist_ok=True)
-    if stat.S_ISDIR(mode):
-        path.mkdir(exist_ok=True)
-        return True
-    if stat.S_ISLNK(mode):
-        # With ".." in its middle, a later link could make it lead elsewhere.
-        leads = os.path.normpath(os.fsdecode(b"".join(body[:LINK_BYTES_MAX] for body in bodies)))
-        target = _real(path.parent / leads)
-        if not may_lead_to(target) or _runs_unasked(target, path.parent):
-            return False
-        path.unlink(missing_ok=True)
-        path.symlink_to(leads)
-        return True
-    allowed = mode & 0o777 & (~_umask() | (path.stat().st_mode if path.exists() else 0))
-    descriptor, temporary = tempfile.mkstemp(prefix=".grid-", dir=path.parent)
-    try:
-        with os.fdopen(descriptor, "wb") as file:
-            for body in bodies:
-                file.write(body)
-            os.fchmod(file.fileno(), allowed)
-        if time_ns:
-            os.utime(temporary, ns=(time_ns, time_ns))
-        os.replace(temporary, path)
-    except BaseException:
-        with contextlib.suppress(OSError):
-            os.unlink(temporary)
-        raise
-    return True
-
-
-def _umask() -> int:
-    mask = os.umask(0o077)
-    os.umask(mask)
-    return mask

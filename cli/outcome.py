@@ -97,6 +97,8 @@ def result(
     debug: Debug = False,
 ) -> None:
     """Print a job's output; with -o, download its files. Exit with the script's exit status."""
+    from cli.files import FileList, fetch
+
     home, client = open_client()
     with client:
         full = resolve_job(home, client, job)
@@ -104,17 +106,16 @@ def result(
         outcome = _watch(client.stream("result", job=full, stdout=True), full, text)
         files = list(outcome.pop("files", None) or [])
         if text is not None:
-            named = [{"name": file["name"], "size": file.get("size")} for file in files]
+            named = [{"name": file["name"], "size": file.get("size")} for file in FileList(client, full, files)]
             console.record({"job": full, **outcome, "files": named, "stdout": text.decode("utf-8", "surrogateescape")})
         else:
             if status_of_outcome(outcome) or outcome.get("error"):
                 tell_end(client, full, outcome)
             if files and output is None:
-                console.say_line(files_line(files, hint=f". To download: grid result {short(full)} -o ."))
+                left = FileList(client, full, files)
+                console.say_line(files_line(left.names, left.size, hint=f". To download: grid result {short(full)} -o ."))
         status = status_of_outcome(outcome)
         if output is not None:
-            from cli.files import fetch
-
             fetch(client, full, files, output)
             if not files:
                 console.say("The job left no files.", "dim")

@@ -8,9 +8,9 @@ from __future__ import annotations
 
 import re
 import time
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from itertools import pairwise
-from typing import Any, TypeAlias
+from typing import TypeAlias
 
 from rich.cells import cell_len, set_cell_size
 
@@ -163,8 +163,6 @@ def format_rate(per_s: float) -> str:
     return f"{per_s:.1f}" if per_s < 10 else f"{per_s:,.0f}"
 
 
-def files_line(files: Sequence[Mapping[str, Any]], where: str = "", hint: str = "") -> Line:
-    """What a job made: "2 files in this folder: a.png and b.csv (1.2 MiB)"."""
-    size = format_size(sum(int(file.get("size") or 0) for file in files))
-    names = listed([str(file["name"]) for file in files])
-    return [(plural(len(files), "file"), "green"), (f"{where}: {names} ({size}){hint}", "")]
+def files_line(names: Sequence[str], size: int, where: str = "", hint: str = "") -> Line:
+    """Describe the files that a job made: "2 files in this folder: a.png and b.csv (1.2 MiB)"."""
+    return [(plural(len(names), "file"), "green"), (f"{where}: {listed(names)} ({format_size(size)}){hint}", "")]

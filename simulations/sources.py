@@ -24,7 +24,7 @@ import trio._path as trio_path
 
 from grid.api.folders import changes
 from grid.platform.host import BOOT_CLOCK
-from grid.scheduler import output_files
+from grid.scheduler import output_files, output_search
 from simulations.clock import WorldClock
 
 EPOCH_S = 1_700_000_000.0
@@ -80,7 +80,7 @@ def _fsync(fd: int) -> None:
         host.fsynced(fd)
 
 
-def _left_in(*where: Any, find: Callable[..., Any] = output_files.left_in) -> list[tuple[str, int, int, int]]:
+def _left_in(*where: Any, find: Callable[..., Any] = output_search.left_in) -> list[tuple[str, int, int, int]]:
     return [(name, mode, size, 0) for name, mode, size, _ in find(*where)]
 
 

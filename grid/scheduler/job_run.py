@@ -34,6 +34,7 @@ from grid.scheduler.driver import killed, serve_driver, start_again, start_drive
 from grid.scheduler.driver_output import DriverOutput
 from grid.scheduler.lost_blobs import LostBlobs
 from grid.scheduler.output_files import keep_output
+from grid.scheduler.output_search import warn_of_limits
 from grid.scheduler.recorder import EventRecorder
 from grid.scheduler.scheduler import Scheduler
 from grid.scheduler.summary import describe, pack_outcome, pack_shown, progress_of
@@ -54,8 +55,9 @@ OUTCOME_COPIES_S = 120.0
 """The replicas have this long to copy the files that the script left."""
 EARLY_MESSAGES_MAX = 10_000
 """Messages held until the workspace is ready. What is lost is sent again."""
-LEFT_S = 10.0
-"""So long is spent on keeping the files of a job that is ended early."""
+LEFT_S = 600.0
+"""At most this long is spent on keeping the files of a job that is ended early. A million files take
+about a minute."""
 LOST_MAX = 10
 """Then a task fails that needs what other tasks have stored and nobody has any more."""
 KILLED_MAX = 3
@@ -116,7 +118,7 @@ class JobRun:
         self._scope = trio.CancelScope()
         self._ending: tuple[str, int | None, str, str] | None = None
         self._driver: Child | None = None
-        self._last = trio.CancelScope()  # around writing the outcome, which only `abandon` ends
+        self._last = trio.CancelScope()  # around keeping files and the outcome, which only `abandon` ends
         self.announce: Callable[[], None] = lambda: None
 
     @property
@@ -174,8 +176,13 @@ class JobRun:
             ending = self._ending if self._scope.cancel_called and not self.abandoned else None
             if ending is None or ending[3] in ("disk", "limit"):  # which the place's end gives room again
                 raise
-            with trio.CancelScope(deadline=trio.current_time() + LEFT_S, shield=True):
-                outcome = Outcome(FAILED, None, files=(await self._keep_files(place))[0])
+            files: tuple[OutputFile, ...] = ()
+            lost = f"the files that the script left are lost: keeping them took more than {LEFT_S:g} s"
+            with trio.CancelScope(deadline=trio.current_time() + LEFT_S, shield=True) as self._last:
+                files, lost = await self._keep_files(place)
+            if lost and self._recorder is not None:
+                self._recorder.tell("output-lost", lost)
+            outcome = Outcome(FAILED, None, files=files)
             await self._settle(outcome)
             raise
         if self._services.store.leave_free(limits.FREE_BYTES_MIN) >= limits.FREE_BYTES_MIN:
@@ -383,6 +390,7 @@ class JobRun:
         assert recorder is not None
         written = DriverOutput(pipes, recorder, replica.job_state, self.output, self.disk_failed)
         checkpoints = LoggedCheckpoints(scheduler, place, self.copies, replica, recorder, written) if self.copies else None
+        nursery.start_soon(warn_of_limits, place, Path(driver.root or place.setup.code), driver.exited, recorder.tell)
         async with trio.open_nursery() as output:
             for fd in (1, 2):
                 output.start_soon(written.copy, fd)

@@ -10,7 +10,7 @@ import zlib
 from typing import TYPE_CHECKING, Any, Final
 
 from dht.core.identity import PeerId
-from grid.protocol import answers, codec
+from grid.protocol import answers, codec, listing
 from grid.protocol.codec import CodecError
 from grid.protocol.job import JobId, JobSpec, Outcome
 
@@ -55,7 +55,7 @@ def describe(
         "error": outcome.error if outcome else "",
         "submitted_s": spec.created_s,
         "ended_s": outcome.ended_s if outcome else None,
-        "files": len(outcome.files) if outcome else 0,
+        "files": listing.count(outcome.files) if outcome else 0,
         **({"verify": {"mode": spec.options.verify, **(known.get("verify") or {})}} if spec.options.verify else {}),
         **({"branch": branch} if branch else {}),
         **({"uncopied_bytes": known["uncopied_bytes"]} if known.get("uncopied_bytes") and outcome is None else {}),

@@ -8,10 +8,11 @@ from typing import Any
 
 import pytest
 
-from grid.protocol import answers, limits
+from grid.protocol import answers
 from grid.protocol.codec import CodecError
 from grid.protocol.job import FINISHED, BlobRef, Outcome, OutputFile
 from grid.replication.raft.limits import ENTRY_BYTES_MAX
+from grid.scheduler.output_files import NAMED_FILES_MAX
 from grid.scheduler.summary import pack_outcome, pack_shown, unpack_outcome, unpack_shown
 
 POLL: dict[str, Any] = {
@@ -51,7 +52,7 @@ def test_what_is_no_answer(data: bytes) -> None:
 
 
 def test_a_job_that_leaves_many_files_can_tell_its_end() -> None:
-    names = [f"output/{'long name ' * 8}{at}.txt" for at in range(limits.OUTPUT_FILES_MAX)]
+    names = [f"output/{'long name ' * 8}{at}.txt" for at in range(NAMED_FILES_MAX)]
     files = tuple(OutputFile(name, BlobRef(hashlib.blake2b(name.encode(), digest_size=32).digest(), 1)) for name in names)
     outcome = Outcome(FINISHED, 0, files=files)
     data = pack_outcome(outcome)

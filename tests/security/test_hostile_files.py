@@ -73,7 +73,8 @@ async def test_output_that_becomes_a_link_after_it_was_listed(
         return found
 
     monkeypatch.setattr(output_files, "left_in", swap)
-    place: Any = SimpleNamespace(folder=tmp_path, spool=spool, setup=SimpleNamespace(workdir="", code=str(tmp_path / "code")))
+    setup = SimpleNamespace(workdir="", code=str(tmp_path / "code"), env={})
+    place: Any = SimpleNamespace(folder=tmp_path, spool=spool, setup=setup)
     services: Any = SimpleNamespace(store=BlobStore(tmp_path / "blobs", 1 << 30), name="here")
     kept, error = await output_files.keep_output(place, root, services, "outcome")
     assert (kept, len(services.store), error[:12]) == ((), 0, "1 of 1 files")
@@ -144,6 +145,17 @@ def test_link_in_a_named_folder_opens_no_neighbour(home: Path, monkeypatch: pyte
         files.bring_home(*offered(links | {"../out/way/main.py": (0o644, "evil")}), Path("job.py"), ["../out"])
     assert not list((home / "other").iterdir())
     assert (home / "out/latest").is_symlink()
+
+
+def test_folder_is_checked_again_after_a_link_has_taken_its_name(home: Path) -> None:
+    (home / "later").symlink_to("project")
+    (home / "project/way").symlink_to(".")
+    (home / "other/way").mkdir(parents=True)
+    (home / "other/way/hooks").symlink_to("../../project/.git")
+    first = {"later/way/hooks/harmless": (0o644, ""), "later": (stat.S_IFLNK, "other")}
+    with pytest.raises(Failure, match="would run or obey"):
+        files.bring_home(*offered(first | {"later/way/hooks/config": (0o644, "evil")}), home / "job.py", [])
+    assert not list((home / "project/.git").iterdir())
 
 
 def test_files_come_home_plain(home: Path) -> None:
