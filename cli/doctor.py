@@ -18,6 +18,8 @@ from cli.options import Debug, Json
 from cli.text import format_size
 from grid.api.client import Client, ControlError, NoPeer
 from grid.peer.home import Home, parse_address
+from grid.platform import features
+from grid.platform.memory import has_memfd
 
 DISK_FREE_BYTES_MIN = 1 << 30
 """Below this, spooled results of a modest job fill the disk."""
@@ -54,6 +56,9 @@ def _show(check: Check) -> None:
 
 def _checks() -> Iterator[Check]:
     yield Check("python", True, f"{sys.version.split()[0]} at {sys.executable}")
+    if not has_memfd():
+        reason = f"{features.VARIABLE} is set" if features.FORCED else "this system lacks Linux's /proc or memfds"
+        yield Check("platform", None, f"POSIX fallbacks are in use because {reason}: see docs/platforms.md")
     yield _uv()
     try:
         home = Home.open()

@@ -1,0 +1,1 @@
+"""Tests of `grid.platform`, and of whole grids on a system that has only POSIX."""

@@ -1,0 +1,66 @@
+"""Linux-only names stay inside the platform layer and the sandbox, and Windows gets advice."""
+
+from __future__ import annotations
+
+import ast
+import re
+import subprocess
+import sys
+
+import pytest
+
+from tests import PATIENCE_S
+from tests.platform.bare.sitecustomize import LINUX_ONLY, LINUX_ONLY_IN_C
+from tests.program import ROOT
+
+MAY_USE_LINUX = ("grid/platform/", "grid/worker/sandbox/", "cli/__init__.py")  # the last only recognizes Windows
+NAME = re.compile("|".join([*LINUX_ONLY.values(), LINUX_ONLY_IN_C, "epoll", "madvise"]))
+PATH = re.compile(r"/(proc|sys)/.|/dev/(shm|fd)\b")
+"""A file in one of Linux's own folders. To name just the folder, as one to keep out of, is portable."""
+
+
+def linux_only(source: str) -> list[str]:
+    """Return the names and paths in a module that only Linux has, and its looks at the system's name."""
+    found = []
+    for node in ast.walk(ast.parse(source)):
+        match node:
+            case ast.Attribute(value=ast.Name(id="sys"), attr="platform") | ast.Attribute(ast.Name(id="platform"), "system"):
+                found.append(ast.unparse(node))
+            case ast.Attribute(attr=name) | ast.alias(name=name) if NAME.fullmatch(name):
+                found.append(name)
+            case ast.Constant(value=str(text)) if NAME.fullmatch(text) or PATH.match(text):
+                found.append(text)
+            case ast.JoinedStr(values=[ast.Constant(value="/proc/" | "/sys/"), _, *_]):
+                found.append(ast.unparse(node))
+    return found
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        "os.memfd_create('x')",
+        "from os import sched_getaffinity",
+        "getattr(os, 'O_PATH', 0)",
+        "open('/proc/self/maps')",
+        "open(f'/proc/{pid}')",
+        "libc.prctl(1, 9)",
+        "sys.platform == 'linux'",
+    ],
+)
+def test_the_search_finds_each_way_to_use_linux(source):
+    assert linux_only(source)
+
+
+def test_linux_only_names_stay_in_the_platform_layer_and_the_sandbox():
+    paths = [str(path.relative_to(ROOT)) for package in ("grid", "cli", "dht") for path in (ROOT / package).rglob("*.py")]
+    found = {path: linux_only((ROOT / path).read_text()) for path in paths if not path.startswith(MAY_USE_LINUX)}
+    assert {path: names for path, names in found.items() if names} == {}, "give these a fallback in grid/platform"
+
+
+@pytest.mark.parametrize("program", ["import grid", "from cli.main import main; main(['--help'])"])
+def test_windows_is_pointed_to_wsl2(program):
+    windows = "import os, sys; sys.platform = 'win32'; del os.environb, os.fork; sys.modules.update(fcntl=None, resource=None)"
+    done = subprocess.run([sys.executable, "-c", f"{windows}\n{program}"], capture_output=True, text=True, timeout=PATIENCE_S)
+    (line,) = done.stderr.splitlines()
+    assert (done.returncode, done.stdout) == (1, "")
+    assert "WSL2" in line
