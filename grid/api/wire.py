@@ -134,6 +134,12 @@ class Forget(ToChild, tag=16, frozen=True):
     fn: int
 
 
+class LimitMemory(ToChild, tag=18, frozen=True):
+    """Have the kernel refuse the worker's next tasks more than `size` bytes; 0 means no limit."""
+
+    size: int
+
+
 class Run(ToChild, tag=3, frozen=True):
     """Run tasks [lo, hi) of a stage; body (or the file at path): one segment whose first item is
     task `first`.

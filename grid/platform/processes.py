@@ -76,15 +76,14 @@ def reap(clean_up: Callable[[int], None]) -> tuple[int, int] | None:
     return pid, os.waitstatus_to_exitcode(status)
 
 
-def limit_allocations(pid: int, size: int | None) -> None:
-    """Have the kernel refuse a process more than `size` bytes of data; None lifts the limit.
+def limit_allocations(size: int, set_limit: Callable[[int, tuple[int, int]], None] = resource.setrlimit) -> None:
+    """Have the kernel refuse this process more than `size` bytes of data; 0 lifts the limit.
 
-    POSIX can't change the limits of another process. There, only the peer's regular look at the
-    process's memory enforces the limit.
+    Not every kernel enforces this for mapped memory, so the peer also watches what a worker uses.
+    The default argument keeps the real `setrlimit`, which a job's processes later wrap.
     """
-    if set_limit := optional(resource, "prlimit"):
-        with suppress(OSError):
-            set_limit(pid, resource.RLIMIT_DATA, (size or resource.RLIM_INFINITY, resource.RLIM_INFINITY))
+    with suppress(OSError, ValueError):
+        set_limit(resource.RLIMIT_DATA, (size or resource.RLIM_INFINITY, resource.RLIM_INFINITY))
 
 
 def initial_environment() -> dict[bytes, bytes]:

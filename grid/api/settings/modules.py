@@ -279,7 +279,7 @@ def watch(imported: Callable[[types.ModuleType], None]) -> None:
         imported(module)
 
     def exec_module(self: SourceFileLoader, module: types.ModuleType) -> None:
-        own = module.__name__.startswith(("grid.api.", "grid.worker."))
+        own = module.__name__.startswith(("grid.api.", "grid.platform.", "grid.worker."))
         if own:
             vars(module)["__builtins__"] = functions
         execute(self, module)

@@ -33,7 +33,7 @@ def prepare_worker() -> None:
     if not session.worker:
         return
     if limit and resource.getrlimit(resource.RLIMIT_DATA)[1] == resource.RLIM_INFINITY:
-        processes.limit_allocations(os.getpid(), limit + RESERVED_BYTES)
+        processes.limit_allocations(limit + RESERVED_BYTES)
     if "datafusion" in sys.modules:
         return
     variables = {"MIMALLOC_PURGE_DELAY": "10" if limit else "2000"}  # ms until freed memory goes back; fresh pages are slow

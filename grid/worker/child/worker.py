@@ -19,6 +19,7 @@ from typing import Any, Final, NoReturn
 
 from grid.api import frames, wire
 from grid.api.channel.channel import Channel, ChannelClosed
+from grid.platform.processes import limit_allocations
 from grid.worker.child.start import start_child
 from grid.worker.child.tasks import TaskLoop
 
@@ -84,6 +85,9 @@ class Worker:
         kind = type(message)
         if kind is wire.Function:
             self._tasks.loader.pickled[message.fn] = body
+            return
+        if kind is wire.LimitMemory:
+            limit_allocations(message.size)
             return
         if kind is wire.Forget:
             self._tasks.loader.forget(message.fn)

@@ -173,9 +173,7 @@ def enter_child(order: control.Fork, fds: dict[str, int], parent: int) -> Callab
     kept = _arrange_descriptors(fds)
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
     if order.memory_bytes_max:
-        limit = order.memory_bytes_max + RESERVED_BYTES
-        with contextlib.suppress(OSError, ValueError):
-            resource.setrlimit(resource.RLIMIT_DATA, (limit, resource.RLIM_INFINITY))  # the peer may raise it
+        processes.limit_allocations(order.memory_bytes_max + RESERVED_BYTES)
     gc.enable()
     if order.role == "driver":
         from grid.worker.child import driver

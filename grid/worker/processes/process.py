@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import contextlib
 import mmap
 import socket
 from collections.abc import Callable
 
-from grid.api.wire import RESERVED_BYTES
-from grid.platform import processes, resources
-from grid.worker.processes.channel import ChildChannel
+from grid.api.wire import RESERVED_BYTES, LimitMemory
+from grid.platform import resources
+from grid.worker.processes.channel import ChildChannel, ChildGone
 
 
 class Child(ChildChannel):
@@ -41,13 +42,13 @@ class Child(ChildChannel):
     def limit_memory(self, size: int) -> None:
         """Hold its next tasks to so much memory, in bytes; 0: to what it was started with.
 
-        The pool's watch counts what it and its subprocesses use. Linux also refuses allocations
+        The pool's watch counts what it and its subprocesses use. The kernel also refuses allocations
         beyond a size that the tasks have named themselves.
         """
         self.memory_bytes_max = size or self.memory_bytes_default
-        default = self.memory_bytes_default + RESERVED_BYTES if self.memory_bytes_default else None
-        if self.pid:
-            processes.limit_allocations(self.pid, size or default)
+        default = self.memory_bytes_default + RESERVED_BYTES if self.memory_bytes_default else 0
+        with contextlib.suppress(ChildGone):
+            self.post(LimitMemory(size or default))
 
     def exceeds(self, size: int) -> bool:
         """Return whether so many bytes are more than it may use."""
