@@ -120,7 +120,7 @@ def pack(
     stdin = merged.get("stdin")
     if stdin and "stdin" not in options:
         merged["stdin"] = str(path.absolute().parent / stdin)
-    if script_header.SEEDS.search(text) and "seed" not in merged:
+    if script_header.seeds_generator(text) and "seed" not in merged:
         notes.append(script_header.UNSEEDED)
     _check_hidden(collector, merged.get("env", {}), notes)
     _check_outside(collector, placed, notes)

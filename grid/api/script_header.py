@@ -8,6 +8,7 @@ from __future__ import annotations
 import os
 import re
 import sys
+import warnings
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -20,8 +21,6 @@ BLOCK = re.compile(r"(?m)^# /// (?P<type>[a-zA-Z0-9-]+)$\s(?P<content>(^#(| .*)$
 """The reference expression of PEP 723."""
 ALIASES = {"file": "files", "tag": "tags"}
 
-SEEDS = re.compile(r"(?m)^(?:\w+\.)*random\.seed\(")
-"""The script's top level, not a function in it, seeds the generator."""
 UNSEEDED = (
     "tasks draw random numbers of their own, whatever the script seeds: for the same ones in each run, write seed = 1 under "
     "[tool.grid] in its header"
@@ -99,13 +98,26 @@ def options_of(script: str) -> dict[str, Any]:
             data = file.read()
     except OSError:  # python -, a notebook's cell, a file that is gone
         return {}
-    if b"[tool.grid]" not in data and b"random.seed(" not in data:
-        return {}
     text = data.decode("utf-8", "replace")
-    options = read(Path(os.path.basename(script)), text).options
-    if SEEDS.search(text) and "seed" not in options:
+    options = read(Path(os.path.basename(script)), text).options if "[tool.grid]" in text else {}
+    if "seed" not in options and seeds_generator(text):
         print(f"grid: {UNSEEDED}", file=sys.stderr)
     return options
+
+
+def seeds_generator(text: str) -> bool:
+    """Return whether a statement at the script's top level calls `random.seed` or `numpy.random.seed`."""
+    if "seed" not in text:  # most scripts need not be parsed
+        return False
+    import ast
+
+    try:
+        with warnings.catch_warnings(action="ignore"):  # Python shows them when it runs the script
+            statements = ast.parse(text.removeprefix("\ufeff")).body
+    except (SyntaxError, ValueError, RecursionError):
+        return False
+    calls = (each.value for each in statements if isinstance(each, ast.Expr))
+    return any(isinstance(call, ast.Call) and f".{ast.unparse(call.func)}".endswith(".random.seed") for call in calls)
 
 
 def _option(path: Path, name: str, value: Any) -> tuple[str, Any]:

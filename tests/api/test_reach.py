@@ -57,7 +57,7 @@ def script(monkeypatch: pytest.MonkeyPatch) -> Any:
     return module
 
 
-@pytest.mark.parametrize("name", ["add", "uses_modules", "uses_numpy", "has_parts", "calls_itself"])
+@pytest.mark.parametrize("name", ["add", "has_parts", "calls_itself"])
 def test_looks_nothing_up(script: Any, name: str) -> None:
     assert Captures(getattr(script, name)).closed
 
@@ -65,6 +65,8 @@ def test_looks_nothing_up(script: Any, name: str) -> None:
 @pytest.mark.parametrize(
     "name",
     [
+        "uses_modules",
+        "uses_numpy",
         "evaluates",
         "calls_what_evaluates",
         "imports",
@@ -87,9 +89,3 @@ def test_looks_nothing_up(script: Any, name: str) -> None:
 )
 def test_may_look_something_up(script: Any, name: str) -> None:
     assert not Captures(getattr(script, name)).closed
-
-
-def test_module_of_the_scripts_own_may_look_something_up(script: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("PYTHONPATH", "/beside")
-    monkeypatch.setattr("random.__file__", "/beside/random.py")
-    assert not Captures(script.uses_modules).closed

@@ -84,6 +84,52 @@ def test_tasks_run_in_a_process_as_the_script_has_set_up_its_own_by_then(run: Ru
     runs(run(SET_UP), "at first {}\nset {}\nmapped {}\nset again {}\ncleared {}\n")
 
 
+ONE_AT_A_TIME = (
+    LOOK
+    + """
+def logs(): return logging.getLevelName(25), logging.getLogRecordFactory().__name__, warnings.showwarning.__module__
+def both(): return look(), logs()
+class Record(logging.LogRecord): pass
+def in_a_function():
+    import calendar as dates
+    dates.MONDAY = 7
+
+for change in (
+    "sys.set_int_max_str_digits(9000)",
+    "gc.set_threshold(9)",
+    "socket.setdefaulttimeout(7)",
+    "csv.field_size_limit(99)",
+    "csv.register_dialect('own', delimiter=';')",
+    "csv.register_dialect('own', delimiter='|')",
+    "logging.addLevelName(25, 'NOTICE')",
+    "logging.setLogRecordFactory(Record)",
+    "logging.captureWarnings(True)",
+    "os.environ['TZ'] = 'Asia/Tokyo'; time.tzset()",
+    "os.makedirs('below', exist_ok=True); chdir('below')",
+):
+    grid.submit(both).result()
+    exec(change)
+    assert grid.submit(both).result() == both(), change
+
+def attributes():
+    import calendar, colorsys, wave
+    return calendar.MONDAY, colorsys.ONE_SIXTH, colorsys.TWO_THIRD, colorsys.ONE_THIRD, wave.WAVE_FORMAT_PCM
+
+grid.submit(attributes).result()
+in_a_function()
+if True: colorsys.ONE_SIXTH, colorsys.TWO_THIRD = 1, 2
+setattr(colorsys, "ONE_THIRD", 3)
+for name, value in {"WAVE_FORMAT_PCM": 4}.items():
+    setattr(wave, name, value)
+print(*grid.submit(attributes).result())
+"""
+)
+
+
+def test_each_setting_reaches_the_next_call_however_it_is_spelled(run: Run) -> None:
+    runs(run("import wave\nfrom os import chdir" + ONE_AT_A_TIME), "7 1 2 3 4\n")
+
+
 MESS = (
     LOOK
     + """
@@ -114,6 +160,34 @@ print([i for i, seen in enumerate(grid.map(change, range(12))) if seen != look()
 
 def test_what_a_task_does_to_its_process_does_not_reach_the_next(run: Run) -> None:
     runs(run(MESS), "[]\n")
+
+
+SHORT_TASKS = """
+import decimal, os, socket, sys, warnings
+import grid
+
+CHANGES = (
+    lambda: setattr(decimal.getcontext(), "prec", 2),
+    lambda: sys.set_int_max_str_digits(700),
+    lambda: socket.setdefaulttimeout(1),
+    lambda: sys.setrecursionlimit(500),
+    lambda: warnings.simplefilter("error"),
+    lambda: os.environ.update(LEAKED="1"),
+)
+def task(i):
+    found = hash((len(str(decimal.Decimal(1) / 3)), sys.get_int_max_str_digits(), socket.getdefaulttimeout() or 0))
+    found += len(warnings.filters) + sys.getrecursionlimit() + ("LEAKED" in os.environ)
+    if i % 1000 == 999:
+        CHANGES[i // 1000]()
+    return found
+
+print(len(set(grid.map(task, range(6000)))))
+"""
+
+
+@pytest.mark.parametrize("run", ["python"], indirect=True)
+def test_a_change_by_one_of_many_short_tasks_does_not_reach_the_next(run: Run) -> None:
+    runs(run(SHORT_TASKS), "1\n")
 
 
 LOGS = """

@@ -1,21 +1,26 @@
 """Attributes of installed modules that a script assigns, such as `Image.MAX_IMAGE_PIXELS = None`.
 
-A worker imports such a module with its defaults. Which attributes a script assigns is read from its
-source, and their values are looked up at each call. `modules.py` does this for the script's own
-modules.
+A worker imports such a module with its defaults, so the script's values are sent with each call.
+`modules.py` does the same for the script's own modules, by comparing them with their state after
+the import. That doesn't work for installed ones. They change their own attributes all the time
+(`mimetypes.inited`), which must not reach other processes, and settings often sit on nested objects
+(`torch.backends.cudnn.benchmark`). So the script's syntax tree says which attributes to look at: the
+targets of all its assignments and `setattr` calls. Only their values at run time are sent.
 """
 
 from __future__ import annotations
 
+import ast
 import contextlib
 import functools
 import importlib
-import re
 import sys
 import types
+import warnings
 from functools import reduce
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
+from grid.api.pickling.definitions import SCALARS
 from grid.api.pickling.pickler import can_send
 from grid.api.settings.standard import Setting
 from grid.api.sources import is_installed
@@ -23,7 +28,8 @@ from grid.api.sources import is_installed
 Path = tuple[str, str]
 """A module and a dotted name in it."""
 
-ASSIGNED: Final = re.compile(r"^[ \t]*(\w+)\.([\w.]+)[ \t]*(?::[^=\n]+)?=(?!=)", re.MULTILINE)
+ANY_NAME: Final = "*"
+"""Stands for an attribute whose name is computed. All public numbers and strings are then sent."""
 SIMPLE: Final = (
     int,
     float,
@@ -43,19 +49,57 @@ _first: dict[Path, Any] = {}
 """What this process had before a function wanted it otherwise."""
 
 
-def assigned() -> list[tuple[str, str]]:
-    """Return all attributes that the script assigns: `a.b.c = 1` is ("a", "b.c")."""
+class Target(NamedTuple):
+    """An attribute that the script may assign. For `a.b.c = 1`, the name is "a" and the rest "b.c"."""
+
+    name: str
+    rest: str
+    imported: str
+    """The dotted name that an import statement binds to `name`, perhaps in a function; or ""."""
+
+
+def assigned() -> list[Target]:
+    """Return all attributes that the script may assign, in the order of its lines."""
     file = getattr(sys.modules.get("__main__"), "__file__", None)
     return _assigned_in(file) if isinstance(file, str) else []
 
 
 @functools.cache
-def _assigned_in(file: str) -> list[tuple[str, str]]:
+def _assigned_in(file: str) -> list[Target]:
     try:
-        with open(file, encoding="utf-8", errors="replace") as source:
-            return list(dict.fromkeys(ASSIGNED.findall(source.read())))
-    except OSError:
+        with open(file, "rb") as source, warnings.catch_warnings(action="ignore"):  # Python has shown them
+            nodes = list(ast.walk(ast.parse(source.read())))
+    except (OSError, SyntaxError, ValueError, RecursionError):  # the script runs from a zip file, or has been edited
         return []
+    imported: dict[str, str] = {}
+    found: list[tuple[int, int, list[str]]] = []
+    for node in nodes:
+        match node:
+            case ast.Import(names):
+                imported.update((each.asname, each.name) for each in names if each.asname)
+                imported.update((top := each.name.partition(".")[0], top) for each in names if not each.asname)
+            case ast.ImportFrom(str(module), names, 0):
+                imported.update((each.asname or each.name, f"{module}.{each.name}") for each in names)
+            case ast.Attribute(ctx=ast.Store()):
+                found.append((node.lineno, node.col_offset, _dotted(node)))
+            case ast.Call(ast.Name("setattr"), [owner, name, _]):
+                last = name.value if isinstance(name, ast.Constant) and isinstance(name.value, str) else ANY_NAME
+                found.append((node.lineno, node.col_offset, [*_dotted(owner), last]))
+    targets = (Target(name, ".".join(rest), imported.get(name, "")) for _, _, (name, *rest) in sorted(found) if name)
+    return list(dict.fromkeys(targets))
+
+
+def _dotted(node: ast.expr) -> list[str]:
+    """Return the parts of `a.b.c`. The first one is "" if the expression doesn't begin with a name."""
+    if isinstance(node, ast.Attribute):
+        return [*_dotted(node.value), node.attr]
+    return [node.id if isinstance(node, ast.Name) else ""]
+
+
+def _loaded(dotted: str) -> Any:
+    """Return the loaded module, or the attribute of one, that has this name; or None."""
+    module, _, attribute = dotted.rpartition(".")
+    return sys.modules.get(dotted) or getattr(sys.modules.get(module), "__dict__", {}).get(attribute)
 
 
 def _module_of(name: str, value: Any) -> Path | None:
@@ -72,13 +116,25 @@ def _module_of(name: str, value: Any) -> Path | None:
     return None
 
 
+def _expanded(owner: Any, rest: str) -> list[str]:
+    """Return the dotted names in `owner` that `rest` stands for."""
+    *parents, last = rest.split(".")
+    if last != ANY_NAME:
+        return [rest]
+    try:
+        values = list(vars(reduce(getattr, parents, owner)).items())
+    except (AttributeError, TypeError):
+        return []
+    return [".".join((*parents, name)) for name, value in values if name[0] != "_" and type(value) in SCALARS]
+
+
 def _read() -> dict[Path, Any]:
     names = vars(sys.modules["__main__"])
     paths = dict.fromkeys(_first)
-    for name, rest in assigned():
-        place = _module_of(name, names.get(name))
-        if place is not None:
-            paths[place[0], place[1] + rest] = None
+    for name, rest, imported in assigned():
+        owner = names[name] if name in names else _loaded(imported)
+        if (place := _module_of(name, owner)) is not None:
+            paths.update(((place[0], place[1] + each), None) for each in _expanded(owner, rest))
     found: dict[Path, Any] = {}
     for module, rest in paths:
         with contextlib.suppress(AttributeError, KeyError):  # it isn't there yet

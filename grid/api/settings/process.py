@@ -80,6 +80,8 @@ class Process:
         """How many were loaded when they were looked for last."""
         self._assigned: frozenset[str] = frozenset()
         """Names of which the script assigns attributes: nobody tells when it does."""
+        self._assigns_imported = False
+        """Whether one of these is imported, perhaps in a function."""
         self._names = vars(sys.modules["__main__"]).keys()
         """Those of `__main__`."""
         self._switches = False
@@ -129,14 +131,15 @@ class Process:
             if module in sys.modules:
                 self._changed(name)
         self._sample()
-        self._assigned = frozenset(name for name, _ in assigned())
+        self._assigned = frozenset(target.name for target in assigned())
+        self._assigns_imported = any(target.imported for target in assigned())
         self._names = vars(sys.modules["__main__"]).keys()  # a worker gets another one than it began with
         return self._state()
 
     def _state(self) -> bytes | None:
         if not self._base:  # nobody has said what a fresh process of the job has
             return None
-        if self._assigned:
+        if self._may_assign():
             self._changed("attributes")
         self._switches = any_loaded()
         if self._switches:
@@ -160,7 +163,11 @@ class Process:
 
     def _assigns(self, seen: _Seen) -> bool:
         """Whether the script has changed an attribute of an installed module since."""
-        return not self._names.isdisjoint(self._assigned) and ATTRIBUTES.read() != seen.values["attributes"]
+        return self._may_assign() and ATTRIBUTES.read() != seen.values["attributes"]
+
+    def _may_assign(self) -> bool:
+        """Return False if the script assigns only attributes of local variables, such as `self`."""
+        return self._assigns_imported or not self._names.isdisjoint(self._assigned)
 
     def add(self, name: str, setting: Setting) -> None:
         """Look after one more setting in this process."""
