@@ -18,6 +18,7 @@ from typing import Any
 from cli.console import console
 from grid.api.client import Client, ControlError, NoPeer
 from grid.peer.home import Home, JoinOptions
+from grid.platform import loader
 from grid.platform.host import machine_id
 
 START_S_MAX = 60.0
@@ -29,7 +30,7 @@ Description=peergrid: runs jobs of the grid this machine belongs to
 
 [Service]
 ExecStart={command}
-Delegate=cpu memory pids
+{environment}Delegate=cpu memory pids
 Restart=on-failure
 RestartSec=10
 RestartPreventExitStatus=3
@@ -50,7 +51,10 @@ def unit_path(home: Home) -> Path:
 def unit_text(home: Home) -> str:
     """Return the unit. What it starts takes its settings from the home."""
     words = [sys.executable, "-P", "-m", "cli", "join", "--as-service", "--home", str(home.path)]
-    return UNIT.format(command=" ".join(map(_quoted, words)))
+    # This Python may not start without its library path. systemd expands no "$" in this setting.
+    settings = [_quoted(f"{name}={value}").replace("$$", "$") for name, value in loader.variables(loader.library_path()).items()]
+    environment = "".join(f"Environment={setting}\n" for setting in settings)
+    return UNIT.format(command=" ".join(map(_quoted, words)), environment=environment)
 
 
 def _quoted(word: str) -> str:

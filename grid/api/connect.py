@@ -18,6 +18,7 @@ from grid.api.launch import greet, origin
 from grid.api.session import Session
 from grid.api.settings import modules, process
 from grid.api.sources import is_installed
+from grid.platform import loader
 
 _connection: Connection | None = None
 
@@ -85,6 +86,7 @@ def connect(home: str | os.PathLike[str] | None = None, *, name: str = "", netwo
                 path=here["path"],
                 cwd=here["cwd"],
                 network=network,
+                library_path=os.pathsep.join(loader.library_path()),
             )
         except ControlError as error:
             raise GridError(f"{error.message}: {error.hint}" if error.hint else error.message) from None

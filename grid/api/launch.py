@@ -22,6 +22,7 @@ from grid.api import frames, wire
 from grid.api.channel.channel import Channel, ChannelClosed
 from grid.api.errors import GridError
 from grid.api.settings import process
+from grid.platform import loader
 
 START_S = 60.0
 """The embedded grid takes half a second to start; a machine that needs a minute has stopped."""
@@ -49,7 +50,7 @@ def start() -> Embedded:
     """Start a one-machine grid whose driver is this process. Raises GridError."""
     ours, theirs = socket.socketpair()
     command = [_own_python(), "-P", "-m", "grid.peer.embedded", "--fd", str(theirs.fileno())]
-    environment = dict(os.environ)
+    environment = loader.restarting_environment()
     root = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
     inherited = environment.get("PYTHONPATH")
     environment["PYTHONPATH"] = root + (os.pathsep + inherited if inherited else "")
@@ -68,7 +69,7 @@ def start() -> Embedded:
     finally:
         theirs.close()
     assert started.stdin is not None
-    data = json.dumps({**origin(), "inherited": process.PROCESS.inherit().hex()})
+    data = json.dumps({**origin(), "inherited": process.PROCESS.inherit().hex(), "started_with": loader.started_with()})
     process.PROCESS.begin()
     with contextlib.suppress(OSError), started.stdin as pipe:
         pipe.write(data.encode())

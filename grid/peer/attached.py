@@ -103,6 +103,8 @@ async def run_attached(call: Call, submissions: Submissions, led: LedJobs, servi
         run = AttachedJob(job_id(signed.payload), spec, services, led.connect)
         run.stream = stream
         environment = Environment.caller(str(params["executable"]), path, str(params["prefix"]))
+        wanted = filter(os.path.isabs, str(params.get("library_path", "")).split(os.pathsep))
+        environment = replace(environment, library_path=(*wanted, *environment.library_path))
         run.caller = Caller(environment, os.path.join(cwd, "session"), cwd)
         led.start_alone(run, signed, pins)
     except OSError:

@@ -126,7 +126,7 @@ async def _serve(
     scheduler = Scheduler(job, PeerId(bytes(20)), defaults, spool, functools.partial(_print, origin["terminal"]))
     driver = Child("driver", connection, None)
     nursery.start_soon(driver.write)
-    environment = Environment.caller(sys.executable, origin["path"], sys.prefix, origin["flags"])
+    environment = Environment.caller(sys.executable, origin["path"], sys.prefix, origin["flags"], origin["started_with"])
     try:
         processes = await pool.open_job(setup=setup, environment=environment)
     except WorkerStartError as error:

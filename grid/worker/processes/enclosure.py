@@ -72,7 +72,7 @@ class Enclosure:
             os.mkdir(temporary)
         if environment.path:  # of this user's own process
             programs = [environment.python]
-            imported = [*environment.path, *visible.editable(environment.sites)]
+            imported = [*environment.path, *visible.editable(environment.sites), *visible.libraries(environment.library_path)]
         else:  # the job's packages have filled it, so no link in it is followed but the interpreter's
             python = environment.python
             programs = [os.path.join(os.path.dirname(python), os.readlink(python)) if environment.prefix else python]

@@ -19,7 +19,7 @@ import secrets
 import stat
 import sys
 import sysconfig
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, Final
@@ -28,7 +28,7 @@ import trio
 from blake3 import blake3
 
 from dht.faults import Nursery
-from grid.platform import features
+from grid.platform import features, loader
 from grid.storage import trees
 from grid.worker.processes.tools import EnvironmentFailed as EnvironmentFailed
 from grid.worker.processes.tools import run_uv
@@ -46,6 +46,9 @@ INSTALL_S_MAX: Final = 300.0
 """An interpreter is some 30 MB; where there is no way to it, uv notices in seconds."""
 LOCK_POLL_S: Final = 0.1
 """Between two looks at a lock that another process holds for the time of a build."""
+NOT_FOR_WORKERS: Final = ("PYTHONPATH", "PYTHONWARNINGS", "PYTHONINSPECT")
+"""Variables of a script that its workers don't start with. The path and the warning filters reach
+them as the script has them by then, and a worker has no terminal for a prompt."""
 REFUSED: Final = "# refused: "
 """What a lock begins with that nobody can install; the rest of the line says why."""
 
@@ -77,6 +80,10 @@ class Environment:
     lease: object = field(default=None, compare=False, repr=False)
     flags: tuple[str, ...] = ()
     """Options of the interpreter, such as -O."""
+    library_path: tuple[str, ...] = field(default_factory=loader.library_path)
+    """The folders in which the loader looks first. The interpreter itself may need them to start."""
+    script_variables: Mapping[str, str] | None = field(default=None, compare=False, repr=False)
+    """Under `python job.py`, the environment variables that the script was started with."""
 
     def keep(self) -> None:
         """Keep it also while the program runs that this process becomes (`os.exec*`)."""
@@ -89,11 +96,32 @@ class Environment:
         return cls(base_python())
 
     @classmethod
-    def caller(cls, python: str, path: Iterable[str], prefix: str = "", flags: Iterable[str] = ()) -> Environment:
+    def caller(
+        cls,
+        python: str,
+        path: Iterable[str],
+        prefix: str = "",
+        flags: Iterable[str] = (),
+        script_variables: Mapping[str, str] | None = None,
+    ) -> Environment:
         """The environment of the program that asks, such as `python job.py`."""
         entries = tuple(entry or os.getcwd() for entry in path)
         sites = tuple(entry for entry in entries if Path(entry).name in ("site-packages", "dist-packages"))
-        return cls(python, entries, sites, prefix, flags=tuple(flags))
+        return cls(python, entries, sites, prefix, flags=tuple(flags), script_variables=script_variables)
+
+    def start_variables(self) -> dict[str, str]:
+        """Return the environment variables with which the interpreter is started.
+
+        On a peer these are as few as possible, since a job can read them. Under `python job.py` they
+        are all of the script's, because a preloaded library may read any variable as it starts.
+        """
+        if self.script_variables is None:
+            found = loader.variables(self.library_path)
+        else:
+            found = {name: value for name, value in self.script_variables.items() if name not in NOT_FOR_WORKERS}
+        if not found.get("PYTHONHASHSEED", "").isdigit():  # sets must have one order in all workers
+            found["PYTHONHASHSEED"] = "0"
+        return found | features.variables()
 
     def variables(self) -> dict[str, str]:
         """Return what programs need to know of this machine, as environment variables."""
@@ -104,7 +132,7 @@ class Environment:
             found["PATH"] = os.path.join(self.prefix, "bin") + os.pathsep + found["PATH"]
         if os.path.isdir(os.environ.get("TMPDIR", "")):
             found["TMPDIR"] = os.environ["TMPDIR"]
-        return found | features.variables()
+        return found | loader.variables(self.library_path) | features.variables()
 
 
 def base_python() -> str:

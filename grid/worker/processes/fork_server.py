@@ -18,7 +18,7 @@ from pathlib import Path
 import trio
 
 from grid.api import frames, wire
-from grid.platform import features, processes, resources
+from grid.platform import processes, resources
 from grid.platform.memory import anonymous_file
 from grid.protocol.errors import GridError
 from grid.worker.child import orders
@@ -86,7 +86,7 @@ class ForkServer:
 
     @classmethod
     def start(cls, environment: Environment, enclosure: Enclosure | None = None) -> ForkServer:
-        """Start a zygote, with next to no environment variables. Raises WorkerStartError."""
+        """Start a zygote. Raises WorkerStartError."""
         ours, theirs = socket.socketpair()
         stderr = anonymous_file("stderr")
         argv, fds, walls = command(environment, theirs.fileno()), tuple[int, ...](), None
@@ -94,11 +94,10 @@ class ForkServer:
         try:
             if enclosure is not None:
                 argv, fds, walls = starting.enter_context(enclosure.command(argv, environment))
-            # All PYTHON* variables count (there is no -E, for it would switch this one off): so there are none but this.
             process = subprocess.Popen(
                 argv,
-                env={"PYTHONHASHSEED": "0", **features.variables()},
-                cwd="/",
+                env=environment.start_variables(),
+                cwd="/" if environment.script_variables is None else None,  # the script's LD_PRELOAD may be relative
                 pass_fds=[theirs.fileno(), *fds],
                 stdin=subprocess.DEVNULL,
                 stdout=stderr,

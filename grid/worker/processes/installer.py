@@ -21,6 +21,7 @@ from typing import Final
 
 import trio
 
+from grid.platform import loader
 from grid.storage import trees
 from grid.worker.processes import tools
 from grid.worker.processes.tools import CANT_BUILD, EnvironmentFailed
@@ -104,7 +105,7 @@ class Installer:
 
     async def _in_sandbox(self, argv: list[str], venv: Path, python: str, network: bool = False) -> None:
         env = {name: value for name, value in tools.uv_variables().items() if _FOR_BUILDS.fullmatch(name) and "@" not in value}
-        env |= {"HOME": TMPDIR, "TMPDIR": TMPDIR}
+        env |= {"HOME": TMPDIR, "TMPDIR": TMPDIR} | loader.variables(loader.library_path())
         paths = [env.get("SSL_CERT_FILE", ""), env.get("SSL_CERT_DIR", ""), *env.get("UV_FIND_LINKS", "").split(",")]
         readable = [tools.uv_program(), *filter(os.path.isabs, paths)]
         # bubblewrap waits for the sandbox's first process, which is gone only when all others are.

@@ -13,7 +13,7 @@ import tempfile
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from grid.platform import features
+from grid.platform import features, loader
 from grid.platform.memory import has_memfd
 from grid.worker.sandbox import seccomp
 from grid.worker.sandbox.sandbox import Sandbox
@@ -69,14 +69,14 @@ def _first_working(programs: tuple[str, ...]) -> Probe:
 
 def _try(bwrap: str) -> str:
     """Return why it fails, or ""."""
-    python = os.path.realpath(sys.executable)
+    python, env = os.path.realpath(sys.executable), loader.variables(loader.library_path())
     try:
         with (
             tempfile.TemporaryDirectory(prefix="grid-") as folder,
             Sandbox(bwrap).command([python, "-V"], Path(folder), programs=[python]) as command,
         ):
             done = subprocess.run(
-                command.argv, pass_fds=command.fds, env={}, input=b"", capture_output=True, timeout=TRY_S_MAX, process_group=0
+                command.argv, pass_fds=command.fds, env=env, input=b"", capture_output=True, timeout=TRY_S_MAX, process_group=0
             )
     except OSError as error:
         return f"{bwrap} can't be run: {error.strerror}"

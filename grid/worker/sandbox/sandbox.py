@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import Final, NamedTuple, TypeAlias
 
 from grid.api import wire
+from grid.platform import loader
 from grid.platform.capacity import physical_bytes
 from grid.platform.memory import anonymous_file
 from grid.worker.sandbox import seccomp, visible
@@ -52,7 +53,7 @@ class Sandbox:
         """The machine's owner offers its GPUs to jobs that ask."""
         self._accounts = visible.accounts()
         # Links are followed once, before any job can have changed one.
-        self._mounts = [*show(dict.fromkeys([*visible.system(), *visible.on_path()]))]
+        self._mounts = [*show(dict.fromkeys([*visible.system(), *visible.on_path(), *visible.libraries(loader.library_path())]))]
         self._mounts += show([*hidden, *visible.HIDDEN], Kind.HIDDEN)
         for share in shares:
             self._mounts += resolve(share.removesuffix(":rw"), Kind.WRITABLE if share.endswith(":rw") else Kind.READ_ONLY)

@@ -17,6 +17,7 @@ import urllib.parse
 from collections.abc import Iterable, Iterator
 from typing import Final
 
+from grid.platform.processes import loaded_libraries
 from grid.worker.sandbox.mounts import is_within
 
 # fmt: off
@@ -74,6 +75,8 @@ def program(path: str) -> Iterator[str]:
     yield path
     for each in (path, os.path.realpath(path)):
         yield from _installation(os.path.dirname(each))
+    prefix = os.path.dirname(os.path.dirname(os.path.realpath(path)))
+    yield from matching([f"{glob.escape(prefix)}/lib/python3*"])  # the standard library may be a link to another place
 
 
 def is_shims(folder: str) -> bool:
@@ -94,6 +97,22 @@ def on_path() -> Iterator[str]:
     installed = [each for each in linked if each not in folders and (each.endswith("/bin") or each.startswith("/opt/"))]
     for folder in (*folders, *installed[:PREFIXES_MAX]):
         yield from _installation(folder)
+
+
+def libraries(folders: Iterable[str]) -> Iterator[str]:
+    """Yield what the loader needs to find the libraries in these folders of LD_LIBRARY_PATH.
+
+    Of a personal folder only the libraries are shown. Links that lead out of a folder are followed
+    for the libraries that this process has loaded, which include the interpreter's.
+    """
+    for folder in folders:
+        found = matching([f"{glob.escape(folder)}/*.so", f"{glob.escape(folder)}/*.so.*"])
+        if is_personal(folder):
+            yield from filter(os.path.isfile, found)
+        else:
+            loaded = set(loaded_libraries())
+            yield folder
+            yield from (path for path in found if os.path.islink(path) and os.path.realpath(path) in loaded)
 
 
 def _installation(folder: str) -> Iterator[str]:
