@@ -22,7 +22,7 @@ def is_installed(path: str) -> bool:
 
 def is_own(path: Any) -> bool:
     """Whether a module of this file is the script's own: beside it or on PYTHONPATH."""
-    if not isinstance(path, str) or path.startswith(_GRID) or any(part in path for part in _PACKAGES):
+    if not isinstance(path, str) or path.startswith(_GRID) or is_installed(path):  # Python itself may lie in the project
         return False
     script = os.path.dirname(os.path.abspath(sys.argv[0])) if sys.argv and sys.argv[0] else ""
     folders = [script, *sys.path[:1], *os.environ.get("PYTHONPATH", "").split(os.pathsep)]
