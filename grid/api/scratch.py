@@ -29,7 +29,8 @@ def scratch(name: str = "scratch") -> Path:
         raise ValueError(f"{name!r} is no name for a scratch file: give one without a folder, such as 'part.parquet'")
     global _task
     session = current()
-    root = Path(session.setup.spool, "scratch")
+    # A job may have two sandboxes, and process ids mean something only within one.
+    root = Path(session.setup.spool, "scratch", session.setup.walls.id if session.setup.walls else "")
     own = root / (str(os.getpid()) if session.worker else "script")  # which workers in a sandbox may not see
     with _lock:
         if session.worker and session.task != _task:

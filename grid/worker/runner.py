@@ -3,10 +3,13 @@
 The same serves the leader, whose scheduler queues what the script declares, and helpers, which are
 granted ranges.
 
-- Every range that it was given is in the queue, in a fetch, in a worker's bundle, or reported.
+- Every range that it was given is in the queue, in a fetch, in a worker's bundle, waiting for a
+  fresh worker, or reported.
 - A worker gets bundles of about GRAIN_S, and a second one in advance only while tasks are short.
 - A worker that breaks the protocol is ended. When a worker ends, the task that it ran has failed,
   unless this peer ended it on purpose; the rest of its bundles runs again.
+- A task that runs out of memory in a worker that has run other tasks may be the victim of their leaks.
+  It keeps its slot and runs again as the first task of a fresh worker. Only a failure there counts.
 - It never unpickles. The scheduler decides whether a failed task runs again.
 """
 
@@ -25,6 +28,7 @@ from grid.protocol.ranges import RangeSet, TaskRange
 from grid.storage.payload import Spool
 from grid.worker.fetches import Fetches
 from grid.worker.processes.fork_server import WorkerStartError
+from grid.worker.sandbox.visible import asks_for_gpu
 from grid.worker.scheduler_link import SchedulerLink
 from grid.worker.segment_store import HeldSegment, HeldStage, SegmentStore
 from grid.worker.segments import Segment
@@ -58,8 +62,8 @@ class TaskRunner:
         self.queue = TaskQueue()
         self.store = SegmentStore()
         self.workers: list[WorkerHandle] = []
-        self.starting = 0
-        """How many workers are being started."""
+        self.has_gpu_sandbox = False
+        """Tasks that ask for a GPU run in a second sandbox, with workers of their own."""
         self.closed = False
         self.spool = spool
         self._processes = processes
@@ -70,6 +74,10 @@ class TaskRunner:
         self._start_failures = 0
         self._last_bundle = 0
         self._last_token = 0
+        self.starting = {False: 0, True: 0}
+        """How many workers are being started, without and with GPUs."""
+        self._reruns: list[TaskRange] = []
+        """Single tasks that wait for the fresh worker that is being started for each."""
         self._was_tainted = False
         """A worker has sent `wire.Tainted`, so this job's tasks do change stored objects."""
 
@@ -90,6 +98,7 @@ class TaskRunner:
         self.queue.remove(stage, lo, hi)
         self.store.stages[stage].forget_attempts(lo, hi)
         self.fetches.remove(stage, lo, hi)
+        self._reruns = [work for work in self._reruns if work.stage != stage or not lo <= work.lo < hi]
         for worker in self.workers:
             running = worker.running
             for bundle in worker.bundles.values():
@@ -118,7 +127,7 @@ class TaskRunner:
 
     def held(self) -> dict[int, RangeSet]:
         """Return every range that is here and not reported, by stage."""
-        works = [*self.queue.ranges(), *self.fetches]
+        works = [*self.queue.ranges(), *self.fetches, *self._reruns]
         works += [TaskRange(each.stage, each.at, each.hi) for worker in self.workers for each in worker.bundles.values()]
         table: dict[int, RangeSet] = {}
         for work in works:
@@ -129,7 +138,7 @@ class TaskRunner:
     @property
     def quiet(self) -> bool:
         """Whether nothing here waits for a worker."""
-        return not self.queue and not self.fetches
+        return not self.queue and not self.fetches and not self._reruns
 
     @property
     def in_hand(self) -> int:
@@ -139,12 +148,14 @@ class TaskRunner:
     @property
     def busy(self) -> int:
         """How many slots it uses."""
-        return sum([worker.slots for worker in self.workers if worker.bundles])
+        busy = sum([worker.slots for worker in self.workers if worker.bundles])
+        return busy + sum(self._cpus_of(work.stage) for work in self._reruns) if self._reruns else busy
 
     @property
     def memory_bytes(self) -> int:
         """What its running tasks may use, as far as their stages say."""
-        return sum(worker.memory_bytes for worker in self.workers if worker.slots)
+        reserved = sum(self.store.stages[work.stage].options.memory_bytes for work in self._reruns)
+        return reserved + sum(worker.memory_bytes for worker in self.workers if worker.slots)
 
     @property
     def blocked(self) -> int:
@@ -177,13 +188,33 @@ class TaskRunner:
         """Use up to `free` slots and return how many were taken. Called by `Slots` alone."""
         if self.closed or not self.queue:
             return 0
-        for worker in self.workers:
-            if worker.idle:
-                self._assign(worker, free)
-                return worker.slots
-        while self.starting < min(free, self.queue.total) and self.blocked < limits.WORKERS_BLOCKED_MAX:
-            self.start_worker()
+        for gpu, count in self._queued_by_sandbox().items():
+            for worker in self.workers:
+                if worker.idle and worker.gpu == gpu:
+                    self._assign(worker, free)
+                    if worker.slots:
+                        return worker.slots
+                    break
+            else:
+                while self.starting[gpu] < min(free, count) and self.blocked < limits.WORKERS_BLOCKED_MAX:
+                    self.start_worker(gpu)
         return 0
+
+    def _queued_by_sandbox(self) -> dict[bool, int]:
+        """Return how many queued tasks need a worker without and with GPUs, in the queue's order."""
+        if not self.has_gpu_sandbox:
+            return {False: self.queue.total}
+        counts: dict[bool, int] = {}
+        for stage in self.queue.stages():
+            gpu = self._needs_gpu_worker(stage)
+            counts[gpu] = counts.get(gpu, 0) + self.queue.count(stage)
+        return counts
+
+    def _needs_gpu_worker(self, stage: int) -> bool:
+        return self.has_gpu_sandbox and asks_for_gpu(self.slots.tags.intersection(self.store.stages[stage].options.tags))
+
+    def _cpus_of(self, stage: int) -> int:
+        return min(self.store.stages[stage].options.cpus, self.slots.total)
 
     def feed_ahead(self) -> None:
         """Give workers with short tasks a second bundle. Called by `Slots` when none is free."""
@@ -204,7 +235,7 @@ class TaskRunner:
             options = known.options
             if known.function.body is None or min(options.cpus, slots.total) > free:
                 return 0
-            if not options.fits(slots.tags, slots.memory_bytes):
+            if not options.fits(slots.tags, slots.memory_bytes) or worker.gpu != self._needs_gpu_worker(stage):
                 return 0
             if ahead and (options.memory_bytes != worker.memory_bytes or self._runs_long(stage)):
                 return 0
@@ -241,7 +272,7 @@ class TaskRunner:
         bundle = Bundle(self._last_bundle, work.stage, work.lo, work.hi, work.lo)
         if stage.options.task_timeout_s:
             self.slots.timed.set()
-        cpus = min(stage.options.cpus, self.slots.total)
+        cpus = self._cpus_of(work.stage)
         checks_late = stage.options.pure and not self._was_tainted  # a late check may make tasks run twice
         worker.run(bundle, stage, held, self.spool, cpus, self.slots.threads * cpus, checks_late)
         return 1
@@ -258,35 +289,55 @@ class TaskRunner:
 
     # ---- workers ----
 
-    def start_worker(self) -> None:
-        """Start one more worker process, which gets tasks when it is ready."""
-        self.starting += 1
-        self._nursery.start_soon(self._run_worker)
+    def start_worker(self, gpu: bool = False, rerun: TaskRange | None = None) -> None:
+        """Start one more worker process, which gets tasks when it is ready, `rerun` first."""
+        self.starting[gpu] += 1
+        self._nursery.start_soon(self._run_worker, gpu, rerun)
+
+    def _rerun_in_fresh_worker(self, bundle: Bundle, index: int) -> None:
+        if bundle.dropped is None or not bundle.dropped.covers(index, index + 1):
+            self._reruns.append(work := TaskRange(bundle.stage, index, index + 1))
+            self.start_worker(self._needs_gpu_worker(bundle.stage), work)
+
+    def _start_rerun(self, work: TaskRange | None, worker: WorkerHandle | None) -> None:
+        """Give a task to the worker that was started for it, or queue it if that is not possible."""
+        if work is None or work not in self._reruns:  # it was dropped meanwhile
+            return
+        self._reruns.remove(work)
+        stage = self.store.stages[work.stage]
+        for segment, piece in self.pieces(work):
+            if worker is None or self.slots.draining:
+                self.put_back(piece)
+            else:
+                self._give(worker, piece, stage, stage.held[segment.first])
 
     def give_up(self, error: WorkerStartError) -> None:
         """Workers fail to start again and again: raise that in the nursery."""
         raise error
 
-    async def _run_worker(self) -> None:
+    async def _run_worker(self, gpu: bool, rerun: TaskRange | None) -> None:
         child: Child | None = None
         try:
-            child = await self._processes.start_worker()
+            child = await (self._processes.start_gpu_worker() if gpu else self._processes.start_worker())
         except WorkerStartError as error:
             self._start_failures += 1
             if self._start_failures > limits.RETRIES_LOST_MAX:
                 self.give_up(error)
             await trio.sleep(limits.WORKER_RESTART_S)
         finally:
-            self.starting -= 1
-        if child is not None:
-            await self._serve_worker(child)
+            self.starting[gpu] -= 1
+        if child is None:
+            self._start_rerun(rerun, None)
+        else:
+            await self._serve_worker(child, gpu, rerun)
         self.slots.fill()
 
-    async def _serve_worker(self, child: Child) -> None:
+    async def _serve_worker(self, child: Child, gpu: bool, rerun: TaskRange | None) -> None:
         self._last_token += 1
-        worker = WorkerHandle(child, self._last_token)
+        worker = WorkerHandle(child, self._last_token, gpu)
         child.printed = self.scheduler.printed
         self.workers.append(worker)
+        self._start_rerun(rerun, worker)
         self.slots.fill()
         try:
             async for message, data in child.frames:
@@ -349,7 +400,13 @@ class TaskRunner:
             worker.end("broke the protocol")
             return
         self._progress(worker, bundle, message.index + 1, message.elapsed_us, message.final)
-        self.scheduler.failure(bundle.stage, message, data)
+        if not worker.may_blame_leak(bundle, message.index, message):
+            self.scheduler.failure(bundle.stage, message, data)
+        elif worker.retired:  # it went on before the kill arrived, and this task has no slot of its own to keep
+            self._requeue(bundle, message.index, message.index + 1)
+        else:
+            worker.retire()
+            self._rerun_in_fresh_worker(bundle, message.index)
         if message.final:
             self.slots.fill()
 
@@ -403,7 +460,9 @@ class TaskRunner:
                 self._requeue(bundle, index + 1, bundle.hi)
             else:
                 self._requeue(bundle, bundle.at, bundle.hi)
-        if culprit is not None:
+        if culprit is not None and worker.may_blame_leak(culprit, index):
+            self._rerun_in_fresh_worker(culprit, index)
+        elif culprit is not None:
             self.scheduler.failure(culprit.stage, worker.death(culprit, index), b"")
         elif bundles and blamed:  # it dies before it begins: sooner or later its first task has to fail
             self._start_failures += 1

@@ -7,6 +7,9 @@ waits for calls of its own, uses no slot, and what it has not begun is asked bac
 
 from __future__ import annotations
 
+import errno
+import os
+import signal
 from typing import TYPE_CHECKING
 
 import msgspec
@@ -37,8 +40,10 @@ class Bundle(msgspec.Struct):
 class WorkerHandle:
     """A worker process of one job."""
 
-    def __init__(self, child: Child, token: int) -> None:
+    def __init__(self, child: Child, token: int, gpu: bool = False) -> None:
         self.child = child
+        self.gpu = gpu
+        """It runs in the job's second sandbox, the one with the GPUs."""
         self.token = token
         """Names it in messages between peers."""
         self.bundles: dict[int, Bundle] = {}
@@ -54,6 +59,8 @@ class WorkerHandle:
         self.lent: dict[int, SharedFile] = {}
         """Shared memory that it maps, by bundle."""
         self._functions: set[int] = set()
+        self._first_task: tuple[int, int] | None = None
+        """The bundle's number and the index of the first task that it was given."""
 
     @property
     def idle(self) -> bool:
@@ -100,6 +107,8 @@ class WorkerHandle:
             if self.memory_bytes != options.memory_bytes:
                 self.memory_bytes = options.memory_bytes
                 self.child.limit_memory(self.memory_bytes)
+        self.child.reused = self._first_task is not None or bundle.hi - bundle.lo > 1
+        self._first_task = self._first_task or (bundle.number, bundle.lo)
         self.bundles[bundle.number] = bundle
         if function.number not in self._functions:
             self._functions.add(function.number)
@@ -121,6 +130,8 @@ class WorkerHandle:
             if body.length <= wire.INLINE_BYTES_MAX:
                 return "", payloads.read(body), False
             body = held.body = spool.own(body)  # once: each run of a part of it would need a copy
+        if self.gpu and isinstance(body.file, SharedFile):  # the driver's memory can't be opened from another sandbox
+            body = held.body = spool.own(body)
         if not isinstance(body.file, SharedFile):
             return body.file.path, b"", False
         body.file.lent += 1
@@ -161,6 +172,21 @@ class WorkerHandle:
         except OSError:
             self.end("broke the protocol")
             return None
+
+    def may_blame_leak(self, bundle: Bundle, index: int, failure: wire.Failed | None = None) -> bool:
+        """Return True if a task may have run out of memory because earlier tasks left theirs behind.
+
+        `failure` is what the task raised; None means that the worker died while it ran the task.
+        """
+        if (bundle.number, index) == self._first_task:
+            return False
+        # Allocations are refused only to tasks that name a size. C code often crashes when that happens.
+        if failure is not None:
+            is_refusal = failure.type_name.endswith("MemoryError") or os.strerror(errno.ENOMEM) in failure.message
+            return is_refusal and self.memory_bytes > 0
+        if self.child.why:
+            return self.child.why == "memory"
+        return self.memory_bytes > 0 or self.child.status == -signal.SIGKILL  # the kernel's OOM killer gives no reason
 
     def death(self, bundle: Bundle, index: int) -> wire.Failed:
         """Return the failure of the task that it ran when it ended."""

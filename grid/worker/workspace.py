@@ -36,7 +36,7 @@ from grid.storage.exchange import Exchange
 from grid.storage.job_blobs import JobData, Quota
 from grid.storage.loans import Loans
 from grid.worker.archive import below, unpack
-from grid.worker.processes.enclosure import Enclosure, asks_for_gpu
+from grid.worker.processes.enclosure import Enclosure
 from grid.worker.processes.watch import Limits
 from grid.worker.runner import TaskRunner
 from grid.worker.sandbox import visible
@@ -180,8 +180,8 @@ async def open_workspace(
         code = folder / "code"
         await trio.to_thread.run_sync(unpack, await data.path(spec.code.id, spec.code.size), code)
         if enclosure is not None and enclosure.sandbox.has_gpus:
-            is_session = os.path.basename(spec.script) == "session"  # of grid.connect, whose code is yet to be typed
-            enclosure = replace(enclosure, gpu=is_session or await trio.to_thread.run_sync(asks_for_gpu, spec.options.tags, code))
+            is_session = os.path.basename(spec.script) == "session"  # all tasks of grid.connect get the GPUs
+            enclosure = replace(enclosure, gpu=is_session or visible.asks_for_gpu(spec.options.tags))
         await _inputs(spec, services, data, folder, leads)
         variables = environment.variables()
         if enclosure is not None:
@@ -222,6 +222,7 @@ async def open_workspace(
         if services.count_slots is not None:
             data.count_slots = services.count_slots
         runner = TaskRunner(services.slots, processes, spool, scheduler, nursery, partial(fetch_segment, data), data.serve)
+        runner.has_gpu_sandbox = enclosure is not None and enclosure.sandbox.has_gpus and not enclosure.gpu
         processes.on_exceeded = lambda error: nursery.start_soon(_give_up, error)
         services.slots.runners.append(runner)
         yield Workspace(job, folder, spool, data, processes, runner, setup)

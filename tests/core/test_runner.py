@@ -133,7 +133,7 @@ async def test_as_many_workers_as_tasks_and_slots_start_at_once(make: Make) -> N
     place.hold(0, 3)
     place.runner.push([TaskRange(0, 0, 3)])
     await settle()
-    assert place.runner.starting == 3
+    assert place.runner.starting == {False: 3, True: 0}
     place.processes.gate.set()
     await settle()
     assert sorted(run.lo for child in place.children for run in child.runs) == [0, 1, 2]

@@ -196,10 +196,49 @@ def test_gpus_go_to_the_jobs_that_ask(grid: Grid, tmp_path: Path) -> None:
     (tmp_path / "sitecustomize.py").write_text("from grid.worker.sandbox import visible; visible.GPU_DEVICES = ['/dev/fuse']")
     grid.wrapper = ["env", f"PYTHONPATH={ROOT}:{tmp_path}"]
     peer = grid.home().start("--tag", "gpu")
-    script = "import grid, os; print(grid.options({}).submit(os.path.exists, '/dev/fuse').result())"
-    runs(peer.job(script.format(""), "--tag", "gpu"), "True\n")
-    runs(peer.job(script.format("tags=['gpu']")), "True\n")
-    runs(peer.job(script.format("")), "False\n")
+    script = "import grid, os; print(grid.submit(os.path.exists, '/dev/fuse').result())  # 'gpu'"
+    runs(peer.job(script, "--tag", "gpu"), "True\n")
+    runs(peer.job(script), "False\n")
+    runs(peer.job(ASKS_LATER), "False\n{(True, 1048576)} {(False, 1048576)}\nFalse False\nmade\nkept\n")
+
+
+ASKS_LATER = """
+import grid, os
+def sees(data=b""):
+    return os.path.exists("/dev/fuse"), len(data)
+def write():
+    with open("made.txt", "w") as file:
+        file.write("made")
+def nest():
+    own = grid.scratch()
+    own.write_text("kept")
+    on_gpu.submit(lambda: grid.scratch().touch()).result()
+    return own.read_text()
+on_gpu = grid.options(tags=["upg"[::-1]])
+print(grid.submit(sees).result()[0])
+large = [bytes([n]) * (1 << 20) for n in range(12)]  # they travel in shared memory
+with_gpu, without = on_gpu.map(sees, large), grid.map(sees, large)
+print(set(with_gpu), set(without))
+print(sees()[0], on_gpu.submit(lambda: grid.submit(sees).result()[0]).result())
+on_gpu.submit(write).result()
+print(open("made.txt").read())
+print(grid.submit(nest).result())
+"""
+
+
+@pytest.mark.long
+def test_gpu_sandbox_counts_against_the_limits_of_its_job(grid: Grid) -> None:
+    peer = grid.home().start("--tag", "gpu", "--processes", "40")
+    script = """
+import grid, threading
+def start():
+    for _ in range(22):
+        threading.Thread(target=threading.Event().wait, daemon=True).start()
+start()
+grid.options(tags=["gpu"]).submit(start).result()
+threading.Event().wait()
+"""
+    assert "more than 40 processes" in peer.job(script).error
 
 
 LEAVES = """

@@ -98,7 +98,7 @@ def step(process: subprocess.Popen[str]) -> str:
 
 
 def watch_of(process: subprocess.Popen[str], folder: Path) -> watch.Watch:
-    return watch.Watch(FEW, Mock(pid=process.pid, children=()), folder)
+    return watch.Watch(FEW, Mock(pids=[process.pid], children=()), folder)
 
 
 async def test_kernel_stops_a_fork_bomb_between_two_looks(tmp_path: Path) -> None:
@@ -189,15 +189,15 @@ def test_job_that_goes_on_writing_is_stopped_on_a_nearly_full_disk(tmp_path: Pat
         watching = watch_of(process, tmp_path)
         for _ in range(2):
             step(process)
-            watching._look(process.pid)
+            watching._look([process.pid])
         if usage.written_bytes(watching._threads) < 2 << 20:
             pytest.skip("the kernel doesn't count what is written to this file system")
         monkeypatch.setattr(usage, "free_bytes", lambda _: (0, 0))
         for _ in range(2):
-            watching._look(process.pid)
+            watching._look([process.pid])
         step(process)
         with pytest.raises(watch.LimitError, match="went on writing when the disk of desk was nearly full"):
-            watching._look(process.pid)
+            watching._look([process.pid])
 
 
 def test_files_of_unknown_size_end_a_job_only_on_a_nearly_full_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -216,7 +216,7 @@ def test_job_with_too_many_busy_threads_gets_the_lowest_priority(tmp_path: Path,
         watching = watch_of(process, tmp_path)
 
         def priorities() -> set[int]:
-            watching._look(process.pid)
+            watching._look([process.pid])
             return {os.getpriority(os.PRIO_PROCESS, pid) for pid in watching._threads}
 
         assert priorities() == {os.nice(0)}

@@ -152,15 +152,15 @@ async def test_closing_a_job_leaves_nothing(pool: WorkerPool, setup: wire.Setup,
 
 
 async def test_job_closes_while_a_worker_starts(tasks: Tasks, job: JobProcesses, monkeypatch: pytest.MonkeyPatch) -> None:
-    assert job._server is not None
-    fork = job._server.fork
+    assert job.pids
+    fork = job._servers[False].fork
 
     async def fork_and_close(*arguments: Any) -> tuple[int, int]:
         forked = await fork(*arguments)
         await job.aclose()
         return forked
 
-    monkeypatch.setattr(job._server, "fork", fork_and_close)
+    monkeypatch.setattr(job._servers[False], "fork", fork_and_close)
     with trio.fail_after(PATIENCE_S), pytest.raises(WorkerStartError):
         await job.start_worker()
 
@@ -170,8 +170,8 @@ async def test_fork_server_killed(tasks: Tasks, job: JobProcesses) -> None:
     await tasks.define(lambda x: __import__("time").sleep(1000))
     await tasks.start([0])
     await poll(lambda: tasks.child.progress()[0] == 0)
-    assert job._server is not None
-    os.kill(job._server.pid, signal.SIGKILL)
+    assert job.pids
+    os.kill(job.pids[0], signal.SIGKILL)
     await ended(tasks)
     await poll(lambda: not alive(tasks.child.pid))
     with trio.fail_after(PATIENCE_S):
@@ -206,7 +206,7 @@ async def main():
         child.post(wire.Function(0), dump_function(task))
         child.post(wire.Run(1, 0, 0, 0, 0, 1), *serialize.dump_segment([0])[0])
         async for message, body in child.frames:
-            print(job._server.pid, child.pid, int(body), flush=True)
+            print(job.pids[0], child.pid, int(body), flush=True)
 
 trio.run(main)
 """
@@ -230,9 +230,9 @@ async def test_peer_and_fork_server_killed_at_once(tasks: Tasks, job: JobProcess
     await tasks.define(lambda x: __import__("time").sleep(1000))
     await tasks.start([0])
     await poll(lambda: tasks.child.progress()[0] == 0)
-    assert job._server is not None
-    os.kill(job._server.pid, signal.SIGSTOP)  # it can't do it itself
-    os.kill(job._server.pid, signal.SIGKILL)
+    assert job.pids
+    os.kill(job.pids[0], signal.SIGSTOP)  # it can't do it itself
+    os.kill(job.pids[0], signal.SIGKILL)
     await poll(lambda: not alive(tasks.child.pid))
 
 
@@ -243,8 +243,8 @@ async def test_cancelled_pool_kills_all(setup: wire.Setup) -> None:
             await nursery.start(pool.run)
             job = await pool.open_job(setup=setup)
             child = await job.start_worker()
-            assert job._server is not None
-            pids = [child.pid, job._server.pid]
+            assert job.pids
+            pids = [child.pid, job.pids[0]]
             nursery.cancel_scope.cancel()
     assert not any(map(alive, pids))
     assert child.exited.is_set()

@@ -6,7 +6,6 @@ import contextlib
 import functools
 import importlib.util
 import os
-import re
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -19,8 +18,6 @@ from grid.worker.sandbox.sandbox import Command, Sandbox
 
 WRITABLE: Final = "spool", "work"
 """Folders of a workspace. The peer trusts nothing in them, nor in `private`."""
-SOURCE_BYTES_MAX: Final = 8 << 20
-"""A longer module was not written by hand."""
 
 
 @functools.cache
@@ -38,15 +35,6 @@ def libraries() -> dict[str, Path]:
 def _linked_libraries() -> list[Path]:
     """Return where their files really are: some installers link each one to a cache."""
     return [(folder / "__init__.py").resolve().parent for folder in libraries().values()]
-
-
-def asks_for_gpu(tags: Sequence[str], code: Path) -> bool:
-    """Return whether a job has a GPU's tag, or names one in its code: a call that asks later can't change the mounts."""
-    if any(tag.startswith(visible.GPU_TAG) for tag in tags):
-        return True
-    sources = (Path(parent, name) for parent, _, names in os.walk(code) for name in names if name.endswith(".py"))
-    literal = re.compile(f"[\"']{visible.GPU_TAG}".encode())
-    return any(literal.search(path.read_bytes()) for path in sources if path.stat().st_size <= SOURCE_BYTES_MAX)
 
 
 @dataclass(frozen=True)

@@ -1,7 +1,9 @@
 """All child processes of a peer: zygotes kept warm, the processes of each job, a watch over memory.
 
 `WorkerPool.run` holds the nursery in which everything here runs; leaving it kills every child. The
-processes of a job are forked by a zygote of its own.
+processes of a job are forked by a zygote of its own. A sandbox's devices are fixed when it starts, so
+a job whose calls ask for a GPU later gets a second zygote, in a second sandbox on the same workspace.
+Both count against one set of limits.
 """
 
 from __future__ import annotations
@@ -9,8 +11,10 @@ from __future__ import annotations
 import contextlib
 import functools
 import os
+import signal
 import socket
 from collections.abc import AsyncIterator, Callable, Mapping
+from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
@@ -194,7 +198,8 @@ class JobProcesses:
         self._roots = 0
         self._removals = trio.CapacityLimiter(1)
         self._memory_bytes_max = memory_bytes_max
-        self._server: ForkServer | None = None
+        self._servers: dict[bool, ForkServer] = {}
+        """The usual fork server (False), and the one in the GPU sandbox (True) once a task needs it."""
         self._server_lock = trio.Lock()
         self._closing = trio.Event()
         self._closed = trio.Event()
@@ -214,10 +219,10 @@ class JobProcesses:
                     self._nursery.cancel_scope.cancel()
         finally:
             self._closing.set()
-            if self._server is not None:
-                self._server.close()
+            for server in list(self._servers.values()):
+                server.close()
                 with trio.CancelScope(shield=True):
-                    await self._server.gone.wait()
+                    await server.gone.wait()
             for child in self._opened:
                 child.close()
                 child.printed = lambda message, data: None
@@ -243,13 +248,17 @@ class JobProcesses:
             await shrink()
 
     @property
-    def pid(self) -> int:
-        """The ancestor of all of them; 0: there is none now."""
-        return self._server.pid if self._server is not None and not self._server.gone.is_set() else 0
+    def pids(self) -> list[int]:
+        """The outermost process of each fork server that is running."""
+        return [server.pid for server in self._servers.values() if not server.gone.is_set()]
 
     async def start_worker(self) -> Child:
         """Fork a worker and return it when it is ready for frames. Raises WorkerStartError."""
         return await self._start("worker", self._setup, {}, self._memory_bytes_max)
+
+    async def start_gpu_worker(self) -> Child:
+        """Like `start_worker`, in a sandbox that has the GPUs. The first call starts that sandbox."""
+        return await self._start("worker", self._setup, {}, self._memory_bytes_max, gpu=True)
 
     async def start_driver(self, setup: wire.Setup, *, stdin: int | None, stdout: int, stderr: int) -> Child:
         """Fork the driver. The descriptors stay the caller's. Raises WorkerStartError."""
@@ -261,21 +270,22 @@ class JobProcesses:
         self._closing.set()
         await self._closed.wait()
 
-    async def _ready_server(self) -> ForkServer:
+    async def _ready_server(self, gpu: bool = False) -> ForkServer:
         """The job's fork server, started anew if it was lost."""
         async with self._server_lock:
             if self._exceeded:
                 raise WorkerStartError(self._exceeded)
-            if self._server is not None and not self._server.gone.is_set():
-                return self._server
+            if gpu in self._servers and not self._servers[gpu].gone.is_set():
+                return self._servers[gpu]
             if self._closing.is_set():
                 raise WorkerStartError("the job's processes are closed")
-            self._server, self._spare = self._spare, None
-            if self._server is not None:
+            if self._spare is not None:  # only the first call finds one, and that is not for the GPUs
+                self._servers[gpu], self._spare = self._spare, None
                 with contextlib.suppress(WorkerStartError):  # a spare that died unseen: start another
-                    return await self._confined(self._server)
-            self._server = self._pool.start_server(self.environment, self._enclosure)
-            return await self._confined(self._server)
+                    return await self._confined(self._servers[gpu])
+            enclosure = replace(self._enclosure, gpu=True) if gpu and self._enclosure else self._enclosure
+            self._servers[gpu] = self._pool.start_server(self.environment, enclosure)
+            return await self._confined(self._servers[gpu])
 
     async def _confined(self, server: ForkServer) -> ForkServer:
         await server.wait_ready()
@@ -283,8 +293,10 @@ class JobProcesses:
             await self._watch.confine()
         return server
 
-    async def _start(self, role: str, setup: wire.Setup, fds: Mapping[str, int], memory_bytes_max: int) -> Child:
-        server = await self._ready_server()
+    async def _start(
+        self, role: str, setup: wire.Setup, fds: Mapping[str, int], memory_bytes_max: int, gpu: bool = False
+    ) -> Child:
+        server = await self._ready_server(gpu)
         assert self._nursery is not None
         self._roots += 1
         setup = with_root(setup, f"{role}-{self._roots}")
@@ -328,6 +340,9 @@ class JobProcesses:
     def _on_exit(self, child: Child, status: int | None) -> None:
         with contextlib.suppress(ValueError):
             self.children.remove(child)
+        is_unexplained = child.role == "worker" and status == -signal.SIGKILL and not child.why
+        if is_unexplained and self._watch is not None and self._watch.take_oom_kill():
+            child.why = "memory"
         child.on_exit(status)
         if child.role == "worker" and child.root and self._nursery is not None and not self._closing.is_set():
             # The job may add to it for as long as it runs, so its end doesn't wait for this.

@@ -31,6 +31,8 @@ class Child(ChildChannel):
         """What it may use now, and where its tasks don't say; 0: no limit."""
         self.used_bytes = 0
         """Memory that it had when the pool last looked."""
+        self.reused = False
+        """It was given more than one task, so some of its memory may be left from earlier ones."""
         self.shared_bytes = 0
         """Memory of another process that it was given to map, and need not answer for."""
         self._kill: Callable[[], None] = lambda: None

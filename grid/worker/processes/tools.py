@@ -61,7 +61,7 @@ async def run(
         start = partial(subprocess.Popen, cwd=folder, env=env, pass_fds=fds, start_new_session=True)
         process = start(argv, stdin=subprocess.DEVNULL, stdout=out, stderr=err)
         try:
-            watch = Watch(limits, _Running(process.pid), folder) if limits else None
+            watch = Watch(limits, _Running([process.pid]), folder) if limits else None
             async with trio.open_nursery() as nursery:
                 if watch is not None:
                     nursery.start_soon(watch.run, exceeded.append)
@@ -80,7 +80,7 @@ async def run(
 
 @dataclass
 class _Running:
-    pid: int
+    pids: list[int]
     children: tuple[()] = ()
 
 

@@ -100,11 +100,11 @@ def take_limits(limits: Limits) -> Limits:
 
 
 class Watched(Protocol):
-    """The processes in a sandbox."""
+    """The processes of one job, which are in one sandbox or two."""
 
     @property
-    def pid(self) -> int:
-        """Their ancestor; 0: there is none now."""
+    def pids(self) -> Sequence[int]:
+        """The outermost process of each sandbox that is running."""
 
     @property
     def children(self) -> Sequence[Child]:
@@ -132,6 +132,7 @@ class Watch:
         self._limiter = trio.CapacityLimiter(4)
         self._written: int | None = None
         self._denials = 0
+        self._oom_since_s = math.inf
 
     async def run(self, exceeded: Callable[[LimitError], None]) -> None:
         """Watch until a limit is exceeded; then kill all of the processes and say so."""
@@ -146,8 +147,18 @@ class Watch:
 
     async def confine(self) -> None:
         """Put the kernel's limits on a sandbox that has just started, before the job's code runs in it."""
-        root = self._watched.pid
-        await self._in_thread(lambda: self._restrict(root, list(usage.threads_below(root, self._threads_max))))
+        roots = self._watched.pids
+        await self._in_thread(lambda: self._restrict(roots, list(self._threads_below(roots))))
+
+    def take_oom_kill(self) -> bool:
+        """Return True if the cgroup's limit explains why a worker was killed just now.
+
+        That worker's task then answers for the event, and the job goes on.
+        """
+        return self._cgroup is not None and self._cgroup.acknowledge_oom()
+
+    def _threads_below(self, roots: Sequence[int]) -> usage.Threads:
+        return {pid: own for root in roots for pid, own in usage.threads_below(root, self._threads_max).items()}
 
     async def _run(self, exceeded: Callable[[LimitError], None]) -> None:
         async with trio.open_nursery() as nursery:
@@ -165,9 +176,10 @@ class Watch:
                 nursery.start_soon(until, loop)
 
     def _kill(self) -> None:
-        for pid in usage.threads_below(self._watched.pid, 1):  # with the sandbox's first process, the kernel ends all
-            with suppress(OSError):
-                os.kill(pid, signal.SIGKILL)
+        for root in self._watched.pids:
+            for pid in usage.threads_below(root, 1):  # with the sandbox's first process, the kernel ends all
+                with suppress(OSError):
+                    os.kill(pid, signal.SIGKILL)
 
     def _error(self, what: str, option: str) -> LimitError:
         return LimitError(f"the job {what} on {self._limits.name}: to allow more there, use grid leave; grid join -d {option}")
@@ -184,7 +196,7 @@ class Watch:
     async def _watch_processes(self) -> None:
         await trio.lowlevel.checkpoint()  # the sandbox starts
         while True:
-            _, pause_s = await self._in_thread(self._look, self._watched.pid)
+            _, pause_s = await self._in_thread(self._look, self._watched.pids)
             await trio.sleep(pause_s)
 
     async def _watch_memory(self) -> None:
@@ -210,7 +222,9 @@ class Watch:
 
     def _memory(self, exact_above: int) -> usage.Used:
         if self._cgroup is not None:
-            if self._cgroup.ran_out_of_memory():
+            # If the kernel has killed a worker, the report of its end acknowledges the event soon.
+            self._oom_since_s = min(self._oom_since_s, time.monotonic()) if self._cgroup.ran_out_of_memory() else math.inf
+            if time.monotonic() - self._oom_since_s >= RELIEF_S:
                 raise self._memory_error()
             if size := self._cgroup.memory_bytes():
                 return usage.Used(size)
@@ -243,25 +257,35 @@ class Watch:
         self._kill()
 
     def _relieve(self, excess_bytes: int) -> bool:
-        """End one worker, if that is enough. Its task fails, and the job may go on."""
-        least = max(excess_bytes, self._memory_max // 4)
-        enough = [child for child in self._watched.children if child.role == "worker" and child.used_bytes >= least]
-        if enough:
-            max(enough, key=lambda child: child.used_bytes).kill("memory")
-        return bool(enough)
+        """End workers if that frees enough for the job to go on, and return True if it does.
 
-    def _look(self, root: int) -> None:
-        threads = usage.threads_below(root, self._threads_max)
+        One large worker is preferred. Without one, many workers may each have leaked a little. Those
+        that have run earlier tasks go, largest first, and their tasks run again in fresh workers.
+        """
+        least = max(excess_bytes, self._memory_max // 4)
+        workers = [child for child in self._watched.children if child.role == "worker"]
+        chosen: list[Child] = []
+        for child in sorted(workers, key=lambda child: -child.used_bytes):
+            if child.reused or child.used_bytes >= least:
+                chosen.append(child)
+            if sum(each.used_bytes for each in chosen) >= least:
+                for each in chosen:
+                    each.kill("memory")
+                return True
+        return False
+
+    def _look(self, roots: Sequence[int]) -> None:
+        threads = self._threads_below(roots)
         if sum(map(len, threads.values())) > self._threads_max:
             raise self._error(f"had more than {self._threads_max} processes and threads", "--processes N")
-        self._restrict(root, [pid for pid in threads if pid not in self._threads])
+        self._restrict(roots, [pid for pid in threads if pid not in self._threads])
         self._threads = threads
         self._check_cores(threads)
         self._check_free_disk(threads)
 
-    def _restrict(self, root: int, pids: list[int]) -> None:
+    def _restrict(self, roots: Sequence[int], pids: list[int]) -> None:
         for pid in pids:
-            if pid != root:  # it is outside, where all of the user's processes would count
+            if pid not in roots:  # it is outside, where all of the user's processes would count
                 kernel.restrict(pid, max(self._disk_max, self._memory_max), self._threads_max + 16)  # a memfd is a file, too
         if self._cgroup is not None:
             self._cgroup.add(pids)

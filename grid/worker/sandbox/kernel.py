@@ -49,6 +49,7 @@ class Cgroup:
 
     def __init__(self, parent: Path, memory_bytes: int, threads: int) -> None:
         self.folder = parent / f"job-{os.urandom(4).hex()}"
+        self._acknowledged = 0
         with suppress(OSError):
             self.folder.mkdir()
         limits = {"memory.high": memory_bytes, "memory.max": memory_bytes * 5 // 4, "memory.swap.max": 0, "pids.max": threads}
@@ -69,8 +70,13 @@ class Cgroup:
         return size[b"anon"] + size[b"shmem"] + size[b"sock"] + kernel - size[b"slab_reclaimable"]
 
     def ran_out_of_memory(self) -> bool:
-        """Return whether the kernel had to act before the watch did."""
-        return total(self.folder / "memory.events", b"oom") > 0
+        """Return whether the kernel had to act before the watch did, since `acknowledge_oom`."""
+        return total(self.folder / "memory.events", b"oom") > self._acknowledged
+
+    def acknowledge_oom(self) -> bool:
+        """Return what `ran_out_of_memory` would, and count from now on."""
+        before, self._acknowledged = self._acknowledged, total(self.folder / "memory.events", b"oom")
+        return self._acknowledged > before
 
     def remove(self) -> bool:
         """Return whether it is gone, which takes the end of all of its processes."""

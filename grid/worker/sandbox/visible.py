@@ -52,6 +52,11 @@ PREFIXES_MAX: Final = 32
 """That links on PATH lead to; each adds a few milliseconds to the start of a sandbox."""
 
 
+def asks_for_gpu(tags: Iterable[str]) -> bool:
+    """Return True if one of these tags of a job or a call asks for a GPU."""
+    return any(tag.startswith(GPU_TAG) for tag in tags)
+
+
 def system() -> list[str]:
     """Return the paths of the operating system; not all exist."""
     names = os.listdir("/etc")
