@@ -11,7 +11,7 @@ import stat
 import sys
 import tempfile
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Annotated, Any
@@ -225,18 +225,20 @@ def _detached(job: Job, home: Home, stream: Stream) -> int:
             elif name == "copying":
                 looks = [*looks[:1], (time.monotonic(), int(data["missing"]))]
                 console.busy(f"Copying {job.called} to other machines: {_left(looks)}")
+            elif name == "preparing":
+                console.busy(f"Waiting until another machine has prepared the Python and packages of {job.called}")
             elif name == "note":
                 warning = str(data.get("text", ""))
             elif name == "accepted":
                 home.remember_job(str(data["job"]))
                 job.notes.extend(data.get("notes", ()))
-                _tell_detached(job, str(data["job"]), [str(name) for name in data.get("copies", ())], warning)
+                _tell_detached(job, data, warning)
                 return 0
     except KeyboardInterrupt:
         if not submitted:
             raise
         id_ = short(submitted)
-        console.say(f"Interrupted: {job.called} ({id_}) is running, but leave this machine on: its copies aren't complete")
+        console.say(f"Interrupted: {job.called} ({id_}) is running, but leave this machine on: no other one is ready for it")
         console.say(f"Follow: grid logs -f {id_}. To cancel it: grid cancel {id_}")
         return DETACHED
     raise ControlError("internal", "the peer ended the stream without accepting the job", "see: grid jobs")
@@ -251,9 +253,12 @@ def _left(looks: Sequence[tuple[float, int]]) -> str:
     return f"{size}, about {format_duration(max(1, round(missing * (now_s - began_s) / (before - missing))))}"
 
 
-def _tell_detached(job: Job, id_: str, copies: list[str], warning: str) -> None:
-    if console.json:
-        console.record({"job": id_})
+def _tell_detached(job: Job, accepted: Mapping[str, Any], warning: str) -> None:
+    id_, copies = str(accepted["job"]), [str(name) for name in accepted.get("copies", ())]
+    if console.json:  # A peer of an earlier release doesn't say whether this machine can be closed.
+        console.record({key: accepted[key] for key in ("job", "can_close") if key in accepted})
+        if warning:
+            console.say(f"warning: {warning}", "yellow")
         return
     for_people = is_terminal(sys.stderr)
     if not (for_people and is_terminal(sys.stdout)):  # on a terminal the sentence below has it
@@ -261,7 +266,9 @@ def _tell_detached(job: Job, id_: str, copies: list[str], warning: str) -> None:
     close = f" {warning[:1].upper()}{warning[1:]}." if warning else ""
     if copies:
         close = f" {'Copies are' if len(copies) > 1 else 'A copy is'} on {listed(copies)}: you can close this machine."
-    if for_people or close:
+    if failure := accepted.get("failure"):
+        console.say(f"{job.called} has failed ({short(id_)}): {failure}", "red")
+    elif for_people or close:
         state = "is running" if close else "is done"  # what is running has copies, or a warning says that it has none
         console.say_line([(f"{job.called} {state} ({short(id_)}).", "green"), (close, "yellow" if warning else "")])
     job.tell_notes()

@@ -97,7 +97,9 @@ class Checks:
         if change is not None:
             self._scene.violation(f"{who} shows {data!r} at byte {at} of job {job.number}'s fd {fd}, where {change!r} was shown")
         wanted = job.expected.stdout if fd == 1 else job.expected.stderr
-        if job.expected.any_order if fd == 1 else job.spec.verify != "none":  # which has its say on stderr
+        # The grid adds its own lines to stderr under --verify, and when a machine can't help.
+        has_notes = job.spec.verify != "none" or any(host.failures for host in self._scene.hosts)
+        if job.expected.any_order if fd == 1 else has_notes:
             return
         if wanted[at : at + len(data)] != data:
             self._scene.violation(f"{who} shows {data!r} at byte {at} of job {job.number}'s fd {fd}, which no serial run prints")

@@ -7,6 +7,7 @@ generator, among those that are up.
 
 from __future__ import annotations
 
+import math
 import random
 from collections import Counter
 from collections.abc import Awaitable, Callable
@@ -315,6 +316,24 @@ async def slow(fault: Fault) -> None:
     await fault.rounds(act)
 
 
+async def unable(fault: Fault) -> None:
+    """A machine can't start jobs for `last` seconds: it gets no workspace, no worker or no driver.
+
+    This begins once all jobs are accepted, because a job that could never be started rightly fails.
+    """
+
+    async def act() -> None:
+        host = fault.victim()
+        if host is not None and not host.fails_at:
+            host.fails_at = fault.rng.choice(("workspace", "workspace", "worker", "driver"))
+            fault.scene.trace.add("unable", host.name, host.fails_at)
+            await trio.sleep(fault.draw("last", ["exp", 30]))
+            host.fails_at = ""
+
+    await fault.scene.until(lambda: len(fault.scene.jobs) == len(fault.scene.scenario.job), math.inf)
+    await fault.rounds(act)
+
+
 async def link(fault: Fault) -> None:
     """From the start on, the links of `hosts` (numbers) are others: `bytes_per_s`, `latency_s`."""
     names = [host.name for host in fault.scene.hosts]
@@ -380,7 +399,9 @@ POINTS: tuple[str, ...] = (
 
 KINDS: dict[str, Kind] = {
     each.__name__: each
-    for each in (kill, churn, preempt, partition, rolling, poweroff, disk, clock, suspend, flap, children, slow, link, point)
+    for each in (
+        kill, churn, preempt, partition, rolling, poweroff, disk, clock, suspend, flap, children, slow, unable, link, point
+    )
 }
 
 
@@ -393,7 +414,7 @@ async def heal(scene: Scene) -> None:
     scene.trace.add("heal")
     scene.network.heal()
     for host in scene.hosts:
-        host.slow = 1.0
+        host.slow, host.fails_at = 1.0, ""
         for name in Pace.__dataclass_fields__:
             setattr(host.pace, name, getattr(scene.scenario.disk, name))
         host.pace.failure = host.pace.stall = 0.0

@@ -31,6 +31,8 @@ from grid.peer.machine import Machine
 from grid.peer.peer import Peer
 from grid.storage.blobs.disk import Disk
 from grid.storage.disk import write_file
+from grid.worker.processes.environment import EnvironmentFailed
+from grid.worker.processes.fork_server import WorkerStartError
 from grid.worker.processes.watch import Limits
 from grid.worker.sandbox.probe import Probe
 from simulations.directory import DirectoryNode
@@ -103,6 +105,9 @@ class Host(Machine):
         self.freezer = Freezer()
         self.wall_offset_s = 0.0
         self.slow = 1.0
+        self.fails_at = ""
+        """The step at which jobs fail to start on this machine (see `SimPool.before`), or ""."""
+        self.failures = 0
         self.peer: Peer | None = None
         self.handlers: dict[str, Handler] = {}
         self.calls: trio.Nursery | None = None
@@ -144,7 +149,13 @@ class Host(Machine):
         self._pool = SimPool(
             self.rng, mains, lambda: self.slow, lambda error: self.setting.violation(f"a child on {self.name} broke", error)
         )
+        self._pool.before = self._before
         return self._pool
+
+    def _before(self, step: str) -> None:
+        if step == self.fails_at:
+            self.failures += 1
+            raise (EnvironmentFailed if step == "workspace" else WorkerStartError)(f"no {step} can be had")
 
     def limit(self, limits: Limits) -> Limits:
         """Simulated processes take nothing."""

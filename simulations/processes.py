@@ -226,6 +226,7 @@ class SimProcesses:
 
     async def _start(self, role: str, setup: wire.Setup, stdout: int, stderr: int) -> SimChild:
         pool = self._pool
+        pool.before(role)
         child = SimChild(role, random.Random(pool.rng.random()), pool.slowness)
         child.stdout, child.stderr, child.broken = stdout, stderr, pool.broken
         try:
@@ -279,6 +280,8 @@ class SimPool:
         self.mains = mains
         self.slowness = slowness
         self.started = 0
+        self.before: Callable[[str], None] = lambda step: None
+        """Called before the steps "workspace", "worker" and "driver". It raises if the step fails."""
         self._jobs: list[SimProcesses] = []
         self._nursery: trio.Nursery | None = None
 
@@ -305,6 +308,7 @@ class SimPool:
         """See `WorkerPool.open_job`."""
         if self._nursery is None:
             raise WorkerStartError("the pool does not run")
+        self.before("workspace")
         job = SimProcesses(self, setup, self._nursery)
         self._jobs.append(job)
         await trio.sleep(self.rng.uniform(*START_S))

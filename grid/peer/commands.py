@@ -15,8 +15,9 @@ from grid.api.client import ControlError
 from grid.api.secrets import tags as own_tags
 from grid.peer.control import Call, Handler
 from grid.peer.follower import Follower
+from grid.peer.standby import until_standby
 from grid.protocol.errors import GridError
-from grid.protocol.job import JobId
+from grid.protocol.job import FAILED, JobId
 
 if TYPE_CHECKING:
     from dht.node import Node
@@ -81,12 +82,18 @@ class Commands:
         async def tell(missing: int) -> None:
             await call.event("copying", {"missing": missing})
 
-        copies = []
-        if warning := await self.hosted.durable(job, tell):
+        warning, reasons = await self.hosted.durable(job, tell), list[str]()
+        if not warning:
+            await call.event("preparing", {})
+            warning, reasons = await until_standby(self.led.candidates, job)
+        if warning:
             await call.event("note", {"text": warning})
-        else:
-            copies = [self.presence.name(peer) for peer in self.hosted.copies(job)]
-        await call.event("accepted", {"job": job.hex(), "copies": copies, "notes": self.submissions.notes(spec)})
+        copies = [] if warning else [self.presence.name(peer) for peer in self.hosted.copies(job)]
+        notes = [*reasons, *self.submissions.notes(spec)]
+        shown = self.hosted.jobs.describe(job)
+        failure = shown["error"] if shown.get("state") == FAILED else ""
+        accepted = {"job": job.hex(), "copies": copies, "notes": notes, "can_close": not warning, "failure": failure}
+        await call.event("accepted", accepted)
         return {}
 
     async def attach(self, call: Call) -> Any:

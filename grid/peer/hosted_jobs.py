@@ -432,7 +432,8 @@ class HostedJobs:
         offers = await self.helper.hand_over(job)
         run = self.jobs.led[job] = self.led.new_run(replica, term, held.output)
         run.early.extend((self.jobs.me, message) for message in offers)
-        if held.state == RUNNING:
+        announced = self.jobs.board.get(job)
+        if RUNNING in (held.state, announced and announced.announcement.state):
             run.output.state = RUNNING  # it began under an earlier leader
         run.announce()
         self.run_changed.unpark_all()

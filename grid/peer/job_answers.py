@@ -17,8 +17,8 @@ import trio
 
 from dht.core.identity import PeerId
 from grid.api.client import ControlError
-from grid.peer.caretaker import Caretaker
 from grid.peer.jobs import HostedJob, JobRegistry, KnownJob
+from grid.peer.replicated_run import ReplicatedRun
 from grid.protocol import codec, limits
 from grid.protocol.errors import RefusedError
 from grid.protocol.job import CANCELLED, FINAL, JobId, JobSpec, Outcome
@@ -77,8 +77,8 @@ class JobAnswers:
         raise ControlError("unknown-method", f"a job has no {method!r}")
 
     def _explain(self, run: JobRun) -> list[dict[str, Any]]:
-        if isinstance(run, Caretaker) and not run.is_ending:
-            return leaderless("the job waits for a machine that may run it", None) + self.refusing(run.spec)
+        if isinstance(run, ReplicatedRun) and (reasons := run.why_waiting()):
+            return reasons + self.refusing(run.spec)
         return explain(run, self.jobs.names([self.jobs.me]), self.jobs.names) + self.refusing(run.spec)
 
     async def reply(self, peer: PeerId, message: Ask) -> Answer:

@@ -11,8 +11,8 @@ from msgspec.structs import replace
 
 from dht.core.identity import Identity, PeerId
 from dht.faults import Nursery
-from grid.peer.caretaker import Caretaker
 from grid.peer.home import parse_address
+from grid.peer.replicated_run import ReplicatedRun
 from grid.protocol.announcements import sign_announcement
 from grid.protocol.job import JobId, SignedSpec, first_leader, job_id
 from grid.protocol.messages import Announcement, Message, decode, encode
@@ -26,6 +26,8 @@ if TYPE_CHECKING:
     from grid.peer.gossip import Gossip
     from grid.peer.jobs import JobRegistry
     from grid.peer.profile import Profile
+    from grid.peer.readiness import Readiness
+    from grid.peer.successors import Candidates
     from grid.peer.verification import Verification
     from grid.replication.replica import Replica
     from grid.storage.job_output import JobOutput
@@ -49,13 +51,13 @@ class LedJobs:
     copy_holder: CopyHolder
     nursery: Nursery
     access: Access
+    readiness: Readiness
+    candidates: Candidates
 
     def new_run(self, replica: Replica, term: int, output: JobOutput) -> JobRun:
         """Return a run of the job whose log this peer leads in `term`."""
-        kind = Caretaker if self.access.refusal(replica.spec) else JobRun
-        run = kind(replica.job, replica.spec, self.services, self.connect, term, replica, output)
-        if isinstance(run, Caretaker):
-            run.access = self.access
+        run = ReplicatedRun(replica.job, replica.spec, self.services, self.connect, term, replica, output)
+        run.readiness, run.candidates = self.readiness, self.candidates
         wanted = run.spec.options.replicas
         run.copies = self._copies(run.job, replica.voters, max(1, min(wanted, len(replica.voters))), wanted)
         run.announce = lambda: self.announce(run, replica.info.signed)
@@ -64,7 +66,7 @@ class LedJobs:
     def policy_changed(self) -> None:
         """Stop the scripts that may run here no longer: they go on elsewhere."""
         for run in self.jobs.led.values():
-            if run.replica is not None and not isinstance(run, Caretaker) and self.access.refusal(run.spec):
+            if isinstance(run, ReplicatedRun) and run.search is None and self.access.refusal(run.spec):
                 run.abandon()
                 run.replica.resign(self.access.runners(run.replica.voters, run.spec))
 

@@ -45,15 +45,17 @@ from grid.peer.presence import Presence
 from grid.peer.profile import Profile, count_slots
 from grid.peer.quarantine import Quarantine
 from grid.peer.queries import JobQueries
+from grid.peer.readiness import Readiness
 from grid.peer.refusals import refusals
 from grid.peer.router import ABOUT_JOBS, JobMessages, MessageRouter
 from grid.peer.shares import sandbox_of
 from grid.peer.submission import Submissions
+from grid.peer.successors import Candidates
 from grid.peer.trust import TrustList
 from grid.peer.verification import Verification
 from grid.peer.witnesses import Witnesses
 from grid.protocol import limits, messages
-from grid.protocol.job import FINAL, open_spec
+from grid.protocol.job import FINAL, JobSpec, open_spec
 from grid.protocol.job_board import JobBoard
 from grid.replication.replicas import ReplicaManager
 from grid.storage import trees
@@ -282,9 +284,16 @@ class Peer:
         verification = Verification(
             membership, mesh, node, quarantine, presence.names, lambda chain: self.members.sync.roster.origin(chain)
         )
+
+        def may_run(peer: PeerId, spec: JobSpec) -> bool:
+            return access.runs(peer, spec) and not quarantine.bars(spec.owner, peer)
+
+        readiness = Readiness(services, jobs, overseer, lambda: self._profile.leaving)
+        candidates = Candidates(jobs, mesh, may_run, lambda: submissions.connect_widely())
         led = LedJobs(
-            self.identity, self._profile, services, jobs, gossip, mesh, outgoing, verification, copy_holder, overseer, access
-        )
+            self.identity, self._profile, services, jobs, gossip, mesh, outgoing, verification, copy_holder, overseer, access,
+            readiness, candidates,
+        )  # fmt: skip
         answers = JobAnswers(jobs, access.check_cancel, access.explain)
         queries = JobQueries(answers, mesh, membership.grid)
         hosted = self._hosted = HostedJobs(jobs, led, queries, helper, store, copy_holder, overseer)
@@ -301,7 +310,7 @@ class Peer:
             entropy=machine.entropy,
             has_left=node.has_left,
             revoked=lambda: self.members.out,
-            runs=lambda peer, spec: access.runs(peer, spec) and not quarantine.bars(spec.owner, peer),
+            runs=may_run,
             at=machine.at,
         )
         jobs.why_leaderless = replicas.waiting
@@ -363,6 +372,7 @@ class Peer:
             messages.FindBlob: about_jobs.find_blob,
             messages.Fetching: router.blobs.fetching,
             messages.Ask: answers.reply,
+            messages.Prepare: readiness.answer,
             **members.requests,
             **dict.fromkeys((messages.Enlist, messages.Survey, messages.Endorse), replicas.request),
         }

@@ -43,7 +43,7 @@ CANDIDATES_S: Final = 0.5
 """For connections to them, when a job is submitted before there are enough."""
 SEARCHED_MAX: Final = 256
 SEARCH_S: Final = 3.0
-"""So many more peers are tried, for so long, before a job is refused that no connected one may run."""
+"""So many more peers are tried, for so long, when no connected one may or can run a job."""
 
 
 @dataclass
@@ -104,7 +104,7 @@ class Submissions:
                 text = "the database is asked from this machine, which doesn't allow jobs to use the network"
                 raise ControlError(Refusal.NETWORK.value, text, ALLOW_NETWORK)
             if not self.access.runners(self.mesh.connected(), spec):
-                await self._connect(await self.node.crawl(), SEARCHED_MAX, SEARCH_S)
+                await self.connect_widely()
             if not self.access.runners(self.mesh.connected(), spec):
                 text = "the job asks for the network, which no machine that would run it allows"
                 wary = [each["text"] for each in self.access.explain(spec) if each["code"] == Refusal.TRUST.value]
@@ -112,6 +112,10 @@ class Submissions:
                 raise ControlError(Refusal.NETWORK.value, text, hint)
             spec = replace(spec, options=replace(spec.options, replicas=max(2, spec.options.replicas)))  # one to lead it
         return replace(spec, replicas=tuple(self.choose(spec)))
+
+    async def connect_widely(self) -> None:
+        """Connect to more members of the grid, because no connected one can run a job."""
+        await self._connect(await self.node.crawl(), SEARCHED_MAX, SEARCH_S)
 
     async def _connect(self, contacts: Iterable[Contact], count: int, timeout_s: float) -> None:
         """Connect to so many more of these peers."""

@@ -138,6 +138,10 @@ class Helpers:
             signed = self._declarations[stage] = sign(declaration, DECLARATION_DOMAIN, self._identity)
         return signed
 
+    def is_set_up(self, peer: PeerId) -> bool:
+        """Return True if a peer's heartbeats show that it has opened a workspace for the job."""
+        return peer in self._known and peer not in self.reasons
+
     async def steal(self, thief: PeerId, steal: Steal) -> Message:
         """Answer a peer that asks for tasks. Raises FencedError."""
         self._check_epoch(steal.epoch)

@@ -50,6 +50,11 @@ def test_id_alone_is_on_stdout_and_what_it_is_worth_on_stderr(capfd: pytest.Capt
     assert home.remembered[-1] == JOB
 
 
+def test_a_job_that_has_failed_already_is_not_called_done(capfd: pytest.CaptureFixture[str], job: Job, home: Any) -> None:
+    assert detached(job, home, iter([("accepted", {"job": JOB, "failure": "no room"}, b"")])) == 0
+    assert capfd.readouterr() == (f"{JOB}\n", f"job.py has failed ({JOB[:8]}): no room\n")
+
+
 def test_interrupt_before_the_job_is_durable_says_that_it_runs(capfd: pytest.CaptureFixture[str], job: Job, home: Any) -> None:
     def events() -> Iterator[Event]:
         yield "submitted", {"job": JOB}, b""
