@@ -20,7 +20,6 @@ from typing import Any, ParamSpec, TypeVar
 
 from grid.api import process_state, wire
 from grid.api.analysis.captures import Captures
-from grid.api.channel.reading import CallLock
 from grid.api.current import current
 from grid.api.functions import function_name
 from grid.api.pickling import serialize
@@ -127,11 +126,19 @@ class Options:
         session = current()
         if session.in_process is not None:
             return session.in_process.submit(function, self._options, args, kwargs)  # type: ignore[no-any-return]
+        future = GridFuture(session)
+        self.send(session, future, function, args, kwargs)
+        return future
+
+    def send(
+        self, session: Session, future: GridFuture, function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]
+    ) -> None:
+        """Make the call of a future that exists already. Raises as `submit` does."""
         known = session.open_functions
         if known is None:
             with _making:
                 known = session.open_functions = session.open_functions or OpenFunctions()
-        return known.submit(session, function, self._options, args, kwargs)  # type: ignore[no-any-return]
+        known.submit(session, future, function, self._options, args, kwargs)
 
     def start(
         self, function: Callable[..., T], iterables: tuple[Iterable[Any], ...], ordered: bool, return_exceptions: bool
@@ -200,7 +207,7 @@ class OpenFunctions:
     """The functions of a session that have a stage open for further submitted calls."""
 
     def __init__(self) -> None:
-        self._lock = CallLock()
+        self._lock = threading.RLock()  # Pickling a function runs the user's code, which may make calls.
         self._entries: OrderedDict[Any, _Entry] = OrderedDict()
         self._kinds: dict[Any, int] = {}
         self._last: tuple[int, wire.Options, tuple[int, int, int], _Entry] | None = None
@@ -208,18 +215,18 @@ class OpenFunctions:
     def submit(
         self,
         session: Session,
+        future: GridFuture,
         function: Callable[..., Any],
         options: wire.Options,
         args: tuple[Any, ...],
         kwargs: dict[str, Any],
-    ) -> GridFuture:
+    ) -> None:
         """Make the call in the open stage of its function, or in a new one."""
         last = self._last
         if last is not None and last[0] == id(function) and last[1] is options and last[2] == session.task:
             entry = last[3]
-            future = None if entry.stale(function, args, kwargs) else entry.stage.submit(args, kwargs)
-            if future is not None:
-                return future
+            if not entry.stale(function, args, kwargs) and entry.stage.submit(future, args, kwargs):
+                return
         if not callable(function):
             raise TypeError(f"submit needs something to call first, not {type(function).__name__}")
         while True:
@@ -231,9 +238,8 @@ class OpenFunctions:
                     assert found is not None
                 elif function is not _apply and not isinstance(function, types.MethodType):
                     self._last = (id(function), options, session.task, found)
-            future = found.stage.submit(args, kwargs)
-            if future is not None:  # else another thread has just closed it
-                return future
+            if found.stage.submit(future, args, kwargs):  # else another thread has just closed it
+                return
 
     def _entry(
         self,
@@ -262,9 +268,6 @@ class OpenFunctions:
             if count > FRESH_CALLABLES_MAX:
                 return None
         stage = SubmitStage(session, function, (*args, *kwargs.values()), name or function_name(function), options)
-        within = self._entries.get(key)  # made by a callback while we waited
-        if within is not None:
-            within.stage.close()
         entry = self._entries[key] = _Entry(stage, function)
         if len(self._entries) > OPEN_STAGES_MAX:
             self._entries.popitem(last=False)[1].stage.close()

@@ -166,9 +166,14 @@ class Loop:
     def _finish_calls(self) -> None:
         """Wait for submitted calls, close their stages, and write out all that was printed."""
         session = self._session
-        while submitted := [stage for stage in session.stages.all() if isinstance(stage, SubmitStage) and not stage.over]:
+
+        def finish_some() -> bool:
+            submitted = [stage for stage in session.stages.all() if isinstance(stage, SubmitStage) and not stage.over]
             for stage in submitted:
                 stage.finish()
+            return bool(submitted)
+
+        session.until_quiet(finish_some)
         session.open_functions = None
         session.stages.forget_read()
         prints.show_all()

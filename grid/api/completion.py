@@ -17,6 +17,7 @@ from typing import Any
 
 from grid.api import patches
 from grid.api.stages.futures import OrderedFuture
+from grid.api.stages.submit_stage import GridFuture
 
 _base: Any = _standard  # what as_completed is made of has no public name
 
@@ -56,16 +57,22 @@ def wait(fs: Iterable[Any], timeout: float | None = None, return_when: str = con
 def as_completed(fs: Iterable[Any], timeout: float | None = None) -> Iterator[Any]:
     """As concurrent.futures.as_completed; the grid's futures come in the order of completion."""
     futures = set(fs)
-    if not all(isinstance(future, OrderedFuture) for future in futures):
+    if not all(isinstance(future, GridFuture) and not future.waits_in_session for future in futures):
         return _standard_as_completed(futures, timeout)
-    done: queue.SimpleQueue[Any] = queue.SimpleQueue()
+    done = _Waiter()
     with _base._AcquireFutures(futures):  # none of them ends meanwhile
         for future in sorted(futures, key=_settled):
             if future.done():
                 done.put(future)
             else:
-                future._done_callbacks.append(done.put)
+                future._waiters.append(done)
     return _taken(done, len(futures), timeout)
+
+
+class _Waiter(queue.SimpleQueue[Any]):
+    """A queue that futures put themselves into when they are done (see concurrent.futures._base)."""
+
+    add_result = add_exception = add_cancelled = queue.SimpleQueue.put
 
 
 def _taken(done: queue.SimpleQueue[Any], total: int, timeout: float | None) -> Iterator[Any]:

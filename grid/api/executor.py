@@ -1,12 +1,15 @@
 """The grid as a standard executor, for libraries that take one.
 
 What the documentation of `concurrent.futures` says of executors holds for this one. With
-`max_workers`, no more calls than that are on the grid at a time: the others can still be cancelled.
+`max_workers`, no more calls than that are on the grid at a time. The others wait in a backlog, where
+they can still be cancelled. Sending a call pickles its arguments, which the reader must not do, and
+a callback may be waiting for it. So a backlog has a thread of its own for as long as it lasts.
 """
 
 from __future__ import annotations
 
 import concurrent.futures
+import contextvars
 import itertools
 import threading
 import time
@@ -15,15 +18,16 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import BrokenExecutor, Future
 from functools import partial
-from typing import Any, Never, ParamSpec, TypeVar
+from typing import Any, NamedTuple, Never, ParamSpec, TypeVar
 
 from grid.api import prints
 from grid.api.calls import DEFAULT, Options, slots
-from grid.api.channel.reading import CallLock
 from grid.api.current import current
 from grid.api.functions import function_name
-from grid.api.stages.futures import OrderedFuture
+from grid.api.session import Session
 from grid.api.stages.map_stage import MapStage
+from grid.api.stages.outcomes import CANCELLED, Outcome
+from grid.api.stages.submit_stage import GridFuture, flush_all
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -33,29 +37,37 @@ PREPARED_MAX = 64
 _calls = itertools.count()
 
 
-class LimitedFuture(OrderedFuture):
-    """The future of a call that is sent once fewer calls run than its executor's limit."""
+class LimitedFuture(GridFuture):
+    """The future of a call of an executor with a limit. It is running once its call is sent."""
 
-    def __init__(self) -> None:
-        super().__init__()
+    begun = False
+
+    def __init__(self, session: Session) -> None:
+        super().__init__(session)
         self._number = next(_calls)
 
     def __hash__(self) -> int:
         return self._number
 
     def begin(self) -> bool:
-        """Become running; return False if it was cancelled."""
+        """Become running. Return False if it is done already."""
         with self._condition:
-            return not self.cancelled() and self.set_running_or_notify_cancel()
+            self.begun = not self.is_settled() and self.set_running_or_notify_cancel()
+            return self.begun
 
     def cancel(self) -> bool:
         """As concurrent.futures.Future.cancel."""
-        return self.withdraw()
+        with self._condition:
+            if not self.begun:
+                self.settle(CANCELLED)
+        return self.cancelled() and super().cancel()
 
-    def result(self, timeout: float | None = None) -> Any:
-        """As concurrent.futures.Future.result."""
-        self.exception(timeout)
-        return super().result()
+
+class _Call(NamedTuple):
+    future: LimitedFuture
+    function: Callable[..., Any]
+    args: tuple[Any, ...]
+    kwargs: dict[str, Any]
 
 
 class Executor(concurrent.futures.Executor):
@@ -90,14 +102,19 @@ class Executor(concurrent.futures.Executor):
         self._initargs = initargs
         self._number: tuple[int, ...] = ()  # names the initializer in workers
         self._prepared: dict[Any, _Prepared] = {}
-        self._lock = CallLock()
+        self._lock = threading.RLock()
+        """Guards all that follows. The reader takes it, so nothing that may wait is done under it."""
+        self._room = threading.Condition(self._lock)
+        self._idle = threading.Condition(self._lock)
+        self._session: Session | None = None
         self._closed = False
         self._broken = ""
-        self._futures: dict[Future[Any], None] = {}  # not done, in the order of their calls
+        self._futures: dict[int, GridFuture] = {}  # not done, by id, in the order of their calls
         self._printed: list[int] = []
         """Calls that are done and whose prints were not shown yet."""
         self._stages: weakref.WeakSet[MapStage] = weakref.WeakSet()
-        self._waiting: deque[tuple[LimitedFuture, Callable[..., Any], tuple[Any, ...], dict[str, Any]]] = deque()
+        self._backlog: deque[_Call] = deque()
+        self._feeding = False
         self._running = 0  # with a limit: calls that are on the grid
 
     @property
@@ -107,17 +124,17 @@ class Executor(concurrent.futures.Executor):
 
     def submit(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
         """As concurrent.futures.Executor.submit."""
-        with self._lock:
-            self._check()
-            future: Future[Any]
-            if self._limit is None:
-                future = self._calls.submit(self._prepare(fn), *args, **kwargs)
-            else:
-                future = LimitedFuture()
-                self._waiting.append((future, self._prepare(fn), args, kwargs))
-            self._futures[future] = None
-        Future.add_done_callback(future, self._ended)
-        self._launch()
+        self._check()
+        session, function = current(), self._prepare(fn)
+        future: Future[Any]
+        if session.in_process is not None:
+            future = self._calls.submit(function, *args, **kwargs)
+        elif self._limit is None:
+            future = self._submit_now(session, function, args, kwargs)
+        else:
+            future = self._submit_in_turn(session, _Call(LimitedFuture(session), function, args, kwargs))
+        if self._initializer is not None:
+            future.add_done_callback(self._break_if_initializer_failed)
         return future
 
     def map(
@@ -135,8 +152,7 @@ class Executor(concurrent.futures.Executor):
         if buffersize is not None and buffersize < 1:
             raise ValueError("buffersize must be None or > 0")
         deadline = None if timeout is None else time.monotonic() + timeout
-        with self._lock:
-            self._check()
+        self._check()
         if not iterables:
             return iter(())
         if self._limit is not None:
@@ -152,7 +168,7 @@ class Executor(concurrent.futures.Executor):
         """As concurrent.futures.Executor.shutdown."""
         with self._lock:
             self._closed = True
-            futures = list(self._futures)
+            futures = list(self._futures.values())
             stages = list(self._stages)
         if cancel_futures:
             # Without a limit nobody here knows which calls run: the oldest ones do.
@@ -161,7 +177,10 @@ class Executor(concurrent.futures.Executor):
             for stage in stages:
                 stage.cancel("the executor was shut down")
         if wait:
-            concurrent.futures.wait(futures)
+            if (session := self._session) is not None:
+                flush_all(session)
+                session.wait(self._idle, lambda: not self._futures)
+                session.wait_for_callbacks()
             for call in sorted(self._printed):
                 prints.show((call, 0))
             for stage in stages:
@@ -173,45 +192,95 @@ class Executor(concurrent.futures.Executor):
         if self._closed:
             raise RuntimeError("cannot schedule new futures after shutdown")
 
-    def _ended(self, future: Future[Any]) -> None:
+    def _adopt(self, session: Session, future: GridFuture) -> None:
+        """Have `shutdown` wait for the future. Raises if that was called already."""
         with self._lock:
-            self._futures.pop(future, None)
-            call = getattr(future, "call", -1)
-            if prints.holds((call, 0)):
-                self._printed.append(call)
-        error = None if self._initializer is None or future.cancelled() else Future.exception(future)
-        if isinstance(error, BrokenExecutor):
-            self._break(error)
+            self._check()
+            self._session = session
+            self._futures[id(future)] = future
+            future.on_settled = self._ended
+
+    def _submit_now(
+        self, session: Session, function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]
+    ) -> GridFuture:
+        future = GridFuture(session)
+        self._adopt(session, future)
+        try:
+            self._calls.send(session, future, function, args, kwargs)
+        except BaseException:
+            future.cancel()
+            raise
+        return future
+
+    def _ended(self, future: GridFuture) -> None:
+        with self._lock:
+            del self._futures[id(future)]
+            if prints.holds((future.call, 0)):
+                self._printed.append(future.call)
+            if isinstance(future, LimitedFuture) and future.begun:
+                self._running -= 1
+                self._room.notify()
+            if not self._futures:
+                self._idle.notify_all()
 
     # ---- with a limit ----
 
-    def _launch(self) -> None:
-        """Send calls to the grid, up to the limit."""
-        while True:
-            with self._lock:
-                if self._limit is None or self._running >= self._limit or not self._waiting:
-                    return
-                future, function, args, kwargs = self._waiting.popleft()
-                if not future.begin():
-                    continue
-                self._running += 1
-            try:
-                call = self._calls.submit(function, *args, **kwargs)
-            except BaseException as error:  # of pickling: it is the call's
-                with self._lock:
-                    self._running -= 1
-                future.settle(None, error)
-            else:
-                call.add_done_callback(partial(self._pass_on, future))
-            del future, function, args, kwargs
-
-    def _pass_on(self, future: LimitedFuture, call: Future[Any]) -> None:
+    def _submit_in_turn(self, session: Session, call: _Call) -> GridFuture:
+        """Send the call if there is room and no other is before it, else add it to the backlog."""
+        assert self._limit is not None
         with self._lock:
-            self._running -= 1
-        self._launch()
-        error = concurrent.futures.CancelledError() if call.cancelled() else Future.exception(call)
-        future.call = getattr(call, "call", -1)
-        future.settle(Future.result(call) if error is None else None, error)
+            self._adopt(session, call.future)
+            has_room = not self._feeding and self._running < self._limit
+            starts_feeding = not has_room and not self._feeding
+            if has_room:
+                self._running += 1
+            else:
+                self._backlog.append(call)
+                self._feeding = True
+        if has_room:
+            self._send(session, call)
+        elif starts_feeding:
+            session.start_threads()
+            session.callbacks.begin_task()
+            feed = partial(contextvars.copy_context().run, partial(self._feed, session))
+            if session.start_thread("grid-executor", feed) is None:
+                feed()
+        return call.future
+
+    def _feed(self, session: Session) -> None:
+        """Send the calls of the backlog as there is room for them, until it is empty."""
+        limit = self._limit
+        assert limit is not None
+        try:
+            while True:
+                if self._running >= limit:
+                    flush_all(session)
+                    session.wait(self._room, lambda: self._running < limit)
+                with self._lock:
+                    if not self._backlog:
+                        self._feeding = False
+                        break
+                    call = self._backlog.popleft()
+                    self._running += 1
+                self._send(session, call)
+                del call
+            flush_all(session)
+        finally:
+            session.callbacks.end_task()
+
+    def _send(self, session: Session, call: _Call) -> None:
+        """Send a call that is counted as running. An error of pickling becomes the call's own."""
+        if not call.future.begin():
+            with self._lock:
+                self._running -= 1
+                self._room.notify()
+            return
+        try:
+            self._calls.send(session, *call)
+        except BaseException as error:
+            session.callbacks.complete([call.future], Outcome(error=error))
+            if isinstance(error, KeyboardInterrupt):
+                raise
 
     def _map_some(
         self, fn: Callable[..., T], rows: Iterator[tuple[Any, ...]], deadline: float | None, size: int, buffersize: int | None
@@ -242,18 +311,21 @@ class Executor(concurrent.futures.Executor):
         if self._initializer is None or not callable(function):
             return function
         key = getattr(function, "__self__", None), getattr(function, "__func__", function)
-        known = self._prepared.get(key)
-        if known is None:
-            if len(self._prepared) >= PREPARED_MAX:
-                self._prepared.clear()
-            if not self._number:
-                self._number = _number_initializer()
-            known = self._prepared[key] = _Prepared(function, self._number, self._initializer, self._initargs)
+        with self._lock:
+            known = self._prepared.get(key)
+            if known is None:
+                if len(self._prepared) >= PREPARED_MAX:
+                    self._prepared.clear()
+                if not self._number:
+                    self._number = _number_initializer()
+                known = self._prepared[key] = _Prepared(function, self._number, self._initializer, self._initargs)
         return known
 
-    def _break(self, error: BrokenExecutor) -> None:
-        """The initializer has failed in a worker."""
-        if self._broken:
+    def _break_if_initializer_failed(self, future: Future[Any]) -> None:
+        if self._broken or future.cancelled():
+            return
+        error = future.load() if isinstance(future, GridFuture) else future.exception()
+        if not isinstance(error, BrokenExecutor):
             return
         import logging
 
@@ -261,10 +333,10 @@ class Executor(concurrent.futures.Executor):
         logging.getLogger("concurrent.futures").critical("Exception in initializer: %s", error, exc_info=error)
         with self._lock:
             self._broken = str(error)
-            waiting = list(self._waiting)
-            self._waiting.clear()
-        for future, *_ in waiting:
-            future.settle(None, BrokenExecutor(self._broken))
+            waiting = [call.future for call in self._backlog]
+            self._backlog.clear()
+        if self._session is not None:
+            self._session.callbacks.complete(waiting, Outcome(error=BrokenExecutor(self._broken)))
 
 
 def _each(function: Callable[..., T], rows: list[tuple[Any, ...]]) -> list[T]:

@@ -3,9 +3,10 @@ nested calls, in a worker.
 
 Rules this file keeps:
 
-- `reading.py` decides which thread reads the channel; frames that are not for a session go to
+- `channel/reading.py` describes which thread does what; frames that are not for a session go to
   `on_other`;
-- a channel that is lost fails everything that waits, once, with one line.
+- a lost channel, or an internal error in one of the session's threads, fails everything that waits,
+  once, so that the script ends with a message.
 
 A worker sets `session.task` before each task. If `session.nested` is true after a task, it calls
 `finish_task(failed)` before it reports the task's result.
@@ -15,16 +16,17 @@ from __future__ import annotations
 
 import contextlib
 import threading
+import traceback
 import weakref
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 from grid.api import frames, prints, wire
-from grid.api.channel import reading
+from grid.api.channel.callbacks import Callbacks
 from grid.api.channel.channel import Channel, ChannelClosed
 from grid.api.channel.flusher import Flusher
 from grid.api.channel.open_stages import OpenStages, Stage
-from grid.api.channel.reading import Reading
+from grid.api.channel.reading import Reading, Ready
 from grid.api.channel.requests import Requests
 from grid.api.channel.shared_memory import SharedMemory
 from grid.api.channel.task_slot import TaskSlot
@@ -41,7 +43,7 @@ if TYPE_CHECKING:
 _OF_STAGES = frozenset({wire.Result, wire.Failure, wire.Cancelled, wire.Throttle})
 JOIN_S_MAX = 2.0
 """A thread of a closed session ends in milliseconds, unless it is in a callback of the script's."""
-THREADS = "grid-reader", "grid-flusher", "grid-shared", "grid-comparer"
+THREADS = "grid-reader", "grid-callbacks", "grid-flusher", "grid-shared", "grid-comparer"
 """Those that end with their session. Others may wait for the script's iterators for ever."""
 
 
@@ -74,15 +76,80 @@ class Session:
         """The `MapStage`s that somebody may still read."""
         self.slot = TaskSlot(self.send, self.stages) if self.worker else None
         self.reading = Reading(self, channel, self._take, self.slot)
+        self.callbacks = Callbacks(self.start_thread)
         self.requests = Requests(setup, self.send, self.reading.wait)
         self.functions = Functions(self.send, self.requests)
-        self.flusher = Flusher()
+        self.flusher = Flusher(self.start_thread)
         self.shared_memory = SharedMemory(setup.shared_bytes)
-        self.on_close: list[Callable[[], None]] = [self.flusher.stop, self.shared_memory.closed.set]
+        self.on_close: list[Callable[[], None]] = [self.flusher.stop, self.callbacks.stop, self.shared_memory.closed.set]
         self.record = Record("" if self.worker else setup.replay)
         """How maps were cut by an earlier run of the same script."""
         if not self.worker:
-            self.reading.start()
+            self.start_threads()  # Later, after the script's last line, Python 3.12 would start none.
+
+    # ---- threads ---------------------------------------------------------------------------------
+
+    def start_threads(self) -> None:
+        """Start the reader and the callback thread, unless they run already."""
+        self.callbacks.start()
+        self.reading.start()
+
+    def start_thread(self, name: str, work: Callable[[], None]) -> threading.Thread | None:
+        """Run `work` in a daemon thread. If it raises, the session fails, for others depend on it.
+
+        Returns None if Python starts no more threads.
+        """
+
+        def guarded() -> None:
+            try:
+                work()
+            except BaseException as error:
+                self.lose(error)
+
+        thread = threading.Thread(target=guarded, name=name, daemon=True)
+        try:
+            thread.start()
+        except RuntimeError:
+            return None
+        return thread
+
+    def wait(self, condition: threading.Condition, ready: Ready, timeout_s: float | None = None) -> bool:
+        """Wait for calls, as `Reading.wait` does. A callback may do so, too."""
+        if self.callbacks.is_current:
+            with self.callbacks.stalled():
+                return self.reading.wait(condition, ready, timeout_s)
+        found = self.reading.wait(condition, ready, timeout_s)
+        self.callbacks.run_without_thread()
+        return found
+
+    def poll(self, done: Ready) -> bool:
+        """Return whether calls are `done()`, after giving them the chance to be."""
+        with self.callbacks.stalled() if self.callbacks.is_current else contextlib.nullcontext():
+            return self.reading.poll(done)
+
+    def wait_for_callbacks(self) -> None:
+        """Wait until the callbacks of the futures that are done have run. A callback doesn't wait."""
+        callbacks = self.callbacks
+        callbacks.run_without_thread()
+        if not callbacks.is_current:
+            with callbacks.changed:  # The reader holds it from settling a future to queueing it.
+                queued = callbacks.queued
+            self.wait(callbacks.changed, lambda: callbacks.ended >= queued)
+
+    def until_quiet(self, step: Callable[[], object]) -> None:
+        """Repeat `step`, which waits for calls, until nothing is left that could make more.
+
+        Callbacks and the backlogs of executors can. `step` returns true if it wants another round.
+        """
+        callbacks = self.callbacks
+        while True:
+            before = callbacks.ended, callbacks.tasks_ended
+            again = step()
+            callbacks.run_without_thread()
+            if not callbacks.is_current:
+                self.wait(callbacks.changed, lambda: callbacks.idle)
+            if self.error is not None or not (again or before != (callbacks.ended, callbacks.tasks_ended)):
+                return
 
     # ---- what arrives ----------------------------------------------------------------------------
 
@@ -114,13 +181,18 @@ class Session:
             self._on_other(message, body)
 
     def lose(self, cause: BaseException) -> None:
-        """The channel is gone: fail everything that waits for it."""
+        """Fail everything that waits for the channel, because it is gone or can't be served."""
         if isinstance(cause, frames.FrameError):
             text = f"the peer speaks another version of the local protocol: {cause}"
         elif self.closing:
             text = "the grid's session is closed"
-        else:
+        elif isinstance(cause, ChannelClosed):
             text = "the grid went away in the middle of this job: its peer stopped or was killed"
+        else:
+            text = f"this process can't go on using the grid, because of an internal error: {cause!r}"
+            self._lost = True
+            with contextlib.suppress(Exception):  # Memory may be short, or stderr closed.
+                traceback.print_exception(cause)
         self._fail(text)
 
     def _fail(self, text: str) -> None:
@@ -129,7 +201,7 @@ class Session:
                 return
             self.error = error = GridError(text)
         stages = self.stages.all()
-        self._lost = any(not stage.idle for stage in stages)
+        self._lost |= any(not stage.idle for stage in stages)
         self.requests.fail(error)
         for stage in stages:
             stage.fail(error)
@@ -175,8 +247,7 @@ class Session:
         over.
         """
         try:
-            while self.stages.finish_some() and self.error is None:
-                pass  # callbacks of futures may have opened more
+            self.until_quiet(self.stages.finish_some)
             # An error with a traceback was raised before.
             if self._lost and self.error is not None and self.error.__traceback__ is None:
                 raise self.error
@@ -212,5 +283,5 @@ class Session:
             if thread.name in THREADS:
                 with contextlib.suppress(RuntimeError):  # it is only just being started
                     thread.join(JOIN_S_MAX)
-        for holder in (DEFINITIONS, MODULES, PROCESS, reading):
+        for holder in (DEFINITIONS, MODULES, PROCESS):
             holder.release()

@@ -18,7 +18,6 @@ from hypothesis import strategies as st
 
 import grid
 from grid.api import wire
-from grid.api.channel.reading import CallLock
 from grid.api.current import current
 from grid.api.pickling import serialize
 from tests import PATIENCE_S
@@ -650,8 +649,7 @@ def test_finish_waits_for_futures(peer: FakePeer) -> None:
 
 
 def test_callback_needs_what_a_caller_holds_who_waits_for_an_answer(peer: FakePeer) -> None:
-    """Only the callback's thread can read the answer."""
-    lock, called, through = CallLock(), threading.Event(), threading.Event()
+    lock, called, through = threading.Lock(), threading.Event(), threading.Event()
 
     def call(_: object) -> None:
         called.set()
@@ -659,7 +657,9 @@ def test_callback_needs_what_a_caller_holds_who_waits_for_an_answer(peer: FakePe
             through.set()
 
     with lock:
+        peer.release.clear()
         grid.submit(abs, -1).add_done_callback(call)
+        peer.release.set()
         assert called.wait(PATIENCE_S)
         assert grid.put("answered").get() == "answered"
     assert through.wait(PATIENCE_S)

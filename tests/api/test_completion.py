@@ -9,6 +9,7 @@ import pytest
 
 import grid
 from grid.api import completion
+from grid.api.stages.outcomes import Outcome
 from grid.api.stages.submit_stage import GridFuture
 from tests import PATIENCE_S
 from tests.api.fake_peer import FakePeer
@@ -29,17 +30,17 @@ ORDER = [7, 3, 39, 0, 21, 20, 8]
 
 def test_as_completed_begins_with_those_done_first(futures: list[GridFuture], peer: FakePeer) -> None:
     for index in ORDER:
-        futures[index].settle(index)
+        futures[index].settle(Outcome(index))
     found = completion.as_completed(futures, 20)
     assert [next(found).result() for _ in ORDER] == ORDER
-    futures[30].settle(30)
+    futures[30].settle(Outcome(30))
     assert next(found) is futures[30]
     peer.release.set()
     assert {future.result(PATIENCE_S) for future in found} == {x * x for x in range(40)} - {x * x for x in [*ORDER, 30]}
 
 
 def test_as_completed_may_be_given_up(futures: list[GridFuture]) -> None:
-    futures[1].settle(1)
+    futures[1].settle(Outcome(1))
     found = completion.as_completed(iter([*futures, futures[1]]))
     next(found)
     found.close()  # type: ignore[attr-defined]
@@ -50,7 +51,7 @@ def test_as_completed_may_be_given_up(futures: list[GridFuture]) -> None:
 
 def test_wait_for_the_first_gives_the_first(futures: list[GridFuture]) -> None:
     for index in ORDER:
-        futures[index].settle(index)
+        futures[index].settle(Outcome(index))
     pending, found = set(futures), []
     for _ in ORDER:
         done, pending = completion.wait(pending, 20, FIRST_COMPLETED)
@@ -61,10 +62,10 @@ def test_wait_for_the_first_gives_the_first(futures: list[GridFuture]) -> None:
 
 
 def test_cancelled_ones_have_their_place(futures: list[GridFuture]) -> None:
-    futures[5].settle(5)
+    futures[5].settle(Outcome(5))
     futures[2].cancel()
     futures[2].cancel()
-    futures[9].settle(9)
+    futures[9].settle(Outcome(9))
     found = completion.as_completed(futures[:10], 20)
     assert [futures.index(next(found)) for _ in range(3)] == [5, 2, 9]
 
@@ -72,7 +73,7 @@ def test_cancelled_ones_have_their_place(futures: list[GridFuture]) -> None:
 def test_other_futures_are_left_to_the_standard_library(futures: list[GridFuture]) -> None:
     plain: concurrent.futures.Future[int] = concurrent.futures.Future()
     plain.set_result(1)
-    futures[0].settle(0)
+    futures[0].settle(Outcome(0))
     assert {future.result() for future in completion.as_completed([plain])} == {1}
     done, pending = completion.wait([plain, *futures], 20, FIRST_COMPLETED)
     assert done == {plain, futures[0]}
@@ -80,4 +81,4 @@ def test_other_futures_are_left_to_the_standard_library(futures: list[GridFuture
 
 
 def test_sets_of_futures_have_one_order(futures: list[GridFuture]) -> None:
-    assert [hash(future) for future in futures] == [hash((futures[0]._stage.number, index)) for index in range(40)]
+    assert [hash(future) for future in futures] == [hash((futures[0].stage.number, index)) for index in range(40)]

@@ -7,6 +7,7 @@ import concurrent.futures
 import pytest
 
 from grid.api.stages.futures import OrderedFuture
+from grid.api.stages.outcomes import Outcome
 from tests import PATIENCE_S
 from tests.program import until
 
@@ -23,5 +24,5 @@ def test_all_threads_that_wait_for_a_future_get_its_result() -> None:
     with concurrent.futures.ThreadPoolExecutor(3) as threads:
         waits = [threads.submit(future.result, 2 * PATIENCE_S) for _ in range(3)]
         until(lambda: len(future._condition._real._waiters) == 3, "all three wait")
-        future.settle(7)
+        future.settle(Outcome(7))
         assert [wait.result(PATIENCE_S) for wait in waits] == [7, 7, 7]

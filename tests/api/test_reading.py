@@ -1,108 +1,33 @@
-"""Who reads a driver's channel: its reader's thread, or the script itself while it waits."""
+"""The threads of a driver: the reader runs none of the user's code, and its faults end all waits."""
 
-from __future__ import annotations
-
+import concurrent.futures
+import os
 import signal
 import threading
-from collections.abc import Callable
-from typing import Any
 
 import pytest
 
 import grid
+from grid.api import wire
 from grid.api.current import current
+from grid.api.stages import outcomes
+from grid.api.stages.submit_stage import SubmitStage
 from tests import PATIENCE_S
-from tests.api.fake_peer import FakePeer
-
-pytestmark = pytest.mark.timeout(600, method="thread")  # the other method's SIGALRM is a handler that may raise
+from tests.program import until
 
 
-def increment(x: int) -> int:
+def increment(x):
     return x + 1
 
 
-class Takers:
-    """Which threads took frames in; `during` is called within."""
-
-    def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
-        self.threads: list[threading.Thread] = []
-        self.during: Callable[[], object] = lambda: None
-        take = current().reading._take
-
-        def watched(message: Any, body: Any) -> None:
-            self.threads.append(threading.current_thread())
-            self.during()
-            take(message, body)
-
-        monkeypatch.setattr(current().reading, "_take", watched)
-
-    def main(self) -> int:
-        return self.threads.count(threading.main_thread())
-
-
-@pytest.fixture
-def takers(peer: FakePeer, monkeypatch: pytest.MonkeyPatch) -> Takers:
-    return Takers(monkeypatch)
-
-
-def go_on(results: int) -> None:
-    for i in range(results):
-        assert grid.submit(increment, i).result(PATIENCE_S) == i + 1
-
-
-def test_script_that_goes_from_result_to_result_reads_them_itself(takers: Takers) -> None:
-    while not takers.main():  # the reader may step in before the script comes back, on a slow machine
-        go_on(20)
-
-
-def test_reader_steps_in_when_nobody_waits(takers: Takers) -> None:
-    while not takers.main():
-        go_on(20)
-    del takers.threads[:]
-    called = threading.Event()
-    grid.submit(increment, 1).add_done_callback(lambda future: called.set())
-    assert called.wait(PATIENCE_S)
-    assert not takers.main()
-
-
-def test_threads_wait_side_by_side(takers: Takers) -> None:
-    """More of them than may read: nobody is forgotten."""
-    done: list[int] = []
-
-    def work(start: int) -> None:
-        for i in range(start, start + 100):
-            assert grid.submit(increment, i).result(PATIENCE_S) == i + 1
-            done.append(i)
-
-    threads = [threading.Thread(target=work, args=(100 * number,)) for number in range(4)]
-    for thread in threads:
-        thread.start()
-    work(1000)
-    for thread in threads:
-        thread.join()
-    assert sorted(done) == [*range(400), *range(1000, 1100)]
-
-
-def test_wait_in_another_thread_while_the_script_reads(peer: FakePeer, takers: Takers) -> None:
-    """The script's own result comes last, that of the thread in between."""
-    while not takers.main():
-        go_on(20)
+def held(peer, function, *values):
+    """Submit calls that stay pending until the test sets `peer.release`."""
     peer.release.clear()
-    first, last = grid.submit(increment, 1), grid.submit(increment, 2)
-    got: list[int] = []
-    thread = threading.Thread(target=lambda: got.append(first.result(PATIENCE_S)))
-    thread.start()
-    threading.Timer(0.05, peer.release.set).start()
-    assert last.result(PATIENCE_S) == 3
-    thread.join(PATIENCE_S)
-    assert got == [2]
+    return [grid.submit(function, value) for value in values]
 
 
-def test_result_that_is_not_there_in_time(peer: FakePeer, takers: Takers) -> None:
-    while not takers.main():
-        go_on(20)
-    peer.release.clear()
-    late = grid.submit(increment, 1)
+def test_result_that_is_not_there_in_time(peer):
+    (late,) = held(peer, increment, 1)
     for timeout_s in (0.02, 0.0, -1.0):
         with pytest.raises(TimeoutError):
             late.result(timeout_s)
@@ -112,68 +37,142 @@ def test_result_that_is_not_there_in_time(peer: FakePeer, takers: Takers) -> Non
     assert late.result(PATIENCE_S) == 2
 
 
-def test_interrupt_comes_behind_the_frame_that_is_taken_in(takers: Takers) -> None:
-    while not takers.main():
-        go_on(20)
+def test_interrupt_ends_a_wait_and_the_result_still_comes(peer):
+    (late,) = held(peer, increment, 1)
 
-    def interrupt() -> None:
-        if threading.current_thread() is threading.main_thread():
-            signal.raise_signal(signal.SIGINT)
+    def interrupt():
+        until(lambda: late._condition._real and late._condition._real._waiters, "the script waits")
+        signal.pthread_kill(threading.main_thread().ident, signal.SIGINT)
 
-    takers.during = interrupt
-    seen: list[Any] = []
-
-    def until_interrupted() -> None:
-        while True:
-            seen.append(grid.submit(increment, 1))
-            seen[-1].result(PATIENCE_S)
-
-    with pytest.raises(KeyboardInterrupt):
-        until_interrupted()
-    takers.during = lambda: None
-    assert seen[-1].result(PATIENCE_S) == 2, "the frame was taken in whole"
-    assert signal.getsignal(signal.SIGINT) is signal.default_int_handler
-    go_on(5)
-
-
-def test_interrupt_ends_a_wait(peer: FakePeer, takers: Takers) -> None:
-    while not takers.main():
-        go_on(20)
-    peer.release.clear()
-    late = grid.submit(increment, 1)
-    threading.Timer(0.1, signal.pthread_kill, (threading.main_thread().ident, signal.SIGINT)).start()
-    with pytest.raises(KeyboardInterrupt):
-        late.result(PATIENCE_S)
+    threading.Thread(target=interrupt).start()
+    before = signal.signal(signal.SIGINT, signal.default_int_handler)  # A background shell ignores it.
+    try:
+        with pytest.raises(KeyboardInterrupt):
+            late.result(PATIENCE_S)
+    finally:
+        signal.signal(signal.SIGINT, before)
     peer.release.set()
     assert late.result(PATIENCE_S) == 2
 
 
-def test_handlers_that_might_raise_leave_reading_to_the_reader(takers: Takers, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("grid.api.channel.reading.LEND_S", 10 * PATIENCE_S)  # it must be called, not come by itself
-    before = signal.signal(signal.SIGALRM, lambda number, frame: None)
-    try:
-        go_on(200)
-    finally:
-        signal.signal(signal.SIGALRM, before)
-    assert not takers.main()
+def test_callbacks_of_earlier_futures_have_run_when_a_later_one_is_done(peer):
+    first, second = held(peer, increment, 1, 2)
+    entered, leave = threading.Event(), threading.Event()
+    first.add_done_callback(lambda _: (entered.set(), leave.wait(PATIENCE_S)))
+    peer.release.set()
+    assert entered.wait(PATIENCE_S)
+    until(lambda: second.stage.idle, "both results have arrived")
+    assert grid.slots() == 3, "the reader goes on"
+    assert not second.done()
+    leave.set()
+    assert second.result(PATIENCE_S) == 3
 
 
-def test_script_in_the_background_reads_too(takers: Takers) -> None:
-    """There the shell has SIGINT ignored."""
-    before = signal.signal(signal.SIGINT, signal.SIG_IGN)
-    try:
-        while not takers.main():
-            go_on(20)
-        assert signal.getsignal(signal.SIGINT) == signal.SIG_IGN
-    finally:
-        signal.signal(signal.SIGINT, before)
+@pytest.mark.parametrize("how", ["result", "wait", "as_completed", "done", "shutdown"])
+def test_callback_may_wait_for_a_call_of_its_own(peer, how):
+    found = concurrent.futures.Future()
+
+    def callback(_):
+        pool = grid.Executor(1)
+        futures = [pool.submit(increment, x) for x in range(3)]
+        {
+            "result": lambda: futures[-1].result(),
+            "wait": lambda: concurrent.futures.wait(futures),
+            "as_completed": lambda: list(concurrent.futures.as_completed(futures)),
+            "done": lambda: until(futures[-1].done, "the last call is done"),
+            "shutdown": pool.shutdown,
+        }[how]()
+        found.set_result([future.result(0) for future in futures])
+
+    held(peer, increment, 1)[0].add_done_callback(callback)
+    peer.release.set()
+    assert found.result(PATIENCE_S) == [1, 2, 3]
 
 
-def test_grid_goes_away_while_the_script_reads(peer: FakePeer, takers: Takers) -> None:
-    while not takers.main():
-        go_on(20)
-    peer.release.clear()
-    late = grid.submit(increment, 1)
-    threading.Timer(0.05, peer.close).start()
+def test_callback_that_exits_does_not_stop_the_others(peer, caplog):
+    first, second = held(peer, increment, 1, 2)
+    called = threading.Event()
+    first.add_done_callback(lambda _: exec("raise SystemExit"))
+    second.add_done_callback(lambda _: called.set())
+    peer.release.set()
+    assert called.wait(PATIENCE_S)
+    assert "exception calling callback" in caplog.text
+
+
+class AsksWhenUnpickled:
+    def __reduce__(self):
+        return grid.slots, ()
+
+
+class AsksWhenPickled:
+    def __reduce__(self):
+        return int, (grid.submit(increment, 1).result(PATIENCE_S),)
+
+
+def make_asking(_):
+    return AsksWhenUnpickled()
+
+
+def test_unpickling_a_result_may_call_the_grid(peer):
+    assert grid.submit(make_asking, 0).result(PATIENCE_S) == 3
+    assert list(grid.map(make_asking, range(2))) == [3, 3]
+
+
+def test_pickling_an_item_may_call_the_grid_while_results_of_its_map_arrive(peer):
+    assert list(grid.map(increment, (AsksWhenPickled() for _ in range(50)))) == [3] * 50
+
+
+def test_threads_that_ask_for_one_result_get_the_same_object(peer):
+    future = grid.submit(list, range(3))
+    with concurrent.futures.ThreadPoolExecutor(4) as threads:
+        values = list(threads.map(future.result, [PATIENCE_S] * 4))
+    assert values[0] == [0, 1, 2]
+    assert all(value is values[0] for value in values)
+
+
+def test_unread_large_results_do_not_use_up_the_file_descriptors(peer):
+    peer.results_as_files, peer.results_each = True, 1
+    before = len(os.listdir("/dev/fd"))
+    futures = [grid.submit(increment, x) for x in range(3 * outcomes.MAPPED_FILES_MAX)]
+    concurrent.futures.wait(futures, PATIENCE_S)
+    assert len(os.listdir("/dev/fd")) - before < 2 * outcomes.MAPPED_FILES_MAX
+    assert [future.result(0) for future in futures] == [x + 1 for x in range(len(futures))]
+
+
+def broken(*_):
+    raise RecursionError("planted")
+
+
+def test_internal_error_in_the_reader_fails_everything_that_waits(peer, monkeypatch, capsys):
+    monkeypatch.setattr(SubmitStage, "_arrive_files", broken)
+    (plain,) = held(peer, increment, 1)
+    pool = grid.Executor(1)
+    limited = [pool.submit(increment, x) for x in range(3)]
+    results, called = grid.map(increment, [1]), threading.Event()
+    plain.add_done_callback(lambda _: called.set())
+    peer.release.set()
+    pool.shutdown()
+    assert called.wait(PATIENCE_S)
+    for ask in (*(future.result for future in (plain, *limited)), lambda: next(results), grid.slots):
+        with pytest.raises(grid.GridError, match=r"internal error: RecursionError\('planted'\)"):
+            ask()
+    assert "in broken" in capsys.readouterr().err
+
+
+def test_internal_error_in_the_flusher_fails_the_end_of_the_script(peer, monkeypatch):
+    (future,) = held(peer, increment, 1)
+    with monkeypatch.context() as patch:
+        patch.setattr(SubmitStage, "flush", broken)
+        current().flusher.soon(future.stage)
+        session = future.stage.session
+        assert not concurrent.futures.wait([future], PATIENCE_S).not_done
+    with pytest.raises(grid.GridError, match="internal error"):
+        session.finish()
+
+
+def test_grid_goes_away_while_the_script_waits(peer):
+    (late,) = held(peer, increment, 1)
+    peer.wait_for(lambda: peer.of(wire.Page))
+    threading.Thread(target=peer._channel.close).start()
     with pytest.raises(grid.GridError, match="went away"):
         late.result(PATIENCE_S)

@@ -7,6 +7,7 @@ import queue
 import threading
 import time
 
+from grid.api.channel.callbacks import StartThread
 from grid.api.channel.open_stages import Stage
 from grid.api.errors import GridError
 
@@ -17,21 +18,22 @@ FLUSH_S = 0.002
 class Flusher:
     """Flushes the stages of one session."""
 
-    def __init__(self) -> None:
-        self._lock = threading.Lock()
+    def __init__(self, start_thread: StartThread) -> None:
+        self._start_thread = start_thread
+        self._lock = threading.RLock()
         self._wake: queue.SimpleQueue[None] = queue.SimpleQueue()  # safe in finalisers
         self._awake = False
-        self._thread: threading.Thread | None = None
+        self._started = False
         self._stages: dict[Stage, None] = {}
         self._stopped = False
 
     def start(self) -> None:
         """Have the thread run."""
-        if self._thread is None:
+        if not self._started:
             with self._lock:
-                if self._thread is None:
-                    self._thread = threading.Thread(target=self._run, name="grid-flusher", daemon=True)
-                    start_thread(self._thread)
+                if not self._started:
+                    self._started = True
+                    self._start_thread("grid-flusher", self._run)
 
     def soon(self, stage: Stage) -> None:
         """Flush this stage within FLUSH_S or so. Safe in a finaliser once the thread runs."""
@@ -57,12 +59,3 @@ class Flusher:
                 del self._stages[stage]
                 with contextlib.suppress(GridError):
                     stage.flush()
-
-
-def start_thread(thread: threading.Thread) -> bool:
-    """Start it; return False if Python 3.12 starts none after the script's last line."""
-    try:
-        thread.start()
-    except RuntimeError:
-        return False
-    return True

@@ -1,27 +1,29 @@
-"""Which thread reads a session's channel, and how threads wait for what comes over it.
+"""Reading a session's channel, and the threading model of a script's or a task's process.
 
-Rules this file keeps:
+The model: one thread at a time reads the channel, and it only files what arrives. It runs none of
+the user's code, and it never waits for the peer or for a lock whose holder might do so. Results
+stay bytes until somebody asks for them, and the thread that asks unpickles them. The callbacks of
+futures run one after the other in a second thread (`callbacks.py`). All other threads, that one
+included, are ordinary clients: they pickle and send their own calls, and sleep until the reader has
+filed the answer. Because the reader always makes progress and calls nothing that could call it
+back, no client can keep another from its answer, and nothing is ever re-entered.
 
-- only the thread that holds `lock` reads: of two readers, each could take the frame that the other
-  one waits for;
-- a worker's main thread, which runs the tasks, reads while it waits. The first wait in another
-  thread, or the first callback on a future, starts a reader thread for good;
-- a driver always has a reader thread, which lends the channel to a script that waits for one result
-  after the other: that spares each result a switch between threads. The reader takes over again
-  when nobody has read for LEND_S, or when others wait, too;
-- Ctrl-C's KeyboardInterrupt comes before or after a frame, never within. Where a script's other
-  signal handlers might raise, its main thread leaves the channel to the reader.
+A driver has a thread of its own for reading. Signal handlers, and so KeyboardInterrupt, run only in
+the main thread, where they could otherwise cut a frame in two.
+
+A worker starts without that thread, because handing every bundle from one thread to another would
+slow down all tasks for the sake of the few that make calls. Its main thread is the reader while it
+waits, and its clock thread while a task runs. The first wait in another thread, or the first
+callback, starts the reader thread for good. A driver whose first call is made while Python shuts
+down, when some versions refuse to start threads, reads in the same way.
 """
 
 from __future__ import annotations
 
-import _signal  # type: ignore[import-not-found]  # signal's own functions are slow: they make enums
 import contextlib
-import signal
 import threading
 import time
 from collections.abc import Callable
-from types import FrameType
 from typing import Any, Protocol
 
 from grid.api import frames
@@ -30,256 +32,126 @@ from grid.api.channel.task_slot import TaskSlot
 from grid.api.errors import GridError
 
 PUMP_STEP_S = 0.05
-"""How late a waiting thread may notice that another one took over reading."""
+"""A waiting thread that reads notices within this time that another thread has ended its wait."""
 IDLE_STEP_S = 1.0
-"""The same between tasks, when nothing waits."""
-LEND_S = 0.005
-"""How long frames may lie unread after the script's last wait."""
-_set_handler = _signal.signal  # taken before `settings` watches it: our handler is no setting of the script
-_MAY_RAISE = (signal.SIGALRM, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
-"""Signals whose handlers, where a script set any, may raise in the midst of a frame."""
+"""A worker between tasks notices within this time that the reader thread has been started."""
 
 Ready = Callable[[], object]
 
 
-class CallLock:
-    """A lock for code that makes calls, and so may wait for the peer while it holds the lock.
-
-    The thread that reads the peer's answers may want the lock, too, for it runs the callbacks of
-    futures, which make calls. That thread goes on reading until the lock is free. What it reads may
-    run more callbacks, so code that holds the lock must expect to be called again from within.
-    """
-
-    def __init__(self) -> None:
-        self._lock = threading.RLock()
-
-    def __enter__(self) -> None:
-        if self._lock.acquire(blocking=False):
-            return
-        if (reading := _latest) is None or not reading.read_on(lambda: self._lock.acquire(blocking=False)):
-            self._lock.acquire()
-
-    def __exit__(self, *_: object) -> None:
-        self._lock.release()
-
-
 class Session(Protocol):
-    """What reading needs of its session."""
+    """The part of a session that reading needs."""
 
     error: GridError | None
 
+    def start_thread(self, name: str, work: Callable[[], None]) -> threading.Thread | None:
+        """Run `work` in a new thread. Return None if Python starts no more threads."""
+
     def lose(self, cause: BaseException) -> None:
-        """The channel is lost."""
+        """Fail everything that waits for the channel."""
 
 
 class Reading:
-    """The reading of one session's channel. `take` is given each frame; `slot` is a worker's."""
+    """The reading of one session's channel. `take` files each frame; `slot` is a worker's."""
 
     def __init__(
         self, session: Session, channel: Channel, take: Callable[[Any, Any], None], slot: TaskSlot | None = None
     ) -> None:
-        global _latest
-        _latest = self
-        self.lock = threading.RLock()
         self.thread: threading.Thread | None = None
         self._session = session
         self._channel = channel
         self._take = take
+        self._slot = slot
         self._main = threading.main_thread()
         self._starting = threading.Lock()
-        self._slot = slot
-        self._waiting: dict[int, Ready] = {}  # what the threads wait for that don't read
-        self._lent = False
-        self._parked = False  # the reader thread sleeps until the thread that reads has done so
-        self._call = threading.Event()  # wakes it
-        self._left_s = 0.0
-        self._open = False  # the borrowing thread is between two frames: an interrupt may come
-        self._interrupted = False
-
-    # ---- the reader's thread ----
+        self._lock = threading.Lock()
+        """The reader holds this. Of two readers, each could take the frame that the other awaits."""
+        self._reader = 0
+        """The identifier of the thread that holds the lock, or 0."""
 
     def start(self) -> None:
-        """Read the channel in a thread of its own from now on."""
+        """Read the channel in a thread of its own from now on, if Python still starts threads."""
         with self._starting:
             if self.thread is None and self._session.error is None:
-                self.thread = threading.Thread(target=self._read, name="grid-reader", daemon=True)
-                try:
-                    self.thread.start()
-                except RuntimeError:  # Python 3.12 starts none after the script's last line
-                    self.thread = None
+                self.thread = self._session.start_thread("grid-reader", self._read)
 
     def _read(self) -> None:
-        with self.lock:  # a thread that pumps sees `self.thread` and leaves
+        with self._lock:  # A thread that pumps sees `self.thread` and leaves.
+            self._reader = threading.get_ident()
             try:
-                while True:
-                    self._take(*self._channel.receive())
-                    if len(self._waiting) == 1 and self._slot is None and self._is_enough():
-                        self._stand_back()
-            except (ChannelClosed, frames.FrameError) as error:
-                self._session.lose(error)
-
-    def _is_enough(self) -> bool:
-        try:
-            (ready,) = self._waiting.values()
-        except (ValueError, RuntimeError):  # it is no longer alone, or gone
-            return False
-        return bool(ready())
-
-    def _stand_back(self) -> None:
-        """Lend the channel to the script; return with the lock, to read again."""
-        self._call.clear()
-        self._lent = True
-        self.lock.release()
-        try:
-            while True:
-                called = self._call.wait(None if self._parked else LEND_S)
-                self._call.clear()
-                self._parked = False
-                if self._waiting and called:
-                    self.lock.acquire()
-                    return
-                if self.lock.acquire(blocking=False):
-                    if time.monotonic() - self._left_s >= LEND_S:
-                        return
-                    self.lock.release()
-                    continue
-                self._parked = True
-                if self.lock.acquire(blocking=False):  # it was released before we were parked
-                    self._parked = False
-                    self.lock.release()
-        finally:
-            self._lent = False
-
-    # ---- waiting ----
-
-    def wait(self, condition: threading.Condition, ready: Ready, timeout_s: float | None = None, for_peer: bool = False) -> bool:
-        """Block until `ready()`, checked under `condition`, at most `timeout_s` seconds; return
-        whether it is.
-
-        In a worker's main thread the task's slot is given up meanwhile, unless `for_peer`: another
-        task would wait for the peer, too.
-        """
-        with condition:
-            if ready():
-                return True
-        deadline = None if timeout_s is None else time.monotonic() + timeout_s
-        if self.lock._is_owned():  # type: ignore[attr-defined]  # a future's callback waits, in the thread that reads
-            return self._read_until(ready, deadline)
-        if self._slot is not None:
-            if threading.current_thread() is self._main:
-                with contextlib.nullcontext() if for_peer else self._slot.free():
-                    return self.pump(ready, deadline, PUMP_STEP_S) or self._wait(condition, ready, deadline)
-            self.start()
-        elif self.thread is None:
-            return self.pump(ready, deadline)
-        elif self._lent and self._borrow(ready, deadline):
-            return True
-        return self._wait(condition, ready, deadline)
-
-    def _wait(self, condition: threading.Condition, ready: Ready, deadline: float | None) -> bool:
-        key = threading.get_ident()
-        self._waiting[key] = ready
-        if self._lent:
-            self._call.set()  # what this thread waits for must not lie there until the reader takes over by itself
-        try:
-            with condition:
-                return bool(condition.wait_for(ready, None if deadline is None else deadline - time.monotonic()))
-        finally:
-            self._waiting.pop(key, None)
-
-    def pump(self, until: Ready, deadline: float | None = None, step_s: float = IDLE_STEP_S) -> bool:
-        """Read here until `until()`; return False at the deadline or if the reader took over."""
-        if self.thread is not None:
-            return bool(until())
-        with self.lock:
-            while not until():
-                if self.thread is not None or self._session.error is not None:
-                    return bool(until())
-                left_s = step_s if deadline is None else deadline - time.monotonic()
-                if not self._channel.ready(min(step_s, max(0.0, left_s))):
-                    if left_s <= 0:
-                        return bool(until())
-                    continue
-                if not self._take_one():
-                    return bool(until())
-            return True
+                while self._take_one():
+                    pass
+            finally:
+                self._reader = 0
 
     def _take_one(self) -> bool:
-        """Take a frame; return False if the channel is lost."""
+        """File one frame. Return False if that failed, which ends the session."""
         try:
-            self._take(*self._channel.receive())
+            frame = self._channel.receive()
         except (ChannelClosed, frames.FrameError) as error:
+            self._session.lose(error)
+            return False
+        try:
+            self._take(*frame)
+        except Exception as error:  # Somebody would wait for ever for what this frame has brought.
             self._session.lose(error)
             return False
         return True
 
+    def wait(self, condition: threading.Condition, ready: Ready, timeout_s: float | None = None, for_peer: bool = False) -> bool:
+        """Block until `ready()` is true or the time is up, and return whether it is true.
+
+        Whoever makes it true must notify `condition`. A worker's main thread gives up its task's
+        slot meanwhile, unless it waits `for_peer` itself: another task would only wait, too.
+
+        Raises GridError in the reader, which can get here only through a finalizer or a signal
+        handler that has interrupted it.
+        """
+        if ready():
+            return True
+        if self._reader == threading.get_ident():
+            raise GridError("a finalizer or a signal handler can't wait for the grid: make this call in ordinary code")
+        deadline = None if timeout_s is None else time.monotonic() + timeout_s
+        frees_slot = False
+        if self._slot is not None:
+            if threading.current_thread() is self._main:
+                frees_slot = not for_peer
+            else:
+                self.start()
+        with self._slot.free() if self._slot is not None and frees_slot else contextlib.nullcontext():
+            if self.thread is None and self.pump(ready, deadline, PUMP_STEP_S):
+                return True
+            with condition:
+                return bool(condition.wait_for(ready, None if deadline is None else deadline - time.monotonic()))
+
+    def pump(self, until: Ready, deadline: float | None = None, step_s: float = IDLE_STEP_S) -> bool:
+        """Be the reader until `until()` is true, and return whether it is.
+
+        Gives up at the deadline, when the session fails, or when there is a reader thread.
+        """
+        while not until():
+            if self.thread is not None or self._session.error is not None:
+                return bool(until())
+            left_s = step_s if deadline is None else deadline - time.monotonic()
+            if not self._read_one(until, min(step_s, max(0.0, left_s))) and left_s <= 0:
+                return bool(until())
+        return True
+
+    def _read_one(self, until: Ready, wait_s: float) -> bool:
+        """File a frame if this thread gets its turn and one arrives in time. Return whether it did."""
+        if not self._lock.acquire(timeout=wait_s):
+            return False
+        try:
+            self._reader = threading.get_ident()
+            return not until() and self._channel.ready(wait_s) and self._take_one()
+        finally:
+            self._reader = 0
+            self._lock.release()
+
     def poll(self, done: Ready) -> bool:
-        """Read what has arrived; return whether a task's own call is done by now."""
+        """File what has arrived without waiting, and return whether `done()` is true then."""
         if self._slot is not None:
             self._slot.polled()
         if threading.current_thread() is not self._main:
             self.start()
-        elif not self.lock._is_owned():  # type: ignore[attr-defined]
-            self.pump(done, 0.0)
-        return bool(done())
-
-    # ---- a driver's threads that read for themselves ----
-
-    def _borrow(self, ready: Ready, deadline: float | None) -> bool:
-        """Read in place of the reader until `ready()`; return False if that can't be."""
-        main = threading.current_thread() is self._main
-        before = _signal.getsignal(signal.SIGINT) if main else None
-        ignored = before == _signal.SIG_IGN  # as a shell has it for what runs in the background
-        if main and (
-            not (ignored or before is signal.default_int_handler) or any(map(callable, map(_signal.getsignal, _MAY_RAISE)))
-        ):
-            return False
-        if not self.lock.acquire(blocking=False):
-            return False
-        try:
-            if main and not ignored:
-                _set_handler(signal.SIGINT, self._interrupt)
-            found = self._read_until(ready, deadline)
-        finally:
-            self._open = False
-            if main and not ignored:
-                _set_handler(signal.SIGINT, before)
-            self._left_s = time.monotonic()
-            self.lock.release()
-            if self._parked or self._waiting:
-                self._call.set()
-        if self._interrupted:
-            self._interrupted = False
-            raise KeyboardInterrupt
-        return found
-
-    def read_on(self, ready: Ready) -> bool:
-        """If this thread is the one that reads, go on until `ready()`; return whether it is."""
-        return self.lock._is_owned() and self._read_until(ready, None)  # type: ignore[attr-defined]
-
-    def _read_until(self, ready: Ready, deadline: float | None) -> bool:
-        while not ready():
-            left_s = PUMP_STEP_S if deadline is None else min(PUMP_STEP_S, deadline - time.monotonic())
-            if left_s < 0 or self._interrupted or self._session.error is not None:
-                return bool(ready())
-            self._open = True
-            there = self._channel.ready(left_s)
-            self._open = False
-            if there:
-                self._take_one()
-        return True
-
-    def _interrupt(self, number: int, frame: FrameType | None) -> None:
-        if self._open:
-            signal.default_int_handler(number, frame)
-        self._interrupted = True
-
-
-_latest: Reading | None = None
-"""That of this process's session."""
-
-
-def release() -> None:
-    """The script has ended: let go of its session."""
-    global _latest
-    _latest = None
+        return self.pump(done, 0.0)

@@ -81,7 +81,8 @@ class SharedMemory:
             self._spares.append(block)
             if not self._sweeping:
                 self._sweeping = True
-                threading.Thread(target=self._sweep, name="grid-shared", daemon=True).start()
+                with contextlib.suppress(RuntimeError):  # Python is shutting down, which frees the spares.
+                    threading.Thread(target=self._sweep, name="grid-shared", daemon=True).start()
 
     def _take(self, size: int) -> _Block | None:
         """Return a block for this size, spare or new; None: there is no room."""

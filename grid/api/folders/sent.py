@@ -17,12 +17,12 @@ import hashlib
 import operator
 import os
 import stat
+import threading
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Final, TypeAlias
 
 from grid.api.channel import requests
-from grid.api.channel.reading import CallLock
 from grid.api.folders import changes
 from grid.api.folders.changes import AWAY, FOLDER, LINK, WHOLE, Change, State
 from grid.api.folders.local_copy import LocalCopy, open_inodes, removals
@@ -60,7 +60,7 @@ class Sent:
 
     def __init__(self, copy: LocalCopy) -> None:
         self._copy = copy
-        self._lock = CallLock()
+        self._lock = threading.RLock()
         self._shared: tuple[str, ...] = ()
         """Files that were sent although they are open: only their state tells of a change."""
         self._unsent: list[Change] = []
@@ -103,13 +103,12 @@ class Sent:
     def _capture(self) -> Layers:
         with self._copy.arrivals.lock:  # no file is half there
             self._unsent = [*self._unsent, *self._take_layer()]
-        while layer := self._unsent:
-            stored = _store([self._put_away(change) if change.kind == AWAY else change for change in layer])
-            if self._unsent is layer:  # else a call from within has stored it, with what was new by then
-                self._unsent = []
-                self._layers = *self._layers, (*stored, self._written)
-                self._records.append(self._next)
-                self._next = _Record()
+        if self._unsent:
+            stored = _store([self._put_away(change) if change.kind == AWAY else change for change in self._unsent])
+            self._unsent = []
+            self._layers = *self._layers, (*stored, self._written)
+            self._records.append(self._next)
+            self._next = _Record()
         return self._layers
 
     def _take_layer(self) -> list[Change]:

@@ -12,13 +12,11 @@ Rules this file keeps:
 from __future__ import annotations
 
 import contextvars
-import threading
 import time
 from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
-from grid.api.channel.flusher import start_thread
 from grid.api.errors import GridError
 from grid.api.stages.map_stage import SEGMENT_TASKS_MAX, MapStage
 from grid.api.stages.stage import SEGMENT_BYTES
@@ -59,8 +57,7 @@ def start(stage: MapStage, iterables: tuple[Iterable[Any], ...]) -> None:
             raise
         work = lambda: _feed_iterator(stage, iterator)  # noqa: E731
     context = contextvars.copy_context()
-    thread = threading.Thread(target=context.run, args=(_run, stage, work), name=f"grid-feed-{stage.number}", daemon=True)
-    if not start_thread(thread):
+    if stage.session.start_thread(f"grid-feed-{stage.number}", lambda: context.run(_run, stage, work)) is None:
         context.run(_run, stage, work)
 
 
@@ -193,8 +190,8 @@ def _may_go_on(stage: MapStage, wait: bool) -> bool:
         return not stage.over
     if not wait:
         return False
-    with stage.changed:
-        stage.changed.wait_for(
-            lambda: stage.over or not (stage.held or (stage.reading and stage.sent - stage.delivered > AHEAD_TASKS_MAX))
-        )
+    stage.session.wait(
+        stage.changed,
+        lambda: stage.over or not (stage.held or (stage.reading and stage.sent - stage.delivered > AHEAD_TASKS_MAX)),
+    )
     return not stage.over

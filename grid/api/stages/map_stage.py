@@ -25,7 +25,8 @@ from grid.api.errors import GridError, report_unread
 from grid.api.folders import changes, folder
 from grid.api.pickling import exceptions, serialize
 from grid.api.session import Session
-from grid.api.stages.stage import SEGMENT_BYTES, Stage, exception_of, open_results
+from grid.api.stages.outcomes import Failure, Outcome, open_results
+from grid.api.stages.stage import SEGMENT_BYTES, Stage
 
 SEGMENT_TASKS_MAX = 16_384
 """Tasks in a segment whose arguments take almost no bytes."""
@@ -59,7 +60,7 @@ class Arrived(NamedTuple):
     """Bytes for which the peer gets credit."""
     skip: int = 0
     """Values of the segment before that of task `lo`."""
-    error: BaseException | None = None
+    error: Outcome | None = None
 
 
 class MapStage(Stage):
@@ -97,7 +98,7 @@ class MapStage(Stage):
         """The files that came with the results are in place, but the results are unread."""
         self._lost: GridError | None = None
         """Why files that came with unread results are not in place."""
-        self._first_failure: BaseException | None = None
+        self._first_failure: Outcome | None = None
         super().__init__(session, function, iterables, name, ordered, options, kind)
         session.maps.add(self)
         self._cuts = session.record.take(name, ordered)
@@ -191,7 +192,7 @@ class MapStage(Stage):
         self._arrive(Arrived(lo, hi - lo, body, path, size, skip))
 
     def on_failure(self, failure: wire.Failure, body: bytes | bytearray) -> None:
-        error = exception_of(failure, body)
+        error = Failure(failure, body)
         self._first_failure = self._first_failure or error
         self._arrive(Arrived(failure.index, 1, body if serialize.has_files(body) else b"", error=error))
 
@@ -238,7 +239,7 @@ class MapStage(Stage):
             if hi < 0 or self.total is None or hi >= self.total or hi - lo > 1:
                 self._end(concurrent.futures.CancelledError(f"{self.name} was cancelled"))
             else:
-                self._arrive(Arrived(lo, 1, error=concurrent.futures.CancelledError(f"{self.name} was cancelled")))
+                self._arrive(Arrived(lo, 1, error=Outcome(error=concurrent.futures.CancelledError(f"{self.name} was cancelled"))))
 
     def fail(self, error: GridError) -> None:
         self._end(error)
@@ -254,14 +255,16 @@ class MapStage(Stage):
 
     def closed(self, error: BaseException | None) -> None:
         """The input has ended; `error`: because it raised."""
-        with self.changed:
+        with self._lock:
             if self.over:
                 return
             self.take_run()
-            self.input_error = error
+            self.input_error = error or self.input_error
             self._send_page(final=True)
+        with self.changed:
             self._check_over()
-            self.changed.notify_all()
+            if self.over:
+                self.changed.notify_all()
 
     # ---- reading ---------------------------------------------------------------------------------
 
@@ -286,14 +289,16 @@ class MapStage(Stage):
                     break
                 if arrived.error is not None:
                     self._hand_over(arrived)
-                    if self._return_exceptions and isinstance(arrived.error, Exception):
-                        yield (arrived.error,)
+                    error = arrived.error.load(arrived.lo)[1]
+                    assert error is not None
+                    if self._return_exceptions and isinstance(error, Exception):
+                        yield (error,)
                         continue
                     self.cancel("an error was raised and the rest is not wanted")
-                    yield map(exceptions.throw, (exceptions.adopt(arrived.error),))
+                    yield map(exceptions.throw, (exceptions.adopt(error),))
                     return
                 lo, skip = arrived.lo, arrived.skip
-                data = open_results(self.session, arrived.body, arrived.path)
+                data = open_results(self.session.requests, arrived.body, arrived.path)
                 files = {} if self._files_arrived else serialize.files_in(data)
                 values = serialize.load_results(data, skip, skip + arrived.tasks)
                 del arrived, data
@@ -322,7 +327,7 @@ class MapStage(Stage):
         ready = self._ready  # in the order in which the reader wants them: the peer sees to that
         if not ready:
             left_s = None if deadline is None else deadline - time.monotonic()
-            if not self.session.reading.wait(self.changed, lambda: ready or self.over, left_s):
+            if not self.session.wait(self.changed, lambda: ready or self.over, left_s):
                 raise TimeoutError(f"no result of {self.name} in time")
         with self.changed:
             if not ready:
@@ -405,7 +410,7 @@ class MapStage(Stage):
             self._absorbing = True
             size = sum(arrived.size for arrived in self._ready)
         self._give_credit(size)
-        self.session.reading.wait(self.changed, lambda: self.over)
+        self.session.wait(self.changed, lambda: self.over)
         for arrived in list(self._ready):
             self._hand_over(arrived)
         self._files_arrived = True
@@ -418,9 +423,10 @@ class MapStage(Stage):
             self._discarding = True
             size = self._drop_all()
         self._give_credit(size)
-        self.session.reading.wait(self.changed, lambda: self.over)
+        self.session.wait(self.changed, lambda: self.over)
         if self._lost is not None:
             raise self._lost
         if self._failed or self.input_error not in (None, self.session.error):
-            report_unread(self._failed, self.name, self._first_failure or self.input_error)
+            first = self.input_error if self._first_failure is None else self._first_failure.load(0)[1]
+            report_unread(self._failed, self.name, first)
             self._failed, self.input_error = 0, None  # `finish` may be called again

@@ -5,8 +5,9 @@ Rules this file keeps:
 - pages of a stage are consecutive and sent under its lock; a segment ends at SEGMENT_BYTES or after
   one item, but a replayed map is cut where an earlier run cut it, as long as there is a record;
 - the first task of a stage is sent at once, later ones together, none later than flusher.FLUSH_S;
-- iterators and callbacks never run under a stage's lock; items of a map are pickled under it, so it
-  is reentrant;
+- a stage has two locks. `_lock` guards sending. A map's items are pickled under it, which runs the
+  user's code, so it is reentrant and the reader never takes a map's. `changed` guards what has
+  arrived and is held only for moments. Whoever needs both takes `_lock` first;
 - results are kept as bytes until they are read; then the peer may send as many more.
 """
 
@@ -22,7 +23,7 @@ from typing import Any
 
 from grid.api import wire
 from grid.api.channel import open_stages
-from grid.api.errors import BY_KIND, GridError, RemoteTraceback, TaskError
+from grid.api.errors import GridError
 from grid.api.pickling import serialize
 from grid.api.pickling.class_table import ClassTable
 from grid.api.pickling.definitions import DEFINITIONS
@@ -34,22 +35,6 @@ SEGMENT_BYTES = 64 << 10
 """A segment is the least that another peer fetches."""
 CREDIT_BYTES = 128 << 10
 """How many bytes are read before the peer is told; it sends several times as many ahead."""
-
-
-def exception_of(failure: wire.Failure, body: bytes | bytearray) -> BaseException:
-    """Return what the caller of a failed task gets: its own exception or one of ours."""
-    error = serialize.load_exception(body)
-    if error is not None:
-        if error.__cause__ is not None or error.__context__ is not None or error.__suppress_context__:
-            return error  # it says itself what led to it
-    else:
-        text = failure.message
-        if failure.kind == "raised":
-            text = f"{failure.type_name}: {text}" if text else failure.type_name
-        error = BY_KIND.get(failure.kind, TaskError)(text)
-    if failure.traceback:
-        error.__cause__ = RemoteTraceback(failure.traceback)
-    return error
 
 
 class Stage(open_stages.Stage):
@@ -77,7 +62,7 @@ class Stage(open_stages.Stage):
         self._kind = kind
         self._table = ClassTable(DEFINITIONS.capture())
         self._lock = RLock()
-        self.changed = Condition(self._lock)
+        self.changed = Condition(RLock())
         self._writer = serialize.SegmentWriter(kind, self._table)
         self._segments: list[tuple[list[wire.Buffer], int, int, tuple[str, ...]]] = []
         self._segment_bytes = 0
@@ -127,8 +112,6 @@ class Stage(open_stages.Stage):
         reads, self._reads = tuple(self._reads), []
         first = self._flushed
         self._flushed += sum(counts)
-        if final:
-            self.total = self._flushed
         self._flushed_at = time.monotonic()
         if size > wire.INLINE_BYTES_MAX:
             path = self.session.shared_memory.write(parts, size)
@@ -137,6 +120,8 @@ class Stage(open_stages.Stage):
             self.session.send(wire.Page(self.number, first, counts, lengths, refs, path, final, shared, reads))
         else:
             self.session.send(wire.Page(self.number, first, counts, lengths, refs, "", final, False, reads), *parts)
+        if final:
+            self.total = self._flushed
 
     def flush(self) -> None:
         """Send what waits, unless the peer says hold."""
@@ -163,12 +148,3 @@ class Stage(open_stages.Stage):
             size, self._credit = self._credit, 0
         with contextlib.suppress(GridError):
             self.session.send(wire.Consumed(self.number, size))
-
-
-def open_results(session: Session, body: bytes | bytearray, path: str) -> bytes | bytearray | memoryview:
-    """Return a result segment's bytes; a file is mapped and its name removed."""
-    if not path:
-        return body
-    data = serialize.map_file(path)
-    session.requests.unlink(path)
-    return data

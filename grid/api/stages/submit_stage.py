@@ -4,8 +4,10 @@ Rules this file keeps:
 
 - the first call of a burst is sent at once by the calling thread, later ones travel together;
 - a call's arguments are frozen before `submit` returns;
-- futures are settled outside the stage's lock;
-- in a worker's main thread, whoever waits on a future reads the channel meanwhile, be it in
+- the stage's lock is never held while the user's code runs or futures are settled, so the reader
+  may take it;
+- a future stays in the stage until `Callbacks` has it, so the script's end overlooks none;
+- where there is no reader thread, whoever waits on a future reads the channel meanwhile, be it in
   `result`, `concurrent.futures.wait` or `as_completed`.
 """
 
@@ -15,7 +17,7 @@ import concurrent.futures
 import contextlib
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
 
 from grid.api import prints, wire
@@ -27,7 +29,8 @@ from grid.api.pickling import exceptions, serialize
 from grid.api.pickling.values import Pickled, pickle_call
 from grid.api.session import Session
 from grid.api.stages.futures import OrderedFuture
-from grid.api.stages.stage import SEGMENT_BYTES, Stage, exception_of, open_results
+from grid.api.stages.outcomes import CANCELLED, Failure, Outcome, Values, open_results
+from grid.api.stages.stage import SEGMENT_BYTES, Stage
 
 PENDING_BYTES_MAX = 64 << 20
 """How much may be held back when the peer wants no more for now; then `submit` waits."""
@@ -41,7 +44,6 @@ class SubmitStage(Stage):
     ) -> None:
         """`args`: all arguments of the first call."""
         self._futures: dict[int, GridFuture] = {}
-        self._telling = 0  # how many threads settle futures, which runs callbacks
         super().__init__(session, function, tuple([arg] for arg in args), name, False, options, serialize.CALL)
         self._table.watch(Captures)
         self._first_at = 0.0
@@ -56,11 +58,10 @@ class SubmitStage(Stage):
         """Whether a class of earlier arguments has changed: later calls need another stage."""
         return self._table.changed()
 
-    def submit(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> GridFuture | None:
-        """Freeze the arguments and send the call soon; return None if the stage is closed."""
+    def submit(self, future: GridFuture, args: tuple[Any, ...], kwargs: dict[str, Any]) -> bool:
+        """Freeze the arguments and send the future's call soon. Return False if the stage is closed."""
         if self.session.callers is not None:
             self.session.callers.note(self.number)
-        future = TaskFuture(self) if self.session.worker else GridFuture(self)
         item = pickle_call(args, kwargs, self._table)
         large = False
         if type(item) is not bytes:
@@ -69,15 +70,16 @@ class SubmitStage(Stage):
             if not large:
                 item.freeze()
         if self.held and self._segment_bytes > PENDING_BYTES_MAX:
-            self.session.reading.wait(self.changed, lambda: not self.held or self.over)
+            self.session.wait(self.changed, lambda: not self.held or self.over)
         with self._lock:
             if self.session.error is not None:
                 raise self.session.error
             if self.over or self.total is not None:
-                return None
+                return False
             if large and not self.held:
                 self._send_page()
-            future._index = index = self.sent
+            future.index = index = self.sent
+            future.stage, future.call = self, next(folder.calls)
             self.sent = index + 1
             self._futures[index] = future
             writer = self._writer
@@ -96,80 +98,50 @@ class SubmitStage(Stage):
                     self._cut()
                 else:
                     self._send_page()
-                return future
+                return True
             first = writer.count == 1
         if first:
             self.session.flusher.soon(self)
-        return future
+        return True
 
     def on_result(self, lo: int, hi: int, body: bytes | bytearray, path: str, skip: int = 0) -> None:
-        self._telling += 1
-        futures = [self._futures.pop(index, None) for index in range(lo, hi)]
-        data = open_results(self.session, body, path)
+        data = open_results(self.session.requests, body, path)
         self._give_credit(len(data))
-        if any(futures):
-            lost = self._arrive_files(futures, data, skip)
-            try:
-                values = serialize.load_results(data, skip, skip + len(futures))
-            except Exception:
-                self._settle_singly(futures, data, skip)
-            else:
-                for future, value in zip(futures, values, strict=True):
-                    if future is not None:
-                        future.settle(value, lost)
-        self._told()
+        self._complete(range(lo, hi), self._arrive_files(lo, hi, data, skip) or Values(data, skip, lo, hi))
 
-    def _arrive_files(self, futures: list[GridFuture | None], data: wire.Buffer, skip: int) -> GridError | None:
-        """Put the files of these tasks in place; return what went wrong."""
+    def on_failure(self, failure: wire.Failure, body: bytes | bytearray) -> None:
+        index = failure.index
+        self._complete((index,), self._arrive_files(index, index + 1, body, 0) or Failure(failure, body))
+
+    def on_cancelled(self, lo: int, hi: int) -> None:
+        self._complete(range(lo, hi), CANCELLED)
+
+    def _arrive_files(self, lo: int, hi: int, data: wire.Buffer, skip: int) -> Outcome | None:
+        """Put the files of tasks [lo, hi) in place. If that fails, return the error for their futures."""
         try:
             for position, found in serialize.files_in(data).items():
-                if skip <= position < skip + len(futures) and (future := futures[position - skip]) is not None:
+                index = lo + position - skip
+                if lo <= index < hi and (future := self._futures.get(index)) is not None:
                     prints.arrive(found, (future.call, 0))
         except GridError as error:
-            return error
+            return Outcome(error=error)
         return None
 
-    def _settle_singly(self, futures: list[GridFuture | None], data: wire.Buffer, skip: int) -> None:
-        """Load results one by one, for one of them can't be loaded: the others must not suffer."""
-        for offset, future in enumerate(futures, start=skip):
-            if future is not None:
-                try:
-                    value = serialize.load_results(data, offset, offset + 1)[0]
-                except Exception as error:
-                    future.settle(None, error)
-                else:
-                    future.settle(value)
-
-    def _told(self) -> None:
-        """Futures are settled and their callbacks have run."""
-        self._telling -= 1
-        if not self._futures:
+    def _complete(self, indexes: Sequence[int], outcome: Outcome) -> None:
+        futures = self._futures
+        self.session.callbacks.complete([future for future in map(futures.get, indexes) if future is not None], outcome)
+        for index in indexes:
+            futures.pop(index, None)
+        if not futures:
             self._notify_idle()
 
     def _notify_idle(self) -> None:
-        with self._lock:
-            if self._futures or self._telling:
-                return
-            if self.total is not None and not self.over:
+        with self.changed:
+            # `total` is set after the last call was added, so it must be read first.
+            if self.total is not None and not self._futures and not self.over:
                 self.over = True
                 self.session.close_stage(self)
             self.changed.notify_all()
-
-    def on_failure(self, failure: wire.Failure, body: bytes | bytearray) -> None:
-        self._telling += 1
-        future = self._futures.pop(failure.index, None)
-        if future is not None:
-            error = exception_of(failure, body)
-            future.settle(None, self._arrive_files([future], body, 0) or error)
-        self._told()
-
-    def on_cancelled(self, lo: int, hi: int) -> None:
-        self._telling += 1
-        for index in range(lo, hi):
-            future = self._futures.pop(index, None)
-            if future is not None:
-                future.withdraw()
-        self._told()
 
     def cancel_one(self, index: int) -> None:
         """Nobody wants this call any more."""
@@ -182,26 +154,18 @@ class SubmitStage(Stage):
             self._notify_idle()
 
     def fail(self, error: GridError) -> None:
-        for future in self._end():
-            future.settle(None, error)
+        self._end(Outcome(error=error))
 
     def cancel(self, reason: str) -> None:
-        with self.changed:
-            if self.over:
-                return
-            futures = self._end()
-        self.session.close_stage(self)
-        for future in futures:
-            future.withdraw()
-        self.session.send(wire.Cancel(self.number, 0, -1, reason))
+        if not self.over:
+            self._end(CANCELLED)
+            self.session.close_stage(self)
+            self.session.send(wire.Cancel(self.number, 0, -1, reason))
 
-    def _end(self) -> list[GridFuture]:
-        with self.changed:
+    def _end(self, outcome: Outcome) -> None:
+        with self._lock:
             self.over = True
-            futures = list(self._futures.values())
-            self._futures.clear()
-            self.changed.notify_all()
-            return futures
+        self._complete(list(self._futures), outcome)
 
     def close(self) -> None:
         """No more calls come; those under way go on."""
@@ -212,33 +176,40 @@ class SubmitStage(Stage):
                     self._notify_idle()
 
     def finish(self) -> None:
-        if self.over:
-            return
-        self.flush()
-        while self._writer.count or self._segments:  # held back
-            self.session.reading.wait(self.changed, lambda: not self.held or self.over)
-            if self.over:
-                return
-            self.flush()
-        self.session.reading.wait(self.changed, lambda: not (self._futures or self._telling) or self.over)
+        self.session.until_quiet(self._wait_for_calls)
         self.close()
+
+    def _wait_for_calls(self) -> None:
+        self.flush()
+        while (self._writer.count or self._segments) and not self.over:  # The peer wants no pages for now.
+            self.session.wait(self.changed, lambda: not self.held or self.over)
+            self.flush()
+        self.session.wait(self.changed, lambda: not self._futures)
 
 
 class GridFuture(OrderedFuture):
     """The future of one call. It is pending until it is done: nobody here knows whether it runs."""
 
-    def __init__(self, stage: SubmitStage) -> None:
+    stage: SubmitStage | None = None
+    """The stage of its call, once that is made."""
+    waits_in_session = False
+    """True if its waiters must go through `Session.wait`, because it might never be settled if
+    they only slept: there is no reader thread, or the callback thread itself has made it."""
+
+    def __init__(self, session: Session) -> None:
         super().__init__()
-        self._stage = stage
-        self._index = -1
-        self.call = next(folder.calls)
+        self._session = session
+        if session.worker or session.reading.thread is None or session.callbacks.is_current:
+            self.waits_in_session = True
+            self._waiters = _Waiters(session)
 
     def __hash__(self) -> int:
-        return hash((self._stage.number, self._index))
+        assert self.stage is not None
+        return hash((self.stage.number, self.index))
 
     def result(self, timeout: float | None = None) -> Any:
         """As concurrent.futures.Future.result."""
-        error = super().exception(self._hurry(timeout))
+        error = self.exception(timeout)
         if error is None:
             return self._result
         try:
@@ -248,61 +219,62 @@ class GridFuture(OrderedFuture):
 
     def exception(self, timeout: float | None = None) -> BaseException | None:
         """As concurrent.futures.Future.exception."""
-        return super().exception(self._hurry(timeout))
-
-    def _hurry(self, timeout_s: float | None) -> float:
-        """Send the call and wait; return how long to wait after that, which is no longer."""
-        if not super().done():
-            self._stage.flush()
-            self._stage.session.reading.wait(self._condition, super().done, timeout_s)
-        return 0
-
-    def cancel(self) -> bool:
-        """Cancel the call, also when it runs already; False if it is done."""
-        if not self.withdraw():
-            return False
-        self._stage.cancel_one(self._index)
-        return True
-
-
-class TaskFuture(GridFuture):
-    """The future of a call that a task made: a worker reads its channel only while it waits."""
-
-    def __init__(self, stage: SubmitStage) -> None:
-        super().__init__(stage)
-        self._waiters = _Waiters(stage)
+        if self.settled < 0:
+            if self.stage is not None:
+                with contextlib.suppress(GridError):  # The session then fails this future, too.
+                    self.stage.flush()
+            self._session.wait(self._condition, self.is_settled, timeout)
+        return super().exception(0)
 
     def done(self) -> bool:
         """As concurrent.futures.Future.done."""
-        return super().done() or self._stage.session.reading.poll(super().done)
+        return self.settled >= 0 or (self.waits_in_session and self._session.poll(self.is_settled))
 
     def add_done_callback(self, fn: Callable[[concurrent.futures.Future[Any]], object]) -> None:
         """As concurrent.futures.Future.add_done_callback."""
-        if not super().done():
-            self._stage.session.reading.start()
+        if self.waits_in_session and self.settled < 0:
+            self._session.start_threads()
         super().add_done_callback(fn)
+
+    def cancel(self) -> bool:
+        """Cancel the call, also when it runs already; False if it is done."""
+        self.settle(CANCELLED)
+        if not self.cancelled():
+            return False
+        if self.stage is not None:
+            self.stage.cancel_one(self.index)
+        self.run_callbacks()
+        return True
 
 
 class _Waiters(list[Any]):
-    """The waiters of a future (see concurrent.futures._base), made to wait as a worker must."""
+    """The waiters of a future (see concurrent.futures._base), made to wait through the session."""
 
-    def __init__(self, stage: SubmitStage) -> None:
+    def __init__(self, session: Session) -> None:
         super().__init__()
-        self._stage = stage
+        self._session = session
 
     def append(self, waiter: Any) -> None:
         super().append(waiter)
-        self._stage.flush()
         if type(getattr(waiter, "event", None)) is threading.Event and not waiter.event.is_set():
-            waiter.event = _PumpedEvent(self._stage.session)
+            waiter.event = _SessionEvent(self._session)
 
 
-class _PumpedEvent(threading.Event):
-    """An event whose waiter reads the channel meanwhile."""
+class _SessionEvent(threading.Event):
+    """An event whose waiter sends the calls that are held back, and waits through the session."""
 
     def __init__(self, session: Session) -> None:
         super().__init__()
         self._session = session
 
     def wait(self, timeout: float | None = None) -> bool:
-        return self._session.reading.wait(self._cond, self.is_set, timeout)  # type: ignore[attr-defined]
+        flush_all(self._session)
+        return self._session.wait(self._cond, self.is_set, timeout)  # type: ignore[attr-defined]
+
+
+def flush_all(session: Session) -> None:
+    """Send all submitted calls that are held back to travel together."""
+    for stage in session.stages.all():
+        if isinstance(stage, SubmitStage):
+            with contextlib.suppress(GridError):  # The session then fails their futures.
+                stage.flush()

@@ -34,7 +34,7 @@ def main(sock: socket.socket) -> int:
     setup = start_child(channel)
     _renew_streams()
     completion.install()
-    session = _attach(channel, setup)
+    _attach(channel, setup)
     seeder = Seeder(setup.seed)
     seed = stage_seed(setup.seed, -1)
     seeder.seed(seed)

@@ -132,11 +132,7 @@ class Worker:
                     continue
                 reporter.flush_stale()
                 reporter.give_back()
-                if reading.lock.acquire(blocking=False):  # else the task reads the channel itself
-                    try:
-                        reading.pump(_never, 0.0)
-                    finally:
-                        reading.lock.release()
+                reading.pump(_never, 0.0)  # This does nothing while the task reads the channel itself.
                 if self._session.nested:
                     slot.look()
 

@@ -1,0 +1,158 @@
+"""The thread that runs the callbacks of a session's futures.
+
+Callbacks are the user's code. They may take long, make calls and wait for them, so the thread that
+reads the channel can't run them (see `reading.py`).
+
+Scripts are written for the standard process pool, where one thread settles a future, runs its
+callbacks, and only then settles the next. A script that has seen its last result may therefore
+count on the callbacks of all earlier ones. To keep that order, a future is settled in the callback
+thread if it has callbacks, or if any are still queued. Otherwise the reader settles it at once,
+which saves a switch between threads.
+
+In the standard pool, a callback that waits for another future waits for ever. Here it works: while
+a callback waits for the grid, futures are settled at once and only their callbacks stay queued.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator
+from typing import Any, Protocol
+
+StartThread = Callable[[str, Callable[[], None]], threading.Thread | None]
+
+
+class Future(Protocol):
+    """The part of a future that the callback thread needs."""
+
+    _done_callbacks: list[Any]
+
+    def settle(self, outcome: Any) -> None:
+        """Become done, unless that has happened already. This runs none of the user's code."""
+
+    def run_callbacks(self) -> None:
+        """Run each callback once, and log what it raises."""
+
+
+class Callbacks:
+    """The futures of one session that wait for their turn, in the order in which they ended.
+
+    The queue has at most one entry for each future that the script has made.
+    """
+
+    def __init__(self, start_thread: StartThread) -> None:
+        self.changed = threading.Condition()
+        """Guards all state here. It is notified when a future's turn or a `task` has ended."""
+        self.queued = 0
+        self.ended = 0
+        """Of the `queued` futures, this many have had their turn."""
+        self.tasks_ended = 0
+        self._tasks = 0
+        self._queue: deque[tuple[Future, Any]] = deque()
+        self._unsettled: deque[tuple[Future, Any]] = deque()
+        """The end of the queue that is not settled yet."""
+        self._arrived = threading.Condition(self.changed._lock)  # type: ignore[attr-defined]
+        self._start_thread = start_thread
+        self._thread: threading.Thread | None = None
+        self._running = 0
+        """The identifier of the thread that runs callbacks at the moment, or 0."""
+        self._stalled = False
+        self._stopped = False
+
+    def start(self) -> None:
+        """Start the thread if it doesn't run yet."""
+        if self._thread is None:
+            with self.changed:
+                if self._thread is None and not self._stopped:
+                    self._thread = self._start_thread("grid-callbacks", self._serve)
+
+    def stop(self) -> None:
+        """Have the thread end once its queue is empty."""
+        with self.changed:
+            self._stopped = True
+            self._arrived.notify()
+
+    @property
+    def is_current(self) -> bool:
+        """True if the calling thread is inside a callback."""
+        return self._running == threading.get_ident()
+
+    @property
+    def idle(self) -> bool:
+        """True if no callback and no `task` is queued or running."""
+        return self.ended == self.queued and not self._tasks
+
+    def complete(self, futures: Iterable[Future], outcome: object) -> None:
+        """Have each future settled with the outcome and its callbacks run. This never waits."""
+        with self.changed:
+            at_once = self._stalled or self._thread is None
+            for future in futures:
+                entry = future, outcome
+                if at_once or (self.ended == self.queued and not future._done_callbacks):
+                    future.settle(outcome)
+                    if not future._done_callbacks:  # Another thread may just have added one.
+                        continue
+                else:
+                    self._unsettled.append(entry)
+                self._queue.append(entry)
+                self.queued += 1
+            if self._queue:
+                self._arrived.notify()
+
+    @contextlib.contextmanager
+    def stalled(self) -> Iterator[None]:
+        """Settle futures out of turn while the running callback waits for one."""
+        with self.changed:
+            self._stalled = True
+            while self._unsettled:
+                future, outcome = self._unsettled.popleft()
+                future.settle(outcome)
+        try:
+            yield
+        finally:
+            self._stalled = False
+
+    def begin_task(self) -> None:
+        """Count other work that may still make calls, so that the script's end waits for it."""
+        with self.changed:
+            self._tasks += 1
+
+    def end_task(self) -> None:
+        """Undo one `begin_task`."""
+        with self.changed:
+            self._tasks -= 1
+            self.tasks_ended += 1
+            self.changed.notify_all()
+
+    def run_without_thread(self) -> None:
+        """Run the queued callbacks in the calling thread if Python has refused to start one."""
+        if self._queue and self._thread is None and not self._running:
+            while self._queue:
+                self._run_next()
+
+    def _serve(self) -> None:
+        while True:
+            with self.changed:
+                while not self._queue:
+                    if self._stopped:
+                        self._thread = None
+                        return
+                    self._arrived.wait()
+            self._run_next()
+
+    def _run_next(self) -> None:
+        with self.changed:
+            future, outcome = entry = self._queue.popleft()
+            if self._unsettled and self._unsettled[0] is entry:
+                self._unsettled.popleft()
+                future.settle(outcome)
+            self._running = threading.get_ident()
+        try:
+            future.run_callbacks()
+        finally:
+            with self.changed:
+                self._running = 0
+                self.ended += 1
+                self.changed.notify_all()

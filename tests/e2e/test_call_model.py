@@ -1,0 +1,134 @@
+"""Random programs of threads, callbacks, cancellation, asyncio and failures see on a real grid what
+they see with `concurrent.futures`, in a script as in a task."""
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from hypothesis import HealthCheck, example, given, seed, settings
+from hypothesis import strategies as st
+
+from tests.e2e import call_model
+from tests.e2e.call_model import CALLBACKS, COLLECTORS, WAYS, Burst, Map
+
+pytestmark = pytest.mark.real
+
+MANY = 100_000
+MODEL = Path(call_model.__file__).read_text()
+SERVER = """
+for line in sys.stdin:
+    eval(line)
+    print("same", flush=True)
+"""
+
+ways = st.sampled_from(WAYS)
+counts = st.one_of(st.integers(0, 5), st.integers(0, 150))
+sometimes = st.sampled_from([0, 0, 1, 2, 7])
+steps = st.one_of(
+    st.builds(Burst, ways, counts, st.sampled_from(COLLECTORS), st.sampled_from(CALLBACKS), sometimes, sometimes),
+    st.builds(Map, ways, counts, sometimes, st.none() | st.integers(1, 20)),
+)
+programs = st.lists(st.lists(steps, min_size=1, max_size=3), min_size=1, max_size=4)
+
+
+def examples(count):
+    return settings(max_examples=count, deadline=None, database=None, suppress_health_check=list(HealthCheck))
+
+
+class Script:
+    """One script on an embedded grid that runs program after program, and starts anew if one fails."""
+
+    def __init__(self, folder):
+        self._folder = folder
+        self._process = None
+        (folder / "job.py").write_text(MODEL + SERVER)
+
+    def compare(self, program, in_task=False):
+        if self._process is None:
+            with open(self._folder / "stderr", "w") as stderr:
+                self._process = subprocess.Popen(
+                    [sys.executable, "job.py"],
+                    cwd=self._folder,
+                    env={**os.environ, "GRID_SLOTS": "2"},
+                    stdin=subprocess.PIPE,
+                    stdout=subprocess.PIPE,
+                    stderr=stderr,
+                    text=True,
+                )
+        print(f"compare({program!r}, {in_task})", file=self._process.stdin, flush=True)
+        if self._process.stdout.readline() != "same\n":
+            self.close()
+            pytest.fail((self._folder / "stderr").read_text()[-3000:])
+
+    def close(self):
+        process, self._process = self._process, None
+        if process is not None:
+            process.communicate()
+
+
+@pytest.fixture(scope="module")
+def script(tmp_path_factory):
+    made = Script(tmp_path_factory.mktemp("model"))
+    yield made
+    made.close()
+
+
+@seed(24)
+@examples(40)
+@given(programs)
+@example([[Burst("executor", 200, callback="waits")]])
+@example([[Burst("limited", 200, callback="waits")], [Burst("limited", 200, "asyncio", "submits", 7, 2)]])
+def test_script_sees_what_it_would_with_the_standard_library(script, program):
+    script.compare(program)
+
+
+@seed(25)
+@examples(15)
+@given(programs)
+def test_task_sees_what_it_would_with_the_standard_library(script, program):
+    script.compare(program, in_task=True)
+
+
+@pytest.mark.long
+@seed(26)
+@examples(250)
+@given(programs, st.booleans())
+def test_many_more_programs(script, program, in_task):
+    script.compare(program, in_task)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    "program",
+    [
+        pytest.param([[Burst("executor", MANY)]], id="executor"),
+        pytest.param([[Burst("limited", MANY)]], id="max_workers"),
+        pytest.param([[Burst("executor", MANY // 8, "wait")]] * 8, id="eight threads"),
+        pytest.param([[Burst("submit", MANY, "as_completed", "submits")]], id="callbacks"),
+        pytest.param([[Burst("executor", MANY, "wait", "records", cancel_every=10)]], id="cancellation"),
+        pytest.param([[Burst("executor", MANY, fail_every=50)]], id="failures"),
+        pytest.param([[Map("submit", MANY // 2)], [Map("executor", MANY // 2)]], id="maps"),
+    ],
+)
+def test_a_hundred_thousand_calls(run, program):
+    done = run(f"{MODEL}\ncompare({program!r})\nprint('same')")
+    assert (done.status, done.out) == (0, "same\n"), done.err
+
+
+@pytest.mark.long
+def test_a_hundred_thousand_calls_from_asyncio(run):
+    done = run(
+        f"""
+        import asyncio, grid
+        def increment(x):
+            return x + 1
+        async def main():
+            loop = asyncio.get_running_loop()
+            with grid.Executor() as pool:
+                return await asyncio.gather(*(loop.run_in_executor(pool, increment, x) for x in range({MANY})))
+        print(asyncio.run(main()) == list(range(1, {MANY} + 1)))
+        """
+    )
+    assert (done.status, done.out) == (0, "True\n"), done.err
