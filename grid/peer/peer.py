@@ -54,6 +54,7 @@ from grid.peer.successors import Candidates
 from grid.peer.trust import TrustList
 from grid.peer.verification import Verification
 from grid.peer.witnesses import Witnesses
+from grid.platform import resources
 from grid.protocol import limits, messages
 from grid.protocol.job import FINAL, JobSpec, open_spec
 from grid.protocol.job_board import JobBoard
@@ -66,7 +67,6 @@ from grid.transport.hello import Hello
 from grid.transport.mesh import Mesh
 from grid.transport.outgoing import OutgoingQueue
 from grid.worker.helper import Helper
-from grid.worker.processes import resources
 from grid.worker.processes.watch import Limits
 from grid.worker.slots import Slots
 from grid.worker.workspace import Services

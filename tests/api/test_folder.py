@@ -20,6 +20,7 @@ from grid.api.folders.changes import EDIT, GONE, PART, WHOLE, Arrivals, Change
 from grid.api.folders.folder import Folder
 from grid.api.folders.sent import written
 from grid.api.pickling import serialize
+from grid.platform.features import HAS_PROC
 from grid.worker.child.results import Reporter
 
 
@@ -65,11 +66,11 @@ def test_changes_are_taken_out_and_the_next_task_finds_the_folder_as_it_was(
     folder: Folder, act: Callable[[Path], object], left: list[tuple[str, int]]
 ) -> None:
     root = Path(folder.copy.root)
-    assert not folder.touched()
+    assert folder.touched() != HAS_PROC  # without inotify, anything may have changed at any time
     act(root)
     assert folder.touched()
     assert [(change.name, change.kind) for change in folder.take()] == left
-    assert not folder.touched()
+    assert folder.touched() != HAS_PROC
     assert {path.relative_to(root).as_posix() for path in root.rglob("*")} == {"data", "data/table.csv", "run.sh"}
     assert (root / "data/table.csv").read_text() == "a,b\n"
     assert (root / "run.sh").stat().st_mode & 0o777 == 0o755
@@ -186,7 +187,7 @@ def test_two_threads_may_ask_whether_files_changed(tmp_path: Path) -> None:
                 asked.result()
     finally:
         sys.setswitchinterval(before)
-    assert watched.quiet()
+    assert watched.quiet() == HAS_PROC
 
 
 def test_worker_starts_before_its_peer_has_fetched_the_inputs(tmp_path: Path) -> None:

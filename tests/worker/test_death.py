@@ -14,6 +14,7 @@ import pytest
 import trio
 
 from grid.api import wire
+from grid.platform.features import HAS_PROC
 from grid.worker.processes.environment import Environment
 from grid.worker.processes.pool import ChildGone, JobProcesses, WorkerPool, WorkerStartError
 from tests import PATIENCE_S
@@ -124,12 +125,13 @@ async def test_kill_tells_why_and_takes_subprocesses(tasks: Tasks, tmp_path: Pat
 
 async def test_closing_a_job_leaves_nothing(pool: WorkerPool, setup: wire.Setup, tmp_path: Path) -> None:
     pidfile = tmp_path / "pid"
+    escapes = HAS_PROC  # only Linux finds a process that has left its group
 
     def daemonise(path: str) -> None:
         import os
         import subprocess
 
-        process = subprocess.Popen(["sh", "-c", "sleep 1000 & echo $!"], start_new_session=True, stdout=subprocess.PIPE)
+        process = subprocess.Popen(["sh", "-c", "sleep 1000 & echo $!"], start_new_session=escapes, stdout=subprocess.PIPE)
         with open(path + "~", "wb") as file:
             file.write(process.stdout.readline())  # type: ignore[union-attr]
         os.rename(path + "~", path)

@@ -15,6 +15,7 @@ import trio
 from grid.api import wire
 from grid.api.pickling import serialize
 from grid.platform import resources
+from grid.platform.features import HAS_PROC
 from grid.platform.memory import anonymous_file
 from grid.worker.processes.pool import WorkerPool
 from tests import PATIENCE_S
@@ -156,7 +157,7 @@ def test_sizes_of_this_process() -> None:
     import os
 
     before = resources.own_bytes(os.getpid())
-    with mmap.mmap(-1, 64 << 20) as block:  # fresh pages: what the allocator gives may have been this process's already
+    with mmap.mmap(-1, 64 << 20, mmap.MAP_SHARED if HAS_PROC else mmap.MAP_PRIVATE) as block:  # fresh pages, unlike malloc's
         block.write(b"x" * (64 << 20))
         assert resources.own_bytes(os.getpid()) - before > 60 << 20
     assert os.getpid() in resources.tree(os.getpid())

@@ -3,5 +3,3 @@ server, the pool, memory limits.
 
 The code inside those processes is `grid.worker.child`. Start with `pool.py`.
 """
-
-from grid.platform import resources as resources
