@@ -10,7 +10,6 @@ import contextlib
 import os
 import signal
 import subprocess
-import tempfile
 import time
 from pathlib import Path
 from types import TracebackType
@@ -18,6 +17,7 @@ from types import TracebackType
 from cli.interrupts import handled, interrupted_later
 from cli.spawn import start_peer, wait_ready
 from grid.api.client import Client
+from grid.api.temporary import TemporaryFolder
 from grid.platform import capacity
 from grid.storage import trees
 
@@ -38,7 +38,8 @@ class LocalGrid:
         self._stopped = False
 
     def __enter__(self) -> LocalGrid:
-        self._root = Path(tempfile.mkdtemp(prefix="grid-"))
+        self._temporary = TemporaryFolder()
+        self._root = self._temporary.path
         try:
             self._start(0)
         except BaseException:
@@ -108,4 +109,5 @@ class LocalGrid:
                     if pipe is not None:
                         with contextlib.suppress(OSError):
                             pipe.close()
-            trees.remove(self._root)  # environments are read-only
+            trees.remove(self._root)  # it copes with whatever jobs have left
+            self._temporary.remove()

@@ -29,6 +29,7 @@ from cli.tables import Tables
 from grid.api import fs
 from grid.api.client import Client, NoPeer
 from grid.api.errors import PackError
+from grid.api.temporary import TemporaryFolder
 from grid.data.sql import PARTITIONS_VARIABLE, formats, text
 from grid.peer.home import Home, parse_size
 
@@ -85,7 +86,7 @@ def run(
     suffix = Path(output).suffix if output and formats.codec_of(output) else ""
     result = f"result.{chosen}{suffix}"
     env = {PARTITIONS_VARIABLE: str(partitions)} if partitions else {}
-    with tempfile.TemporaryDirectory(prefix="grid-sql-") as folder:
+    with TemporaryFolder() as folder:
         script = Path(folder, "query.py").resolve()
         limit = f"memory = {parse_size(memory)}" if memory else ""
         arguments = query, tables.texts, chosen, result

@@ -6,7 +6,6 @@ import contextlib
 import glob
 import os
 import sqlite3
-import tempfile
 import urllib.parse
 from dataclasses import replace
 from pathlib import Path
@@ -19,6 +18,7 @@ from cli.secrets import lent
 from grid.api import fs, secrets
 from grid.api.client import home_folder
 from grid.api.errors import PackError
+from grid.api.temporary import TemporaryFolder
 from grid.data.sql import REQUIREMENTS, errors, text
 from grid.data.sql.sources import places, views
 from grid.data.sql.sources.places import Place
@@ -83,7 +83,7 @@ class Tables:
 
     def _backup(self, path: str) -> str:
         """Return a copy of a SQLite file as it is at one moment, with what its write-ahead log holds."""
-        folder = self._stack.enter_context(tempfile.TemporaryDirectory(prefix="grid-sql-"))
+        folder = self._stack.enter_context(TemporaryFolder())
         copy = os.path.join(folder, os.path.basename(path))
         try:
             with (

@@ -16,9 +16,7 @@ import hashlib
 import itertools
 import os
 import secrets
-import shutil
 import sys
-import tempfile
 import time
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -37,6 +35,7 @@ from grid.api.ref_cache import cache
 from grid.api.refs import bind
 from grid.api.seeds import stage_seed, task_seed
 from grid.api.session import Session
+from grid.api.temporary import TemporaryFolder
 
 Task = tuple[int, int, int]
 _MAIN: Task = (-1, -1, 0)
@@ -79,7 +78,7 @@ class InProcess(Session):
     def __init__(self) -> None:
         script = getattr(sys.modules.get("__main__"), "__file__", None) or ""
         options = script_header.options_of(script)
-        self._folder = Path(tempfile.mkdtemp(prefix="grid-"))
+        self._folder = TemporaryFolder()
         self.setup = wire.Setup(
             role="driver",
             job=secrets.token_hex(32),
@@ -89,12 +88,12 @@ class InProcess(Session):
             script=os.path.abspath(script) if script else "",
             argv=tuple(sys.argv[1:]),
             workdir=os.getcwd(),
-            spool=str(self._folder),
+            spool=str(self._folder.path),
             name=os.uname().nodename.split(".")[0],
         )
         self.worker = self.nested = self.closing = False
         self.error: GridError | None = None
-        self.requests = _Answers(self.setup, self._folder)
+        self.requests = _Answers(self.setup, self._folder.path)
         self.callers = None
         self.in_process = self
         self._running: contextvars.ContextVar[Task] = contextvars.ContextVar("task", default=_MAIN)
@@ -183,7 +182,7 @@ class InProcess(Session):
     def close(self) -> None:
         """Remove what was stored."""
         self.closing = True
-        shutil.rmtree(self._folder, ignore_errors=True)
+        self._folder.remove()
 
 
 class InProcessMap:

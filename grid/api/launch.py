@@ -43,7 +43,10 @@ class Embedded(NamedTuple):
 
     def stop(self) -> None:
         """Wait for it to end by itself, which it does once the channel is closed; else end it."""
-        _stop(self.process)
+        if _stop(self.process) < 0:  # a signal left it no time to remove its folder
+            from grid.api.temporary import remove_abandoned
+
+            remove_abandoned()
 
 
 def start() -> Embedded:

@@ -18,7 +18,6 @@ import shutil
 import signal
 import socket
 import sys
-import tempfile
 from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
@@ -29,6 +28,7 @@ import trio
 from dht.core.identity import PeerId
 from grid.api import script_header, wire
 from grid.api.errors import PackError
+from grid.api.temporary import TemporaryFolder
 from grid.platform import capacity, resources
 from grid.protocol.job import JobId
 from grid.protocol.signed import StageOptions
@@ -75,14 +75,11 @@ class OnlyRunner(TaskRunner):
 async def run(connection: socket.socket, origin: dict[str, Any]) -> None:
     """Serve one driver until it goes. Raises PackError: the script's header is wrong."""
     options = script_header.options_of(origin["script"])
-    folder = Path(tempfile.mkdtemp(prefix="grid-"))
-    try:
+    with TemporaryFolder() as folder:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(_end_on_signal, nursery.cancel_scope)
             await _serve(connection, origin, options, folder, nursery)
             nursery.cancel_scope.cancel()
-    finally:
-        shutil.rmtree(folder, ignore_errors=True)
 
 
 async def _serve(

@@ -33,6 +33,7 @@ from grid.api.folders import changes
 from grid.api.folders.changes import Change
 from grid.api.folders.local_copy import open_inodes
 from grid.api.folders.private import Version
+from grid.api.temporary import TemporaryFolder
 from grid.platform.files import path_of
 
 FOLDER: Final = "grid-outside"
@@ -86,7 +87,9 @@ class _Copy:
 class Leftovers:
     """What other sandboxes than this process's hold."""
 
-    def __init__(self) -> None:
+    def __init__(self, sandboxed: bool = False) -> None:
+        self._sandboxed = sandboxed
+        self._cleanup = contextlib.ExitStack()
         self._copies: dict[str, dict[str, _Copy]] = {}  # by name and sandbox
         self._removals: dict[str, tuple[int, int]] = {}  # by name: the last call to remove it, and when (ns) that was heard
         self._own: dict[str, tuple[int, bool]] = {}  # of this sandbox's files: `call` and `held`
@@ -126,7 +129,11 @@ class Leftovers:
                     copy.arrived = _merged(*copy.arrived, (start, version.size))
 
     def _new_path(self) -> str:
-        self._store = self._store or tempfile.mkdtemp(prefix="grid-")
+        if not self._store and self._sandboxed:  # TMPDIR is in the workspace, and /tmp would come home
+            self._store = tempfile.mkdtemp(prefix="grid-")
+            self._cleanup.callback(changes.remove, self._store)
+        elif not self._store:
+            self._store = str(self._cleanup.enter_context(TemporaryFolder()))
         self._count += 1
         return f"{self._store}/{self._count}"
 
@@ -137,7 +144,7 @@ class Leftovers:
     def restore(self, saved: list[Any], write: Callable[[str, Any], None]) -> None:
         """Go on from what another run has saved. write: undoes `store`, at a new path."""
         with self._lock:
-            changes.remove(self._store)
+            self._cleanup.close()
             self._store, self._copies, self._removals = "", {}, {}
             for copy, content in saved:
                 copy.path = self._new_path()
@@ -200,7 +207,7 @@ class Leftovers:
         except OSError as error:
             raise GridError(f"what the job left in /tmp or ~ can't be put into {FOLDER}/: {error}") from error
         finally:
-            changes.remove(self._store)
+            self._cleanup.close()
 
     def _deliver(self, own: dict[str, str], workdir: str) -> None:
         found = {name: [path] for name, path in own.items() if os.access(path, os.F_OK)}

@@ -144,7 +144,7 @@ class Outside:
         with self._lock:
             if self._setup is None and has_file:  # a notebook may go on for days
                 self.tell(f"what tasks leave in their sandbox's /tmp or ~ is put into {FOLDER}/ when the connection closes")
-            self._leftovers = self._leftovers or Leftovers()
+            self._leftovers = self._leftovers or Leftovers(sandboxed=self._private is not None)
             return self._leftovers
 
     def arrive(self, found: Iterable[Change], call: int) -> list[Change]:

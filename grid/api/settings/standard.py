@@ -90,7 +90,7 @@ _field_size_limit = _csv.field_size_limit  # a worker patches it
 
 # ---- how single settings are read, applied and sent ----------------------------------------------
 
-MACHINES_OWN = frozenset({"PATH", "HOME", "USER", "LOGNAME", "SHELL", "TMPDIR"})
+MACHINES_OWN = frozenset({"PATH", "HOME", "USER", "LOGNAME", "SHELL", "TMPDIR", "LD_LIBRARY_PATH"})
 """Variables that each machine has its own of: what a script adds to one is added to the other's."""
 
 
