@@ -35,7 +35,10 @@ if TYPE_CHECKING:
 LOOK_S: Final = 1.0
 """The time between two looks at the disk's totals, and the least between two counts of the files."""
 PAUSE_PER_COUNT: Final = 100
-"""After a count, the next one waits this many times as long, unless a limit may have been passed."""
+PAUSE_PER_COUNT_NEAR: Final = 2
+"""After a count, the next one waits this many times as long: far from a limit, and near one."""
+NEAR_SHARE: Final = 0.9
+"""A job is near a limit from this share of it on. The estimate is too low if others free space."""
 SORTED_AT_ONCE: Final = 20_000
 """Sorting this many files holds the GIL for some 20 ms."""
 
@@ -166,30 +169,32 @@ def umask_of(place: Workspace) -> int:
 async def warn_of_limits(place: Workspace, root: Path, exited: trio.Event, tell: Callable[[str, str], None]) -> None:
     """Watch the script's folder until it has exited. Call `tell` with a key and a text if it passes a limit.
 
-    Counting a million files takes seconds, so counts are rare. In between, the disk's own totals
-    say when so many inodes or bytes have been taken that a limit may have been passed.
+    Counting a million files takes seconds, so counts are rare until the job is near a limit. In
+    between, the inodes and bytes that the whole disk has lost serve as an estimate.
     """
-    at_most, due_s, free = Tally(), 0.0, (0, 0)
+    estimate, free = Tally(), (0, 0)
+    counted_s = spent_s = 0.0
     while not exited.is_set():
         await trio.sleep(LOOK_S)
         with suppress(OSError, trees.TooDeepError):  # The script changes the folder meanwhile.
             disk = os.statvfs(place.folder)
             before, free = free, (disk.f_ffree, disk.f_bfree * disk.f_frsize)
-            at_most.files += max(0, before[0] - free[0])
-            at_most.size += max(0, before[1] - free[1])
-            if at_most.passed() or trio.current_time() >= due_s:
-                began_s = trio.current_time()
-                at_most = await trio.to_thread.run_sync(_count, place, root, abandon_on_cancel=True)
-                if (passed := at_most.passed()) and not exited.is_set():
-                    tell(
-                        "output-limit",
-                        f"the job has written more than {passed}, which is the most that comes home. Unless it removes some "
-                        "before it ends, the rest is lost and the job fails. Write fewer or smaller files, or write to grid://",
-                    )
-                    return
-                spent_s = trio.current_time() - began_s
-                due_s = trio.current_time() + PAUSE_PER_COUNT * spent_s
-                await trio.sleep(spent_s)  # Close to a limit, this halves the cost.
+            estimate.files += max(0, before[0] - free[0])
+            estimate.size += max(0, before[1] - free[1])
+            is_near = max(estimate.files / limits.OUTPUT_FILES_MAX, estimate.size / limits.OUTPUT_FILE_BYTES_MAX) > NEAR_SHARE
+            began_s = trio.current_time()
+            if spent_s and began_s < counted_s + spent_s * (PAUSE_PER_COUNT_NEAR if is_near else PAUSE_PER_COUNT):
+                continue
+            estimate = await trio.to_thread.run_sync(_count, place, root, abandon_on_cancel=True)
+            counted_s = trio.current_time()
+            spent_s = counted_s - began_s
+            if (passed := estimate.passed()) and not exited.is_set():
+                tell(
+                    "output-limit",
+                    f"the job has written more than {passed}, which is the most that comes home. Unless it removes some "
+                    "before it ends, the rest is lost and the job fails. Write fewer or smaller files, or write to grid://",
+                )
+                return
 
 
 def _count(place: Workspace, root: Path) -> Tally:
