@@ -1,18 +1,23 @@
-"""The submitter's language and time zone, which a job keeps wherever it runs."""
+"""The submitter's language, time zone and umask, which a job keeps wherever it runs."""
 
 from __future__ import annotations
 
 import os
 from pathlib import Path
 
+from grid.api.folders import umask
+
 LOCALTIME = Path("/etc/localtime")
 
 
 def variables() -> dict[str, str]:
-    """Return LANG, LC_* and TZ as environment variables, each where this process has it; TZ always, if it can be told."""
+    """Return LANG, LC_* and TZ as environment variables, each where this process has it; TZ always, if it can be told.
+
+    The umask travels as one more variable.
+    """
     found = {name: value for name, value in sorted(os.environ.items()) if name in ("LANG", "LANGUAGE") or name.startswith("LC_")}
     zone = os.environ.get("TZ") or _system_zone()
-    return found | ({"TZ": zone} if zone else {})
+    return found | {umask.VARIABLE: f"{umask.current():03o}"} | ({"TZ": zone} if zone else {})
 
 
 def _system_zone() -> str:

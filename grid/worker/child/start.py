@@ -13,7 +13,7 @@ import types
 
 from grid.api import wire
 from grid.api.channel.channel import Channel
-from grid.api.folders import folder, outside, questions
+from grid.api.folders import folder, outside, questions, umask
 from grid.api.folders.private import Journal, Private
 from grid.api.pickling import exceptions, paths
 from grid.api.settings import process
@@ -25,6 +25,9 @@ def start_child(channel: Channel) -> wire.Setup:
     assert isinstance(setup, wire.Setup)
     os.environ.clear()
     os.environ.update(setup.env)
+    if setup.picture and (mask := umask.of_job(setup.env)) is not None:
+        os.umask(mask)
+        del os.environ[umask.VARIABLE]
     paths.set_sealed([setup.env[name] for name in setup.sealed])
     time.tzset()
     with contextlib.suppress(_locale.Error):  # type: ignore[attr-defined]  # this machine may not have the submitter's

@@ -1,0 +1,110 @@
+"""Jobs that leave many files, and the modes with which files come home."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from tests import PATIENCE_S
+from tests.e2e.gates import GATE, Gate
+from tests.e2e.grids import PROGRAM, Grid, Peer, runs, until
+
+pytestmark = pytest.mark.real
+
+MODES = """
+import os, pathlib, grid
+def leave(who):
+    os.makedirs(f"{who}/private", 0o700)
+    for name in "plain", "private/plain":
+        pathlib.Path(who, name).touch()
+    os.close(os.open(f"{who}/program", os.O_CREAT, 0o777))
+    os.close(os.open(f"{who}/key", os.O_CREAT, 0o600))
+    assert "GRID_UMASK" not in os.environ
+grid.submit(leave, "task").result()
+leave("script")
+"""
+REQUESTED = {"": 0o777, "private": 0o700, "plain": 0o666, "private/plain": 0o666, "program": 0o777, "key": 0o600}
+
+
+def with_umask(mask: int) -> list[str]:
+    return ["sh", "-c", f'umask {mask:03o} && exec "$@"', "sh"]
+
+
+def test_files_get_the_umask_of_who_fetches_them_not_the_peers(grid: Grid) -> None:
+    grid.wrapper = with_umask(0o077)
+    peer = grid.found()
+    for mask, folder, words in (
+        (0o002, "", ["submit", peer.script(MODES)]),
+        (0o027, "later", ["result", "last", "-o", "later"]),
+    ):
+        command = [*with_umask(mask), *PROGRAM, *words]
+        subprocess.run(command, cwd=peer.folder, env=peer.environment(), timeout=PATIENCE_S, check=True)
+        for who in ("task", "script"):
+            modes = {name: (peer.folder / folder / who / name).stat().st_mode & 0o777 for name in REQUESTED}
+            assert modes == {name: mode & ~mask for name, mode in REQUESTED.items()}
+
+
+MANY = GATE + """
+import os, sys, grid
+os.makedirs("out", exist_ok=True)
+def write(i):
+    with open(f"out/{i}.txt", "w") as file:
+        file.write(str(i))
+list(grid.map(write, range(500)))
+print("begun", flush=True)
+gate()
+for i in range(500, int(sys.argv[1])):
+    write(i)
+"""
+
+
+def check_fetched(peer: Peer, job: str, count: int) -> None:
+    runs(peer("result", job, "-o", job), "begun\n")
+    assert {path.name: path.read_text() for path in (peer.folder / job / "out").iterdir()} == {
+        f"{i}.txt": str(i) for i in range(count)
+    }
+    assert peer.show(job)["files"] == count
+
+
+@pytest.mark.long
+def test_long_list_of_files_outlives_a_takeover_and_a_restart(grid: Grid, tmp_path: Path) -> None:
+    first = grid.found()
+    second, third = grid.join(first), grid.join(first)
+    until(lambda: len(first.status()["peers"]) == 3, "three peers see each other")
+    gate = Gate(tmp_path / "gate")
+    job = first("submit", "-d", *gate.options, first.script(MANY), "10001").out.strip()
+    until(lambda: second("logs", job).out, "the tasks are done")
+    first.kill()
+    gate.open()
+    for peer in (second, third):
+        assert peer("wait", job).status == 0
+    second.stop()
+    third.stop()
+    check_fetched(third.start(), job, 10_001)
+    assert len(third("result", "--json", job).json["files"]) == 10_001
+
+
+@pytest.mark.long
+def test_machine_without_a_replica_fetches_more_names_than_a_message_holds(grid: Grid) -> None:
+    first = grid.found()
+    job = first("submit", "-d", first.script(MANY), "8000").out.strip()
+    assert first("wait", job).status == 0
+    check_fetched(grid.join(first), job, 8_000)
+
+
+@pytest.mark.full
+def test_job_is_told_of_the_limit_while_it_runs_and_a_million_files_come_home(grid: Grid, tmp_path: Path) -> None:
+    peer, gate = grid.found(), Gate(tmp_path / "gate")
+    script = peer.script(MANY + "gate(2)\nopen('report', 'w').close()\n")
+    gate.open(1)
+    command = peer.begin("submit", *gate.options, script, "1000005")
+    until(lambda: "more than 1,000,000 files" in command.read("stderr", line=True), "the warning", within_s=1_800)
+    gate.open()
+    done = command.finish(within_s=3_600)
+    assert done.status != 0
+    assert "6 of 1,000,006 files" in done.error
+    assert len(os.listdir(peer.folder / "out")) == 999_999
+    assert (peer.folder / "report").exists()
