@@ -243,13 +243,17 @@ def path_of(root: str, name: str) -> str:
 
 
 def _links_out(root: str, name: str) -> bool:
-    """Return whether a symbolic link on the way to a name leads out of `root`."""
-    folder = root
-    for part in name.split("/")[:-1]:
-        folder = f"{folder}/{part}"
-        if os.path.islink(folder):  # Resolving a whole path costs more than writing a small file.
-            parent, home = os.path.realpath(os.path.dirname(os.path.join(root, name))), os.path.realpath(root)
-            return parent != home and not parent.startswith(home + os.sep)
+    if not is_behind_link(root, name):  # Resolving a whole path costs more than writing a small file.
+        return False
+    parent, home = os.path.realpath(os.path.dirname(os.path.join(root, name))), os.path.realpath(root)
+    return parent != home and not parent.startswith(home + os.sep)
+
+
+def is_behind_link(root: str, name: str) -> bool:
+    """Return whether one of the folders on the way from `root` to a name is a symbolic link."""
+    while name := name.rpartition("/")[0]:
+        if os.path.islink(f"{root}/{name}"):
+            return True
     return False
 
 
@@ -263,7 +267,7 @@ def make(root: str, change: Change) -> None:
     if not os.path.isdir(parent := os.path.dirname(path)):
         os.makedirs(parent, exist_ok=True)
     if change.kind == FOLDER:
-        if not os.path.isdir(path):
+        if os.path.islink(path) or not os.path.isdir(path):
             remove(path)
             os.mkdir(path)
         if stat.S_IMODE(os.stat(path).st_mode) != stat.S_IMODE(change.mode):  # A chmod has the folder scanned again.
@@ -325,14 +329,21 @@ class Arrivals:
         self._pieces: dict[str, list[tuple[Key, int, int]]] = {}
         """Of each file: what it is made of: whose piece, of what kind, how long."""
 
-    def make(self, changes: Sequence[Change], key: Key) -> None:
-        """Take in what one task left. Raises GridError."""
+    def make(self, changes: Sequence[Change], key: Key, keep_links: bool = False) -> None:
+        """Take in what one task left. Raises GridError.
+
+        With `keep_links`, a link to a folder stands for a folder that the task has made. This is for
+        the user's own folder, whose links the task has never seen.
+        """
         try:
             with self.lock:  # results are read by several threads
                 for change in changes:
                     if not change.name.startswith(self._below):
                         raise GridError(f"a task left a file outside the folder where this process works: {change.name!r}")
                     name = change.name.removeprefix(self._below)
+                    path = os.path.join(self._root, name)
+                    if keep_links and change.kind == FOLDER and os.path.islink(path) and os.path.isdir(path):
+                        continue
                     self._make(change._replace(name=name), key)
                     while name:
                         self.made[name] = state_of(os.path.join(self._root, name))

@@ -41,19 +41,23 @@ class Folder:
         """Make the copy of `picture`, below `root`. Raises OSError."""
         self.copy = LocalCopy(root, picture, worker)
         self.sent = Sent(self.copy)
-        self._base = self.copy.first
+        self._base = dict(self.copy.first)
         """As a task finds it."""
         self._layers: Layers = ()
         """What makes the picture that."""
         self._laid: dict[str, list[Change]] = {}
-        """Their changes, by name."""
+        """Their changes, by name. Each describes the whole file, so only the last one counts."""
+        self._layer_names: list[list[str]] = []
+        """The names of each layer's changes, by which the layer can be taken off again."""
+        self._kept: set[str] = set()
+        """The files that tasks have left open, and their folders."""
         self._away: dict[str, tuple[str, int]] = {}
         """Blobs of the files that are not laid out yet."""
         self._digests: dict[str, bytes] = {}
         """What files that stay open held when a task ended."""
         self._stored: dict[str, State | None] = {}
         """By real path: the files that the task has handed to `grid.store`, as they were then."""
-        self._logs: list[str] = []
+        self._logs: dict[str, None] = {}
         """Paths of the caller's write-ahead logs."""
         self._locks = contextlib.ExitStack()
 
@@ -117,6 +121,7 @@ class Folder:
             while name := os.path.dirname(name):
                 kept[name] = changed.get(name) or self._base[name]
         self._base.update(kept)
+        self._kept.update(kept)
         self._restore(name for name in changed if name not in kept)
         for at in edited:
             found[at] = self._compared(found[at], found[at].name in known)
@@ -152,29 +157,36 @@ class Folder:
         """Make these again what a task finds."""
         names = sorted(names)
         for name in reversed(names):
-            if name not in self._base or not self._base[name].is_folder:
+            is_folder = name in self._base and self._base[name].is_folder
+            if not is_folder and not changes.is_behind_link(self.copy.root, name):  # There it would be another file.
                 changes.remove(self.copy.path(name))
         for name in names:
             if name in self._base:
                 self._lay(name)
-        if any(self._base[name].is_folder for name in names if name in self._base):
-            self.copy.follow(self._base)
 
     def _lay(self, name: str) -> None:
         path, source = self.copy.path(name), os.path.join(self.copy.picture, name)
-        if os.path.isdir(source):
+        if laid := self._laid.get(name):
+            if laid[-1].kind != FOLDER:
+                changes.remove(path)
+            changes.make(self.copy.root, laid[-1])
+        elif os.path.isdir(source):
             if os.path.islink(path) or not os.path.isdir(path):
                 changes.remove(path)
             os.makedirs(path, exist_ok=True)
             os.chmod(path, stat.S_IMODE(os.stat(source).st_mode))
         elif os.path.lexists(source):
             changes.copy(source, path, linked=self.copy.first[name].is_link)
-        for change in self._laid.get(name, ()):
-            changes.make(self.copy.root, change)
-        if (state := changes.state_of(path)) is None:
+        self._adopt(name)
+
+    def _adopt(self, name: str) -> None:
+        """Take a file or folder, as it is on the disk, for what tasks find."""
+        if (state := changes.state_of(self.copy.path(name))) is None:
             self._base.pop(name, None)
         else:
             self._base[name] = state
+            if state.is_folder:
+                self.copy.watch.follow([name])
 
     def removed(self) -> list[str]:
         """What was there at first and is not any more; of a folder its own name alone."""
@@ -182,31 +194,77 @@ class Folder:
         return [self.copy.path(name) for name in gone if os.path.dirname(name) not in gone]
 
     def enter(self, layers: Layers) -> None:
-        """Make this folder what a caller's was. Raises GridError, OSError."""
+        """Make this folder what a caller's was. Raises GridError, OSError.
+
+        The layers that both have in common stay, so the work grows with the difference alone.
+        """
         if layers == self._layers:
             return
-        if layers[: len(self._layers)] != self._layers:
-            laid, self._laid, self._away = self._laid, {}, {}
-            self._base.update(dict.fromkeys(laid, State(stat.S_IFREG)))
-            self._layers = ()
-            self._restore(laid)
-        for layer in layers[len(self._layers) :]:
-            for change in Ref[list[Change]](*layer[:2]).get():
-                changes.make(self.copy.root, change)
-                if change.kind == GONE:
-                    self._laid[change.name] = []
-                    self._digests.pop(change.name, None)
-                self._laid.setdefault(change.name, []).append(change)
-                self._away.pop(change.name, None)
-                if change.kind == AWAY:
-                    self._away[change.name] = change.data
-                if change.kind == WHOLE and _is_database(change.data):
-                    self._digests[change.name] = changes.digest(self.copy.path(change.name))
+        self.copy.look()
+        for name in self.copy.changed(self.copy.since_task, self._base):  # Imports may have written these.
+            self._adopt(name)
+        common = 0
+        while common < min(len(layers), len(self._layers)) and layers[common][:2] == self._layers[common][:2]:
+            common += 1
+        self._take_off(common)
+        for layer in layers[common:]:
+            self._put_on(Ref[list[Change]](*layer[:2]).get())
+            self._layers = *self._layers, layer
         self._layers = layers
-        self._base = changes.scan(self.copy.root)
-        self._logs = [self.copy.path(name) for name in self._laid if name.endswith(wal.LOG) and name in self._base]
-        self.copy.follow(self._base)
+        for name in self._kept:  # A layer may have removed the folder around one.
+            self._adopt(name)
+        self._kept = {name for name in self._kept if name in self._base}
         self._settle()
+
+    def _take_off(self, staying: int) -> None:
+        """Undo all but the first `staying` layers, and any layer that was put on only in part."""
+        names = [name for layer in self._layer_names[staying:] for name in layer]
+        self._layers, self._layer_names = self._layers[:staying], self._layer_names[:staying]
+        for name in names:
+            self._laid[name].pop()
+        names = list(dict.fromkeys(names))
+        for name in names:
+            if laid := self._laid[name]:
+                kind = laid[-1].kind
+            else:
+                del self._laid[name]
+                first = self.copy.first.get(name)
+                kind = GONE if first is None else FOLDER if first.is_folder else WHOLE
+            # `_restore` removes all but folders, and then lays out those names that are in `_base`.
+            self._base[name] = State(stat.S_IFDIR if kind == FOLDER else stat.S_IFREG)
+            if kind == GONE:
+                del self._base[name]
+        self._restore(names)
+        for name in names:
+            self._note_laid(name)
+
+    def _put_on(self, layer: list[Change]) -> None:
+        self._layer_names.append([change.name for change in layer])
+        for change in layer:
+            self._laid.setdefault(change.name, []).append(change)
+        for change in layer:
+            changes.make(self.copy.root, change)
+        for change in layer:
+            if self._laid[change.name][-1].kind == GONE:  # A link may have taken its folder's place.
+                self._base.pop(change.name, None)
+            else:
+                self._adopt(change.name)
+            self._note_laid(change.name)
+
+    def _note_laid(self, name: str) -> None:
+        """Bring the tables of special files up to date with the last change of this name."""
+        change = self._laid[name][-1] if name in self._laid else Change(name, GONE)
+        path = self.copy.path(name)
+        self._away.pop(name, None)
+        self._logs.pop(path, None)
+        if change.kind == GONE:
+            self._digests.pop(name, None)
+        elif change.kind == AWAY:
+            self._away[name] = change.data
+        elif change.kind == WHOLE and _is_database(change.data):
+            self._digests[name] = changes.digest(path)
+        if change.kind != GONE and name.endswith(wal.LOG) and name in self._base:
+            self._logs[path] = None
 
     def _settle(self) -> None:
         self._locks.close()
@@ -243,13 +301,14 @@ class Folder:
         """Return the missing file if it is away, or all such files if `path` is unknown."""
         if not isinstance(path, str | bytes):
             return list(self._away)
-        return [name for name in self._away if self.copy.path(name) == os.path.abspath(os.fsdecode(path))]
+        name = os.path.relpath(os.fsdecode(path) or ".", self.copy.root)
+        return [name] if name in self._away else []
 
     def _fetch(self, names: Iterable[str]) -> None:
         for name in names:
             blob, size = self._away.pop(name)
             data = changes.read(requests.current().fetch(blob, size))
-            self._laid[name].append(Change(name, WHOLE, self._laid[name][-1].mode, data))
+            self._laid[name][-1] = Change(name, WHOLE, self._laid[name][-1].mode, data)
         self._restore(names)
         self._settle()
 
@@ -322,9 +381,11 @@ def begin_at_home(root: str, name: str) -> None:
 def arrive(found: Sequence[Change], key: changes.Key) -> None:
     """A task's result has arrived: put the files that it left in place. Raises GridError."""
     found = outside.current.arrive(found, key[0])
-    arrivals = current.copy.arrivals if current is not None else _at_home
-    if arrivals is not None and found:
-        arrivals.make(found, key)
+    if current is not None and found:
+        current.copy.arrivals.make(found, key)
+        current.copy.arrived(len(found))
+    elif _at_home is not None and found:
+        _at_home.make(found, key, keep_links=True)
 
 
 class _Aspect:

@@ -28,7 +28,7 @@ from grid.platform.notifications import (
 READ_FIRST: Final = 1 << 16
 """Of a file's events together: it was read before it was changed."""
 FOLDERS: Final = ""
-"""Stands among the names if whole folders may have changed."""
+"""Stands among the names if events were missed, so that anything may have changed."""
 FINISHED: Final = ATTRIB | CLOSE_WRITE | MOVED | CREATE | DELETE
 """Without what is written to a file that stays open."""
 ALL: Final = FINISHED | MODIFY | READ
@@ -80,7 +80,7 @@ class Watch:
                     path = f"{self._noticed[number]}/{name}"
                     self.elsewhere[path] = self.elsewhere.get(path) or bool(mask & IS_FOLDER and mask & (MOVED | DELETE))
                 continue
-            if mask & OVERFLOW or (mask & IS_FOLDER and mask & ~(IS_FOLDER | READ)):
+            if mask & OVERFLOW or (mask & ATTRIB and not name and self._folders.get(number) == ""):
                 found[FOLDERS] = 0
             if mask & WATCH_ENDED:
                 self._folders.pop(number, None)
