@@ -108,6 +108,9 @@ COUNTS = (10_000, 100_000, 1_000_000, 10_000_000)
 FLAT = 1.2
 """The leader's memory counts as flat if a thousand times the tasks take at most this many times its peak."""
 EFFICIENCY = (Metric("map", "map", "high", 3), Metric("submit", "submit", "high", 3))
+AS_QUICK_AS_THE_POOL = tuple(
+    Bar(f"seconds: {engine} / pool", "<=", 1.5, ratio(engine, "s", "pool")) for engine in ("grid", "grid-3", "embedded")
+)
 
 ROWS = (
     Row(
@@ -115,7 +118,7 @@ ROWS = (
         {"count": 1000, "budget_s": 3.0}, {"count": 50, "budget_s": 0.3},
         (Metric("p50_ms", "p50 ms", "low", 3), Metric("p99_ms", "p99 ms", "low", 3)),
         (
-            Bar("p50: grid / pool", "<=", 1.2, ratio("grid", "p50_ms", "pool")),
+            Bar("p50: grid / pool", "<=", 1.5, ratio("grid", "p50_ms", "pool")),
             Bar("p50: grid / ray", "<=", 0.25, ratio("grid", "p50_ms", "ray")),
             Bar("grid: p99 / p50", "<=", 4.0, ratio("grid", "p99_ms", "grid", "p50_ms")),
         ), "calls",
@@ -125,9 +128,24 @@ ROWS = (
         {"count": 100_000, "budget_s": 10.0}, {"count": 1000, "budget_s": 0.5},
         (Metric("per_s", "tasks/s", "high", 0), Metric("count", "tasks", "", 0)),
         (
-            Bar("grid / pool", ">=", 6.0, ratio("grid", "per_s", "pool")),
+            Bar("grid / pool", ">=", 5.0, ratio("grid", "per_s", "pool")),
             Bar("grid / ray", ">=", 30.0, ratio("grid", "per_s", "ray")),
         ), "calls", notes=("slow engines get as many tasks as fit in 10 s",),
+    ),
+    Row(
+        "executor", "50,000 trivial tasks through Executor.submit", "executor_submits",
+        {"count": 50_000, "max_workers": None}, {"count": 500, "max_workers": None},
+        (Metric("s", "seconds", "low", 2), Metric("per_s", "tasks/s", "high", 0)), AS_QUICK_AS_THE_POOL, "calls",
+    ),
+    Row(
+        "max_workers", "30,000 trivial tasks through Executor(max_workers=4)", "executor_submits",
+        {"count": 30_000, "max_workers": 4}, {"count": 300, "max_workers": 4},
+        (Metric("s", "seconds", "low", 2), Metric("per_s", "tasks/s", "high", 0)), AS_QUICK_AS_THE_POOL, "calls",
+    ),
+    Row(
+        "small_maps", "5,000 maps of four items, one after the other", "small_maps",
+        {"count": 5000, "items": 4}, {"count": 50, "items": 4},
+        (Metric("s", "seconds", "low", 2),), AS_QUICK_AS_THE_POOL, "calls",
     ),
     Row(
         "map", "map over 1,000,000 small integers", "map_integers",

@@ -19,6 +19,7 @@ import threading
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from concurrent.futures import Executor
 from itertools import islice
 from pathlib import Path
 from typing import Any
@@ -144,6 +145,10 @@ class Calls:
         """Ways to map `increment` over range(n): name → (n, what does it). A slow way takes a smaller n than `count`."""
         return {"map": (count, lambda: self.map(increment, range(count)))}
 
+    def standard_executor(self, max_workers: int | None) -> Executor:
+        """Return a new standard executor. None means as many workers as the engine has."""
+        raise NotImplementedError
+
     def checksum(self, array: Any) -> int:
         """Send an array to a task as this engine's users should; return what the task says."""
         return int(self.result(self.submit(checksum, array)))
@@ -177,6 +182,9 @@ class GridCalls(Calls):
 
     def map_words(self, function: Callable[[Any], Any], items: Sequence[Any]) -> Iterable[Any]:
         return self.grid.map_unordered(function, items)
+
+    def standard_executor(self, max_workers: int | None) -> Executor:
+        return self.grid.Executor(max_workers)
 
     def kill(self, pid: int, after_s: float) -> None:
         say(event="kill", pid=pid, after_s=after_s)
@@ -255,6 +263,30 @@ def submits(calls: Calls, *, count: int, budget_s: float) -> Values:
     rate = some(probe)
     n = max(probe, min(count, int(rate * budget_s)))
     return {"per_s": some(n), "count": n}
+
+
+def executor_submits(calls: Calls, *, count: int, max_workers: int | None) -> Values:
+    """Submit trivial tasks to a standard executor whose workers are warm, then wait for all."""
+    with calls.standard_executor(max_workers) as executor:
+        list(executor.map(time.sleep, [0.02] * (8 * calls.workers)))
+        began = time.perf_counter()
+        futures = [executor.submit(increment, i) for i in range(count)]
+        got = sum(future.result() for future in futures)
+        elapsed_s = time.perf_counter() - began
+    check(got, count * (count + 1) // 2, "sum")
+    return {"s": elapsed_s, "per_s": count / elapsed_s}
+
+
+def small_maps(calls: Calls, *, count: int, items: int) -> Values:
+    """Run an iterative method: each map is small, and needs the results of the one before."""
+    warm(calls)
+    values = list(range(items))
+    began = time.perf_counter()
+    for _ in range(count):
+        values = list(calls.map(increment, values))
+    elapsed_s = time.perf_counter() - began
+    check(values, [count + i for i in range(items)], "values")
+    return {"s": elapsed_s}
 
 
 def map_integers(calls: Calls, *, count: int) -> Values:
@@ -499,7 +531,7 @@ MEASURES: dict[str, Callable[..., Values]] = {
     each.__name__: each
     for each in (
         round_trip, submits, map_integers, efficiency, array, results, words, killed, many_workers, tasks,
-        submit_counts, payloads, sent, idle, first,
+        executor_submits, small_maps, submit_counts, payloads, sent, idle, first,
     )
 }  # fmt: skip
 

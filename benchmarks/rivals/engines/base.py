@@ -23,6 +23,8 @@ COLD_S = 120.0
 IDLE_S = 3.0
 """How long nothing is asked of an engine before its memory is looked at."""
 CALLS = frozenset({"round_trip", "submits", "map_integers", "efficiency"})
+SHAPES = frozenset({"executor_submits", "small_maps"})
+"""These are measured only beside the standard pool, whose interface they use."""
 BYTES = frozenset({"array", "results"})
 ALL = CALLS | BYTES | {"words", "cold", "memory", "killed"}
 

@@ -8,7 +8,7 @@ import sys
 from typing import Any, ClassVar
 
 from benchmarks.rivals import work
-from benchmarks.rivals.engines.base import BYTES, CALLS, environment, timed_line
+from benchmarks.rivals.engines.base import BYTES, CALLS, SHAPES, environment, timed_line
 from benchmarks.rivals.engines.scripted import Scripted
 
 
@@ -16,7 +16,7 @@ class Embedded(Scripted):
     """Nothing is durable here: the script's end is the grid's."""
 
     name = "embedded"
-    rows: ClassVar[frozenset[str]] = CALLS | BYTES | {"words", "cold", "killed", "tasks"}
+    rows: ClassVar[frozenset[str]] = CALLS | SHAPES | BYTES | {"words", "cold", "killed", "tasks"}
 
     def command(self, options: list[str]) -> tuple[list[str], dict[str, str]]:
         return [sys.executable], {**environment(), "GRID_SLOTS": str(self.workers)}

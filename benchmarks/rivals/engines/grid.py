@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any, ClassVar
 
 from benchmarks.rivals import processes, work
-from benchmarks.rivals.engines.base import ALL, IDLE_S, timed_line
+from benchmarks.rivals.engines.base import ALL, IDLE_S, SHAPES, timed_line
 from benchmarks.rivals.engines.scripted import Scripted, wait_until
 from tests.e2e.grids import PROGRAM, Grid, Peer
 
@@ -27,7 +27,7 @@ class Durable(Scripted):
     """The settings that the promise needs, and that carry the bars."""
 
     name = "grid"
-    rows: ClassVar[frozenset[str]] = ALL | {"blob", "many_workers", "tasks"}
+    rows: ClassVar[frozenset[str]] = ALL | SHAPES | {"blob", "many_workers", "tasks"}
     layout: ClassVar[str] = "durable"
 
     def start(self) -> None:
@@ -173,7 +173,7 @@ class Three(Durable):
 
     name = "grid-3"
     layout = "three"
-    rows: ClassVar[frozenset[str]] = frozenset({"submits", "map_integers", "results", "words", "tasks"})
+    rows: ClassVar[frozenset[str]] = SHAPES | {"submits", "map_integers", "results", "words", "tasks"}
 
 
 class Files(Durable):

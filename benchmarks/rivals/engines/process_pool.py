@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from concurrent.futures import Future, ProcessPoolExecutor
-from typing import Any
+from concurrent.futures import Executor, Future, ProcessPoolExecutor
+from typing import Any, ClassVar
 
 from benchmarks.rivals import work
-from benchmarks.rivals.engines.base import Engine
+from benchmarks.rivals.engines.base import ALL, SHAPES, Engine
 
 CHUNKS = ((10_000, 1.0), (1_000, 1.0), (1, 0.02))
 """Chunk sizes tried for a million integers, and which part of them: one by one takes minutes."""
@@ -17,6 +17,7 @@ class ProcessPool(Engine):
     """`concurrent.futures.ProcessPoolExecutor`, started by fork where that is the default."""
 
     name = "pool"
+    rows: ClassVar[frozenset[str]] = ALL | SHAPES
 
     def start(self) -> None:
         self.pool = ProcessPoolExecutor(self.workers)
@@ -29,6 +30,9 @@ class ProcessPool(Engine):
 
     def map(self, function: Callable[[Any], Any], items: Sequence[Any]) -> Iterable[Any]:
         return self.pool.map(function, items)
+
+    def standard_executor(self, max_workers: int | None) -> Executor:
+        return ProcessPoolExecutor(max_workers or self.workers)
 
     def map_integers(self, count: int) -> dict[str, tuple[int, Callable[[], Iterable[int]]]]:
         def way(chunk: int, part: float) -> tuple[int, Callable[[], Iterable[int]]]:
