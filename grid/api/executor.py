@@ -262,6 +262,7 @@ class Executor(concurrent.futures.Executor):
                         break
                     call = self._backlog.popleft()
                     self._running += 1
+                call.future.more_follow = True
                 self._send(session, call)
                 del call
             flush_all(session)

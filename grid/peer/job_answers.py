@@ -116,15 +116,16 @@ class JobAnswers:
 
     async def _poll(self, run: JobRun | None, source: KnownJob, params: dict[str, Any]) -> Reply:
         """Return what is new of a job that is led here, or over."""
-        shown = source.describe()
-        history = shown.get("branch", "")
+        # Followers ask many times a second, so the cost must not grow with the number of stages.
+        describe = run.describe if run is not None and run is source else lambda _stages_max: source.describe()
+        history = describe(0).get("branch", "")
         params = await _following(source.output, history, params)
         answer, body = await source.output.poll(params)
         answer["history"] = params.get("history", history)
         answer["final"] = answer["final"] and "history" not in params  # else it has yet to get the output
         if source.output.held_from is not None and run is not None:
             answer["held"] = why_held(run, self.jobs.names)
-        shown = source.describe()
+        shown = describe(STAGES_TOLD_MAX)
         if run is None or run.scheduler is not None:
             answer["stages"] = shown["stages"][-STAGES_TOLD_MAX:]
             answer["peers"] = sum(1 for tally in shown["peers"].values() if tally.get("executed", tally["done"]))

@@ -227,9 +227,9 @@ class ReplicatedRun(JobRun):
             return []
         return leaderless("the job waits for a machine that can run it", self.replica.job_state) + self.search.explain(self._own)
 
-    def describe(self) -> dict[str, Any]:
+    def describe(self, stages_max: int | None = None) -> dict[str, Any]:
         """Return the object of `grid show --json`. A waiting job has the progress that is in its log."""
-        shown = super().describe()
+        shown = super().describe(stages_max)
         if self.search is not None:
             shown |= {"stages": stages_of(self.replica.job_state), "peers": peers_of(self.replica.job_state)}
         return shown

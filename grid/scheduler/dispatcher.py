@@ -214,7 +214,8 @@ class Dispatcher:
                 self.recorder.segments(stage.index, lo, _table(pieces, digests), data)
             elif self.recorder.keeps and isinstance(body, FileSlice):
                 self.recorder.large_segment(stage.index, self.runner.store.stages[stage.index].held[lo])
-        self._worked()
+        if self.runner.queue or self.runner.fetches:  # Else this peer's workers have taken all, and helpers would ask in vain.
+            self._worked()
         self.changed()
 
     def close_stage(self, stage: StageState, total: int, recorded: bool = False) -> None:

@@ -443,13 +443,13 @@ class JobRun:
         """The job's packages are being installed on this machine."""
         return self.job in self._services.installing
 
-    def describe(self) -> dict[str, Any]:
-        """Return the object of `grid show --json`, without the schema."""
+    def describe(self, stages_max: int | None = None) -> dict[str, Any]:
+        """Return the object of `grid show --json`, without the schema. It may omit all but the last `stages_max` stages."""
         known: dict[str, Any] = {"epoch": self.epoch, "leader": self._services.me.hex()}
         if self.replica is not None:
             known |= {"replicas": [peer.hex() for peer in self.replica.voters], "branch": self.replica.branch.name.hex()}
             known["uncopied_bytes"] = self.copies.uncopied_bytes if self.copies is not None else 0
         if self.scheduler is not None:
-            known |= progress_of(self.scheduler)
+            known |= progress_of(self.scheduler, stages_max)
             known["verify"] = self.scheduler.verifier and self.scheduler.verifier.account.describe()
         return describe(self.job, self.spec, self.output.state, self.output.outcome, known)

@@ -10,7 +10,7 @@ No I/O, no clock.
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Reversible
 from dataclasses import dataclass, field
 
 from grid.api import wire
@@ -79,7 +79,7 @@ class Ledger:
         return count
 
     @property
-    def stages(self) -> Collection[StageState]:
+    def stages(self) -> Reversible[StageState]:
         """All stages, in the order of opening."""
         return self._stages.values()
 

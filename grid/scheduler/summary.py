@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 import zlib
+from itertools import islice
 from typing import TYPE_CHECKING, Any, Final
 
 from dht.core.identity import PeerId
@@ -119,8 +120,9 @@ def peers_of(job_state: JobState) -> dict[str, Any]:
     return {PeerId(peer).hex(): {"done": done, "executed": done, "stolen": 0} for peer, done in job_state.tallies.items()}
 
 
-def progress_of(scheduler: Dispatcher) -> dict[str, Any]:
-    """Return a job's stages, and who did how many tasks, as its scheduler has them."""
+def progress_of(scheduler: Dispatcher, stages_max: int | None = None) -> dict[str, Any]:
+    """Return a job's stages, or the last `stages_max` of them, and who did how many tasks."""
+    latest = [*islice(reversed(scheduler.ledger.stages), stages_max)]
     stages = _dropped(*scheduler.ledger.dropped) + [
         {
             "index": stage.index,
@@ -130,7 +132,7 @@ def progress_of(scheduler: Dispatcher) -> dict[str, Any]:
             "done": stage.done,
             "failed": stage.failed,
         }
-        for stage in scheduler.ledger.stages
+        for stage in reversed(latest)
     ]
     peers = {
         peer.hex(): {"done": tally.done, "executed": tally.executed, "stolen": tally.stolen}

@@ -110,7 +110,11 @@ def _feed_sequences(stage: MapStage, sequences: list[Sequence[Any]], position: i
             stage.closed(None)
             return -1
         if as_slices or (single is not None and _is_batch(stage, chunk)):
-            size = stage.add_batch(chunk if type(chunk) is not tuple else list(chunk))
+            is_last = len(chunk) < ahead
+            size = stage.add_batch(chunk if type(chunk) is not tuple else list(chunk), is_last)
+            if is_last:
+                stage.closed(None)
+                return -1
             if not as_slices:
                 step = max(1, min(SEGMENT_TASKS_MAX, SEGMENT_BYTES * len(chunk) // size))
             position += len(chunk)

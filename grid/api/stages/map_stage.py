@@ -136,8 +136,8 @@ class MapStage(Stage):
         with self._lock:
             return max(0, self._cuts[0] - self._writer.count) if self._cuts else 0
 
-    def add_batch(self, items: Sequence[Any]) -> int:
-        """Add a segment of items that can't change; return its bytes."""
+    def add_batch(self, items: Sequence[Any], is_last: bool) -> int:
+        """Add a segment of items that can't change; return its bytes. The last one goes with `closed`."""
         with self._lock:
             if self._writer.count:
                 self._cut()
@@ -145,7 +145,8 @@ class MapStage(Stage):
             self.sent += len(items)
             size = self._writer.size
             self._cut()
-            self.send_soon()
+            if not is_last:
+                self.send_soon()
         return size
 
     def take_run(self) -> None:

@@ -90,7 +90,8 @@ class SubmitStage(Stage):
             now = time.monotonic()
             if writer.count == 1:
                 self._first_at = now
-                due = large or len(self._futures) == 1 or now - self._flushed_at > FLUSH_S
+                is_lone = len(self._futures) == 1 or now - self._flushed_at > FLUSH_S
+                due = large or (is_lone and not future.more_follow)
             else:
                 due = large or writer.size >= SEGMENT_BYTES or now - self._first_at > FLUSH_S
             if due:
@@ -192,6 +193,8 @@ class GridFuture(OrderedFuture):
 
     stage: SubmitStage | None = None
     """The stage of its call, once that is made."""
+    more_follow = False
+    """True if its caller makes further calls at once, so that this one should wait for them."""
     waits_in_session = False
     """True if its waiters must go through `Session.wait`, because it might never be settled if
     they only slept: there is no reader thread, or the callback thread itself has made it."""
