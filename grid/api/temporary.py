@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Final
 
 PREFIX: Final = "grid-"
-AMPLE_BYTES: Final = 32 << 30
+AMPLE_BYTES: Final = 16 << 30
 """All places with this much free space count as equally good."""
 FILE_BYTES: Final = 16 << 10
 """The room that one free inode stands for. A file system may run out of those first."""
