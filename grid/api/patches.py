@@ -106,12 +106,9 @@ class _Patch:
         """Return the callable that receives the arguments of one call."""
         if is_finalizing():  # `__del__` methods may still call us, but our modules may be gone
             return self.target
-        function = self._observed if self.before or self.after else self.target
-        if not self.listeners:
-            return function
-        notifying = _Notifying(function)
-        notifying.listeners = self.listeners
-        return notifying
+        for listener in self.listeners:
+            listener()
+        return self._observed if self.before or self.after else self.target
 
     def _observed(self, /, *args: Any, **kwargs: Any) -> Any:
         frame = sys._getframe().f_back
@@ -149,19 +146,6 @@ def _forwarder(file: str, line: int) -> CodeType:
     """
     code = (lambda function, args, kwargs: function(*args, **kwargs)).__code__
     return code.replace(co_filename=file, co_firstlineno=line, co_name=_FORWARDER_NAME)
-
-
-class _Notifying(functools.partial):  # type: ignore[type-arg]
-    """Makes one call without a Python frame, and then tells the listeners.
-
-    The interpreter holds the only reference, and drops it as soon as the call returns or raises.
-    """
-
-    listeners: list[Callable[[], object]]
-
-    def __del__(self) -> None:
-        for listener in self.listeners:
-            listener()
 
 
 class _Wrapper:
@@ -224,7 +208,7 @@ def is_loaded(name: str) -> bool:
 
 
 def notify(name: str, listener: Callable[[], object]) -> None:
-    """Call `listener` after each call of a function, even a failed one. It must not raise."""
+    """Call `listener` just before each call of a function. This is cheaper than `observe`."""
     _patch(name).listeners.append(listener)
 
 
@@ -246,7 +230,9 @@ def replace(name: str, make: Callable[[Any], Callable[..., Any]]) -> None:
 def _patch(name: str) -> _Patch:
     """Return the patch of a loaded function, and install its wrapper if it has none yet."""
     owner, attribute = _locate(name)
-    original = getattr(owner, attribute)
+    original = getattr(owner, attribute, None)
+    if original is None:  # the script has replaced its class, perhaps with a mock, so nobody will call it
+        return _Patch(None)
     if isinstance(original, _Wrapper):
         known: _Patch = original._patch
         return known

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import copyreg
+import pickle
 import sys
 import types
 from collections.abc import Callable, Iterator
@@ -11,8 +13,10 @@ from typing import Any
 import pytest
 
 from grid.api.pickling import classes, paths
+from grid.api.pickling.class_table import ClassTable
 from grid.api.pickling.classes import set_namespace
 from grid.api.pickling.functions import dump_function, load_function
+from grid.api.pickling.values import pickle_value
 
 SOURCE = """
 import contextlib, os
@@ -113,3 +117,18 @@ def test_source_of_a_notebooks_cell_goes_along(home: Home) -> None:
     assert data.count(b"# in the cell") == 1
     del linecache.cache["<cell 1>"]
     assert inspect.getsource(load_function(data)) == text
+
+
+def test_only_the_grids_own_pickles_hold_a_path_as_one_string(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Users' cache keys must stay, and so must the bytes by which replay and `--verify` know a call."""
+    path = Path("/data/a.csv")
+    plain = pickle.dumps(path, 5)
+    monkeypatch.setattr(paths, "_code", "")
+    monkeypatch.setattr(paths, "_code_bytes", b"")
+    assert pickle_value(path, ClassTable()) == plain
+    paths.set_code("/jobs/code")
+    assert pickle.dumps(path, 5) == plain
+    monkeypatch.setitem(copyreg.dispatch_table, type(path), lambda path: (type(path), (str(path),)))
+    released = pickle.dumps([path, path], 5)
+    monkeypatch.delitem(copyreg.dispatch_table, type(path))
+    assert pickle_value([path, path], ClassTable()) == released

@@ -68,7 +68,7 @@ class Process:
 
     def __init__(self) -> None:
         self.touched: Callable[[], object] = int
-        """Called after each call of a setter."""
+        """Called at each call of a setter."""
         self._version = 0
         """Grows with each call of a setter, and so does that of its setting."""
         self._table = dict(TABLE)
@@ -297,9 +297,12 @@ class Process:
         self._modules = len(sys.modules)
         for path in list(self._setters):
             if patches.is_loaded(path) and (name := self._setters.pop(path, None)):  # another thread may be here, too
-                patches.notify(path, functools.partial(self._set, name))
+                if name in SYSTEMS or name in PYTHONS:  # another thread might read it between a notice and the change
+                    patches.observe(path, after=functools.partial(self._set, name))
+                else:  # libraries search the stack for their caller, so they must find no frame of ours
+                    patches.notify(path, functools.partial(self._set, name))
 
-    def _set(self, name: str) -> None:
+    def _set(self, name: str, _call: patches.Call | None = None) -> None:
         self._changed(name)
         self.touched()
 

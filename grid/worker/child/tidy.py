@@ -51,7 +51,7 @@ class Tidy:
         prints.touched = touched
         PROCESS.add("timers", Setting(_timers, _set_timers, ("signal.alarm", "signal.setitimer"), pack=_nothing))
         PROCESS.add("tracing", Setting(_tracing, _set_tracing, pack=_nothing, sampled=True))
-        PROCESS.add("descriptors", Setting(_descriptors, _refuse, ("os.dup2",), pack=_nothing, sampled=True))
+        PROCESS.add("descriptors", Setting(_descriptors, _refuse, ("os.close", "os.dup2", "os.closerange"), pack=_nothing))
         for name in (*POLLED_SETTERS, *STARTERS):
             patches.notify(name, touched)
         PROCESS.touched = touched
