@@ -10,8 +10,9 @@ from pathlib import Path
 
 import pytest
 
+from grid.worker.sandbox.probe import probe
 from tests.e2e.gates import GATE, Gate
-from tests.e2e.grids import PROGRAM, Peer, until
+from tests.e2e.grids import PROGRAM, Peer, runs, until
 
 pytestmark = pytest.mark.real
 
@@ -244,6 +245,76 @@ print(sum(name.startswith("own") for name in os.listdir()))
 """
     done = three[1].job(script)
     assert (done.status, done.out) == (0, "True 29\n31\n"), done.err
+
+
+APPENDS = """
+import bz2, ctypes, gzip, io, multiprocessing, os, shutil, subprocess
+from pathlib import Path
+import grid
+
+MODE = chr(97)
+def in_c(name, line):
+    libc = ctypes.PyDLL(None)  # it holds the GIL
+    libc.fopen.restype = ctypes.c_void_p
+    stream = ctypes.c_void_p(libc.fopen(name.encode(), MODE.encode()))
+    libc.fputs(line.encode(), stream), libc.fclose(stream)
+def in_python(name, line, opener=open):
+    with opener(name, MODE + "t") as file:
+        file.write(line)
+def in_a_child(name, line):
+    child = multiprocessing.get_context("fork").Process(target=in_python, args=(name, line))
+    child.start(), child.join()
+def by_descriptor(name, line, **options):
+    descriptor = os.open(name, os.O_WRONLY | os.O_CREAT | getattr(os, "O_" + "APPEND"), **options)
+    os.write(descriptor, line.encode()), os.close(descriptor)
+def after_touch(name, line):
+    Path(name).touch(), in_python(name, line)
+def through_a_link(name, line):
+    os.symlink(".", "here"), in_python(f"here/{name}", line), os.remove("here")
+
+BY_PYTHON = {
+    "open": in_python,
+    "path": lambda name, line: in_python(Path(name), line, Path.open),
+    "gzip": lambda name, line: in_python(name, line, gzip.open),
+    "bz2": lambda name, line: in_python(name, line, bz2.open),
+    "descriptor": by_descriptor,
+    "touched": after_touch,
+    "linked": through_a_link,
+    "existing": lambda name, line: os.system(f"printf '{line}' >> {name}"),
+}
+BY_OTHERS = {
+    "c": in_c,
+    "child": in_a_child,
+    "raw": lambda name, line: io.FileIO(name, MODE).write(line.encode()),
+    "dir_fd": lambda name, line: by_descriptor(name, line, dir_fd=os.open(".", os.O_RDONLY)),
+    "shell": lambda name, line: os.system(f"printf '{line}' >> {name}"),
+    "new/tee": lambda name, line: subprocess.run("mkdir -p new; cd new; tee -a tee >/dev/null", shell=True, input=line.encode()),
+}
+OVERWRITING = {
+    "written": lambda name, line: Path(name).write_text(line),
+    "copied": lambda name, line: (Path("source").write_text(line), shutil.copy("source", name)),
+    "redirected": lambda name, line: os.system(f"printf '{line}' > {name}"),
+    "restarted": lambda name, line: os.system(f"printf ' ' > {name}; printf '{line}' >> {name}"),
+    "replaced": lambda name, line: (os.remove(name), in_python(name, line)),
+}
+WAYS = {**BY_PYTHON, **OVERWRITING, **(BY_OTHERS if os.environ["OTHERS"] else {})}
+def work(i):
+    for name, way in WAYS.items():
+        way(name, f"{i} ")
+
+Path("existing").write_text(" ")
+Path("replaced").write_text(" ")
+list(grid.map(work, range(4)))
+for name in WAYS:
+    found = {"gzip": gzip.open, "bz2": bz2.open}.get(name, open)(name, "rt").read().split()
+    if found != (["3"] if name in OVERWRITING else ["0", "1", "2", "3"]):
+        print(name, found)
+"""
+
+
+def test_appended_lines_are_kept_whoever_appends_them(three: list[Peer]) -> None:
+    is_reported = not probe().why  # the kernel reports the appends of C code and programs only in a sandbox
+    runs(three[0].job(APPENDS, "--env", f"OTHERS={'yes' * is_reported}"), "")
 
 
 @pytest.mark.long

@@ -87,6 +87,7 @@ class Folder:
                 os.chmod(self.copy.path(name), folder.mode | stat.S_IRWXU)
                 closing[name] = Change(name, FOLDER, folder.mode)
             changed = self.copy.changed({**events, watch.FOLDERS: 0}, self._base)
+        opens.complete()
         held = open_inodes(self.copy.root)
         read = {name for name in changed if events.get(name, 0) & watch.READ_FIRST}
         known = {name for name in changed if name in read or self.copy.path(name) in opens.opened}

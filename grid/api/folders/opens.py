@@ -4,14 +4,19 @@ Each worker has its own copy of the job's folder, so a file's content alone does
 it. If two tasks each leave a new `log.txt` with one line, the script must end up with both lines if
 they appended, and with the later one if they overwrote. inotify reports the same events for both.
 Only the flags of the `open` call tell, and `folder.py` reads them from here.
+
+Patches of `open` and `os.open` record the flags of Python's calls on every system. Where the kernel
+can do so, it also reports appends by C code and other processes (`grid.platform.appends`).
 """
 
 from __future__ import annotations
 
 import os
+import time
 from typing import Final
 
 from grid.api import patches
+from grid.platform import appends
 
 PATHS_MAX: Final = 1_000_000
 """A task's record holds this many paths, which is as many files as a job can bring home."""
@@ -28,13 +33,17 @@ opened: dict[str, tuple[int, int]] = {}
 """For each absolute path, the flags of its first open for writing, and those of all opens together."""
 missing: set[str] = set()
 """Absolute paths where the task found no file. What it writes there may depend on that."""
+_log = ""
 
 
-def note_modes(root: str) -> None:
+def note_modes(root: str, spool: str) -> None:
     """Fill `opened` from now on, for files below `root`. Failed attempts count, too."""
+    global _log
+    _log = os.path.join(spool, f"appends-{os.getpid()}-{time.monotonic_ns()}")
+    appends.start(root, _log)
 
     def note(path: str, flags: int) -> None:
-        if path and flags & os.O_APPEND:
+        if flags & os.O_APPEND and path and path not in opened:
             path = os.path.realpath(path)  # changes are found under the file's own name, not a link's
         if path.startswith(root) and (len(opened) < PATHS_MAX or path in opened):
             first, together = opened.get(path, (flags, 0))
@@ -51,6 +60,12 @@ def note_modes(root: str) -> None:
 
     patches.observe("builtins.open", before=before_open)
     patches.observe("os.open", before=before_os_open)
+
+
+def complete() -> None:
+    """Add what the kernel has reported. Python's own record says more, so it takes precedence."""
+    for path in appends.take(_log) if _log else ():
+        opened.setdefault(path, (_MODE_FLAGS["a"], _MODE_FLAGS["a"]))
 
 
 def note_missing(path: str) -> None:

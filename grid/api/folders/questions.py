@@ -17,6 +17,7 @@ from typing import Any, Final
 
 from grid.api import patches, patterns, wire
 from grid.api.folders import opens, unsent, walls
+from grid.platform import appends
 
 _TASKS: Final = "grid.worker.child.tasks"
 """The module that calls a task's function, which may be `os.path.exists` itself."""
@@ -33,8 +34,9 @@ _ASKING: Final = {
 def guard(setup: wire.Setup) -> None:
     """Install the patches that deal with the files of a submitted job."""
     if setup.picture and setup.role == "worker":
-        opens.note_modes(setup.code)
+        opens.note_modes(setup.code, setup.spool)
         patches.observe("os.stat", after=functools.partial(_note_missing, setup))
+    appends.disconnect()
     if setup.unsent:
         _Unsent(setup).guard()
     if setup.left:

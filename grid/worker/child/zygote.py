@@ -8,6 +8,8 @@ memory.
   is killed, the kernel or else the peer kills its children.
 - What a child leaves behind is killed: its group, and on Linux also orphans that have left the
   group. When the peer closes the control socket, all children are killed.
+- It records which files its workers open for appending (`grid.platform.appends`). They wait for
+  that, so it must never block for long.
 """
 
 from __future__ import annotations
@@ -25,7 +27,7 @@ from typing import NoReturn
 
 from grid.api import frames
 from grid.api.wire import RESERVED_BYTES
-from grid.platform import files, processes
+from grid.platform import appends, files, processes
 from grid.worker.child import orders as control
 
 API_MODULES = ("calls", "context", "errors", "files", "refs")
@@ -75,6 +77,8 @@ class Zygote:
         self._orders = control.OrderReader(connection)
         self._pids: dict[int, int] = {}  # child number → pid
         self._children: dict[int, int] = {}  # pid → child number
+        self._poll = select.poll()
+        self._appends = appends.AppendMonitor(self._poll)
 
     def run(self) -> Callable[[], int] | None:
         """Serve. Returns None when the peer is gone; in a forked child, what it is to run."""
@@ -83,12 +87,14 @@ class Zygote:
         wake_write.setblocking(False)
         signal.set_wakeup_fd(wake_write.fileno(), warn_on_full_buffer=False)
         signal.signal(signal.SIGCHLD, lambda *_: None)
-        poll = select.poll()
+        poll = self._poll
         poll.register(self._control, select.POLLIN)
         poll.register(wake_read, select.POLLIN)
         self._report(control.Hello())
         while True:
-            for fd, _ in poll.poll():
+            for fd, events in poll.poll():
+                if self._appends.handle(fd, events):
+                    continue
                 if fd == wake_read.fileno():
                     with contextlib.suppress(BlockingIOError):
                         wake_read.recv(4096)
@@ -100,7 +106,7 @@ class Zygote:
                 for order, fds in orders:
                     become = self._obey(order, fds)
                     if become is not None:  # we are a child: these numbers are other descriptors by now
-                        for own in (self._control, wake_read, wake_write):
+                        for own in (self._control, wake_read, wake_write, self._appends.socket):
                             own.detach()
                         return become
 
@@ -139,7 +145,8 @@ class Zygote:
             self._report(control.Forked(order.child, 0, f"can't fork: {error.strerror}"))
             pid = -1
         if pid == 0:
-            return enter_child(order, dict(zip(order.fds, fds, strict=True)), self.pid)
+            own = {"appends": self._appends.connection} if order.role == "worker" else {}
+            return enter_child(order, dict(zip(order.fds, fds, strict=True)) | own, self.pid)
         for fd in fds:
             os.close(fd)
         if pid > 0:
@@ -181,6 +188,7 @@ def enter_child(order: control.Fork, fds: dict[str, int], parent: int) -> Callab
         return lambda: driver.main(socket.socket(fileno=kept["channel"]))
     from grid.worker.child import worker as child
 
+    appends.connect(kept["appends"])
     return lambda: child.main(socket.socket(fileno=kept["channel"]), kept["progress"])
 
 
@@ -188,7 +196,7 @@ def _arrange_descriptors(fds: dict[str, int]) -> dict[str, int]:
     """Arrange the descriptors: standard streams, then what is kept. Return where that is."""
     null = os.open(os.devnull, os.O_RDWR)
     floor = 16 + max([null, *fds.values()])  # first out of each other's way
-    kept = [name for name in ("channel", "progress") if name in fds]
+    kept = [name for name in ("channel", "progress", "appends") if name in fds]
     places = [fds.get("stdin", null), fds.get("stdout", null), fds.get("stderr", null), *(fds[name] for name in kept)]
     for place, fd in enumerate(places):
         os.dup2(fd, floor + place, inheritable=False)
