@@ -100,7 +100,7 @@ class SubmitStage(Stage):
                 else:
                     self._send_page()
                 return True
-            first = writer.count == 1
+            first = writer.count == 1 and not future.more_follow
         if first:
             self.session.flusher.soon(self)
         return True
@@ -194,7 +194,7 @@ class GridFuture(OrderedFuture):
     stage: SubmitStage | None = None
     """The stage of its call, once that is made."""
     more_follow = False
-    """True if its caller makes further calls at once, so that this one should wait for them."""
+    """True if its caller makes further calls at once, and then flushes them all together."""
     waits_in_session = False
     """True if its waiters must go through `Session.wait`, because it might never be settled if
     they only slept: there is no reader thread, or the callback thread itself has made it."""
