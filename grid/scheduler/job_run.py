@@ -22,6 +22,7 @@ import msgspec
 import trio
 
 from dht.core.identity import BadSignature, PeerId
+from grid.api import replay
 from grid.protocol import codec, limits
 from grid.protocol.codec import CodecError
 from grid.protocol.errors import GridError, NotLeadingError, cause_of, in_one_line
@@ -36,6 +37,7 @@ from grid.scheduler.lost_blobs import LostBlobs
 from grid.scheduler.output_files import keep_output
 from grid.scheduler.output_search import warn_of_limits
 from grid.scheduler.recorder import EventRecorder
+from grid.scheduler.replay.replayer import Recorded, Replayer
 from grid.scheduler.scheduler import Scheduler
 from grid.scheduler.summary import describe, pack_outcome, pack_shown, progress_of
 from grid.storage import payload as payloads
@@ -262,7 +264,12 @@ class JobRun:
         defaults = StageOptions(
             options.retries, options.task_timeout_s, options.cpus, options.memory_bytes, options.tags
         )
-        recorded = self.replica.job_state if self.replica is not None else None
+        job_state = self.replica.job_state if self.replica is not None else None
+        recorded = None
+        if job_state is not None and (job_state.stages or job_state.checkpoints):
+            # Only this leader's own calls change the stages, and it has made none yet. If it loses
+            # the log meanwhile, the run is cancelled before another leader's events are applied.
+            recorded = await trio.to_thread.run_sync(Recorded, job_state, abandon_on_cancel=True)
         scheduler = self.scheduler = Scheduler(
             self.job,
             self._services.me,
@@ -270,7 +277,7 @@ class JobRun:
             payloads.Spool(self.folder / "spool"),
             self._printed,
             self._worked,
-            next_stage=recorded.next_stage if recorded is not None else 0,
+            next_stage=job_state.next_stage if job_state is not None else 0,
         )
         async with trio.open_nursery() as nursery:
             try:
@@ -283,7 +290,7 @@ class JobRun:
                     self.place = place
                     place.processes.on_exceeded = self._exceeded
                     if self.replica is not None:
-                        self._record(self.replica, scheduler, place, nursery)
+                        self._record(self.replica, recorded, scheduler, place, nursery)
                     self.helpers = self._reach(self, place, nursery)
                     data.discarded = partial(discard_everywhere, self.copies, self.helpers, self._recorder)
                     if self.helpers is not None:
@@ -304,7 +311,9 @@ class JobRun:
         """End the job, whose processes were killed for taking more than this machine allows."""
         self.end(FAILED, None, str(error), error.code)
 
-    def _record(self, replica: Replica, scheduler: Scheduler, place: Workspace, nursery: trio.Nursery) -> None:
+    def _record(
+        self, replica: Replica, recorded: Recorded | None, scheduler: Scheduler, place: Workspace, nursery: trio.Nursery
+    ) -> None:
         """Write what happens to the log, and replay what it says already."""
         copies = self.copies
         recorder = scheduler.recorder = EventRecorder(
@@ -316,13 +325,11 @@ class JobRun:
         dropped = replica.job_state.dropped
         scheduler.ledger.dropped = dropped.first, dropped.done, dropped.failed
         scheduler.tallies |= {PeerId(peer): PeerTally(done) for peer, done in dropped.tallies}
-        if replica.job_state.stages or replica.job_state.checkpoints:
-            from grid.scheduler.replay.replayer import Replayer
-
-            scheduler.replayer = Replayer(replica.job_state, scheduler, recorder, copies, nursery, place.data.counts)
-            cuts = place.spool.path("cuts")
-            scheduler.replayer.write_cuts(cuts, replica.job_state)
-            place.setup = msgspec.structs.replace(place.setup, replay=cuts)
+        if recorded is not None:
+            scheduler.replayer = Replayer(recorded, scheduler, recorder, copies, nursery, place.data.counts)
+            path = place.spool.path("cuts")
+            replay.write(path, recorded.cuts)
+            place.setup = msgspec.structs.replace(place.setup, replay=path)
         if copies is not None:
             restart = partial(start_again, replica, recorder, why="", times_max=LOST_MAX)
             self.lost_blobs = LostBlobs(replica.job_state, scheduler.ledger, copies, restart, place.data.counts, recorder.flushed)

@@ -22,7 +22,7 @@ from grid.replication.state.snapshot import decode_state, encode_state
 from grid.scheduler.claims import ClaimTable
 from grid.scheduler.producer import Producer
 from grid.scheduler.recorder import EventRecorder
-from grid.scheduler.replay.replayer import COMPARE_S, GRACE_S, Replayer
+from grid.scheduler.replay.replayer import COMPARE_S, GRACE_S, Recorded, Replayer
 from grid.storage import payload as payloads
 from tests.core.fakes import FUNCTION, result_bytes, segment_bytes
 from tests.core.test_scheduler import ME, THIEF, World, values
@@ -64,7 +64,7 @@ class Led(World):
         recorder = EventRecorder(scheduler.job, ME, self.log, None, self.spool)  # type: ignore[arg-type]
         scheduler.recorder = recorder
         if job_state.stages:
-            scheduler.replayer = Replayer(job_state, scheduler, recorder, copies, nursery)
+            scheduler.replayer = Replayer(Recorded(job_state), scheduler, recorder, copies, nursery)
         self.producer = Producer(scheduler, self.driver.post, nested=False, replayer=scheduler.replayer)
 
     def job_stage(self, stage: int) -> int:

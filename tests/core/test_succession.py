@@ -26,7 +26,7 @@ from grid.replication.state.job_state import JobState
 from grid.scheduler.helpers import Helpers
 from grid.scheduler.producer import Producer
 from grid.scheduler.recorder import EventRecorder
-from grid.scheduler.replay.replayer import Replayer
+from grid.scheduler.replay.replayer import Recorded, Replayer
 from grid.scheduler.scheduler import Scheduler
 from grid.storage import payload as payloads
 from grid.worker.remote_scheduler import RemoteScheduler
@@ -156,7 +156,7 @@ class Leadership:
         scheduler.recorder = recorder = EventRecorder(JOB, identity.id, log, cast(Any, None), spool)
         scheduler.granted.leaders = recorder.succeed(LEADER.id, epoch)
         if world.job_state.stages:
-            scheduler.replayer = Replayer(world.job_state, scheduler, recorder, None, nursery)
+            scheduler.replayer = Replayer(Recorded(world.job_state), scheduler, recorder, None, nursery)
         self.driver = Driver(spool)
         self.producer = Producer(scheduler, self.driver.post, nested=False, replayer=scheduler.replayer)
         nursery.start_soon(self.helpers.run)

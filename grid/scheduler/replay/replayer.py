@@ -63,12 +63,35 @@ class _Comparing:
     old: Where
 
 
+class Recorded:
+    """The record of earlier leaders, copied and indexed for one replay.
+
+    Making it takes about a second for each 30,000 stages. A leader that stood still for so long
+    would lose its lease, and so would each successor, so a `JobRun` makes it in a thread.
+    """
+
+    def __init__(self, job_state: JobState) -> None:
+        self.matcher = RecordMatcher(job_state)
+        self.needs_discarded = any(key.startswith(DISCARDED_NEEDED) for key in list(job_state.told))
+        self.totals = {index: stage.total for index, stage in job_state.stages.items()}
+        self.bare: dict[int, RangeSet] = {}
+        """Tasks that are recorded as done, but whose results nobody kept."""
+        self.cuts: list[cuts.StageCuts] = []
+        """The places where the driver cut its maps into segments."""
+        for index, stage in sorted(job_state.stages.items()):
+            if bare := RangeSet((done.lo, done.hi) for done in stage.results.all() if done.result is None):
+                self.bare[index] = bare
+            counts = tuple(piece.count for piece in stage.segments.all())
+            if stage.parent is None and counts and not stage.opened.submitted:
+                self.cuts.append(cuts.StageCuts(stage.name, stage.ordered, counts))
+
+
 class Replayer:
     """One job's replay."""
 
     def __init__(
         self,
-        job_state: JobState,
+        recorded: Recorded,
         scheduler: Dispatcher,
         recorder: EventRecorder,
         copies: CopyManager | None,
@@ -76,9 +99,9 @@ class Replayer:
         counts: StoredBlobs | None = None,
     ) -> None:
         self._counts = counts or StoredBlobs()
-        self._needs_discarded = any(key.startswith(DISCARDED_NEEDED) for key in job_state.told)
+        self._needs_discarded = recorded.needs_discarded
         self._comparing: dict[int, _Comparing] = {}
-        self._replay = RecordMatcher(job_state)
+        self._replay = recorded.matcher
         self._scheduler = scheduler
         self._recorder = recorder
         self._copies = copies
@@ -88,13 +111,8 @@ class Replayer:
         self._recall_count = 0
         self._compared = 0
         self._later: list[TaskRange] | None = []
-        self._totals = {index: stage.total for index, stage in job_state.stages.items()}
-        self._bare: dict[int, RangeSet] = {}
-        """Tasks that are recorded as done, but whose results nobody kept."""
-        for index, stage in job_state.stages.items():
-            bare = RangeSet((done.lo, done.hi) for done in stage.results.all() if done.result is None)
-            if bare:
-                self._bare[index] = bare
+        self._totals = recorded.totals
+        self._bare = recorded.bare
         self._quiet_sweeps = 0
         self._seen = (-1, -1)
         self.stopped = False
@@ -102,15 +120,6 @@ class Replayer:
         """How many the driver has sent."""
         scheduler.pending.append(self.held)
         nursery.start_soon(self._end_grace)
-
-    def write_cuts(self, path: str, job_state: JobState) -> None:
-        """Write down for the driver where its maps were cut into segments. Raises OSError."""
-        found: list[cuts.StageCuts] = []
-        for _, stage in sorted(job_state.stages.items()):
-            pieces = list(stage.segments.all())
-            if stage.parent is None and pieces and not stage.opened.submitted:
-                found.append(cuts.StageCuts(stage.name, stage.ordered, tuple(piece.count for piece in pieces)))
-        cuts.write(path, found)
 
     async def prepare(self) -> None:
         """Fetch the arguments that tell calls apart, before the driver starts."""
@@ -352,7 +361,7 @@ class Replayer:
     def sweep(self) -> None:
         """Called once per heartbeat: give up the recorded order if nothing comes in it."""
         order = self._replay.order
-        done = sum(stage.settled.count for stage in self._scheduler.ledger.stages)
+        done = sum(stage.settled.count for stage in self._scheduler.ledger.stages) if order.held else -1
         seen = (self.frames, done)
         idle = not self._busy() and self._scheduler.unsettled == 0
         self._quiet_sweeps = self._quiet_sweeps + 1 if seen == self._seen and idle and order.held else 0
