@@ -54,7 +54,7 @@ def replace(root: Path) -> None:
         (lambda root: (root / "data/table.csv").read_text(), []),
         (lambda root: (root / "new").write_text("x"), [("new", WHOLE)]),
         (lambda root: (root / "data/table.csv").write_text("c\n"), [("data/table.csv", WHOLE)]),
-        (shorten, [("data/table.csv", EDIT)]),
+        pytest.param(shorten, [("data/table.csv", EDIT)], marks=pytest.mark.skipif(not HAS_PROC, reason="needs inotify")),
         (lambda root: os.system(f"echo 1,2 >> {root}/data/table.csv"), [("data/table.csv", PART)]),
         (lambda root: (root / "run.sh").unlink(), [("run.sh", GONE)]),
         (lambda root: (root / "base").write_bytes(b"SQLite format 3\0..."), [("base", EDIT)]),

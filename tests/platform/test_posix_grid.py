@@ -86,6 +86,18 @@ def test_doctor_and_a_submitted_script(posix):
 
 
 @pytest.mark.long
+def test_tasks_that_each_read_and_rewrite_a_file_lose_no_update_silently(posix):
+    script = """
+import pathlib, grid
+path = pathlib.Path("input.txt")
+list(grid.map(lambda letter: path.write_text(letter + path.read_text()), "xy"))
+"""
+    done = machine(posix).start().job(script)
+    assert done.status == 1
+    assert "changed 'input.txt' in place" in done.err
+
+
+@pytest.mark.long
 def test_others_work_for_a_job_and_finish_it_when_its_leader_dies(posix, tmp_path):
     first = machine(posix).start()
     others = [machine(posix).start(first.invite) for _ in range(2)]

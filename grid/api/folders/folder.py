@@ -89,6 +89,8 @@ class Folder:
             changed = self.copy.changed({**events, watch.FOLDERS: 0}, self._base)
         opens.complete()
         held = open_inodes(self.copy.root)
+        if not self.copy.watch.active:
+            events = events | {name: watch.READ_FIRST for name in changed if self.copy.path(name) in opens.read_first}
         read = {name for name in changed if events.get(name, 0) & watch.READ_FIRST}
         known = {name for name in changed if name in read or self.copy.path(name) in opens.opened}
         kept: dict[str, State] = {}

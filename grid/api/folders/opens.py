@@ -33,6 +33,8 @@ opened: dict[str, tuple[int, int]] = {}
 """For each absolute path, the flags of its first open for writing, and those of all opens together."""
 missing: set[str] = set()
 """Absolute paths where the task found no file. What it writes there may depend on that."""
+read_first: set[str] = set()
+"""Absolute paths that were opened for reading before any write. This stands in for inotify's events."""
 _log = ""
 
 
@@ -53,6 +55,8 @@ def note_modes(root: str, spool: str) -> None:
         mode = call.argument(1, "mode", "r")
         if isinstance(mode, str) and mode.strip("rbt"):
             note(call.path("file"), sum(flags for letter, flags in _MODE_FLAGS.items() if letter in mode))
+        elif len(read_first) < PATHS_MAX and (path := call.path("file")).startswith(root) and path not in opened:
+            read_first.add(path)
 
     def before_os_open(call: patches.Call) -> None:
         if isinstance(flags := call.argument(1, "flags"), int) and flags & _TELLING:
@@ -78,3 +82,4 @@ def forget() -> None:
     """Clear the record, because its task has ended."""
     opened.clear()
     missing.clear()
+    read_first.clear()

@@ -63,6 +63,11 @@ class Watch:
         elif os.access(folder, os.R_OK):
             self._unwatched[folder] = True
 
+    @property
+    def active(self) -> bool:
+        """False if the kernel reports no events, so that nothing is known about single files."""
+        return self._events.active
+
     def quiet(self) -> bool:
         """Whether nothing has changed for certain."""
         return not (self.elsewhere or self._unwatched) and self._events.quiet()
