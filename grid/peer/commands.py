@@ -30,6 +30,8 @@ if TYPE_CHECKING:
     from grid.worker.workspace import Services
 
 FILE_BYTES: Final = 1 << 20
+FILE_PARTS_MAX: Final = 64
+"""Answers that make up one list of files. An outcome has up to 4 MiB, which JSON may make 24."""
 HOLDERS_ASKED_MAX: Final = 16
 """Peers asked for a file that a job left."""
 
@@ -150,16 +152,24 @@ class Commands:
         """Wait for the end, sending stdout; return the outcome with the list of the job's files."""
         job = _job(call.params)
         answer = await self._follower(call, job, stdout=0 if call.params.get("stdout") else -1).to_end()
-        files, _ = await self.queries.ask(job, "files", {})
-        return {**answer["outcome"], "files": files}
+        return {**answer["outcome"], "files": await self._files(job)}
+
+    async def _files(self, job: JobId) -> list[dict[str, Any]]:
+        """Return the entries of the job's outcome, which may take several answers."""
+        files: list[dict[str, Any]] = []
+        for _ in range(FILE_PARTS_MAX):
+            part, state = await self.queries.ask(job, "files", {"index": len(files)})
+            files = files + part if state else part
+            if state != b"more":
+                return files
+        raise ControlError("output", f"the job's list of files is damaged: it has more than {FILE_PARTS_MAX} parts")
 
     async def result_file(self, call: Call) -> Any:
         """Send a file that the job left. Its entry from `result` spares a question."""
         job, name = _job(call.params), str(call.params["name"])
         found = call.params if "blob" in call.params else None
         if found is None:
-            files, _ = await self.queries.ask(job, "files", {})
-            found = next((file for file in files if file["name"] == name), None)
+            found = next((file for file in await self._files(job) if file["name"] == name), None)
         if found is None:
             raise ControlError("unknown-file", f"the job left no file {name!r}")
         holders = self.queries.holders(job)[:HOLDERS_ASKED_MAX]

@@ -19,7 +19,7 @@ from dht.core.identity import PeerId
 from grid.api.client import ControlError
 from grid.peer.jobs import HostedJob, JobRegistry, KnownJob
 from grid.peer.replicated_run import ReplicatedRun
-from grid.protocol import codec, limits
+from grid.protocol import codec, limits, listing
 from grid.protocol.errors import RefusedError
 from grid.protocol.job import CANCELLED, FINAL, JobId, JobSpec, Outcome
 from grid.protocol.messages import Answer, Ask, Question
@@ -31,6 +31,8 @@ from grid.storage.job_output import JobOutput
 
 CANCEL_S: Final = 8.0
 """For a cancelled job's outcome to become final; less than another peer waits for the answer."""
+FILES_BYTES_MAX: Final = 512 << 10
+"""One part of a list of files. A message has room for twice as much."""
 Reply: TypeAlias = tuple[Any, bytes]
 
 
@@ -62,7 +64,7 @@ class JobAnswers:
             case "show":
                 return self.jobs.describe(job), b""
             case "files":
-                return _files(output.outcome), b""
+                return _files(output.outcome, int(params.get("index", -1)))
             case "task_log":
                 return self._task_log(source, int(params["stage"]), int(params["index"]))
             case "cancel":
@@ -198,16 +200,20 @@ def _check_here(output: JobOutput, params: dict[str, Any]) -> None:
         raise ControlError("not-here", "no peer that answers has that part of the job's output")
 
 
-def _files(outcome: Outcome | None) -> list[dict[str, Any]]:
-    return [
-        {
-            "name": file.name,
-            "size": file.size,
-            "mode": file.mode,
-            "time_ns": file.time_ns,
-            "blob": file.blob.id.hex(),
-            "start": file.start,
-            "whole": file.blob.size,
-        }
-        for file in (outcome.files if outcome else ())
-    ]
+def _files(outcome: Outcome | None, first: int) -> Reply:
+    """Return the outcome's entries from `first` on, as many as fit into a message.
+
+    The body is b"more" or b"end". Peers that don't know of parts ask with -1, and get the whole
+    list without a body. They also answer in that way, whatever they are asked.
+    """
+    files = outcome.files if outcome else ()
+    if first < 0:
+        return [listing.entry_of(file) for file in files], b""
+    part: list[dict[str, Any]] = []
+    size = 0
+    for file in files[first:]:
+        if size > FILES_BYTES_MAX:
+            return part, b"more"
+        part.append(listing.entry_of(file))
+        size += len(json.dumps(part[-1]))
+    return part, b"end"
