@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shutil
 import subprocess
 from pathlib import Path
 
@@ -96,6 +97,7 @@ def test_machine_without_a_replica_fetches_more_names_than_a_message_holds(grid:
 
 
 @pytest.mark.full
+@pytest.mark.timeout(7_200)
 def test_job_is_told_of_the_limit_while_it_runs_and_a_million_files_come_home(grid: Grid, tmp_path: Path) -> None:
     peer, gate = grid.found(), Gate(tmp_path / "gate")
     script = peer.script(MANY + "gate(2)\nopen('report', 'w').close()\n")
@@ -108,3 +110,4 @@ def test_job_is_told_of_the_limit_while_it_runs_and_a_million_files_come_home(gr
     assert "6 of 1,000,006 files" in done.error
     assert len(os.listdir(peer.folder / "out")) == 999_999
     assert (peer.folder / "report").exists()
+    shutil.rmtree(peer.folder / "out")  # Otherwise a later run of pytest would spend minutes on this.

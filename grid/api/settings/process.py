@@ -110,7 +110,8 @@ class Process:
     def begin_elsewhere(self) -> None:
         """Take a process of another machine, which inherits nothing from here, as a fresh one."""
         self.begin()
-        self._base |= dict.fromkeys(("time zone", *PYTHONS, *LIBRARIES, "switches"), _UNSET) | {"environment": started_with()}
+        self._base |= dict.fromkeys(("time zone", "umask", *PYTHONS, *LIBRARIES, "switches"), _UNSET)
+        self._base["environment"] = started_with()
         self._look().state = _UNKNOWN
 
     def release(self) -> None:
