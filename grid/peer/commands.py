@@ -167,7 +167,7 @@ class Commands:
     async def result_file(self, call: Call) -> Any:
         """Send a file that the job left. Its entry from `result` spares a question."""
         job, name = _job(call.params), str(call.params["name"])
-        found = call.params if "blob" in call.params else None
+        found: dict[str, Any] | None = call.params if "blob" in call.params else None
         if found is None:
             found = next((file for file in await self._files(job) if file["name"] == name), None)
         if found is None:
