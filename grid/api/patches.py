@@ -30,7 +30,8 @@ from typing import Any, Final, cast
 
 CALL_SITES_MAX: Final = 1024
 """Lines of users' code for which a forwarding code object is cached. A miss costs a microsecond."""
-_FORWARDER_NAME: Final = "<patched call>"
+FORWARDER_NAME: Final = "<patched call>"
+"""The name of the frame that calls an observed function. Its variables are `function`, `args` and `kwargs`."""
 _ALIASES: Final = {
     "builtins.open": ("io.open", "_io.open", "bz2._builtin_open", "tarfile.bltn_open", "tokenize._builtin_open"),
     "os.scandir": ("glob._StringGlobber.scandir",),
@@ -83,7 +84,7 @@ class Call:
         """Yield the caller's frame and those above it, without the frames of other patches."""
         frame = self.frame
         while frame is not None:
-            if frame.f_globals is not globals() and frame.f_code.co_name != _FORWARDER_NAME:
+            if frame.f_globals is not globals() and frame.f_code.co_name != FORWARDER_NAME:
                 yield frame
             frame = frame.f_back
 
@@ -145,7 +146,7 @@ def _forwarder(file: str, line: int) -> CodeType:
     observed function is therefore called from a frame that has those of the real caller.
     """
     code = (lambda function, args, kwargs: function(*args, **kwargs)).__code__
-    return code.replace(co_filename=file, co_firstlineno=line, co_name=_FORWARDER_NAME)
+    return code.replace(co_filename=file, co_firstlineno=line, co_name=FORWARDER_NAME)
 
 
 class _Wrapper:

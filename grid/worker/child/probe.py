@@ -13,6 +13,7 @@ from pathlib import PurePath
 from types import CodeType, FrameType
 from typing import Any, Final
 
+from grid.api.patches import FORWARDER_NAME
 from grid.api.verification import CHANCE, CLOCK, LOCAL, MACHINE, NUMERIC
 
 _NAMES: Final = {
@@ -80,6 +81,8 @@ class Probe:
         code = frame.f_code
         if name in _TAKE_PATHS and code.co_argcount:
             self._see_path(frame.f_locals.get(code.co_varnames[0]))
+        elif name == FORWARDER_NAME and frame.f_locals["function"] == os.stat:  # a profiler sees no arguments of C functions
+            self._see_path(next(iter(frame.f_locals["args"]), None))
         elif name == "__getitem__" and frame.f_globals is vars(os):
             self.reads |= LOCAL * str(frame.f_locals.get("key")).endswith(_VARIABLES)
         elif name == "seed" and frame.f_globals.get("__name__") == "random":
