@@ -178,16 +178,17 @@ class AppendMonitor:
             is_openat = _ABI is not None and number == _ABI.openat
             path = _read_path(pid, *(arguments[:2] if is_openat else (_AT_FDCWD, arguments[0])))
             # A file that has content was there before the task, or was first opened in another way.
-            if _is_absent_or_empty(path) and (path := os.path.realpath(path)).startswith(root):
+            if is_absent_or_empty(path) and (path := os.path.realpath(path)).startswith(root):
                 with open(log, "ab") as file:
                     file.write(os.fsencode(path) + b"\0")
         fcntl.ioctl(listener, _SEND, _RESPONSE.pack(identifier, 0, 0, _CONTINUE))
 
 
-def _is_absent_or_empty(path: str) -> bool:
+def is_absent_or_empty(path: str) -> bool:
+    """Return whether an append to this path would write the first bytes of the file."""
     try:
         return not os.stat(path).st_size
-    except FileNotFoundError:
+    except OSError:
         return True
 
 

@@ -296,14 +296,15 @@ OVERWRITING = {
     "redirected": lambda name, line: os.system(f"printf '{line}' > {name}"),
     "restarted": lambda name, line: os.system(f"printf ' ' > {name}; printf '{line}' >> {name}"),
     "replaced": lambda name, line: (os.remove(name), in_python(name, line)),
+    "emptied": lambda name, line: os.system(f": > {name}; printf '{line}' >> {name}"),
 }
 WAYS = {**BY_PYTHON, **OVERWRITING, **(BY_OTHERS if os.environ["OTHERS"] else {})}
 def work(i):
     for name, way in WAYS.items():
         way(name, f"{i} ")
 
-Path("existing").write_text(" ")
-Path("replaced").write_text(" ")
+for name in ("existing", "replaced", "emptied"):
+    Path(name).write_text(" ")
 list(grid.map(work, range(4)))
 for name in WAYS:
     found = {"gzip": gzip.open, "bz2": bz2.open}.get(name, open)(name, "rt").read().split()

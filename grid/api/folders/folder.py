@@ -27,7 +27,6 @@ from grid.api.folders.changes import AWAY, EDIT, FOLDER, GONE, LINK, PART, WHOLE
 from grid.api.folders.local_copy import LocalCopy, no_folder_now, open_inodes, removals
 from grid.api.folders.sent import Layers, Sent
 from grid.api.refs import Ref
-from grid.platform.notifications import DELETE
 
 REMOVED_SHOWN_MAX: Final = 5
 _DATABASES: Final = (b"SQLite format 3\0", b"\x89HDF\r\n\x1a\n", b"\xce\x9a\x57\x13", b"\xcf\x9a\x57\x13", *wal.LOG_STARTS)
@@ -111,7 +110,7 @@ class Folder:
                 found.append(self._of_held(name, state, old))
                 kept[name] = state
             else:
-                kind, start = _how(path, state, old, events.get(name, 0))
+                kind, start = _how(path, state, old, name in read)
                 if _is_dumb_database(name, changed) or (old is None and path in opens.missing):
                     kind, start = EDIT, 0
                 time_ns = changes.set_time(path, self.copy.since_ns)
@@ -316,12 +315,11 @@ class Folder:
         self._settle()
 
 
-def _how(path: str, state: State, old: State | None, events: int) -> tuple[int, int]:
-    """Return how a file was changed and from where on it is new. `events` are those of its watch."""
+def _how(path: str, state: State, old: State | None, read: bool) -> tuple[int, int]:
+    """Return how a file was changed and from where on it is new. `read`: it was read first."""
     first, together = opens.opened.get(path, (0, 0))
-    read = bool(events & watch.READ_FIRST)
-    if first & os.O_APPEND and old is not None and (events & DELETE or old.inode != state.inode):
-        together |= os.O_TRUNC  # the task has appended to another file of the same name
+    if first & os.O_APPEND and old is not None and (old.inode != state.inode or (first & opens.WAS_EMPTY and old.size)):
+        together |= os.O_TRUNC  # the task has replaced or emptied the file before it appended
     if first:
         if together & os.O_TRUNC and not (old is None and not first & os.O_CREAT):
             return EDIT if read and old is not None else WHOLE, 0

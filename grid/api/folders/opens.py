@@ -20,6 +20,8 @@ from grid.platform import appends
 
 PATHS_MAX: Final = 1_000_000
 """A task's record holds this many paths, which is as many files as a job can bring home."""
+WAS_EMPTY: Final = 1 << 40
+"""Set among the flags of a first open for appending if the file had no content at that moment."""
 _MODE_FLAGS: Final = {
     "w": os.O_WRONLY | os.O_CREAT | os.O_TRUNC,
     "a": os.O_WRONLY | os.O_CREAT | os.O_APPEND,
@@ -47,6 +49,7 @@ def note_modes(root: str, spool: str) -> None:
     def note(path: str, flags: int) -> None:
         if flags & os.O_APPEND and path and path not in opened:
             path = os.path.realpath(path)  # changes are found under the file's own name, not a link's
+            flags |= WAS_EMPTY * appends.is_absent_or_empty(path)
         if path.startswith(root) and (len(opened) < PATHS_MAX or path in opened):
             first, together = opened.get(path, (flags, 0))
             opened[path] = first, together | flags
@@ -69,7 +72,7 @@ def note_modes(root: str, spool: str) -> None:
 def complete() -> None:
     """Add what the kernel has reported. Python's own record says more, so it takes precedence."""
     for path in appends.take(_log) if _log else ():
-        opened.setdefault(path, (_MODE_FLAGS["a"], _MODE_FLAGS["a"]))
+        opened.setdefault(path, (_MODE_FLAGS["a"] | WAS_EMPTY, _MODE_FLAGS["a"]))
 
 
 def note_missing(path: str) -> None:
