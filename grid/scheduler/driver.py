@@ -14,6 +14,7 @@ import trio
 
 from grid.api import wire
 from grid.platform import resources
+from grid.platform.memory import has_memfd
 from grid.protocol import limits
 from grid.protocol.errors import NotLeadingError, RefusedError
 from grid.scheduler.checkpoints import Checkpoints
@@ -135,5 +136,7 @@ async def start_again(replica: Replica, recorder: EventRecorder | None, what: st
 
 def shared_bytes() -> int:
     """Return how much memory a driver may share with this peer. Pages beyond that go to disk."""
+    if not has_memfd():  # a process that calls `grid.connect` may have memfds although this peer can't open them
+        return 0
     _, available = resources.machine_bytes()
     return min(limits.SHARED_BYTES_MAX, int(available * limits.SHARED_SHARE))

@@ -17,8 +17,8 @@ import pytest
 from grid.platform import features
 from tests import PATIENCE_S
 from tests.e2e.gates import GATE, Gate
-from tests.e2e.grids import Done, Grid, Peer, runs, tree, until
-from tests.program import ROOT
+from tests.e2e.grids import NO_PACKAGES, Done, Grid, Peer, runs, tree, until
+from tests.program import ROOT, shell
 
 pytestmark = pytest.mark.real
 
@@ -95,6 +95,15 @@ list(grid.map(lambda letter: path.write_text(letter + path.read_text()), "xy"))
     done = machine(posix).start().job(script)
     assert done.status == 1
     assert "changed 'input.txt' in place" in done.err
+
+
+@pytest.mark.long
+def test_process_with_linuxs_facilities_sends_large_arguments_to_such_a_peer(posix):
+    peer = machine(posix).start()
+    script = NO_PACKAGES + "import grid\nwith grid.connect():\n    print(list(grid.map(len, [bytes(20 << 20)])))"
+    command, environment = [sys.executable, peer.script(script)], shell(GRID_HOME=str(peer.home))
+    done = subprocess.run(command, env=environment, cwd=peer.folder, capture_output=True, text=True, timeout=PATIENCE_S)
+    runs(Done(done.returncode, done.stdout, done.stderr), "[20971520]\n")
 
 
 @pytest.mark.long
