@@ -108,6 +108,7 @@ def test_machine_without_a_replica_fetches_more_names_than_a_message_holds(grid:
     check_fetched(grid.join(first), job, 8_000)
 
 
+@pytest.mark.long
 @pytest.mark.full
 @pytest.mark.timeout(7_200)
 def test_job_is_told_of_the_limit_while_it_runs_and_a_million_files_come_home(grid: Grid, tmp_path: Path) -> None:
