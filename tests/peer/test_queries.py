@@ -53,7 +53,7 @@ class Lead:
         self.cancelled = trio.Event()
         self._peer = peer
 
-    def describe(self) -> dict[str, Any]:
+    def describe(self, stages_max: int | None = None) -> dict[str, Any]:
         stages = [{"index": 0, "name": "f", "total": 9, "open": False, "done": 3, "failed": 0}]
         replicas = [peer.hex() for peer in IDS[:3]]
         known = {"epoch": self.epoch, "leader": self._peer.id.hex(), "stages": stages, "replicas": replicas}

@@ -114,7 +114,8 @@ class Sent:
     def _take_layer(self) -> list[Change]:
         """What has changed since the last call."""
         self._copy.look()
-        held, shared = open_inodes(self._copy.root), open_inodes(self._copy.root, os.O_RDWR)
+        held = open_inodes(self._copy.root)
+        shared = open_inodes(self._copy.root, os.O_RDWR) if held else {}
         self._shared = tuple(shared.values())
         events, self._copy.since_call = {**dict.fromkeys(self._shared, 0), **self._copy.since_call}, {}
         if events == {}:
