@@ -241,7 +241,7 @@ class Executor(concurrent.futures.Executor):
             self._send(session, call)
         elif starts_feeding:
             session.start_threads()
-            session.callbacks.begin_task()
+            session.callbacks.begin_backlog()
             feed = partial(contextvars.copy_context().run, partial(self._feed, session))
             if session.start_thread("grid-executor", feed) is None:
                 feed()
@@ -267,7 +267,7 @@ class Executor(concurrent.futures.Executor):
                 del call
             flush_all(session)
         finally:
-            session.callbacks.end_task()
+            session.callbacks.end_backlog()
 
     def _send(self, session: Session, call: _Call) -> None:
         """Send a call that is counted as running. An error of pickling becomes the call's own."""

@@ -143,12 +143,12 @@ class Session:
         """
         callbacks = self.callbacks
         while True:
-            before = callbacks.ended, callbacks.tasks_ended
+            before = callbacks.ended, callbacks.backlogs_ended
             again = step()
             callbacks.run_without_thread()
             if not callbacks.is_current:
                 self.wait(callbacks.changed, lambda: callbacks.idle)
-            if self.error is not None or not (again or before != (callbacks.ended, callbacks.tasks_ended)):
+            if self.error is not None or not (again or before != (callbacks.ended, callbacks.backlogs_ended)):
                 return
 
     # ---- what arrives ----------------------------------------------------------------------------

@@ -10,6 +10,7 @@ import struct
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from io import FileIO
+from os import listdir  # This is bound before it is patched, which would slow down every map.
 from typing import Final
 
 from grid.platform.features import HAS_PROC, optional
@@ -95,7 +96,7 @@ def shared_lock(path: str, start: int, length: int) -> Iterator[None]:
 def descriptors() -> list[int]:
     """Return this process's open descriptors, and perhaps some numbers that are not open."""
     try:
-        return [int(name) for name in os.listdir(_DESCRIPTORS)]
+        return [int(name) for name in listdir(_DESCRIPTORS)]
     except FileNotFoundError:
         return list(range(SCANNED_DESCRIPTORS_MAX))
 

@@ -61,8 +61,8 @@ class Batch:
 
         Raises ValueError if one is too large; then none is taken.
         """
-        encoded = [codec.encode(event) for event in events]
-        if any(len(data) + 5 > ENTRY_BYTES_MAX for data in encoded):
+        encoded = list(map(codec.encode, events))
+        if encoded and max(map(len, encoded)) + 5 > ENTRY_BYTES_MAX:
             raise ValueError(f"an event of more than {ENTRY_BYTES_MAX} bytes")
         for data in encoded:
             self.issued += 1

@@ -27,7 +27,7 @@ SHOWN_BYTES_MAX: Final = 16 << 20
 """`unpack_shown` unpacks no more than this."""
 OUTCOME_BYTES_MAX: Final = 4 << 20
 """The same for an outcome. A longer list of files could not be handed to a command."""
-STAGES_TOLD_MAX: Final = 1_000
+STAGES_TOLD_MAX: Final = 200
 """Stages in an answer to a follower: a script that maps in a loop has tens of thousands."""
 
 

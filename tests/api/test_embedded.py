@@ -345,3 +345,38 @@ def test_warning_names_the_line_of_the_script(tmp_path: Path) -> None:
     )
     lines = [line.rpartition("job.py:")[2].partition(" captures")[0] for line in done.stderr.splitlines() if "captures" in line]
     assert lines == ["7: UserWarning: one", "8: UserWarning: two", "9: UserWarning: three"], done.stderr
+
+
+@pytest.mark.real
+@pytest.mark.parametrize("ending", ["future.result()", "pass"])
+def test_internal_error_ends_the_script_with_a_message(tmp_path: Path, ending: str) -> None:
+    script = f"""
+        import grid
+        from grid.api.stages.submit_stage import SubmitStage
+        SubmitStage.on_result = lambda *_: 1 / 0
+        future = grid.Executor().submit(abs, -1)
+        {ending}
+        """
+    done = run(tmp_path, script)
+    assert done.returncode == (120 if ending == "pass" else 1)
+    assert "because of an internal error: ZeroDivisionError" in done.stderr
+
+
+@pytest.mark.real
+def test_executors_and_callbacks_work_where_python_starts_no_more_threads(tmp_path: Path) -> None:
+    """Python 3.12 starts none in exit handlers."""
+    script = """
+        import concurrent.futures, grid
+        from unittest import mock
+        mock.patch("grid.api.session.Session.start_thread", return_value=None).start()
+        seen = []
+        with grid.Executor(2) as pool:
+            futures = [pool.submit(abs, -x) for x in range(20)]
+            for future in futures:
+                future.add_done_callback(lambda done: seen.append(grid.submit(abs, done.result()).result()))
+            concurrent.futures.wait(futures)
+        print(sum(seen))
+        grid.submit(abs, -7).add_done_callback(lambda done: print(done.result()))
+        """
+    done = run(tmp_path, script)
+    assert (done.returncode, done.stdout) == (0, "190\n7\n"), done.stderr

@@ -170,6 +170,22 @@ def test_internal_error_in_the_flusher_fails_the_end_of_the_script(peer, monkeyp
         session.finish()
 
 
+def test_calls_of_a_page_that_cannot_be_written_fail_and_later_ones_run(peer, monkeypatch):
+    def full(_parts):
+        raise grid.GridError("the disk is full")
+
+    (earlier,) = held(peer, len, b"")
+    with monkeypatch.context() as patch:
+        patch.setattr(current().requests, "spool", full)
+        with pytest.raises(grid.GridError, match="disk is full"):
+            grid.submit(len, bytes(2 * wire.INLINE_BYTES_MAX))
+    with pytest.raises(grid.GridError, match="disk is full"):
+        earlier.result(PATIENCE_S)
+    peer.release.set()
+    assert grid.submit(len, b"abc").result(PATIENCE_S) == 3
+    current().finish()
+
+
 def test_grid_goes_away_while_the_script_waits(peer):
     (late,) = held(peer, increment, 1)
     peer.wait_for(lambda: peer.of(wire.Page))

@@ -44,12 +44,12 @@ class Callbacks:
 
     def __init__(self, start_thread: StartThread) -> None:
         self.changed = threading.Condition()
-        """Guards all state here. It is notified when a future's turn or a `task` has ended."""
+        """Guards all state here. It is notified when a future's turn or a backlog has ended."""
         self.queued = 0
         self.ended = 0
-        """Of the `queued` futures, this many have had their turn."""
-        self.tasks_ended = 0
-        self._tasks = 0
+        """This many of the `queued` futures have had their turn."""
+        self.backlogs_ended = 0
+        self._backlogs = 0
         self._queue: deque[tuple[Future, Any]] = deque()
         self._unsettled: deque[tuple[Future, Any]] = deque()
         """The end of the queue that is not settled yet."""
@@ -81,8 +81,8 @@ class Callbacks:
 
     @property
     def idle(self) -> bool:
-        """True if no callback and no `task` is queued or running."""
-        return self.ended == self.queued and not self._tasks
+        """True if no callback is queued or running, and no executor has a backlog."""
+        return self.ended == self.queued and not self._backlogs
 
     def complete(self, futures: Iterable[Future], outcome: object) -> None:
         """Have each future settled with the outcome and its callbacks run. This never waits."""
@@ -114,16 +114,16 @@ class Callbacks:
         finally:
             self._stalled = False
 
-    def begin_task(self) -> None:
-        """Count other work that may still make calls, so that the script's end waits for it."""
+    def begin_backlog(self) -> None:
+        """Count an executor's backlog, which may still make calls, so that the script's end waits for it."""
         with self.changed:
-            self._tasks += 1
+            self._backlogs += 1
 
-    def end_task(self) -> None:
-        """Undo one `begin_task`."""
+    def end_backlog(self) -> None:
+        """Undo one `begin_backlog`."""
         with self.changed:
-            self._tasks -= 1
-            self.tasks_ended += 1
+            self._backlogs -= 1
+            self.backlogs_ended += 1
             self.changed.notify_all()
 
     def run_without_thread(self) -> None:

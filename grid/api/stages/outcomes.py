@@ -1,4 +1,4 @@
-"""How a call has ended, in the form in which the reader files it: still pickled.
+"""The outcomes of calls, in the form in which the reader files them: still pickled.
 
 Unpickling runs the user's code. It may import a module that another thread is importing, or fetch
 a stored object from the peer, so it is left to the thread that asks for the result.

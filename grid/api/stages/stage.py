@@ -116,7 +116,13 @@ class Stage(open_stages.Stage):
         if size > wire.INLINE_BYTES_MAX:
             path = self.session.shared_memory.write(parts, size)
             shared = bool(path)
-            path = path or self.session.requests.spool(parts)
+            try:
+                path = path or self.session.requests.spool(parts)
+            except GridError as error:  # Pages are consecutive, so the stage can't go on without this one.
+                self.fail(error)
+                self.session.close_stage(self)
+                self.session.send(wire.Cancel(self.number, 0, -1, str(error)))
+                raise
             self.session.send(wire.Page(self.number, first, counts, lengths, refs, path, final, shared, reads))
         else:
             self.session.send(wire.Page(self.number, first, counts, lengths, refs, "", final, False, reads), *parts)

@@ -97,9 +97,9 @@ class LeaderRole(RaftBase):
         """
         if self.role is not Role.LEADER:
             return -math.inf
-        voters = self.log.config.voters
-        times = sorted((math.inf if node == self.node else self.progress[node].contact_s for node in voters), reverse=True)
-        return times[self.log.config.quorum - 1] + ELECTION_S
+        config, me, progress = self.log.config, self.node, self.progress
+        times = sorted([math.inf if node == me else progress[node].contact_s for node in config.voters])
+        return times[-config.quorum] + ELECTION_S
 
     def _check_quorum(self) -> None:
         """Step down if a majority was not heard for an election timeout, whatever woke the process
