@@ -25,7 +25,7 @@ import functools
 import os
 import sys
 from collections.abc import Callable, Iterator
-from types import CodeType, FrameType, FunctionType, MethodType
+from types import CodeType, FrameType, FunctionType, MethodType, TracebackType
 from typing import Any, Final, cast
 
 CALL_SITES_MAX: Final = 1024
@@ -123,18 +123,26 @@ class _Patch:
         try:
             call.result = forward(self.target, args, kwargs)
         except Exception as error:
+            # Neither the error nor its traceback may stay in this frame's variables. That cycle would
+            # keep all callers' frames alive, and with them files that should have been closed.
             call.error = error
-            for hook in after:
-                hook(call)
-            if call.error is None:
-                return call.result
-            call.error = None  # it would form a reference cycle with this frame
-            trace = error.__traceback__
-            error.__traceback__ = trace and trace.tb_next and trace.tb_next.tb_next  # skip this frame and the forwarder's
+            try:
+                for hook in after:
+                    hook(call)
+                if call.error is None:
+                    return call.result
+            finally:
+                call.error = None
+            error.__traceback__ = _without_our_frames(error.__traceback__)
             raise
         for hook in after:
             hook(call)
         return call.result
+
+
+def _without_our_frames(trace: TracebackType | None) -> TracebackType | None:
+    """Skip the frames of `_Patch._observed` and of its forwarder."""
+    return trace and trace.tb_next and trace.tb_next.tb_next
 
 
 @functools.lru_cache(CALL_SITES_MAX)

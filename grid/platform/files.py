@@ -10,7 +10,7 @@ import struct
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from io import FileIO
-from os import listdir  # This is bound before it is patched, which would slow down every map.
+from os import listdir  # Every map calls this, so it is bound before the grid patches it or a script mocks it.
 from typing import Final
 
 from grid.platform.features import HAS_PROC, optional

@@ -202,3 +202,35 @@ def test_hidden_folders_come_home_if_the_job_itself_has_made_them(one: Peer) -> 
     runs(one.job(HIDDEN), "")
     home = one.folder / "grid-outside/home"
     assert {str(path.relative_to(home)) for path in home.glob("_.*/*")} == {"_.script/result", "_.task/result"}
+
+
+def test_a_patched_function_that_fails_keeps_no_frame_alive(one: Peer) -> None:
+    """Else a file that nobody closes is left to the garbage collector, which may drop its buffer."""
+    done = one.job(
+        """
+import gc, os, weakref, grid
+class Local:
+    pass
+def fails():
+    local = Local()
+    os.path.exists("absent")
+    return weakref.ref(local)
+def is_freed(_):
+    gc.disable()
+    return fails()() is None
+print(is_freed(0), list(grid.map(is_freed, [0])))
+"""
+    )
+    assert done.out == "True [True]\n", done.err
+
+
+def test_a_script_that_mocks_listdir_can_make_calls(one: Peer) -> None:
+    done = one.job(
+        """
+import grid
+from unittest import mock
+with mock.patch("os.listdir", return_value=["fake"]):
+    print(list(grid.map(abs, [-1])))
+"""
+    )
+    assert done.out == "[1]\n", done.err

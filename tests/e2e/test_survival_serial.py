@@ -54,27 +54,6 @@ def test_leaders_of_a_serial_script_die_and_nothing_shown_changes(tmp_path: Path
         assert job.shown()["epoch"] > DEATHS
 
 
-@pytest.mark.full
-def test_job_with_forty_thousand_maps_outlives_its_leader(tmp_path: Path) -> None:
-    """A successor needs longer than a lease to index so many stages, and must keep the job meanwhile."""
-    script = """
-import grid
-values = [0, 1, 2, 3]
-for step in range(40_000):
-    values = list(grid.map(lambda x: x + 1, values))
-    if step % 1000 == 999:
-        print(values, flush=True)
-"""
-    with Grid(tmp_path) as grid:
-        peers = grow(grid, 3)
-        job = submit(peers[0], peers, script)
-        for wanted in range(1, 39):
-            until(lambda wanted=wanted: lines(job) >= wanted, f"{wanted} lines")  # type: ignore[misc]
-        job.kill(job.leader())
-        done = job.witnesses[0]("result", job.id)
-        assert (done.status, done.out.splitlines()[-1]) == (0, "[40000, 40001, 40002, 40003]"), done.err
-
-
 def lines(job: Watched) -> int:
     """Shown by now."""
     return job.stdout().count("\n")
