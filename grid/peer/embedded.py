@@ -142,7 +142,8 @@ async def _serve(
     slots.runners.append(runner)
     for _ in range(min(PRESTARTED, slots.total)):
         runner.start_worker()
-    driver.post(msgspec.structs.replace(setup, role="driver", inherited=b"", shared_bytes=shared_bytes()))
+    with contextlib.suppress(ChildGone):  # The script was interrupted meanwhile, so its frames end at once.
+        driver.post(msgspec.structs.replace(setup, role="driver", inherited=b"", shared_bytes=shared_bytes()))
     place = Workspace(job, folder, spool, data, processes, runner, setup)
     nursery.start_soon(scheduler.watch)
     broken = await serve_driver(driver, scheduler, place, nursery)
