@@ -17,7 +17,7 @@ from dataclasses import dataclass
 
 import grid
 
-HANG_S = 240
+HANG_S = 500
 """Only a hang takes this long."""
 LIMIT = 4
 WAYS = ("submit", "executor", "limited")

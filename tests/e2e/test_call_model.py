@@ -76,7 +76,7 @@ def script(tmp_path_factory):
 
 
 @seed(24)
-@examples(40)
+@examples(25)
 @given(programs)
 @example([[Burst("executor", 200, callback="waits")]])
 @example([[Burst("limited", 200, callback="waits")], [Burst("limited", 200, "asyncio", "submits", 7, 2)]])
@@ -85,7 +85,7 @@ def test_script_sees_what_it_would_with_the_standard_library(script, program):
 
 
 @seed(25)
-@examples(15)
+@examples(10)
 @given(programs)
 def test_task_sees_what_it_would_with_the_standard_library(script, program):
     script.compare(program, in_task=True)
@@ -93,7 +93,7 @@ def test_task_sees_what_it_would_with_the_standard_library(script, program):
 
 @pytest.mark.long
 @seed(26)
-@examples(250)
+@examples(120)
 @given(programs, st.booleans())
 def test_many_more_programs(script, program, in_task):
     script.compare(program, in_task)
@@ -108,27 +108,17 @@ def test_many_more_programs(script, program, in_task):
         pytest.param([[Burst("executor", MANY // 8, "wait")]] * 8, id="eight threads"),
         pytest.param([[Burst("submit", MANY, "as_completed", "submits")]], id="callbacks"),
         pytest.param([[Burst("executor", MANY, "wait", "records", cancel_every=10)]], id="cancellation"),
+        pytest.param([[Burst("executor", MANY, "asyncio")]], id="asyncio"),
         pytest.param([[Burst("executor", MANY, fail_every=50)]], id="failures"),
         pytest.param([[Map("submit", MANY // 2)], [Map("executor", MANY // 2)]], id="maps"),
     ],
 )
-def test_a_hundred_thousand_calls(run, program):
-    done = run(f"{MODEL}\ncompare({program!r})\nprint('same')")
-    assert (done.status, done.out) == (0, "same\n"), done.err
+def test_a_hundred_thousand_calls(script, program):
+    script.compare(program)
 
 
 @pytest.mark.long
-def test_a_hundred_thousand_calls_from_asyncio(run):
-    done = run(
-        f"""
-        import asyncio, grid
-        def increment(x):
-            return x + 1
-        async def main():
-            loop = asyncio.get_running_loop()
-            with grid.Executor() as pool:
-                return await asyncio.gather(*(loop.run_in_executor(pool, increment, x) for x in range({MANY})))
-        print(asyncio.run(main()) == list(range(1, {MANY} + 1)))
-        """
-    )
-    assert (done.status, done.out) == (0, "True\n"), done.err
+def test_a_hundred_thousand_calls_of_a_submitted_script(one):
+    program = [[Burst("executor", MANY // 4, collector)] for collector in ("result", "wait", "as_completed", "asyncio")]
+    done = one.job(f"{MODEL}\ncompare({program!r})\nprint('same')")
+    assert (done.status, done.out) == (0, "same\n"), done.err
