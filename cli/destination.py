@@ -31,7 +31,7 @@ STARTUP_NAMES = re.compile(
 )
 """Files and folders whose content other programs run unasked. In the home folder, all hidden ones count."""
 STARTUP_MARKS = "pyvenv.cfg", "conda-meta", "control.sock"
-"""What a Python environment or a peer's home holds, whatever its name is."""
+"""A folder with one of these entries is a Python environment or a peer's home."""
 LINK_BYTES_MAX = 4096
 FOLDERS_CACHED: Final = 1024
 """Files arrive sorted by name, so only the folders above the current one are needed again."""

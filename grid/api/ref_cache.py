@@ -56,7 +56,7 @@ class _Entry:
     user: object = None
     """The task that got `value` last."""
     used_s: float = -math.inf
-    """When that task got it, moved forward by the time spent on comparisons since."""
+    """The time at which `user` got the value, plus the time spent on comparisons since then."""
     loads: int = 0
     load_s: float = math.inf
     """The shortest load so far. The first one says little, as it may have imported libraries."""

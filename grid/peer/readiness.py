@@ -61,7 +61,7 @@ class _Record:
     trial: trio.CancelScope | None = None
     """The scope of the trial that is running, if there is one."""
     interruptions: int = 0
-    """How often the script was given up here after it had started."""
+    """The number of times that this machine gave up the job after its script had started."""
 
 
 @dataclass

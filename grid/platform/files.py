@@ -18,7 +18,7 @@ from grid.platform.features import HAS_PROC, optional
 COPY_BYTES: Final = 1 << 20
 """The size of one read where the kernel can't copy for us."""
 SCANNED_DESCRIPTORS_MAX: Final = 8192
-"""Where no folder lists the open descriptors, so many numbers are tried one by one."""
+"""If the system has no folder of open descriptors, all numbers below this one are tried."""
 _DESCRIPTORS: Final = "/proc/self/fd" if HAS_PROC else "/dev/fd"
 _CANT_COPY_HERE: Final = frozenset({errno.EXDEV, errno.ENOSYS, errno.EINVAL, errno.EOPNOTSUPP, errno.EPERM})
 

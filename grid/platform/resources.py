@@ -1,4 +1,4 @@
-"""How much memory the machine has, and how much processes use. For the peer and the command line.
+"""Measures the memory of the machine and of processes, for the peer and the command line.
 
 The peer looks at every worker several times a second. It reads /proc directly where it can, because
 psutil finds the children of a process by reading the state of every process on the machine, and

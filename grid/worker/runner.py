@@ -75,7 +75,7 @@ class TaskRunner:
         self._last_bundle = 0
         self._last_token = 0
         self.starting = {False: 0, True: 0}
-        """How many workers are being started, without and with GPUs."""
+        """The number of workers that are being started, without GPUs (False) and with them (True)."""
         self._reruns: list[TaskRange] = []
         """Single tasks that wait for the fresh worker that is being started for each."""
         self._was_tainted = False

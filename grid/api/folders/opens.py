@@ -32,7 +32,7 @@ _TELLING: Final = os.O_RDWR | os.O_TRUNC | os.O_APPEND | os.O_EXCL
 """Without one of these flags, an open says nothing about the content: `Path.touch` is an example."""
 
 opened: dict[str, tuple[int, int]] = {}
-"""For each absolute path, the flags of its first open for writing, and those of all opens together."""
+"""Maps each absolute path to the flags of its first open for writing, and of all opens combined."""
 missing: set[str] = set()
 """Absolute paths where the task found no file. What it writes there may depend on that."""
 read_first: set[str] = set()

@@ -1,4 +1,4 @@
-"""How the submitter's umask reaches a job, and how the job's files get the umask of who fetches them.
+"""Gives a job its submitter's umask, and its files the umask of the user who fetches them.
 
 Every process of a job runs with the submitter's umask, so modes don't depend on the machine that
 happened to run a task. The leader records the mode that the script asked for: 0o666 or 0o777 where a

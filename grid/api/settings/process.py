@@ -81,7 +81,7 @@ class Process:
         self._assigned: frozenset[str] = frozenset()
         """Names of which the script assigns attributes: nobody tells when it does."""
         self._assigns_imported = False
-        """Whether one of these is imported, perhaps in a function."""
+        """True if the script imports one of the `_assigned` names, perhaps inside a function."""
         self._names = vars(sys.modules["__main__"]).keys()
         """Those of `__main__`."""
         self._switches = False
