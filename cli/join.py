@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import gc
 import getpass
 import logging
 import resource
@@ -29,6 +30,9 @@ if TYPE_CHECKING:
 
 DESCRIPTORS = 8192
 """Files and sockets a peer may have open: the transport's CONNECTIONS_MAX, and several for each child."""
+YOUNG_OBJECTS_MAX = 7_000
+"""The garbage collector runs after this many new objects, ten times Python's default. A job's
+records live as long as the job, so frequent collections find nothing in them and only stall the peer."""
 POLL_INTERVAL_S = 1.0
 LOG_BYTES_MAX = 8 << 20
 """A larger log of a detached peer is put aside when the next one starts; one old log is kept."""
@@ -354,6 +358,8 @@ async def _run(home: Home, options: JoinOptions, report: Report, on_event: Any) 
 
     from grid.peer.peer import serve
 
+    gc.freeze()  # Modules are never freed, so collections need not look at them.
+    gc.set_threshold(YOUNG_OBJECTS_MAX)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(_stop_on_signal, nursery.cancel_scope)
         nursery.start_soon(report.poll, home)

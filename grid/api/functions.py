@@ -9,14 +9,16 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Callable
-from typing import Any
+from typing import Any, NamedTuple
 
 from grid.api import process_state, wire
 from grid.api.analysis import losses
 from grid.api.channel import requests
 from grid.api.errors import GridError, warn
 from grid.api.pickling import serialize
+from grid.api.pickling.definitions import DEFINITIONS
 from grid.api.pickling.functions import dump_function
+from grid.api.pickling.main_module import Script
 
 CAPTURED_BYTES_WARN = 10 << 20
 """A function this large is sent whole to every worker, which deserves a warning."""
@@ -25,6 +27,14 @@ FUNCTIONS_MAX = 1024
 NAME_CHARS_MAX = 1_000
 STORED = b"stored "
 """How the bytes begin that replace those of a stored function."""
+
+
+class Defined(NamedTuple):
+    """A function that was sent: its number, the blobs that it needs, and its tasks' `__main__`."""
+
+    number: int
+    refs: tuple[str, ...]
+    script: Script
 
 
 class Functions:
@@ -36,16 +46,15 @@ class Functions:
         self._numbers: dict[bytes, int] = {}
         self._count = itertools.count()
 
-    def define(self, function: Callable[..., Any], given: tuple[Any, ...] = ()) -> tuple[int, tuple[str, ...]]:
-        """Send a function unless the same bytes were sent before; return its number and the blobs
-        that it needs.
+    def define(self, function: Callable[..., Any], given: tuple[Any, ...] = ()) -> Defined:
+        """Send a function unless the same bytes were sent before.
 
         `given`: collections of what it will be called with, as far as they are known. Raises
         TypeError if the function can't be pickled, GridError if the peer is gone.
         """
         states = {**process_state.capture(), **losses.watched(function, given)}
         data = dump_function(function, states)
-        same = process_state.identify(data, states)
+        pickled = data
         refs: tuple[str, ...] = ()
         name = function_name(function)
         if len(data) > CAPTURED_BYTES_WARN:
@@ -59,10 +68,10 @@ class Functions:
         number = self._numbers.get(data, -1)
         if number < 0:
             number = next(self._count)
-            self._send(wire.Define(number, name, same), data)
+            self._send(wire.Define(number, name, process_state.identify(pickled, states)), data)
             if len(self._numbers) < FUNCTIONS_MAX:  # now it may be used by other threads, too
                 self._numbers[data] = number
-        return number, refs
+        return Defined(number, refs, states[DEFINITIONS.name])
 
     def forget(self) -> None:
         """Send each function anew from now on, so that the peer can forget them."""

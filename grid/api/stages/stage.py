@@ -26,7 +26,6 @@ from grid.api.channel import open_stages
 from grid.api.errors import GridError
 from grid.api.pickling import serialize
 from grid.api.pickling.class_table import ClassTable
-from grid.api.pickling.definitions import DEFINITIONS
 from grid.api.session import Session
 
 PAGE_READS_MAX = 2048
@@ -51,7 +50,7 @@ class Stage(open_stages.Stage):
         kind: int,
     ) -> None:
         """`given`: collections of the arguments, as far as they are known."""
-        fn, self._function_refs = session.functions.define(function, given)
+        fn, self._function_refs, script = session.functions.define(function, given)
         self.session = session
         self.name = name
         self.sent = 0
@@ -60,7 +59,7 @@ class Stage(open_stages.Stage):
         self.held = False
         self.over = False
         self._kind = kind
-        self._table = ClassTable(DEFINITIONS.capture())
+        self._table = ClassTable(script)
         self._lock = RLock()
         self.changed = Condition(RLock())
         self._writer = serialize.SegmentWriter(kind, self._table)
