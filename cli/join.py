@@ -18,6 +18,7 @@ import typer
 
 from cli.console import StdoutClosed, console, is_terminal, size
 from cli.errors import UsageError
+from cli.migrating import open_migrated
 from cli.options import Debug, Json
 from cli.peer_log import LogHandler
 from cli.view import news_line, overview
@@ -130,7 +131,7 @@ def join(
         next_invite=not (as_service or console.json),
         throwaway=throwaway,
     )
-    place = Home.open(home, create=True)
+    place = open_migrated(home)
     if invite and place.joined:
         from grid.peer.membership import forget_if_out, role_despite
 

@@ -13,10 +13,10 @@ import typer
 
 from cli.console import console
 from cli.errors import UsageError
+from cli.migrating import open_migrated
 from cli.options import Debug, Json, open_client
 from cli.text import short
 from grid.api.client import ControlError
-from grid.peer.home import Home
 
 KEY_BYTES_MAX = 1 << 20
 """A key's file holds one page of statements about members; a larger file is something else."""
@@ -75,7 +75,7 @@ def _import(file: str) -> None:
 
     with sys.stdin.buffer if file == "-" else Path(file).open("rb") as source:
         text = source.read(KEY_BYTES_MAX).decode("ascii", "replace")
-    home = Home.open(create=True)
+    home = open_migrated()
     with home.lock():
         admin = import_key(home, text)
     if console.json:

@@ -4,6 +4,7 @@
   over NFS is refused, since two peers with one identity would be two liars.
 - Small files are written to a temporary name and renamed: a crash leaves the old one or the new
   one.
+- A home of a newer format is refused when it is opened, before anything is written to it.
 - Light to import: every command opens the home first.
 """
 
@@ -26,8 +27,12 @@ from grid.api import units
 from grid.api.client import OUT, SOCKET_NAME, ControlError, home_folder
 from grid.platform import capacity
 from grid.platform.host import machine_id, network_cards
-from grid.storage.disk import write_file
+from grid.storage.disk import sync_folder, write_file
 
+FORMAT = 3
+"""The version of everything that this release stores in a home (see `grid.peer.migration`)."""
+UNNUMBERED_FORMAT = 2
+"""The last format whose homes have no file `format`."""
 DEFAULT_PORT = 4743
 SETTINGS_BYTES_MAX = 64 << 10
 """Ours are under 1 KiB; more is not our file."""
@@ -120,6 +125,7 @@ class Home:
 
     def __init__(self, path: Path) -> None:
         self.path = path
+        self.format = path / "format"  # one decimal number
         self.identity = path / "identity"  # the ed25519 seed, mode 0600
         self.membership = path / "membership"  # its certificate chain; exists once the peer has joined a grid
         self.roster = path / "roster"  # signed admissions, extensions and revocations
@@ -142,15 +148,45 @@ class Home:
     def open(cls, path: str | os.PathLike[str] | None = None, *, create: bool = False) -> Home:
         """Return the home at `path` (default: `home_folder()`). create: make what is missing.
 
-        Raises ConfigError when it is another machine's or user's, or holds something else.
+        Raises ConfigError when it is another machine's or user's, is of a newer release, or holds
+        something else.
         """
         home = cls(home_folder(path))
+        if os.path.exists(home._machine):
+            home._check_owner()
+            home.read_format()
+            home._check_machine()
         if create:
             home._create()
         if home.path.exists():
             home._check_owner()
-            home._check_machine()
         return home
+
+    def read_format(self) -> int:
+        """Return the home's format. Raises ConfigError if it is newer than ours or unreadable."""
+        hint = f"restore that file, or write the format of the release that last ran here into it (this one's is {FORMAT})"
+        try:
+            with self.format.open("rb") as file:
+                text = file.read(SETTINGS_BYTES_MAX)
+        except FileNotFoundError:
+            return UNNUMBERED_FORMAT
+        except OSError as error:
+            raise ConfigError("home-damaged", f"{self.format} can't be read: {error.strerror}", hint) from None
+        if not re.fullmatch(rb"[1-9]\d{0,17}", text.strip()):
+            raise ConfigError("home-damaged", f"{self.format} is damaged: it holds no format number", hint)
+        if (number := int(text)) > FORMAT:
+            raise ConfigError(
+                "home-newer",
+                f"the home {self.path} was written by a newer release of peergrid: it has format {number}, "
+                f"and this release reads formats up to {FORMAT}. Nothing in it was changed",
+                "upgrade peergrid on this machine, or set GRID_HOME to another folder",
+            )
+        return max(number, UNNUMBERED_FORMAT)
+
+    def write_format(self, number: int) -> None:
+        """Record durably that everything in the home has this format. Raises OSError."""
+        write_file(self.format, f"{number}\n".encode())
+        sync_folder(self.path)
 
     @property
     def joined(self) -> bool:
@@ -167,6 +203,7 @@ class Home:
                 self._check_owner()
                 self.path.chmod(0o700)
                 write_file(self._machine, json.dumps({"machine": machine_id(), **_host()}).encode())
+                self.write_format(FORMAT)
             for folder in (self.blobs, self.jobs, self.envs, self.staging):
                 folder.mkdir(mode=0o700, exist_ok=True)
         except OSError as error:

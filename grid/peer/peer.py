@@ -41,6 +41,7 @@ from grid.peer.led_jobs import LedJobs
 from grid.peer.machine import Machine
 from grid.peer.members.members import Members
 from grid.peer.membership import check_still_member, enrol, forget_grid, identity_of
+from grid.peer.migration import migrate
 from grid.peer.presence import Presence
 from grid.peer.profile import Profile, count_slots
 from grid.peer.quarantine import Quarantine
@@ -93,6 +94,7 @@ async def serve(options: JoinOptions, report: Report, network: Network | None = 
     logging.getLogger("kademlia").setLevel(logging.WARNING)  # it logs each step of each lookup
     home = Home.open(options.home, create=True)
     with home.lock():
+        migrate(home, lambda done, total: None)  # `grid join` has done this already, and shown progress.
         (home.path / DISPLACED).unlink(missing_ok=True)
         await Peer(home, home.settle(options, save=False), report, network or RealNetwork()).run()
 
