@@ -26,6 +26,8 @@ def _set_debug(value: bool) -> bool:
 
 
 Json = Annotated[bool, typer.Option("--json", help="Print JSON for programs.", callback=_set_json, is_eager=True)]
+Overwrite = Annotated[bool, typer.Option("--overwrite", help="Replace existing files, which is also the default.")]
+"""Programs written for the first release pass this flag. It doesn't lift the checks of `cli.destination`."""
 Debug = Annotated[bool, typer.Option("--debug", help="Show tracebacks.", callback=_set_debug, is_eager=True, hidden=True)]
 
 

@@ -12,7 +12,7 @@ import typer
 
 from cli.console import console
 from cli.errors import DETACHED, TIMED_OUT, Failure, status_of_outcome
-from cli.options import Debug, Json, LastJob, open_client, parse_task, resolve_job
+from cli.options import Debug, Json, LastJob, Overwrite, open_client, parse_task, resolve_job
 from cli.progress import Progress
 from cli.text import Line, files_line, format_duration, plural, short
 from cli.verify import checks_of
@@ -93,6 +93,7 @@ def wait(
 def result(
     job: LastJob = "last",
     output: Annotated[Path | None, typer.Option("--output", "-o", metavar="DIR", help="Download its files there.")] = None,
+    overwrite: Overwrite = False,
     json: Json = False,
     debug: Debug = False,
 ) -> None:

@@ -33,8 +33,10 @@ class RoleName(enum.StrEnum):
 
 
 def invite(
-    uses: Annotated[int, typer.Option("--uses", min=1, max=256, help="How many machines may join with it.")] = 1,
-    expires: Annotated[str, typer.Option("--expires", metavar="TIME", help="How long it can be used.")] = "24h",
+    uses: Annotated[
+        int, typer.Option("--uses", min=1, max=10_000, help="How many machines may join with it; one invite admits up to 256.")
+    ] = 1,
+    expires: Annotated[str, typer.Option("--expires", metavar="TIME", help="How long it can be used, up to 30d.")] = "24h",
     role: Annotated[RoleName, typer.Option("--role", help="What the machines that join may do.")] = RoleName.member,
     same_owner: Annotated[
         bool, typer.Option("--same-owner", help="The machines are yours, and so are their jobs.")
@@ -55,12 +57,19 @@ def invite(
     if revoke is not None:
         _revoke_invite((sys.stdin.readline() if revoke == "-" else revoke).strip().lower())
         return
-    expires_s = parse_duration(expires)
-    _home, client = open_client()
-    with client:
-        text = client.call("invite", uses=uses, expires_s=expires_s, role=role.value, same_owner=same_owner)["invite"]
+    from dht.core.invite import INVITE_LIFETIME_S_MAX, USES_MAX
+
+    asked_s = parse_duration(expires)
+    expires_s = float(min(max(int(asked_s), 1), INVITE_LIFETIME_S_MAX))
+    terms = {"uses": min(uses, USES_MAX), "expires_s": expires_s, "role": role.value}
+    text = _call("invite", **terms, same_owner=same_owner)["invite"]
+    if uses > USES_MAX:
+        console.say(f"This invite admits {USES_MAX} machines, not {uses:,}: that is the limit. Run grid invite again for more.")
+    if asked_s > INVITE_LIFETIME_S_MAX:
+        days = INVITE_LIFETIME_S_MAX // 86_400
+        console.say(f"This invite lasts {days} days, not {clean(expires)}: that is the limit. Run grid invite again then.")
     if json:
-        console.record({"invite": text, "uses": uses, "expires_s": expires_s, "role": role.value})
+        console.record({"invite": text, **terms})
     elif is_terminal(sys.stdout):
         console.say("On the other machine, paste:", "dim")
         console.data(f"grid join - <<<{text}")

@@ -22,7 +22,7 @@ from cli.attach import Detached, Follower
 from cli.console import console, is_terminal
 from cli.errors import DETACHED, GRID_FAILED, WRONG_USE, Failure, UsageError, status_of_outcome
 from cli.interrupts import termination_raises
-from cli.options import Debug, Json
+from cli.options import Debug, Json, Overwrite
 from cli.outcome import tell_end
 from cli.text import format_duration, format_size, listed, short
 from cli.verify import checked_mode
@@ -114,6 +114,7 @@ def submit(
         Path | None,
         typer.Option(metavar="DIR", help="Put the job's files there, not where the script leaves them.", rich_help_panel=OUTPUT),
     ] = None,
+    overwrite: Overwrite = False,
     json: Json = False,
     debug: Debug = False,
 ) -> None:

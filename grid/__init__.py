@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any
 from grid import platform  # noqa: F401 - first, because on Windows it ends the program with advice
 from grid.api.settings.modules import watch
 
-__version__ = "0.1.0"
+__version__ = "0.2.0"
 
 if TYPE_CHECKING:
     from grid.api.calls import map as map

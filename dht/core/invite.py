@@ -38,7 +38,10 @@ ADDRESS_CHARS_MAX = 270
 INVITE_CHARS_MAX = 4_096
 """Longer text is not looked at: the longest real invite has 2,000 characters."""
 USES_MAX = 256
-"""Uses of one invite: a lab's machines."""
+"""Uses of one invite. It can't be raised: release 871222d drops a whole page of the roster,
+revocations included, if one grant in it has more."""
+INVITE_LIFETIME_S_MAX = 30 * 86_400
+"""An invite is a secret that is easily left behind in a chat or a shell's history."""
 
 _TEXT = re.compile(r"grid(\d)([a-z2-7]*)")
 _SHORT = "this invite is cut short: copy the whole line"

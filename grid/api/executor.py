@@ -75,7 +75,8 @@ class Executor(concurrent.futures.Executor):
 
     max_workers: how many of its calls run at a time; None: as many as the grid has slots.
     initializer: called with `initargs` in each worker process before the first of these calls that
-    runs there; if it fails, calls raise BrokenExecutor. options: what `grid.options` returned.
+    runs there; if it fails, calls raise BrokenExecutor. options: what `grid.options` returned;
+    `call_options` is another name for it.
     Raises ValueError or TypeError if an argument is wrong.
     """
 
@@ -86,10 +87,13 @@ class Executor(concurrent.futures.Executor):
         initargs: tuple[Any, ...] = (),
         *,
         options: Options | None = None,
+        call_options: Options | None = None,
         **unknown: Never,
     ) -> None:
         if unknown:
             raise TypeError(f"grid.Executor takes no {next(iter(unknown))}: its workers are processes that the grid starts")
+        if options is not None and call_options is not None:
+            raise TypeError("grid.Executor got both options and call_options, which mean the same: pass only options")
         if isinstance(max_workers, Options):
             max_workers, options = None, max_workers
         if max_workers is not None and max_workers <= 0:
@@ -97,7 +101,7 @@ class Executor(concurrent.futures.Executor):
         if initializer is not None and not callable(initializer):
             raise TypeError("initializer must be a callable")
         self._limit = max_workers
-        self._calls = options or DEFAULT
+        self._calls = options or call_options or DEFAULT
         self._initializer = initializer
         self._initargs = initargs
         self._number: tuple[int, ...] = ()  # names the initializer in workers

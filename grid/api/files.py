@@ -106,9 +106,17 @@ class File(pathlib.PosixPath):
 
     def open(self, mode: str = "r", *args: Any, **kwargs: Any) -> Any:
         """As `Path.open`. Of a large file that lies on another peer, only what is read is fetched."""
+        if args and not isinstance(args[0], int):  # The first release had the encoding in second place.
+            args = (-1, *args)
         if self._blob and self.size >= PACK_BYTES and _only_reads(mode) and not os.path.exists(str(self)):
             return self.part().open(mode, *args, **kwargs)
         return super().open(mode, *args, **kwargs)
+
+    def read_text(self, encoding: str | None = None, errors: str | None = None, newline: str | None = None) -> str:
+        """Do what `Path.read_text` does from Python 3.13 on, which added `newline`."""
+        with self.open(encoding=io.text_encoding(encoding), errors=errors, newline=newline) as file:
+            text: str = file.read()
+        return text
 
     def __fspath__(self) -> str:
         text = str(self)

@@ -22,7 +22,7 @@ from msgspec.structs import replace
 from dht import grants
 from dht.core.codec import CodecError, decode, encode
 from dht.core.identity import peer_id
-from dht.core.invite import USES_MAX, Grant, InviteError, check_grant, make_invite
+from dht.core.invite import INVITE_LIFETIME_S_MAX, USES_MAX, Grant, InviteError, check_grant, make_invite
 from dht.core.membership import ROLES, Chain, Membership, MembershipError, Role
 from dht.core.rates import Buckets
 from dht.core.records import RecordError
@@ -37,7 +37,6 @@ if TYPE_CHECKING:
     from grid.peer.members.sync import RosterSync
     from grid.transport.hello import Hello
 
-INVITE_LIFETIME_S_MAX: Final = 30 * 86_400
 INVITE_ADDRESSES: Final = 3
 """In one invite: this peer's and two others', as any of them may be gone when it is used."""
 INVITES_MAX: Final = 256
