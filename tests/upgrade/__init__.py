@@ -1,0 +1,1 @@
+"""The upgrade guard: what a release offered keeps working, and what it stored opens whole."""

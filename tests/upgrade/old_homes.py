@@ -1,0 +1,73 @@
+"""Small homes that earlier releases made, and how to unpack one so that it opens here.
+
+`make_homes.py` made the archives in `homes/`. Each home is the only peer of its grid and has three
+jobs: one that finished and left a file, one that failed, and one that was running when the peer
+stopped. The running job has printed its first line, and ends by itself as soon as it runs again.
+
+    old = unpack(SECOND, peer.home)
+    peer.start(*JOIN_OPTIONS)
+    assert peer("wait", old.running).status == 0
+"""
+
+from __future__ import annotations
+
+import json
+import shutil
+import sys
+import tarfile
+from dataclasses import dataclass
+from pathlib import Path
+
+from grid.platform.host import machine_id
+from tests.upgrade.releases import FIRST, SECOND
+
+ARCHIVES = Path(__file__).with_name("homes")
+SET_ASIDE = f"{FIRST}-then-{SECOND}"
+"""A home of the first release on which the second ran until it had moved the jobs to aside/."""
+HOMES = (FIRST, SECOND, SET_ASIDE)
+JOIN_OPTIONS: tuple[str, ...] = ()
+"""Options for `grid join` with which a peer treats the home as if it had been made today."""
+
+FINISHED_OUT = "[1, 1, 2, 6, 24]\n"
+FINISHED_FILE = ("output/table.txt", "1\n1\n2\n6\n24\n")
+FAILED_OUT = "about to fail\n"
+FAILED_ERROR = "ValueError: the failed job's error"
+RUNNING_OUT = "before: 409114\nafter: 328350\n"
+STORED_FILES = {"grid://notes/small.txt": b"a small file\n", "grid://large.bin": bytes(range(256)) * 1024}
+"""The files in grid:// of the second release's home. The first release had no grid://."""
+
+
+@dataclass(frozen=True)
+class OldHome:
+    """An unpacked home, with the ids in hex that its release reported."""
+
+    path: Path
+    peer: str
+    grid: str
+    finished: str
+    failed: str
+    running: str
+
+
+def unpack(name: str, path: Path) -> OldHome:
+    """Unpack one of HOMES to `path`, as a home of this machine, this user and this Python."""
+    path.mkdir(mode=0o700, parents=True, exist_ok=True)
+    with tarfile.open(ARCHIVES / f"{name}.tar.xz") as archive:
+        for member in archive:
+            target, content = path / member.name, archive.extractfile(member)
+            if content is None:
+                target.mkdir()
+            else:
+                target.write_bytes(content.read())
+            target.chmod(member.mode)
+    (path / "machine.json").write_text(json.dumps({"machine": machine_id(), "host": "old", "cards": []}))
+    ids = json.loads((ARCHIVES / "ids.json").read_text())[name]
+    # A job's signed spec names its Python, so the archive has one running job for each version.
+    python = f"{sys.version_info.major}.{sys.version_info.minor}"
+    others = ids.pop("running")
+    assert python in others, f"the homes have no job for Python {python}: see tests/upgrade/make_homes.py"
+    running = others.pop(python)
+    for job in others.values():
+        for folder in path.glob(f"*/{job}"):
+            shutil.rmtree(folder)
+    return OldHome(path, running=running, **ids)
