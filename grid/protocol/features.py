@@ -3,7 +3,7 @@
 Machines of one grid are upgraded at different times. Each peer therefore lists its features in its
 hello (`Hello.features`), and a message that belongs to a feature is sent only to peers that list
 it. A release that predates the list ignores the field and is read as having no features. Names that
-a peer doesn't know are ignored, so adding a feature takes only a new name here.
+a peer doesn't know are ignored, so adding a feature takes only a name and a phrase here.
 """
 
 from typing import Final
@@ -11,4 +11,9 @@ from typing import Final
 PREPARE: Final = "prepare"
 """The peer answers `Prepare`, and passes on a job that it leads but can't start."""
 
-SUPPORTED: Final = (PREPARE,)
+ABILITIES: Final[dict[str, str]] = {
+    PREPARE: "prepare a job's packages ahead of a takeover",
+}
+"""Each feature of this release, with the words that complete "this machine can't ..." for people."""
+
+SUPPORTED: Final = tuple(ABILITIES)
