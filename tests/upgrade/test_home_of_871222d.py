@@ -21,12 +21,12 @@ def test_identity_jobs_and_files_survive_and_the_running_job_finishes(tmp_path):
         states = {job["id"]: job["state"] for job in peer("jobs", "--json").json["jobs"]}
         assert states == {old.finished: "finished", old.failed: "failed", old.running: "finished"}
 
-        runs(peer("result", old.finished), old_homes.FINISHED_OUT)
+        runs(peer("result", "--output", ".", old.finished), old_homes.FINISHED_OUT)
         name, text = old_homes.FINISHED_FILE
         assert (peer.folder / name).read_text() == text
         failed = peer("result", old.failed)
         assert (failed.status, failed.out) == (1, old_homes.FAILED_OUT)
-        assert old_homes.FAILED_ERROR in failed.err
+        assert old_homes.FAILED_ERROR in peer("logs", old.failed).err
 
         for number, (url, content) in enumerate(old_homes.STORED_FILES.items()):
             assert peer("get", url, f"copy{number}").status == 0
