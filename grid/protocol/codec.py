@@ -34,10 +34,18 @@ def _decoder(type_: Any) -> msgpack.Decoder[Any]:
 
 
 def decode(data: bytes | bytearray | memoryview, type_: type[T]) -> T:
-    """Return the value of `type_` that `data` holds. Raises `CodecError` for anything else."""
+    """Return the value of `type_` that `data` holds. Raises `CodecError` for anything else.
+
+    Signed values can't be migrated. A type that was once signed in another layout therefore has a
+    class method `from_earlier_layout(data)`, which returns None if the data isn't in that one either.
+    """
     decoder = _decoder(type_)  # type: ignore[arg-type]  # a type that can't be decoded is the caller's fault
     try:
         value: T = decoder.decode(data)
     except ValueError as error:
+        from_earlier_layout = getattr(type_, "from_earlier_layout", None)
+        earlier: T | None = from_earlier_layout(data) if from_earlier_layout else None
+        if earlier is not None:
+            return earlier
         raise CodecError(f"not a {getattr(type_, '__name__', type_)}: {error}") from None
     return value

@@ -8,7 +8,7 @@ it believes a word. No I/O.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Annotated, Final, NewType
+from typing import Annotated, Any, Final, NewType
 
 import msgspec
 from blake3 import blake3
@@ -22,6 +22,8 @@ JobId = NewType("JobId", bytes)
 BlobId = bytes
 
 SPEC_DOMAIN: Final = "grid/job/1"
+FORMAT_1_FIELDS: Final = 18
+"""A spec of format 1 ends with `owner_name`."""
 
 PENDING: Final = "pending"
 RUNNING: Final = "running"
@@ -96,6 +98,29 @@ class JobSpec(msgspec.Struct, array_like=True, frozen=True):
     lay_out: bool = False  # all inputs are fetched before the first task; else where a task is given one
     unsent: BlobRef | None = None  # names of what else lies beside the script, as in the archive (JSON)
     sealed_env: bytes = b""  # `--env`: see grid/protocol/sealing.py
+
+    @classmethod
+    def from_earlier_layout(cls, payload: bytes) -> JobSpec | None:
+        """Return the spec that the release 19180a6 signed (format 1), or None if this isn't one.
+
+        Its options had the text `verify`, which had no effect, where `alone_after_s` is. All other
+        fields are a prefix of today's. `codec.decode` calls this.
+        """
+        try:
+            fields = codec.decode(payload, list[Any])
+            options = fields[cls.__struct_fields__.index("options")]
+            place = JobOptions.__struct_fields__.index("alone_after_s")
+            if len(fields) != FORMAT_1_FIELDS or not isinstance(options, list) or not isinstance(options[place], str):
+                return None
+            options[place] = JobOptions().alone_after_s
+            return codec.decode(codec.encode(fields), cls)
+        except (codec.CodecError, IndexError, TypeError, ValueError, RecursionError):
+            return None
+
+
+def is_format_1(payload: bytes) -> bool:
+    """Return True if the release 19180a6 wrote this spec. The release 871222d can't read those."""
+    return JobSpec.from_earlier_layout(payload) is not None
 
 
 class SignedSpec(msgspec.Struct, array_like=True, frozen=True):

@@ -21,6 +21,7 @@ from collections.abc import Callable
 from typing import Final
 
 from grid.peer.home import FORMAT, ConfigError, Home
+from grid.peer.migration import format1
 
 __all__ = ["FORMAT", "STEPS", "Progress", "Step", "migrate"]
 
@@ -29,7 +30,7 @@ Progress = Callable[[int, int], None]
 Step = Callable[[Home, Progress], None]
 
 STEPS: Final[dict[int, list[Step]]] = {
-    3: [],
+    3: [format1.migrate],
 }
 """The steps that lead to each format from the one before it, in the order in which they run."""
 

@@ -1,0 +1,49 @@
+"""Moves the trusted machines from the settings of format 1 to the file that `TrustList` reads."""
+
+from __future__ import annotations
+
+import json
+import logging
+import re
+
+from dht.core.identity import peer_id
+from dht.core.membership import Chain
+from dht.network import Address
+from dht.saved import SavedContacts
+from grid.peer.home import Home, read_json
+from grid.peer.migration import durable
+from grid.peer.trust import ALL, GROUPS, OWNER, PREFIX_CHARS_MIN
+from grid.protocol import codec
+from grid.protocol.policy import TRUSTED_MAX
+from grid.storage.blobs.disk import Disk
+
+log = logging.getLogger(__name__)
+
+
+def convert(home: Home, disk: Disk) -> None:
+    """Write the list of trusted machines, unless the user has made a newer one. Raises OSError."""
+    words = read_json(home.settings).get("trust")
+    if not words or not isinstance(words, list) or home.trusted.exists():
+        return
+    try:
+        grid, chain, _ = codec.decode(home.membership.read_bytes(), tuple[bytes, Chain, tuple[Address, ...]])
+    except (FileNotFoundError, codec.CodecError):  # A list is for one grid, and this home is in none.
+        return
+    # A machine that joined with --same-owner trusts its owner's machines until it has a list.
+    names = {OWNER: GROUPS[OWNER]} if chain and chain[-1].owner != peer_id(chain[-1].key) else {}
+    contacts = [contact.id.hex() for contact in SavedContacts(home.contacts).load()]
+    for word in map(str, words):
+        key = _resolve(word.lower(), contacts)
+        if key is not None and len(names) < TRUSTED_MAX:
+            names[key] = GROUPS.get(key, key[:8])
+        else:
+            log.warning("%r was trusted, but it is not clear which machine that is. Type: grid trust PEER", word)
+    durable.write(disk, home.trusted, json.dumps({grid.hex(): names}).encode())
+
+
+def _resolve(word: str, contacts: list[str]) -> str | None:
+    """Return the id or group that a word stands for. `grid join --trust` saved prefixes as typed."""
+    if word == ALL or re.fullmatch(r"[0-9a-f]{40}", word):
+        return word
+    found = [contact for contact in contacts if contact.startswith(word)]
+    return found[0] if len(found) == 1 and len(word) >= PREFIX_CHARS_MIN else None
