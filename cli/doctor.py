@@ -12,6 +12,7 @@ from typing import NamedTuple
 
 import typer
 
+from cli import unreadable
 from cli.console import console
 from cli.errors import FAILED
 from cli.options import Debug, Json
@@ -66,6 +67,10 @@ def _checks() -> Iterator[Check]:
         yield Check("home", False, error.message, error.hint)
         return
     yield Check("home", True, f"{home.path}{'' if home.joined else ' (no grid joined yet)'}")
+    if damaged := unreadable.obstacle(home):
+        yield Check("data", False, damaged.message, damaged.hint)
+    for item in unreadable.findings(home):
+        yield Check("data", None, f"{item.path} is kept but not used: {item.reason}", item.hint)
     yield _disk(home)
     yield _clock()
     yield from _peer(home)

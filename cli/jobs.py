@@ -14,22 +14,32 @@ from cli.options import Debug, JobArgument, Json, LastJob, open_client, resolve_
 from cli.text import format_age, format_duration, format_size, listed, short, table
 from cli.verify import checks_of
 from cli.view import in_order, job_lines, owner_of, plain_jobs
+from grid.replication import aside
+
+UNREADABLE_SHOWN_MAX = 5
+"""More warnings than this would push the jobs off the screen."""
 
 
 def jobs(json: Json = False, debug: Debug = False) -> None:
     """List the grid's jobs: those that run, then the newest."""
-    _home, client = open_client()
+    home, client = open_client()
     with client:
         found = client.call("jobs")
+    unreadable = aside.unreadable(home.path)
     if json:
-        console.record({"jobs": found})
-    elif not found:
+        console.record({"jobs": found, "unreadable": [item._asdict() for item in unreadable]})
+        return
+    if not found:
         console.say("no jobs yet. Submit one: grid submit JOB.py")
     elif is_terminal(sys.stdout):
         width, height = size()
         console.lines(job_lines(in_order(found), width, height - 2, ids=True))
     else:
         console.lines(plain_jobs(in_order(found)))
+    for item in unreadable[:UNREADABLE_SHOWN_MAX]:
+        console.say(f"warning: {item.path} is kept but not used: {item.reason}. Try: {item.hint}", "yellow")
+    if len(unreadable) > UNREADABLE_SHOWN_MAX:
+        console.say(f"warning: {len(unreadable)} items in all can't be read. List them: grid doctor", "yellow")
 
 
 def show(job: LastJob = "last", json: Json = False, debug: Debug = False) -> None:

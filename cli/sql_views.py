@@ -22,6 +22,7 @@ from grid.data.sql.errors import SqlError
 from grid.data.sql.sources import views
 from grid.data.sql.sources.views import View, Views
 from grid.peer.home import Home
+from grid.replication import aside
 
 VERBS = ("list", "show", "drop")
 """`grid view drop NAME` is understood, too; so no view has one of these names."""
@@ -40,6 +41,7 @@ def view(
     """Give a query a name, which queries on all machines of the grid can use as a table."""
     if name in VERBS:
         name, query, drop = query, None, name == "drop"
+    Home.open()  # This refuses a home that we must not change.
     kept = Views()
     try:
         if name is None and not drop:
@@ -90,7 +92,7 @@ def _list(kept: Views) -> None:
 def _define(kept: Views, name: str, query: str, given: list[str]) -> None:
     if text.tokens(query)[0].key in ("explain", "describe", "show"):
         raise UsageError("only a SELECT can be a view")
-    Home.open(create=True)
+    home = Home.open(create=True)
     with termination_raises(), contextlib.ExitStack() as stack:
         tables = Tables(query, given, stack, lasting=True)
         kept.closure(views.named(query, tables.places), within=(name,))
@@ -100,6 +102,8 @@ def _define(kept: Views, name: str, query: str, given: list[str]) -> None:
         with contextlib.suppress(SqlError):
             before = kept.get(name)
         copies = _copy(name, tables) if tables.files and kept.folder is None else ""
+        if before is None and kept.folder is not None and name in kept.names():
+            aside.move(home.path, kept.folder / f"{name}.json", "the view was damaged, and was defined again")
         kept.put(name, made := View(query.strip(), tables.texts, copies))
     if before is not None and not any(before.copies in place for each in made.tables.values() for place in each):
         _remove_copies(before)

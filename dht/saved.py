@@ -32,6 +32,11 @@ FILE_BYTES_MAX = 64 << 10
 _Saved = Annotated[tuple[ContactInfo, ...], msgspec.Meta(max_length=SAVED_MAX)]
 
 
+def decode_contacts(data: bytes) -> tuple[ContactInfo, ...]:
+    """Return the contacts in a saved file. Raises CodecError."""
+    return decode(data, _Saved)
+
+
 class SavedContacts:
     """The file at `path`; None keeps nothing."""
 
@@ -45,7 +50,7 @@ class SavedContacts:
             return []
         try:
             with self._path.open("rb") as file:
-                self._written = decode(file.read(FILE_BYTES_MAX), _Saved)
+                self._written = decode_contacts(file.read(FILE_BYTES_MAX))
         except FileNotFoundError:
             return []
         except (OSError, CodecError) as error:

@@ -28,10 +28,11 @@ from grid.filesystem.catalogue import CONFLICTS, Catalogue
 from grid.filesystem.events import Confirmed, Event, Merge, Operation, Outcome
 from grid.filesystem.messages import Commit, Seen, Standing, Status, masked
 from grid.filesystem.peers import NoAnswer, Peers
-from grid.filesystem.replica import CatalogueReplica
+from grid.filesystem.replica import CatalogueReplica, open_journal
 from grid.protocol.branches import Branch
 from grid.protocol.job import SignedSpec
 from grid.protocol.messages import Mail
+from grid.replication import aside
 from grid.replication.journal.journal import Journal, JournalDamaged, JournalTooNew, ReplicaInfo, destroy
 from grid.replication.raft import effects as fx
 from grid.replication.raft.limits import SNAPSHOT_CHUNK_BYTES
@@ -68,6 +69,7 @@ class Group:
     ) -> None:
         self.replica: CatalogueReplica | None = None
         self.lock = trio.Lock()
+        self.home = folder.parent.parent  # The folder is HOME/files/GRID.
         self._folder = folder
         self._peers = peers
         self._post = post
@@ -118,14 +120,16 @@ class Group:
         self.replica, self._unread = None, True
         for place in reversed(self._places()):
             try:
-                journal = await Journal.open(place, self._disk)
+                journal = await open_journal(place, self._disk)
             except JournalDamaged as error:
-                log.warning("this machine's copy of the names in grid:// is set aside: %s", error)
-                place.rename(place.with_name(f"damaged-{self._rng.randbytes(4).hex()}"))
+                kept = aside.move(self.home, place, f"this copy of the names in grid:// can't be read ({error})")
+                log.warning("this machine's copy of the names in grid:// is set aside in %s: %s", kept, error)
                 continue
             except (OSError, JournalTooNew) as error:
                 log.warning("this machine's copy of the names in grid:// can't be opened now: %s", error)
+                aside.report(self.home, place, f"this copy of the names in grid:// can't be opened ({error})")
                 return
+            aside.withdraw(self.home, place)
             if self.replica is None and journal.durable.last_index and journal.info.node.peer == self._peers.me:
                 self._start(journal)
             else:

@@ -16,16 +16,15 @@ import trio
 from dht.core.identity import ID_BYTES, PeerId
 from grid.filesystem.messages import MEMBERS_MAX, Members, Standing, Status
 from grid.protocol import codec
+from grid.replication import aside
 from grid.storage.blobs.disk import Disk, sync_folder, unlink_quietly, write_file
 
 
 class Keepers:
     """last: the members of the confirmed history whose leader spoke to this peer last."""
 
-    def __init__(self, path: Path, disk: Disk) -> None:
-        self.last: Members = ()
-        with suppress(OSError, codec.CodecError):
-            self.last = codec.decode(path.read_bytes(), Members)
+    def __init__(self, home: Path, path: Path, disk: Disk) -> None:
+        self.last: Members = aside.read(home, path, lambda data: codec.decode(data, Members)) or ()
         self._saved = self.last
         self._path = path
         self._disk = disk

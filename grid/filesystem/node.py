@@ -66,7 +66,7 @@ class FileNode:
         self.holdings = Holdings(folder, fetcher, peers.me, quota_bytes, rng)
         self.scrubber = Scrubber(self.holdings, peers, self.catalogue)
         self._access = access.FileAccess(peers, self.group, self.catalogue, works_for)
-        self._keepers = Keepers(folder / "keepers", journal_disk)
+        self._keepers = Keepers(self.group.home, folder / "keepers", journal_disk)
         self._listings = answers.Listings(rng)
         peers.answer = self._answer
 

@@ -9,6 +9,7 @@ Rules:
 from __future__ import annotations
 
 import random
+from pathlib import Path
 from typing import Final
 
 import msgspec
@@ -21,7 +22,7 @@ from grid.filesystem.events import Event, Outcome
 from grid.filesystem.messages import Standing, masked
 from grid.filesystem.peers import NoAnswer
 from grid.replication.batch import BATCH_EVENTS, Batch
-from grid.replication.journal.journal import Journal
+from grid.replication.journal.journal import Journal, JournalDamaged
 from grid.replication.raft import effects as fx
 from grid.replication.raft.base import Role
 from grid.replication.raft.limits import ELECTION_S, SNAPSHOT_BYTES_MAX
@@ -29,11 +30,27 @@ from grid.replication.raft.messages import Entry, Kind
 from grid.replication.raft.raft import Raft
 from grid.replication.raft_loop import Post, RaftLoop
 from grid.replication.replica import boot_time_s
+from grid.storage.blobs.disk import Disk
 
 STRAGGLER_S: Final = 5.0
 """For members that answer, beyond the majority, to store a change."""
 POLL_S: Final = 0.002
 """Between looks at them: the core tells of nothing but the majority."""
+
+
+async def open_journal(place: Path, disk: Disk) -> Journal:
+    """Return a journal whose snapshot and events all decode. Raises as `Journal.open` does."""
+    journal = await Journal.open(place, disk)
+    try:
+        if journal.durable.snapshot.data:
+            catalogue.decode(journal.durable.snapshot.data)
+        for entry in journal.durable.entries:
+            if entry.kind is Kind.DATA:
+                msgspec.msgpack.decode(entry.data, type=list[Event])
+    except ValueError as error:
+        await journal.close()
+        raise JournalDamaged(f"its content is of an unknown version: {error}") from error
+    return journal
 
 
 class CatalogueReplica:

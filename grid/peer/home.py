@@ -23,6 +23,8 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
+import msgspec
+
 from grid.api import units
 from grid.api.client import OUT, SOCKET_NAME, ControlError, home_folder
 from grid.platform import capacity
@@ -246,7 +248,12 @@ class Home:
 
     def settle(self, options: JoinOptions, *, save: bool = True) -> JoinOptions:
         """Return `options` with saved settings and defaults filled in. save: remember them."""
-        saved = read_json(self.settings)
+        if save:
+            from grid.replication import aside
+
+            saved = aside.read(self.path, self.settings, _decode_settings) or {}
+        else:
+            saved = _try_reading(self.settings, _decode_settings) or {}
         known: dict[str, Any] = {name: saved[name] for name in SAVED if saved.get(name) is not None}
         known.update({name: value for name in SAVED if (value := getattr(options, name)) is not None})
         if save and known != saved:
@@ -258,6 +265,11 @@ class Home:
         known.setdefault("no_work", False)
         known.setdefault("discovery", True)
         return replace(options, home=self.path, **known)
+
+    def damaged_json(self) -> list[Path]:
+        """Return those of settings.json and machine.json that exist but can't be read."""
+        files = (self.settings, _decode_settings), (self._machine, _decode_object)
+        return [path for path, decode in files if path.exists() and _try_reading(path, decode) is None]
 
     @property
     def last_port(self) -> int:
@@ -317,11 +329,28 @@ def _host() -> dict[str, Any]:
     return {"host": socket.gethostname(), "cards": network_cards()}
 
 
+def _decode_object(data: bytes) -> dict[str, Any]:
+    return msgspec.convert(json.loads(data), dict[str, Any])
+
+
+def _decode_settings(data: bytes) -> dict[str, Any]:
+    """Return saved settings. Raises ValueError if they are not JSON, or one has the wrong type."""
+    saved = _decode_object(data)
+    msgspec.convert({name: saved[name] for name in SAVED if name in saved}, JoinOptions)
+    return saved
+
+
 def read_json(path: Path) -> dict[str, Any]:
-    """Return the object in a small JSON file; an empty one if the file is missing or damaged."""
+    """Return the object in a small JSON file; an empty one if the file is missing or damaged.
+
+    Before replacing a file, read it with `grid.replication.aside.read`, which keeps a damaged one.
+    """
+    return _try_reading(path, _decode_object) or {}
+
+
+def _try_reading(path: Path, decode: Callable[[bytes], dict[str, Any]]) -> dict[str, Any] | None:
     try:
         with path.open("rb") as file:
-            value = json.loads(file.read(SETTINGS_BYTES_MAX))
-    except (OSError, ValueError):
-        return {}
-    return value if isinstance(value, dict) else {}
+            return decode(file.read(SETTINGS_BYTES_MAX))
+    except (OSError, ValueError, RecursionError):
+        return None

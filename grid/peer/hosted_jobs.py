@@ -27,7 +27,7 @@ from grid.protocol.codec import CodecError
 from grid.protocol.errors import RefusedError
 from grid.protocol.job import FINAL, RUNNING, BlobRef, JobId, JobSpec, Outcome, SignedSpec, Stored, job_id
 from grid.protocol.messages import Discard, Keep, Release
-from grid.replication.aside import FAILED
+from grid.replication.aside import BROKEN, FAILED
 from grid.replication.state.events import Checkpointed, Confirmed, Ended, JobEvent, Output, RangeDone, SegmentsCut, Told
 from grid.scheduler.summary import unpack_outcome, unpack_shown
 from grid.storage.copies import owner_of
@@ -312,7 +312,7 @@ class HostedJobs:
         self.copy_holder.release(replica.job, files, final=outcome is not None)
         if outcome is not None and replica.job not in self.jobs.archived:
             self.jobs.archive(replica.job, replica.spec, outcome, held.describe())
-        self.jobs.release(replica.job, keep=replica.fate == FAILED)
+        self.jobs.release(replica.job, keep=replica.fate in (FAILED, BROKEN))
 
     # ---- other peers ----
 

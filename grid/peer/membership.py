@@ -74,7 +74,8 @@ def identity_of(home: Home) -> Identity:
         write_file(home.identity, identity.seed)
         return identity
     except ValueError as error:
-        raise ConfigError("home-damaged", f"the identity in {home.path} is damaged: {error}", "join from a new home") from None
+        hint = "restore that file from a backup, or join from a new home"
+        raise ConfigError("home-damaged", f"{home.identity} is damaged: {error}", hint) from None
 
 
 def take_new_identity(home: Home, *, invited: bool) -> None:
@@ -97,23 +98,28 @@ def take_new_identity(home: Home, *, invited: bool) -> None:
         home.membership.unlink(missing_ok=True)
     write_file(home.identity, fresh.seed)
     for job in sorted({journal.parent for journal in home.jobs.glob("*/raft-*")}):
-        aside.set_aside(job)
+        aside.set_aside(job, reason="")
 
 
 def load(home: Home, identity: Identity) -> tuple[Membership, list[Address]] | None:
     """Return the saved membership and other members' addresses, if any. Raises ConfigError."""
+    saved = read(home, identity)
+    if saved is not None:
+        check_still_member(home, saved[0])
+    return saved
+
+
+def read(home: Home, identity: Identity) -> tuple[Membership, list[Address]] | None:
+    """Do what `load` does, without checking that the membership is still valid. Writes nothing."""
     try:
         grid_id, chain, known = codec.decode(home.membership.read_bytes(), tuple[bytes, Chain, tuple[Address, ...]])
+        membership = Membership(grid_id, identity, chain)
     except FileNotFoundError:
         return None
-    except CodecError as error:
-        raise ConfigError("home-damaged", f"the membership in {home.path} is damaged: {error}", "join anew") from None
-    try:
-        membership = Membership(grid_id, identity, chain)
-    except MembershipError as error:
-        raise ConfigError("home-damaged", f"the membership in {home.path} is damaged: {error}", "join anew") from None
+    except (CodecError, MembershipError) as error:
+        hint = "restore that file from a backup, or move it elsewhere and join with an invite: grid join - <<<INVITE"
+        raise ConfigError("home-damaged", f"{home.membership} is damaged: {error}", hint) from None
     load_roster(home, membership)
-    check_still_member(home, membership)
     return membership, list(known)
 
 
@@ -163,8 +169,7 @@ def forget_if_out(home: Home) -> None:
         if error.code != "not-a-member":
             raise
         if home.files.exists():  # it may hold the only copy of something
-            (home.path / "aside").mkdir(mode=0o700, exist_ok=True)
-            home.files.rename(home.path / "aside" / f"files-{identity_of(home).id.hex()[:8]}")
+            aside.move(home.path, home.files, reason="")
         take_new_identity(home, invited=True)
         forget_grid(home)
 

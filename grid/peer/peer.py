@@ -26,8 +26,10 @@ from dht.faults import Overseer
 from dht.network import Address, Network, RealNetwork
 from dht.node import Node
 from dht.protocol import is_loopback
+from dht.saved import decode_contacts
 from grid.api.client import DISPLACED, DISPLACED_TEXT, ControlError
 from grid.peer.access import Access
+from grid.peer.aside_blobs import AsideBlobs
 from grid.peer.commands import Commands
 from grid.peer.files import open_files, route_files
 from grid.peer.gossip import Gossip
@@ -59,6 +61,7 @@ from grid.platform import resources
 from grid.protocol import limits, messages
 from grid.protocol.job import FINAL, JobSpec, open_spec
 from grid.protocol.job_board import JobBoard
+from grid.replication import aside
 from grid.replication.replicas import ReplicaManager
 from grid.storage import trees
 from grid.storage.blobs.fetch import Fetcher
@@ -96,6 +99,8 @@ async def serve(options: JoinOptions, report: Report, network: Network | None = 
     with home.lock():
         migrate(home, lambda done, total: None)  # `grid join` has done this already, and shown progress.
         (home.path / DISPLACED).unlink(missing_ok=True)
+        aside.reset_reports(home.path)
+        aside.read(home.path, home.contacts, decode_contacts)  # The DHT would overwrite a damaged file.
         await Peer(home, home.settle(options, save=False), report, network or RealNetwork()).run()
 
 
@@ -402,7 +407,7 @@ class Peer:
         await nursery.start(replicas.run)
         router.ready.set()
         members.start()
-        overseer.start_soon(_end_restart, store)
+        overseer.start_soon(_end_restart, store, AsideBlobs(home.path, store))
         for run in (helper.run, gossip.run, presence.run, self._announce):
             overseer.keep(run)
         if self._options.discovery and not is_loopback(self._profile.listening[0]):
@@ -480,7 +485,9 @@ class Peer:
             forget_grid(self._home)
 
 
-async def _end_restart(store: BlobStore) -> None:
-    """Release blobs of an earlier run that unfinished jobs have not named since."""
-    await trio.sleep(RESTART_S)
-    store.unpin("restart")
+async def _end_restart(store: BlobStore, aside_blobs: AsideBlobs) -> None:
+    """Release the blobs of an earlier run, except those that jobs or unreadable data refer to."""
+    while True:
+        await trio.sleep(RESTART_S)
+        await aside_blobs.refresh()  # This is repeated because data is also set aside, and deleted, later.
+        store.unpin("restart")

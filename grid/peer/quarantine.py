@@ -21,6 +21,7 @@ from grid.protocol.errors import RefusedError
 from grid.protocol.evidence import VERDICT_DOMAIN, Finding, Verdict, check_evidence
 from grid.protocol.messages import Evidence
 from grid.protocol.signed import Signed, sign
+from grid.replication import aside
 from grid.storage.disk import write_file
 
 FINDINGS_MAX: Final = 32
@@ -45,10 +46,9 @@ class Quarantine:
         self._post = post
         self._connected = connected
         self._kept: dict[tuple[bytes, PeerId], tuple[Finding, Evidence]] = {}
-        with suppress(OSError, codec.CodecError):  # other peers tell it again
-            for evidence in codec.decode(path.read_bytes(), list[Evidence]):
-                with suppress(RefusedError, BadSignature, MembershipError):
-                    self._keep(evidence)
+        for evidence in aside.read(path.parent, path, lambda data: codec.decode(data, list[Evidence])) or ():
+            with suppress(RefusedError, BadSignature, MembershipError):
+                self._keep(evidence)
 
     def bars(self, owner: bytes, peer: PeerId) -> bool:
         """Return whether the peer is barred from this owner's jobs."""

@@ -19,6 +19,7 @@ import msgspec
 from dht.core.membership import Membership
 from grid.api.client import ControlError
 from grid.protocol.policy import ALLOW_NETWORK, ID_CHARS, TRUSTED_MAX, Policy
+from grid.replication import aside
 from grid.storage.disk import write_file
 from grid.worker.sandbox.probe import Probe
 
@@ -41,10 +42,13 @@ class TrustList:
         self._sandbox = sandbox
         self._network = network
         initial = {OWNER: GROUPS[OWNER]} if membership.owner != membership.identity.id else {}
-        try:
-            self._set(msgspec.json.decode(path.read_bytes(), type=dict[str, dict[str, str]]).get(self._grid, initial))
-        except (OSError, ValueError) as error:
-            self._set(initial if isinstance(error, FileNotFoundError) else {})
+        existed = path.exists()
+        saved = aside.read(path.parent, path, lambda data: msgspec.json.decode(data, type=dict[str, dict[str, str]]))
+        if saved is None and existed:
+            # The user may have withdrawn the initial trust, which a missing file would restore.
+            saved = {self._grid: {}}
+            write_file(path, json.dumps(saved).encode())
+        self._set((saved or {}).get(self._grid, initial))
 
     def _set(self, names: dict[str, str]) -> None:
         self.names = names

@@ -1,40 +1,173 @@
-"""Sets aside jobs whose files make this peer fail.
+"""Keeps the stored data that a peer cannot read, and lists it for `grid jobs` and `grid doctor`.
 
-The first failure may be chance (memory ran out, say), so the job is loaded again when the peer
-starts next. After the second one its folder is set aside: it is kept for people to look at, and no
-peer loads it again.
+Unreadable data may be the only copy of somebody's work, and a person or a later release may be able
+to repair it. It is therefore never deleted or overwritten. It is moved to the home's folder
+`aside/`, under a name that nothing else has there, so that the peer can go on without it.
+
+A note in `notes/` records where each item came from and why it was moved. Data that stays in its
+place, because the peer will try it again, gets a note too. An item is reported for as long as it
+exists, so users end a report by deleting the item or by moving it back.
 """
 
 from __future__ import annotations
 
+import hashlib
+import itertools
+import json
 import logging
-import shutil
+import os
+from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple, TypeVar
 
+from grid.storage.disk import sync_folder, write_file
+
+FOLDER: Final = "aside"
+NOTES: Final = "notes"
 FAILED: Final = "failed"
 """A file that marks the folder of a job that has made a peer fail once."""
+BROKEN: Final = "broken"
+"""The fate of a replica whose log holds something that it cannot apply."""
+UNREADABLE: Final = "it can't be read"
+T = TypeVar("T")
 log = logging.getLogger(__name__)
 
 
-def failed(folder: Path) -> None:
-    """This job's folder, which nobody has open now, has made this peer fail."""
+class Unreadable(NamedTuple):
+    """A file or folder that can't be read: where it is now, why, and what its user can do."""
+
+    path: str
+    reason: str
+    hint: str
+
+
+class _Note(NamedTuple):
+    """Paths are relative to the home. They are equal if the item has stayed in its place."""
+
+    path: str
+    origin: str
+    reason: str
+
+
+# ---- keeping ----
+
+
+def move(home: Path, path: Path, reason: str) -> Path:
+    """Move a file or folder of the home, which nobody has open, aside. Return its new path.
+
+    An empty reason says that the data is sound and merely out of use, so it is not reported.
+    Raises OSError.
+    """
+    origin = path.relative_to(home)
+    name = "-".join(origin.parts).removeprefix("jobs-")
+    folder = home / FOLDER
+    folder.mkdir(mode=0o700, exist_ok=True)
+    names = itertools.chain([name], (f"{name}.{number}" for number in itertools.count(2)))
+    target = next(folder / each for each in names if not os.path.lexists(folder / each))
+    _write_note(home, _Note(str(target.relative_to(home)), str(origin), reason))
+    sync_folder(home)
+    path.rename(target)
+    sync_folder(folder)
+    sync_folder(path.parent)
+    withdraw(home, path)
+    return target
+
+
+def read(home: Path, path: Path, decode: Callable[[bytes], T]) -> T | None:
+    """Return the decoded content of a file, or None if it is missing or had to be moved aside.
+
+    Either way the caller may then write a new file. `decode` raises ValueError for bad content.
+    Raises OSError if the file can be neither read nor moved.
+    """
+    try:
+        return decode(path.read_bytes())
+    except FileNotFoundError:
+        return None
+    except (OSError, ValueError, RecursionError) as error:
+        kept = move(home, path, f"{UNREADABLE} ({error})")
+        log.warning("%s can't be read, so this machine goes on without it. It is kept in %s", path, kept)
+        return None
+
+
+def set_aside(folder: Path, reason: str = UNREADABLE) -> Path:
+    """Move a job's folder, which nobody has open, to where no peer loads it. Raises OSError."""
+    return move(folder.parent.parent, folder, reason)
+
+
+def failed(folder: Path, reason: str = "the job's files are damaged or of an unknown version") -> None:
+    """Record that a job's folder, which nobody has open now, has made this peer fail.
+
+    The first failure may be chance (memory ran out, say), so the job is loaded again at the next
+    start. After the second one its folder is set aside.
+    """
     mark = folder / FAILED
     try:
         if not mark.exists():
             mark.touch()
+            report(folder.parent.parent, folder, reason)
             return
-        aside = set_aside(folder)
+        aside = set_aside(folder, reason)
     except OSError as error:
         log.warning("the folder of job %s can't be set aside: %s", folder.name[:8], error)
+        report(folder.parent.parent, folder, reason)
     else:
         log.warning("job %s made this peer fail twice and is not loaded again; its files are in %s", folder.name[:8], aside)
 
 
-def set_aside(folder: Path) -> Path:
-    """Move a job's folder, which nobody has open, to where no peer loads it. Raises OSError."""
-    aside = folder.parent.parent / "aside" / folder.name
-    aside.parent.mkdir(exist_ok=True)
-    shutil.rmtree(aside, ignore_errors=True)
-    folder.rename(aside)
-    return aside
+# ---- reporting ----
+
+
+def report(home: Path, path: Path, reason: str) -> None:
+    """Report data that stays in its place, until `withdraw` is called or the peer starts again."""
+    relative = str(path.relative_to(home))
+    _write_note(home, _Note(relative, relative, reason))
+
+
+def withdraw(home: Path, path: Path) -> None:
+    """End the report of this path, if there is one."""
+    with suppress(OSError):
+        _note_file(home, str(path.relative_to(home))).unlink()
+
+
+def reset_reports(home: Path) -> None:
+    """Keep only the notes of what is in `aside/`. A peer that starts tries all other data again."""
+    for note in _notes(home):
+        if note.path == note.origin or not os.path.lexists(home / note.path):
+            withdraw(home, home / note.path)
+
+
+def unreadable(home: Path) -> list[Unreadable]:
+    """Return everything in the home that was found unreadable and still exists, sorted by path."""
+    # Earlier releases wrote no notes, and renamed a damaged catalogue within its folder.
+    moved = (*home.glob(f"{FOLDER}/*"), *home.glob("files/*/damaged-*"))
+    notes = {path: _Note(path, "", "it was set aside") for path in (str(each.relative_to(home)) for each in moved)}
+    notes.update((note.path, note) for note in _notes(home) if os.path.lexists(home / note.path))
+    return [Unreadable(str(home / note.path), note.reason, _hint(home, note)) for note in sorted(notes.values()) if note.reason]
+
+
+def _hint(home: Path, note: _Note) -> str:
+    if note.path == note.origin:
+        return "repair it or restore it from a backup, then restart the peer: grid leave; grid join -d"
+    if not note.origin:
+        return "copy what you need from it, then delete it"
+    return f"repair it and move it back to {home / note.origin} while the peer is stopped, or delete it if you don't need it"
+
+
+def _note_file(home: Path, path: str) -> Path:
+    return home / NOTES / f"{hashlib.blake2b(os.fsencode(path), digest_size=16).hexdigest()}.json"
+
+
+def _write_note(home: Path, note: _Note) -> None:
+    with suppress(OSError):  # On a full disk, keeping the data matters more than explaining it.
+        (home / NOTES).mkdir(mode=0o700, exist_ok=True)
+        write_file(_note_file(home, note.path), json.dumps(note._asdict()).encode())
+
+
+def _notes(home: Path) -> list[_Note]:
+    notes = []
+    for file in home.glob(f"{NOTES}/*.json"):
+        with suppress(OSError, ValueError, TypeError, KeyError):  # Its item is then listed without a reason.
+            fields = json.loads(file.read_bytes())
+            notes.append(_Note(*(str(fields[name]) for name in _Note._fields)))
+    return notes

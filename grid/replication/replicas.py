@@ -4,8 +4,8 @@ ended.
 Rules:
 - a replica is on the disk before anybody is told of it, and is found there when the peer starts;
 - at most one branch of a job goes on here (`grid.replication.branch_choice`);
-- a replica that ended for good (`Replica.fate` says why) leaves no files, and comes back only under
-  a new incarnation;
+- a replica that ended for good (`Replica.fate` says why) comes back only under a new
+  incarnation. It leaves no files, unless they are unreadable (`grid.replication.aside`);
 - a peer is judged by the identity of its session. Only its leader may replace or dismiss a replica
   whose group works.
 """
@@ -131,12 +131,26 @@ class ReplicaManager:
         """Start a replica found on the disk. The group of a damaged one will replace it."""
         try:
             await self._start(await self._store.open(place), loaded=True)
-        except JournalDamaged as error:
-            log.warning("%s is damaged and deleted; its group will replace it: %s", place, error)
-            await self._forget(place)
-        except (JournalTooNew, OSError) as error:
+            aside.withdraw(self._store.folder.parent, place)
+        except (JournalDamaged, JournalTooNew) as error:
+            if self._store.holds_data(place):
+                self._set_aside(place, str(error))
+            else:
+                await self._forget(place)
+        except OSError as error:
             log.warning("%s can't be read now: %s", place, error)
+            if self._store.holds_data(place):
+                aside.report(self._store.folder.parent, place, f"the job's journal can't be opened ({error})")
             self._running.start_soon(self._load_later, place)
+
+    def _set_aside(self, place: Path, reason: str) -> None:
+        try:
+            kept = self._store.set_aside(place, reason)
+        except OSError as error:
+            log.warning("%s can't be read (%s) or moved (%s)", place, reason, error)
+            aside.report(self._store.folder.parent, place, reason)
+        else:
+            log.warning("%s is kept in %s, and its group will replace it: %s", place, kept, reason)
 
     async def _load_later(self, place: Path) -> None:
         await trio.sleep(LOAD_RETRY_S)
@@ -222,15 +236,19 @@ class ReplicaManager:
 
     async def _leave(self, replica: Replica) -> None:
         """Clean up after a replica that has ended."""
-        if replica.fate not in KEPT_FATES:
+        place = self._store.place(replica.job, replica.branch.name)
+        unreadable = replica.fate == aside.BROKEN and self._store.holds_data(place)
+        if replica.fate not in KEPT_FATES and not unreadable:
             log.debug("job %s: this peer holds it no more: %s", replica.job.hex()[:8], replica.fate)
-            await self._forget(self._store.place(replica.job, replica.branch.name))
+            await self._forget(place)
         self._remove(replica)
         self._client.release({*replica.members} - {peer for other in self.all() for peer in other.members})
         if replica.fate not in UNTOLD_FATES:
             self._hooks.gone(replica)
         if replica.fate == aside.FAILED:
             aside.failed(self._store.folder / replica.job.hex())
+        elif unreadable:
+            self._set_aside(place, "the job's log holds records that this release can't apply")
         self.changed.unpark_all()
 
     def _remove(self, replica: Replica) -> None:

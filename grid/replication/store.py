@@ -5,7 +5,17 @@ from __future__ import annotations
 from dataclasses import dataclass
 from pathlib import Path
 
-from grid.replication.journal.journal import FaultHook, Journal, JournalDamaged, ReplicaInfo, destroy, no_fault
+from grid.replication import aside
+from grid.replication.journal.journal import (
+    MARK_NAME,
+    NEW_NAME,
+    FaultHook,
+    Journal,
+    JournalDamaged,
+    ReplicaInfo,
+    destroy,
+    no_fault,
+)
 from grid.storage.blobs.disk import Disk
 
 
@@ -26,11 +36,28 @@ class ReplicaStore:
         return sorted(self.folder.glob("*/raft-*"))
 
     async def create(self, info: ReplicaInfo) -> Journal:
-        """Put a new replica in place of what was there; it is on the disk when this returns.
+        """Make a new replica, which is on the disk when this returns. Raises OSError.
 
-        Raises OSError.
+        A journal that is in its place could not be opened, and is set aside.
         """
-        return await Journal.create(self.place(info.job, info.branch.name), info, self.disk, self.at)
+        place = self.place(info.job, info.branch.name)
+        if self.holds_data(place):
+            aside.move(self.folder.parent, place, "the job's journal could not be opened, and its group replaced it")
+        return await Journal.create(place, info, self.disk, self.at)
+
+    def holds_data(self, place: Path) -> bool:
+        """Return True if the folder has more than a crash leaves while a journal is made or removed."""
+        return any(path.name not in (NEW_NAME, MARK_NAME) for path in place.glob("*"))
+
+    def set_aside(self, place: Path, reason: str) -> Path:
+        """Keep an unreadable journal where no peer loads it, and return that path. Raises OSError.
+
+        The job's spec and output go with it, unless an outcome or another branch still needs them.
+        Without a journal they would be taken for leftovers and removed.
+        """
+        job = place.parent
+        in_use = (job / "outcome").exists() or any(other != place for other in job.glob("raft-*"))
+        return aside.move(self.folder.parent, place if in_use else job, reason)
 
     async def open(self, place: Path) -> Journal:
         """Return the journal of the replica in this folder. Raises as `Journal.open`."""

@@ -11,7 +11,6 @@ from __future__ import annotations
 import logging
 import random
 from collections.abc import Callable
-from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
@@ -20,7 +19,7 @@ import trio
 from msgspec.structs import replace
 
 from dht import grants
-from dht.core.codec import CodecError, decode, encode
+from dht.core.codec import decode, encode
 from dht.core.identity import peer_id
 from dht.core.invite import INVITE_LIFETIME_S_MAX, USES_MAX, Grant, InviteError, check_grant, make_invite
 from dht.core.membership import ROLES, Chain, Membership, MembershipError, Role
@@ -29,6 +28,7 @@ from dht.core.records import RecordError
 from dht.core.statements import Admitted, Claim, Withdrawal, signed
 from grid.api.client import ControlError
 from grid.peer.home import format_address
+from grid.replication import aside
 from grid.storage.disk import write_file
 from grid.transport.errors import RemoteError
 
@@ -67,9 +67,8 @@ class Admission:
     _lookups: int = field(default=0, init=False)
 
     def __post_init__(self) -> None:
-        with suppress(FileNotFoundError, CodecError):
-            saved = decode(self.path.read_bytes(), list[Grant])
-            self._grants = [grant for grant in saved if grant.chain[-1].key == self.membership.identity.public]
+        saved = aside.read(self.path.parent, self.path, lambda data: decode(data, list[Grant]))
+        self._grants = [grant for grant in saved or () if grant.chain[-1].key == self.membership.identity.public]
 
     # ---- inviting ----
 

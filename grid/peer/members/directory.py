@@ -20,6 +20,7 @@ from dht.core.statements import NAME_CHARS_MAX
 from grid.api.client import ControlError
 from grid.peer.home import Home
 from grid.protocol import codec
+from grid.replication import aside
 from grid.storage.disk import write_file
 from grid.transport.errors import TransportError
 
@@ -45,10 +46,8 @@ class Directory:
         self._name = name
         self._membership = membership
         self._roster = roster
-        self._met: dict[bytes, tuple[str, Chain]] = {}
-        with suppress(FileNotFoundError, codec.CodecError):
-            saved = codec.decode(home.machines.read_bytes(), list[tuple[str, Chain]])
-            self._met = {chain[-1].key: (name, chain) for name, chain in saved}
+        saved = aside.read(home.path, home.machines, lambda data: codec.decode(data, list[tuple[str, Chain]]))
+        self._met: dict[bytes, tuple[str, Chain]] = {chain[-1].key: (name, chain) for name, chain in saved or ()}
 
     def met(self, hello: Hello) -> None:
         """Note who is at the other end of a connection."""
