@@ -20,6 +20,7 @@ from cli.names import NoClobber, Urls, is_folder, matches, remote
 from cli.options import Debug, Json
 from cli.text import bar, format_size, plural
 from grid.api import fs
+from grid.peer.home import Home
 
 READ_BYTES = 4 << 20
 GETS_AT_ONCE = 4
@@ -61,6 +62,7 @@ def put(
     *sources, url = paths
     if not sources or not fs.is_url(url):
         raise UsageError("say what to store, and where", "for example: grid put sales grid://data/")
+    Home.open()  # Files are staged in the home, so one of a newer release must be refused first.
     target = fs.normal(url)
     if sources == ["-"]:
         if url.endswith("/"):
