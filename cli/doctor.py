@@ -17,6 +17,7 @@ from cli.console import console
 from cli.errors import FAILED
 from cli.options import Debug, Json
 from cli.text import format_size
+from grid.api import release
 from grid.api.client import Client, ControlError, NoPeer
 from grid.peer.home import Home, parse_address
 from grid.platform import features
@@ -112,6 +113,8 @@ def _peer(home: Home) -> Iterator[Check]:
     try:
         with Client.open(home.path) as client:
             yield Check("peer", True, "runs")
+            if difference := release.difference(client.peer_version()):
+                yield Check("update", None, *difference)
             for found in client.call("doctor").get("checks", ()):
                 yield Check(str(found["name"]), found.get("ok"), str(found.get("text", "")), str(found.get("hint", "")))
     except NoPeer as error:

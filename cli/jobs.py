@@ -133,3 +133,5 @@ def explain(job: LastJob = "last", json: Json = False, debug: Debug = False) -> 
         console.lines([[(str(reason.get("text") or jsonlib.dumps(reason)), "")] for reason in reasons])
     else:
         console.say("no task is waiting")
+    for update in found.get("updates", ()):
+        console.lines([[(str(update["text"]), "yellow")]])

@@ -87,8 +87,11 @@ def _run(name: str, argv: list[str]) -> int:
     from cli.console import StdoutClosed, console
     from cli.errors import DETACHED, FAILED, status_of
     from grid.api.client import ControlError
+    from grid.api.release import NOTICE
 
     console.json, console.debug = _wants_json(name, argv), False
+    usual_show = NOTICE.show
+    NOTICE.show = lambda text: None if COMPLETING in os.environ else console.say(f"warning: {text}", "yellow")
     click_error = typer.BadParameter.__mro__[2]  # ClickException: typer carries its own copy of click
     try:
         command = _command(name)
@@ -112,6 +115,7 @@ def _run(name: str, argv: list[str]) -> int:
         console.fail(failure)
         return status_of(failure, name)
     finally:
+        NOTICE.show = usual_show
         console.restore()
 
 

@@ -27,6 +27,7 @@ from cli.text import (
     plural,
     short,
     table,
+    wrap_line,
 )
 
 WIDE = 110
@@ -37,6 +38,8 @@ BAR_CHARS = 8
 JOBS_LEAST = 4
 """Jobs that are shown however many machines there are."""
 NEWS_MOST = 4
+UPDATES_MOST = 3
+"""Machines for which the view says in full why they should be updated."""
 LIVE_STATES = ("running", "pending")
 ENDED_STYLES = {"finished": "green", "failed": "red", "cancelled": "yellow"}
 OWNER_CHARS_MAX = 24
@@ -47,7 +50,7 @@ def overview(
 ) -> list[Line]:
     """Return the whole view, at most `height` lines. rate: tasks per second, where it was measured."""
     peers, jobs = list(status.get("peers", ())), in_order(status.get("jobs", ()))
-    tail: list[Line] = []
+    tail = _updates(status.get("updates", ()), width, height // 4) if height >= SMALL else []
     if news and height >= SMALL and (latest := list(status.get("news", ()))[-NEWS_MOST:]):
         tail += [[], *(news_line(float(item["at_s"]), str(item["text"])) for item in latest[-max(height // 10, 1) :])]
     if footer and height >= SMALL:
@@ -72,6 +75,14 @@ def _head(peers: Sequence[Mapping[str, Any]], jobs: Sequence[Mapping[str, Any]],
     if rate:
         words.append(f"{format_rate(rate)} tasks/s")
     return [(plural(len(alive), "machine"), "bold"), (f"   {'   '.join(words)}", "")]
+
+
+def _updates(updates: Sequence[Mapping[str, Any]], width: int, room: int) -> list[Line]:
+    """Return why machines should be updated, in at most `room` lines and a blank one."""
+    if not updates:
+        return []
+    lines = [line for each in updates[:UPDATES_MOST] for line in wrap_line([(clean(str(each["text"])), "yellow")], width)]
+    return [[], *lines[: room - 1], [(f"To update {plural(len(updates), 'machine')}, see: grid doctor", "dim")]]
 
 
 def news_line(at_s: float, text: str) -> Line:
@@ -116,7 +127,7 @@ def plain_machines(status: Mapping[str, Any]) -> list[Line]:
                 owner,
                 str(peer.get("role", "")),
                 str(peer.get("version", "")),
-                _note(peer, jobs)[0],
+                _whole_note(peer, jobs),
             ]
             for peer, owner in zip(peers, _owners(peers), strict=True)
         ],
@@ -269,7 +280,20 @@ def _machine_table(rows: Sequence[tuple[str, Mapping[str, Any], Cell]], width: i
 
 
 def _note(peer: Mapping[str, Any], jobs: Sequence[Mapping[str, Any]]) -> Cell:
-    """What there is to say of a machine beside its cores."""
+    """Return a machine's note for the terminal, where the reason for an update stands below the table."""
+    text, style = _condition(peer, jobs)
+    if not peer.get("update"):
+        return text, style
+    return "; ".join(filter(None, ["update it", text])), "red" if style == "red" else "yellow"
+
+
+def _whole_note(peer: Mapping[str, Any], jobs: Sequence[Mapping[str, Any]]) -> str:
+    update = f"update it: {peer['update']}" if peer.get("update") else ""
+    return "; ".join(filter(None, [_condition(peer, jobs)[0], update]))
+
+
+def _condition(peer: Mapping[str, Any], jobs: Sequence[Mapping[str, Any]]) -> Cell:
+    """Return what there is to say of a machine beside its cores and its release."""
     state = str(peer.get("state", ""))
     if state == "gone":
         done = sum(dict(job.get("peers") or {}).get(peer.get("id"), 0) for job in jobs if job.get("state") in LIVE_STATES)
@@ -278,6 +302,8 @@ def _note(peer: Mapping[str, Any], jobs: Sequence[Mapping[str, Any]]) -> Cell:
         return f"{how} {format_age(time.time() - float(peer.get('gone_s') or 0))}{kept}", style
     if state == "silent":
         return "does not answer", "red"
+    if state == "incompatible":
+        return "can't talk to this machine" + ("" if peer.get("update") else ", which is too old for it"), "red"
     if state == "leaving":
         return "is leaving", "yellow"
     if findings := peer.get("quarantined"):

@@ -93,6 +93,8 @@ class Node:
         self._rng = rng if rng is not None else random.SystemRandom()
         self.clock = clock
         self._info = info
+        self.info_for: Callable[[PeerId], bytes | None] = lambda asker: None
+        """Returns what one asker is shown in place of `info`, or None."""
         self._tuning = tuning or Tuning()
         self._saved = SavedContacts(state_path)
         self._storage = Storage(membership.identity.id, clock)
@@ -142,6 +144,7 @@ class Node:
             rng=self._rng,
             clock=self.clock,
             info=self._info,
+            info_for=lambda asker: self.info_for(asker),
             advertise=self._advertise,
         )
 

@@ -25,6 +25,7 @@ from kademlia.protocol import KademliaProtocol
 from dht.contact import Contact, Target
 from dht.core.codec import CodecError, Struct, decode, encode
 from dht.core.datagram import BODY_BYTES_MAX, Kind, Packet
+from dht.core.identity import PeerId
 from dht.core.membership import Chain, Membership, MembershipError
 from dht.core.messages import (
     CERTIFICATES_MAX,
@@ -89,6 +90,7 @@ class Protocol(KademliaProtocol):  # type: ignore[misc]
         rng: random.Random,
         clock: Callable[[], float],
         info: Callable[[], bytes],
+        info_for: Callable[[PeerId], bytes | None] = lambda asker: None,
         advertise: Address | None = None,
         k: int = K,
     ) -> None:
@@ -102,6 +104,7 @@ class Protocol(KademliaProtocol):  # type: ignore[misc]
         self.rng = rng
         self.clock = clock
         self.info = info
+        self.info_for = info_for
         self.advertise = advertise
         self.suspects: OrderedDict[bytes, Contact] = OrderedDict()
         self.claims: OrderedDict[bytes, Contact] = OrderedDict()
@@ -300,7 +303,7 @@ class Protocol(KademliaProtocol):  # type: ignore[misc]
         return is_kept
 
     def rpc_info(self, sender: Contact) -> bytes:
-        return self.info()[:INFO_BYTES_MAX]
+        return (self.info_for(sender.id) or self.info())[:INFO_BYTES_MAX]
 
     def _infos(self, target: bytes, asker: Contact, count: int) -> tuple[ContactInfo, ...]:
         """Return the nearest contacts that fit, without those that only this machine can reach."""

@@ -3,7 +3,7 @@ this home.
 
 A frame (see `frames.py`) has one of the messages below as its header. One connection carries
 requests one after the other; a stream's events come before its reply. Closing the connection
-cancels what it asked for.
+cancels what it asked for. The first request asks for the peer's release: see `release.py`.
 
 Blocking sockets, standard library and msgspec only: a command's start-up time is its user's waiting
 time, and user processes import this file.
@@ -20,12 +20,14 @@ from typing import Any, TypeAlias
 import msgspec
 
 from grid import msgpack
-from grid.api import frames
+from grid.api import frames, release
 from grid.api.channel.channel import Channel, ChannelClosed
 from grid.platform.host import machine_id
 from grid.platform.sockets import short_address
 
 SOCKET_NAME = "control.sock"
+POINTER_NAME = "control.path"
+"""In a deep home of release 19180a6, this file holds the path of the socket."""
 CONNECT_TIMEOUT_S = 5.0
 """Accepting on a local socket takes microseconds, unless the peer is stopped or wedged."""
 ANSWER_TIMEOUT_S = 60.0
@@ -117,6 +119,16 @@ def socket_address(home: str | os.PathLike[str]) -> contextlib.AbstractContextMa
     return short_address(home, SOCKET_NAME)
 
 
+def _address_of_peer(home: str | os.PathLike[str]) -> contextlib.AbstractContextManager[str]:
+    """Provide the address at which the home's peer listens, whatever its release. Raises OSError."""
+    if not os.path.exists(os.path.join(home, SOCKET_NAME)):
+        with contextlib.suppress(OSError, ValueError):
+            path = Path(home, POINTER_NAME).read_text(encoding="utf-8").strip()
+            if os.lstat(path).st_uid == os.getuid():  # other users can write to the folder above it
+                return contextlib.nullcontext(path)
+    return socket_address(home)
+
+
 class Client:
     """One connection to this home's peer."""
 
@@ -124,6 +136,7 @@ class Client:
         self._socket = connection
         self._channel = Channel(connection, from_peer_decoder)
         self._last_id = 0
+        self._version = ""
 
     @classmethod
     def open(cls, home: str | os.PathLike[str]) -> Client:
@@ -131,7 +144,7 @@ class Client:
         connection = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
         connection.settimeout(CONNECT_TIMEOUT_S)
         try:
-            with socket_address(home) as address:
+            with _address_of_peer(home) as address:
                 connection.connect(address)
         except TimeoutError:
             connection.close()
@@ -156,9 +169,7 @@ class Client:
     def call(self, method: str, /, **params: Any) -> Any:
         """Ask and return the result; events are dropped. Raises ControlError."""
         stream = self.stream(method, **params)
-        if not self._channel.ready(ANSWER_TIMEOUT_S):
-            self.close()
-            raise ConnectionLost(f"this machine's peer did not answer within {ANSWER_TIMEOUT_S:.0f} s")
+        self._wait_for_answer()
         return stream.finish()
 
     def stream(self, method: str, /, **params: Any) -> Stream:
@@ -166,9 +177,38 @@ class Client:
 
         To stop before, close the client: there is no other way to tell the peer.
         """
+        version = self.peer_version()
+        if release.would_misread(version, method, params):
+            raise _too_old("peer-older", version, method)
         self._last_id += 1
         self._send(Request(self._last_id, method, params))
-        return Stream(self, self._last_id)
+        return Stream(self, self._last_id, method, version)
+
+    def peer_version(self) -> str:
+        """Return the version of peergrid that the peer runs. Raises ControlError."""
+        if not self._version:
+            if (reply := self._probe("release")) is not None:
+                self._version = str(reply.result["version"])
+            else:  # Without parameters, `files` is refused and does nothing.
+                self._version = release.UNNUMBERED if self._probe("files") else release.FIRST
+        return self._version
+
+    def _probe(self, method: str) -> Reply | None:
+        """Return the reply to a method that sends no events, or None if the peer doesn't know it."""
+        self._last_id += 1
+        self._send(Request(self._last_id, method))
+        self._wait_for_answer()
+        reply: Reply = self.receive()[0]
+        if reply.error is None or reply.error.code == "bad-request":
+            return reply
+        if reply.error.code == "unknown-method":
+            return None
+        raise ControlError(reply.error.code, reply.error.message, reply.error.hint)
+
+    def _wait_for_answer(self) -> None:
+        if not self._channel.ready(ANSWER_TIMEOUT_S):
+            self.close()
+            raise ConnectionLost(f"this machine's peer did not answer within {ANSWER_TIMEOUT_S:.0f} s")
 
     def attach(self, **params: Any) -> tuple[socket.socket, list[str]]:
         """Ask to drive a job. Return a socket that speaks wire.py's protocol, and notes."""
@@ -202,11 +242,20 @@ class Client:
             raise ConnectionLost(f"this machine's peer speaks another control protocol ({error})") from None
 
 
+def _too_old(code: str, version: str, method: str) -> ControlError:
+    """Return the error for a request that the running peer is too old for."""
+    message = f"this machine's peer still runs peergrid {version}, which is too old for the request {method!r}"
+    return ControlError(code, message, release.RESTART_HINT)
+
+
 class Stream:
     """The events of one request, `(name, data, body)`, then its result."""
 
-    def __init__(self, client: Client, id_: int) -> None:
+    def __init__(self, client: Client, id_: int, method: str, version: str) -> None:
         self._client = client
+        self._method = method
+        self._version = version
+        self._began = False
         self._id = id_
         self._ended = False
         self.result: Any = None
@@ -221,6 +270,9 @@ class Stream:
             message, body = self._client.receive()
             if message.id not in (self._id, 0):  # 0: about the connection as a whole
                 continue
+            if not self._began:
+                self._began = True
+                self._compare_releases(message)
             if isinstance(message, Event):
                 return message.name, message.data, bytes(body)
             self._ended = True
@@ -229,6 +281,16 @@ class Stream:
                 raise ControlError(error.code, error.message, error.hint)
             self.result = message.result
             raise StopIteration
+
+    def _compare_releases(self, first: FromPeer) -> None:
+        """At the first frame, tell the user of a peer of another release. Raises ControlError."""
+        version = self._version
+        error = first.error if isinstance(first, Reply) else None
+        if error is not None and error.code in ("unknown-method", "bad-request") and release.is_older(version):
+            self._ended = True
+            raise _too_old(error.code, version, self._method)
+        if self._method != "leave":  # that is what the notice asks for
+            release.NOTICE.give(version)
 
     def finish(self) -> Any:
         """Drop the events that are left and return the result."""

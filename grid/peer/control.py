@@ -22,6 +22,7 @@ from typing import Any
 
 import trio
 
+import grid
 from dht.faults import contained, log_fault
 from grid.api import frames
 from grid.api.client import REQUEST_BYTES_MAX, ControlError, Error, Event, Reply, Request, request_decoder, socket_address
@@ -134,7 +135,7 @@ class _Client:
                 connection.cancel()
 
     def _handler(self, method: str) -> Handler:
-        handler = self._handlers.get(method)
+        handler = _release if method == "release" else self._handlers.get(method)
         if handler is None:
             hint = "is it another version than this command? restart it: grid leave, grid join -d"
             raise ControlError("unknown-method", f"this machine's peer knows no {method[:100]!r}", hint)
@@ -197,6 +198,11 @@ class Control:
                 await _Client(stream, handlers).serve()
         finally:
             self._clients -= 1
+
+
+async def _release(call: Call) -> dict[str, str]:
+    """Answer a client's first question. Every later release must keep this method."""
+    return {"version": grid.__version__}
 
 
 async def _dismiss(stream: trio.SocketStream, error: Error) -> None:

@@ -15,6 +15,7 @@ from grid.peer import refusals
 from grid.peer.control import Call, Handler
 from grid.peer.home import format_address
 from grid.peer.profile import read_info, row
+from grid.peer.releases import Releases, read_any_info, update_checks
 from grid.peer.shares import shares_in_environment
 from grid.protocol.codec import CodecError
 from grid.protocol.job import FINAL
@@ -56,6 +57,7 @@ class GridCommands:
     """Hands over what is running here; True: forgets the membership, too."""
     stop: Callable[[], None]
     refused: Callable[[], dict[str, dict[str, int]]]
+    releases: Releases
 
     def table(self) -> dict[str, Handler]:
         """Return the methods by the names that `grid.api.client` uses."""
@@ -76,7 +78,7 @@ class GridCommands:
 
         async def ask(contact: Any) -> None:
             try:
-                rows[contact.id] |= read_info(await self.node.ask_info(contact, STATUS_S))
+                rows[contact.id] |= read_any_info(await self.node.ask_info(contact, STATUS_S))
                 presence.met(contact.id, rows[contact.id]["name"])
             except (OSError, Unanswered, CodecError):
                 pass
@@ -92,6 +94,7 @@ class GridCommands:
                 rows[peer] = _unanswered(peer, "gone", presence) | {"gone_s": gone_s, "left": self.node.has_left(peer)}
         rows = {peer: found for peer, found in rows.items() if peer not in self.members.out or found["state"] == "alive"}
         own = {"id": me.hex(), "address": self.profile.address} | read_info(self.profile.info())
+        updates = self.releases.annotate(own, rows)
         roles = self.members.directory.roles()
         for peer, found in (*rows.items(), (me, own)):
             found["role"] = roles.get(peer, "")
@@ -109,6 +112,7 @@ class GridCommands:
             "jobs": sorted(known, key=lambda row: row["state"] in FINAL)[:STATUS_JOBS_MAX],  # those that run, then the newest
             "jobs_known": len(known),
             "refused": self.refused(),
+            "updates": updates,
             "news": [{"at_s": wall_s - (now_s - at_s), "text": text} for at_s, text in presence.news],
         }
 
@@ -155,9 +159,14 @@ class GridCommands:
         text, hint = f"other machines: {others} known, {connected} connected", ""
         if not others:
             text, hint = "no other member found", "start them; if they run, paste one's invite here: grid join - <<<INVITE"
-        reach = {"name": "reach", "ok": connected > 0 if others else None, "text": text, "hint": hint}
+        outdated = await self.releases.outdated()
+        # Machines of another protocol version can't be connected to, which is no fault of the network.
+        incompatible = {PeerId(bytes.fromhex(each["id"])) for each in outdated if not each["can_talk"]}
+        reachable = {contact.id for contact in self.node.contacts()} - {self.jobs.me, *incompatible, *self.mesh.incompatible()}
+        ok = connected > 0 if reachable or connected else None
+        reach = {"name": "reach", "ok": ok if others else None, "text": text, "hint": hint}
         shares = [*(self.profile.options.shares or ()), *shares_in_environment()]
-        return {"checks": [reach, *self.profile.trust.checks(shares), refusals.check(self.refused())]}
+        return {"checks": [reach, *self.profile.trust.checks(shares), refusals.check(self.refused()), *update_checks(outdated)]}
 
 
 def _unanswered(peer: PeerId, state: str, presence: Presence) -> dict[str, Any]:

@@ -50,6 +50,7 @@ from grid.peer.quarantine import Quarantine
 from grid.peer.queries import JobQueries
 from grid.peer.readiness import Readiness
 from grid.peer.refusals import refusals
+from grid.peer.releases import Releases
 from grid.peer.router import ABOUT_JOBS, JobMessages, MessageRouter
 from grid.peer.shares import sandbox_of
 from grid.peer.submission import Submissions
@@ -385,6 +386,8 @@ class Peer:
         }
         job_list = JobList(jobs, node, mesh, presence)
         submissions = Submissions(membership, store, node, mesh, replicas.choose, rng, access, verification.check_owners)
+        releases = Releases(node, mesh, self._profile, presence, members.directory, overseer)
+        releases.start()
         on_grid = GridCommands(
             membership.grid,
             node,
@@ -400,6 +403,7 @@ class Peer:
             self._leave,
             self.stop.cancel,
             lambda: refusals(datagrams=node.counters, connections=mesh.counters, messages=router.counters),
+            releases,
         )
         on_jobs = Commands(queries, job_list, submissions, hosted, led, presence, services, node)
         on_files = route_files(self.files, router, home)
@@ -412,7 +416,9 @@ class Peer:
             overseer.keep(run)
         if self._options.discovery and not is_loopback(self._profile.listening[0]):
             overseer.keep(Discovery(membership.grid, self._profile.listening, node, self.mesh.look_for_twin).run)
-        await nursery.start(machine.control(home).serve, on_grid.table() | on_jobs.table() | on_files | members.commands)
+        commands = on_grid.table() | on_jobs.table() | on_files | members.commands
+        commands["explain"] = releases.with_updates(commands["explain"])
+        await nursery.start(machine.control(home).serve, commands)
         if self._options.trust:
             with trio.move_on_after(BOOTSTRAP_S):
                 await node.ready.wait()

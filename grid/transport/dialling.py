@@ -12,7 +12,7 @@ from trio.abc import HalfCloseableStream
 from dht.core.identity import PeerId
 from dht.network import Address, Network
 from grid.transport.channel import SecureChannel, initiate
-from grid.transport.errors import HandshakeError, PeerUnreachable, Refused
+from grid.transport.errors import HandshakeError, PeerUnreachable, Refused, VersionMismatch
 from grid.transport.hello import Credentials, Hello
 from grid.transport.limits import ADDRESSES_KNOWN_MAX, CONNECT_S
 
@@ -125,6 +125,7 @@ class Dialler:
     ) -> SecureChannel:
         """Try these addresses, then known ones, then `locate`. Raises PeerUnreachable, Refused."""
         tried: dict[Address, str] = {}
+        protocol = None
         for located in (False, True):
             for address in await self._located(peer) if located else [*addresses, *self._book.get(peer)]:
                 if address in tried:
@@ -135,7 +136,8 @@ class Dialler:
                     raise
                 except (OSError, HandshakeError) as error:
                     tried[address] = f"{format_address(address)}: {brief(error)}"
-        raise PeerUnreachable(peer, "; ".join(tried.values()) or "no address of it is known")
+                    protocol = error.theirs if isinstance(error, VersionMismatch) else protocol
+        raise PeerUnreachable(peer, "; ".join(tried.values()) or "no address of it is known", protocol)
 
     async def _located(self, peer: PeerId) -> list[Address]:
         try:

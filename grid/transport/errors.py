@@ -64,8 +64,10 @@ class Refused(HandshakeError):
 class PeerUnreachable(TransportError):
     """No connection to this peer can be had, or it broke while an answer was awaited."""
 
-    def __init__(self, peer: PeerId, why: str) -> None:
+    def __init__(self, peer: PeerId, why: str, protocol: int | None = None) -> None:
+        """`protocol` is the version of the protocol that answered, if it was not ours."""
         super().__init__(f"peer {peer.hex()[:10]} can't be reached: {why}")
+        self.protocol = protocol
         self.peer = peer
         self.why = why
 

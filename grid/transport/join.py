@@ -112,6 +112,10 @@ def _explain(errors: list[tuple[Address, Exception]]) -> JoinError:
                     return JoinError(error.code, error.text)
                 if isinstance(error, WrongGrid):
                     return JoinError(code, f"the peer at {format_address(address)} belongs to another grid: ask for a new invite")
+                if isinstance(error, VersionMismatch):
+                    age = "an older" if error.theirs < error.ours else "a newer"
+                    runs = f"the machine at {format_address(address)} runs {age} peergrid"
+                    return JoinError(code, f"{runs}; {error}, then join again")
                 return JoinError(code, f"the peer at {format_address(address)} does not let us in: {error}")
     return JoinError(
         "unreachable", f"no peer of the grid answers at {places}: check that it runs and that its port can be reached"

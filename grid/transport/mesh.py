@@ -91,6 +91,10 @@ class Mesh:
         self.id = membership.identity.id
         self.counters: Counter[str] = Counter()
         """Failed handshakes by kind, dials, connections, faults of the handler."""
+        self.on_incompatible: Callable[[PeerId, int], None] = lambda peer, protocol: None
+        """Called when a dial finds that a peer speaks another version of the protocol."""
+        self.on_incompatible_caller: Callable[[str, int], None] = lambda host, protocol: None
+        """Called for such a caller. Only its host is known, because the handshake ends at once."""
         self._membership = membership
         self._network = network
         self._service = Service(handler, self.counters, self._lose)
@@ -119,7 +123,12 @@ class Mesh:
         """Listen and serve until cancelled; started(the actual address). Raises OSError."""
         listener = await self._network.listen_stream(listen)
         reception = Reception(
-            self.credentials, self._service, self._take_in_one, self._addresses_to_tell, self.counters
+            self.credentials,
+            self._service,
+            self._take_in_one,
+            self._addresses_to_tell,
+            self.counters,
+            lambda host, protocol: self.on_incompatible_caller(host, protocol),
         )
         try:
             async with trio.open_nursery() as nursery:
@@ -178,6 +187,10 @@ class Mesh:
         """Those connected that either end keeps."""
         links = {remote.id: remote.link for remote in self._remotes.values() if remote.link is not None}
         return [peer for peer, link in links.items() if link.kept() or link.kept_there]
+
+    def incompatible(self) -> dict[PeerId, int]:
+        """Return the peers whose last dial met another version of the protocol, with that version."""
+        return {remote.id: remote.protocol for remote in self._remotes.values() if remote.protocol is not None}
 
     def hello(self, peer: PeerId) -> Hello | None:
         """What the peer said of itself on the present connection; None when there is none."""
@@ -288,7 +301,7 @@ class Mesh:
             remote.dial.scope.cancel()
         link = Link(channel, partial(self._answer, remote), REQUESTS_RUNNING_MAX, first)
         link.kept = lambda: remote.wanted
-        remote.link, remote.failures = link, 0
+        remote.link, remote.failures, remote.protocol = link, 0, None
         remote.untold.append(link)
         self.counters["connections"] += 1
         if remote.wanted:
@@ -346,7 +359,7 @@ class Mesh:
         return remote.dial
 
     async def _dial(self, remote: Remote, dial: Dial, addresses: Sequence[Address]) -> None:
-        why = "this peer failed to dial"
+        why, protocol = "this peer failed to dial", None
         self.counters["dials"] += 1
         try:
             with dial.scope:  # cancelled when the peer's own dial succeeds
@@ -359,14 +372,17 @@ class Mesh:
                 with trio.move_on_after(HANDSHAKE_S):
                     await remote.up.park()
         except PeerUnreachable as error:
-            why = error.why
+            why, protocol = error.why, error.protocol
         finally:
             if remote.link is None:
                 remote.failures += 1
                 remote.why = dial.error = why
                 remote.retry_at = trio.current_time() + self._pause_s(remote)
+                remote.protocol = protocol
             remote.dial = None
             dial.done.set()
+        if remote.protocol is not None:
+            self.on_incompatible(remote.id, remote.protocol)
 
     def _pause_s(self, remote: Remote) -> float:
         most = min(REDIAL_S_MAX, REDIAL_S_MIN * 2.0 ** min(remote.failures, 16))

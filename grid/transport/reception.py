@@ -22,7 +22,7 @@ from dht.network import Address, Listener
 from grid.protocol import codec
 from grid.transport.channel import SecureChannel, respond
 from grid.transport.dialling import format_address
-from grid.transport.errors import ChannelClosed, HandshakeError, NotAMember, PeerUnreachable, RemoteError
+from grid.transport.errors import ChannelClosed, HandshakeError, NotAMember, PeerUnreachable, RemoteError, VersionMismatch
 from grid.transport.hello import BLOBS, JOIN, PEER, Code, Credentials, Verdict
 from grid.transport.limits import ADMIT_S, HALF_OPEN_MAX, HANDSHAKE_S, JOINS_MAX
 from grid.transport.pacing import Pacing
@@ -46,8 +46,13 @@ class Reception:
         take_in: Callable[[SecureChannel, Address, float], Awaitable[Verdict]],
         addresses_to_tell: Callable[[], Sequence[str]],
         counters: Counter[str],
+        incompatible: Callable[[str, int], None],
     ) -> None:
-        """take_in: decides on a member's connection. addresses_to_tell: for a joiner."""
+        """take_in: decides on a member's connection. addresses_to_tell: for a joiner.
+
+        `incompatible` is told the host and protocol version of a caller whose version is not ours.
+        """
+        self._incompatible = incompatible
         self._take_in = take_in
         self._addresses_to_tell = addresses_to_tell
         self._counters = counters
@@ -83,6 +88,8 @@ class Reception:
         except (HandshakeError, ChannelClosed, PeerUnreachable) as error:
             self._counters[type(error).__name__] += 1
             log.debug("connection from %s: %s", format_address(remote), error)
+            if isinstance(error, VersionMismatch):
+                self._incompatible(remote[0], error.theirs)
 
     async def _handshake(self, stream: HalfCloseableStream, source: str) -> SecureChannel | None:
         """Return the channel, or None if this half-open connection was cut off for a newer one."""

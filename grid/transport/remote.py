@@ -42,6 +42,8 @@ class Remote:
         self.failures = 0
         self.why = "not connected"
         """What the last failure to reach it said."""
+        self.protocol: int | None = None
+        """The version of the protocol that answered the last dial, if it was not ours."""
         self.retry_at = 0.0
         """Trio's time before which nobody but an explicit connect dials again."""
         self.blobs: Link | None = None

@@ -175,7 +175,7 @@ async def test_handler_fault_is_logged_and_harms_nobody(server: Server, method: 
 
 async def test_disconnect_cancels_the_handler(server: Server) -> None:
     client = await in_thread(Client.open, server.home.path)
-    client.stream("hang")
+    await in_thread(client.stream, "hang")
     with trio.fail_after(PATIENCE_S):
         await server.entered.wait()
         client.close()
@@ -185,7 +185,7 @@ async def test_disconnect_cancels_the_handler(server: Server) -> None:
 
 async def test_reader_that_stops_holds_up_only_its_own_handler(server: Server) -> None:
     client = await in_thread(Client.open, server.home.path)
-    client.stream("flood")
+    await in_thread(client.stream, "flood")
     with trio.fail_after(PATIENCE_S):
         await server.entered.wait()
         assert await ask(server, "echo", x=1) == {"x": 1}
@@ -195,7 +195,7 @@ async def test_reader_that_stops_holds_up_only_its_own_handler(server: Server) -
 
 async def test_event_cut_short_ends_the_connection(server: Server) -> None:
     client = await in_thread(Client.open, server.home.path)
-    stream = client.stream("torn")
+    stream = await in_thread(client.stream, "torn")
     with trio.fail_after(PATIENCE_S):
         await server.finished.wait()
 
@@ -235,7 +235,7 @@ async def test_peer_that_stops_loses_the_connection(tmp_path: Path) -> None:
         server = Server(home)
         path = await nursery.start(Control(home).serve, server.handlers)
         client = await in_thread(Client.open, home.path)
-        stream = client.stream("hang")
+        stream = await in_thread(client.stream, "hang")
         await server.entered.wait()
         nursery.cancel_scope.cancel()
     with pytest.raises(ConnectionLost):

@@ -1,0 +1,126 @@
+"""A new command or script meets a running peer of another release."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+from pathlib import Path
+from typing import Any
+
+import pytest
+import trio
+
+import grid as package
+from grid.api import release
+from grid.api.client import POINTER_NAME, Client, ControlError
+from grid.peer import control
+from grid.peer.control import Call, Control
+from grid.peer.home import Home
+from grid.worker.processes.fork_server import BOOTSTRAP
+from tests import PATIENCE_S
+from tests.cli.conftest import Grid, error_line
+
+FIRST = ("jobs", "leave", "submit", "trust")
+SECOND = (*FIRST, "files")
+
+
+@pytest.fixture
+def start(tmp_path: Path, nursery: trio.Nursery, monkeypatch: pytest.MonkeyPatch) -> Any:
+    """Return a function that starts a peer with some methods, and returns the list of those it has served."""
+    monkeypatch.setattr(release.NOTICE, "_shown", "")
+
+    async def start(methods: tuple[str, ...], version: str = "") -> list[str]:
+        served: list[str] = []
+
+        async def answer(call: Call) -> Any:
+            if call.method == "files":
+                return call.params["request"]
+            served.append(call.method)
+            return []
+
+        async def tell_release(call: Call) -> Any:
+            if not version:
+                raise ControlError("unknown-method", "this machine's peer knows no 'release'")
+            return {"version": version}
+
+        monkeypatch.setattr(control, "_release", tell_release)
+        await nursery.start(Control(Home.open(tmp_path / "home", create=True)).serve, dict.fromkeys(methods, answer))
+        return served
+
+    return start
+
+
+def call(home: Path, method: str, **params: Any) -> Any:
+    with Client.open(home) as client:
+        return client.call(method, **params)
+
+
+@pytest.mark.parametrize(
+    ("methods", "version", "said"),
+    [
+        (FIRST, "", "runs peergrid 0.1.0 (19180a6), which is older"),
+        (SECOND, "", "runs peergrid 0.1.0, which is older"),
+        (SECOND, "10.0.0", "runs peergrid 10.0.0, which is newer"),
+    ],
+)
+async def test_a_command_that_works_adds_one_line_on_stderr(start, grid: Grid, methods, version, said):
+    await start(methods, version)
+    done = await trio.to_thread.run_sync(grid, "jobs", "--json")
+    assert (done.returncode, json.loads(done.stdout)["jobs"]) == (0, [])
+    (line,) = done.stderr.splitlines()
+    assert said in line
+    assert ("grid leave, then grid join -d" in line) == (not version)
+
+
+async def test_a_peer_of_this_release_is_not_mentioned(start, tmp_path, capsys):
+    await start(SECOND, package.__version__)
+    assert await trio.to_thread.run_sync(call, tmp_path / "home", "jobs") == []
+    assert capsys.readouterr().err == ""
+
+
+async def test_a_script_is_told_once_and_leaving_is_not_told_at_all(start, tmp_path, capsys):
+    await start(SECOND)
+    await trio.to_thread.run_sync(call, tmp_path / "home", "leave")
+    assert capsys.readouterr().err == ""
+    for _ in range(2):
+        await trio.to_thread.run_sync(call, tmp_path / "home", "jobs")
+    (line,) = capsys.readouterr().err.splitlines()
+    assert line.startswith("grid: this machine's peer runs peergrid 0.1.0")
+
+
+async def test_a_command_that_the_peer_does_not_know_says_what_to_type(start, grid: Grid):
+    await start(SECOND)
+    done = await trio.to_thread.run_sync(grid, "status")
+    assert done.returncode == 1
+    assert "0.1.0, which is too old for the request 'status'" in error_line(done)
+    assert "grid leave" in done.stderr
+
+
+async def test_a_request_that_the_peer_would_misread_is_not_sent(start, tmp_path, monkeypatch):
+    served = await start(FIRST)
+    monkeypatch.setitem(release.SINCE, "jobs.owner", "0.2.0")
+    for method, params in (("submit", {}), ("jobs", {"owner": "me"})):
+        with pytest.raises(ControlError, match="too old"):
+            await trio.to_thread.run_sync(lambda: call(tmp_path / "home", method, **params))  # noqa: B023
+    assert served == []
+
+
+async def test_the_socket_of_a_deep_home_of_the_first_release_is_found(start, tmp_path):
+    served = await start(FIRST)
+    (tmp_path / "deep").mkdir()
+    (tmp_path / "deep" / POINTER_NAME).write_text(str(tmp_path / "home" / "control.sock"))
+    await trio.to_thread.run_sync(call, tmp_path / "deep", "leave")
+    assert served == ["leave"]
+
+
+@pytest.mark.parametrize("told", [[], ["release=0.1.9"]])
+def test_a_fork_server_that_is_newer_than_its_peer_says_so(told):
+    folder = Path(package.__file__).parents[1]
+    done = subprocess.run(
+        [sys.executable, "-P", BOOTSTRAP, f"grid={folder}", *told], capture_output=True, text=True, timeout=PATIENCE_S
+    )
+    assert done.returncode == 1
+    (line,) = done.stderr.splitlines()
+    assert f"peergrid {package.__version__} was installed while" in line
+    assert "grid leave" in line

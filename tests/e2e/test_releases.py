@@ -1,0 +1,64 @@
+"""Real peers that take themselves for other releases are named in status, explain, doctor and the log."""
+
+from __future__ import annotations
+
+import sys
+
+import pytest
+
+from tests.e2e.grids import Grid, Peer, until
+from tests.program import PROGRAM
+
+pytestmark = [pytest.mark.real, pytest.mark.long]
+
+
+def pretend(peer: Peer, version: str, features: tuple[str, ...] = (), protocol: int = 2) -> Peer:
+    """Have the peer's next start run with this version, these features and this protocol."""
+    lines = (
+        "import sys, grid",
+        "from grid.protocol import features",
+        "from grid.transport import limits",
+        f"grid.__version__, features.SUPPORTED, limits.PROTOCOL_VERSION = {version!r}, {features!r}, {protocol}",
+        "from cli.main import main",
+        f"sys.exit(main(sys.argv[{1 + len(PROGRAM)}:]))",
+    )
+    peer.wrapper = [sys.executable, "-P", "-c", "\n".join(lines)]
+    return peer
+
+
+def notes(peer: Peer) -> list[str]:
+    """Return what `grid doctor`, which must succeed, says of updates."""
+    return [check["text"] for check in peer("doctor", "--json").json["checks"] if check["name"] == "update"]
+
+
+def test_an_older_machine_is_named_on_both_machines(grid: Grid):
+    desk = grid.home("desk").start()
+    job = desk.detached("print(1)")
+    lap = pretend(grid.home("lap"), "0.1.0").start(desk.invite, slots=1)
+    until(lambda: all(row["features"] is not None for row in lap.status()["peers"]) and lap.status()["updates"], "they connect")
+    (text,) = notes(desk)
+    assert text.startswith("lap should be updated: it runs peergrid 0.1.0 and can't prepare")
+    assert text in desk("explain", job).out
+    assert [each["id"] for each in desk("explain", "--json", job).json["updates"]] == [lap.id]
+    assert "update it: it runs peergrid 0.1.0 and can't" in desk("status").out
+    assert [each["name"] for each in lap.status()["updates"]] == ["lap"]
+    assert any(text.startswith("lap (this machine) should be updated") for text in notes(lap))
+
+
+def test_machines_that_cannot_talk_name_each_other_until_they_can(grid: Grid):
+    desk = grid.home("desk").start()
+    lap = grid.home("lap").start(desk.invite)
+    lap.stop()
+    pretend(lap, "9.0.0", protocol=3).start()
+    until(lambda: "lap runs a newer peergrid" in desk.log.read_text(), "the older machine logs it")
+    until(lambda: "desk runs an older peergrid" in lap.log.read_text(), "the newer machine logs it")
+    for peer, other in ((desk, "lap"), (lap, "desk")):
+        status = peer.status()
+        assert {row["name"]: row["state"] for row in status["peers"]}[other] == "incompatible"
+        assert [(each["name"], each["can_talk"]) for each in status["updates"]] == [("desk", False)]
+    assert "too old to talk to lap" in notes(desk)[0]
+    lap.stop()
+    lap.wrapper = []
+    lap.start()
+    until(lambda: [row["state"] for row in desk.status()["peers"]] == ["alive", "alive"], "they talk again")
+    assert desk.status()["updates"] == []
