@@ -428,6 +428,13 @@ class CountSlots(FromChild, tag=39, frozen=True):
     id: int
 
 
+class Need(FromChild, tag=61, frozen=True):
+    """The job needs this feature from now on. The Reply comes when it may be used."""
+
+    id: int
+    feature: str
+
+
 class Resume(FromChild, tag=45, frozen=True):
     """Driver: a loop begins. Reply.path names a file with its last checkpoint's body, if any."""
 

@@ -8,7 +8,7 @@
 from __future__ import annotations
 
 import enum
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final
 
@@ -23,6 +23,7 @@ from grid.protocol import codec, limits, messages, policy
 from grid.protocol.errors import RefusedError
 from grid.protocol.grant_chain import was_granted
 from grid.protocol.job import JobId, JobSpec
+from grid.protocol.needs import in_words
 from grid.protocol.policy import Policy, Refusal
 from grid.protocol.signed import Completion, Signed
 from grid.replication import placement
@@ -33,6 +34,9 @@ if TYPE_CHECKING:
     from grid.scheduler.job_run import JobRun
     from grid.transport.hello import Hello
     from grid.transport.mesh import Mesh
+
+LEFT_OUT_NAMED_MAX: Final = 16
+"""`grid explain` names this many machines that lack the same features, and counts the others."""
 
 
 class Who(enum.Enum):
@@ -71,6 +75,7 @@ RULES: Final[dict[type[messages.Message], Who]] = {
     messages.Beat: Who.WORKER,
     messages.Accepted: Who.WORKER,
     messages.Drop: Who.WORKER,
+    messages.Needs: Who.WORKER,
     messages.Keep: Who.WORKER,
     messages.Discard: Who.WORKER,
     messages.Release: Who.WORKER,
@@ -113,9 +118,21 @@ class Access:
 
     # ---- who runs what ----
 
+    def features_of(self, peer: PeerId) -> Collection[str] | None:
+        """Return the features of this peer or a connected one, and None for any other."""
+        if peer == self.jobs.me:
+            return self.jobs.board.needs.own
+        return hello.features if (hello := self.mesh.hello(peer)) else None
+
+    def missing(self, peer: PeerId, spec: JobSpec) -> tuple[str, ...]:
+        """Return the features that a job needs and that a peer is not known to have."""
+        needs = self.jobs.board.needs
+        return needs.missing(spec, self.features_of(peer) or ()) if needs.of(spec) else ()
+
     def refusal(self, spec: JobSpec) -> Refusal | None:
         """Return why this peer doesn't run a job; None if it does."""
-        return policy.refusal(self.membership.certificate, self.own(), spec)
+        refusal = policy.refusal(self.membership.certificate, self.own(), spec)
+        return refusal or (Refusal.FEATURE if self.missing(self.jobs.me, spec) else None)
 
     def trusts(self, spec: JobSpec) -> bool:
         """Return whether this peer trusts a job's submitter."""
@@ -124,7 +141,7 @@ class Access:
     def runs(self, peer: PeerId, spec: JobSpec) -> bool:
         """Return whether a peer is this one or connected, and may run a job."""
         known = self._of(peer)
-        return known is not None and policy.refusal(*known, spec) is None
+        return known is not None and policy.refusal(*known, spec) is None and not self.missing(peer, spec)
 
     def runners(self, peers: Iterable[PeerId], spec: JobSpec) -> list[PeerId]:
         """Return those of the peers that `runs` is true of."""
@@ -140,7 +157,21 @@ class Access:
             why: f"{some(peers, self.jobs.names)} won't run the job: {why.reason}. There, type: {why.remedy(spec)}"
             for why, peers in refusing.items()
         }
-        return [{"code": why.value, "text": text, "tasks": 0} for why, text in texts.items()]
+        return [{"code": why.value, "text": text, "tasks": 0} for why, text in texts.items()] + self._left_out(spec)
+
+    def _left_out(self, spec: JobSpec) -> list[dict[str, Any]]:
+        """Return the machines that lack features of a job, as reasons of `grid explain`."""
+        lacking: dict[tuple[str, ...], list[PeerId]] = {}
+        for peer in (self.jobs.me, *sorted(self.mesh.connected())):
+            if (missing := self.missing(peer, spec)) and (known := self._of(peer)) and policy.has_role(known[0], spec):
+                lacking.setdefault(missing, []).append(peer)
+        reasons = []
+        for missing, peers in lacking.items():
+            more = len(peers) - LEFT_OUT_NAMED_MAX
+            who = self.jobs.names(peers[:LEFT_OUT_NAMED_MAX]) + (f" (and {more} more)" if more > 0 else "")
+            text = f"{who} can't run the job, which needs {in_words(missing)}: update peergrid there"
+            reasons.append({"code": Refusal.FEATURE.value, "text": text, "tasks": 0})
+        return reasons
 
     # ---- who says what ----
 
@@ -152,7 +183,7 @@ class Access:
         if who is Who.MEMBER or (who is Who.WORKER and policy.has_role(known[0], None)) or _is_storage(message):
             return
         spec = self._spec_of(message)
-        if not policy.has_role(known[0], spec) or (who is Who.RUNNER and spec is not None and policy.refusal(*known, spec)):
+        if not policy.has_role(known[0], spec) or (who is Who.RUNNER and spec is not None and not self.runs(peer, spec)):
             raise RefusedError(f"only {who.value} may send {type(message).__name__}")
 
     def _spec_of(self, message: Any) -> JobSpec | None:

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from dht.core.identity import Identity, PeerId
 from dht.faults import Nursery
 from grid.peer.home import parse_address
+from grid.peer.need_gate import NeedGate
 from grid.peer.replicated_run import ReplicatedRun
 from grid.protocol.announcements import sign_announcement
 from grid.protocol.job import JobId, SignedSpec, first_leader, job_id
@@ -108,6 +109,8 @@ class LedJobs:
 
         may_lead = run.replica.leads if run.replica is not None else (lambda: True)
         helpers = Helpers(run.scheduler, workspace.data, self.identity, run.epoch, self.outgoing, nursery, request, may_lead)
+        gate = NeedGate(run, helpers, self.access, self.outgoing, nursery)
+        run.scheduler.need, helpers.lacks_feature = gate.ask, gate.lacks
         self.verification.attach(run, helpers)
         return helpers
 

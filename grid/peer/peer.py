@@ -154,6 +154,7 @@ class Peer:
             async with trio.open_nursery() as nursery:
                 overseer = Overseer(nursery)
                 node = await self._listen(nursery, membership, bootstrap)
+                self.board.needs.own = self._profile.hello().features
                 self.access = Access(membership, lambda: trust.policy, self.mesh, self.jobs)
                 fetcher = Fetcher(store, self.mesh.read_blob, request=self.mesh.request, me=self.identity.id)
                 self.files = await open_files(
@@ -319,6 +320,7 @@ class Peer:
             has_left=node.has_left,
             revoked=lambda: self.members.out,
             runs=may_run,
+            needs=self.board.needs,
             at=machine.at,
         )
         jobs.why_leaderless = replicas.waiting

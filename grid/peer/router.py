@@ -38,6 +38,7 @@ from grid.protocol.messages import (
     Have,
     Holders,
     Message,
+    Needs,
     Nothing,
     Printed,
     Relay,
@@ -58,7 +59,7 @@ if TYPE_CHECKING:
     from grid.transport.outgoing import OutgoingQueue
     from grid.worker.helper import Helper
 
-ABOUT_JOBS = (Accepted, Beat, Claims, Completed, Drop, GrantChain, GrantTaken, Have, Printed, Relay, RelayClosed)
+ABOUT_JOBS = (Accepted, Beat, Claims, Completed, Drop, GrantChain, GrantTaken, Have, Needs, Printed, Relay, RelayClosed)
 """The messages that `JobMessages` delivers."""
 BAD = (RefusedError, BadSignature, CodecError, MembershipError, GridError)
 Handler: TypeAlias = Callable[[PeerId, Any], Any]
@@ -155,6 +156,9 @@ class JobMessages:
         completed = isinstance(message, Completed)
         job = JobId(codec.decode(message.signed.payload, Completion).job if completed else message.job)
         run = self.jobs.led.get(job)
+        if isinstance(message, Needs):
+            self.helper.needed(peer, message)
+            return
         if run is not None:
             if isinstance(message, Have) and run.copies is not None:
                 run.copies.have(peer, message.blobs, message.refused, message.sizes)
@@ -173,7 +177,18 @@ class JobMessages:
 
     async def steal(self, peer: PeerId, message: Steal) -> Message:
         """Return tasks for an idle peer, or who may have some."""
+        # Needs are read before the tasks are chosen. `Access.check` has just found that the peer
+        # has them, and tasks that depend on a later need can't be in this grant.
         job = JobId(message.job)
+        known = self.jobs.led.get(job) or self.jobs.board.get(job)
+        if known is None and job in self.helper.jobs:
+            return Nothing()  # Without the spec, nothing shows that the peer may run the job.
+        needs = self.jobs.board.needs.of(known.spec) if known is not None else ()
+        answer = await self._steal(job, peer, message)
+        # Only the leader asks for bare ranges, and it knows the needs.
+        return Needs(job, needs, answer) if needs and isinstance(answer, Give) and not message.bare else answer
+
+    async def _steal(self, job: JobId, peer: PeerId, message: Steal) -> Message:
         run, helped = self.jobs.led.get(job), self.helper.jobs.get(job)
         if run is not None and run.helpers is not None:
             return _with_key(await run.helpers.steal(peer, message), run.key)

@@ -16,6 +16,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
+import msgspec
 import trio
 from msgspec.structs import replace
 
@@ -24,8 +25,9 @@ from dht.core.membership import Membership, Role
 from grid.api.client import ControlError
 from grid.peer.params import bad_request
 from grid.peer.profile import user
-from grid.protocol import limits, sealing
+from grid.protocol import features, limits, sealing
 from grid.protocol.job import BlobRef, JobOptions, JobSpec, SignedSpec, sign_spec
+from grid.protocol.needs import in_words
 from grid.protocol.policy import ALLOW_NETWORK, Refusal
 from grid.storage.blobs.blob import StoreFull
 from grid.storage.blobs.store import BlobStore
@@ -80,7 +82,7 @@ class Submissions:
         except OSError as error:
             self.store.unpin(pins)
             raise ControlError("staging", f"the submission can't be read: {error.strerror or error}") from None
-        except (KeyError, TypeError) as error:
+        except (KeyError, TypeError, msgspec.ValidationError) as error:
             self.store.unpin(pins)
             raise bad_request(f"its submission is malformed ({error!r})") from None
         except StoreFull as error:
@@ -97,6 +99,9 @@ class Submissions:
 
     async def _place(self, spec: JobSpec, here: bool) -> JobSpec:
         """Return the spec with its replicas. Raises ControlError if no peer may run it, or (here) not this one."""
+        if spec.needs and (lacking := self.access.missing(self.membership.identity.id, spec)):
+            text = f"the job needs {in_words(lacking)}, which this machine's running peer lacks"
+            raise ControlError(Refusal.FEATURE.value, text, "update peergrid here, then type: grid leave; grid join -d")
         missing = CANDIDATES_ASKED * spec.options.replicas - len(self.access.runners(self.mesh.connected(), spec))
         await self._connect(self.node.contacts(), missing, CANDIDATES_S)
         if self.access.refusal(spec):  # of a peer's own job, that can only be for the network
@@ -175,6 +180,7 @@ class Submissions:
             left=tuple(submission.get("left") or ()),
             lay_out=bool(submission.get("lay_out")),
             unsent=await adopt(str(submission["unsent"])) if submission.get("unsent") else None,
+            needs=tuple(sorted(set(msgspec.convert(submission.get("needs") or (), features.Names)))),
         )
         return spec, blobs
 

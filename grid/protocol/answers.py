@@ -95,6 +95,7 @@ class Shown(TypedDict, total=False):
     submitted_s: Time
     ended_s: Time | None
     conflicts: list[dict[str, Name]]
+    needs: list[Name]
     replicas: list[Hex]
     uncopied_bytes: Count
     verify: Verified

@@ -6,14 +6,25 @@ it. A release that predates the list ignores the field and is read as having no 
 a peer doesn't know are ignored, so adding a feature takes only a name and a phrase here.
 """
 
-from typing import Final
+from typing import Annotated, Final, TypeAlias
+
+import msgspec
 
 PREPARE: Final = "prepare"
 """The peer answers `Prepare`, and passes on a job that it leads but can't start."""
 
+NEEDS: Final = "needs"
+"""The peer understands the message `Needs` and the event `Needed` (`grid.protocol.needs`)."""
+
 ABILITIES: Final[dict[str, str]] = {
     PREPARE: "prepare a job's packages ahead of a takeover",
+    NEEDS: "take part in jobs that use later features",
 }
 """Each feature of this release, with the words that complete "this machine can't ..." for people."""
 
 SUPPORTED: Final = tuple(ABILITIES)
+
+NEEDS_MAX: Final = 64
+"""A job may need this many features, which is far more than there are."""
+Names: TypeAlias = Annotated[tuple[Annotated[str, msgspec.Meta(max_length=64)], ...], msgspec.Meta(max_length=NEEDS_MAX)]
+"""The features that a job needs, as they are sent and stored."""

@@ -15,7 +15,7 @@ from blake3 import blake3
 
 from dht.core.identity import Identity, PeerId, peer_id, verify
 from dht.core.membership import Certificate, Chain, Role
-from grid.protocol import codec
+from grid.protocol import codec, features
 from grid.protocol.errors import RefusedError
 
 JobId = NewType("JobId", bytes)
@@ -98,6 +98,7 @@ class JobSpec(msgspec.Struct, array_like=True, frozen=True):
     lay_out: bool = False  # all inputs are fetched before the first task; else where a task is given one
     unsent: BlobRef | None = None  # names of what else lies beside the script, as in the archive (JSON)
     sealed_env: bytes = b""  # `--env`: see grid/protocol/sealing.py
+    needs: features.Names = ()  # features without which a peer may not run the job; see `sign_spec`
 
     @classmethod
     def from_earlier_layout(cls, payload: bytes) -> JobSpec | None:
@@ -139,7 +140,9 @@ def job_id(payload: bytes) -> JobId:
 def sign_spec(spec: JobSpec, identity: Identity, chain: Chain) -> SignedSpec:
     """The submitter's signature over the canonical bytes."""
     assert spec.submitter == identity.public
-    payload = codec.encode(spec)
+    # An empty last field is left out, so that a job without needs has the same bytes and the same
+    # id in every release.
+    payload = codec.encode(spec if spec.needs else msgspec.structs.astuple(spec)[:-1])
     return SignedSpec(payload, identity.sign(SPEC_DOMAIN, payload), chain)
 
 

@@ -19,6 +19,7 @@ from grid.protocol import limits
 from grid.protocol.branches import Standing, wins
 from grid.protocol.job import FINAL, JobId, JobSpec, first_leader
 from grid.protocol.messages import Announcement
+from grid.protocol.needs import NeedTable
 
 CONFLICTS_MAX: Final = 4
 """Outcomes of other branches remembered per job; each cost a majority lost and found again."""
@@ -88,6 +89,7 @@ class JobBoard:
 
     def __init__(self) -> None:
         self.listeners: list[Callable[[JobId], None]] = []
+        self.needs = NeedTable()
         self._entries: dict[JobId, Entry] = {}
 
     def __len__(self) -> int:

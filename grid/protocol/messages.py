@@ -14,7 +14,7 @@ import msgspec
 from dht.core.membership import Chain
 from dht.core.statements import Claim
 from grid import msgpack
-from grid.protocol import codec
+from grid.protocol import codec, features
 from grid.protocol.branches import Branch, Endorsement, LeaderProof
 from grid.protocol.grant_chain import LEADERS_MAX, Leadership
 from grid.protocol.job import SignedSpec
@@ -96,6 +96,18 @@ class Give(Message, tag=11, frozen=True):
     holders: tuple[tuple[bytes, tuple[bytes, ...]], ...] = ()
     chain: tuple[Signed, ...] = ()  # from a helper: the grants by which it holds these tasks
     key: bytes = b""  # the job's: see grid/protocol/sealing.py
+
+
+class Needs(Message, tag=64, frozen=True):
+    """The features that a job needs. Only peers with the feature `NEEDS` understand this message.
+
+    The leader sends it to its helpers when a need arises. Later, each grant of the job is wrapped in
+    one (`give`), so that no peer can hold a task, and pass it on, without knowing what it needs.
+    """
+
+    job: bytes
+    needs: features.Names
+    give: Give | None = None
 
 
 class GrantChain(Message, tag=90, frozen=True):
@@ -475,6 +487,7 @@ AnyMessage: TypeAlias = (
     | PolicyChanged
     | Steal
     | Give
+    | Needs
     | Nothing
     | GrantChain
     | Evidence

@@ -130,6 +130,11 @@ class ReplicaClient:
         """Return the `ages` of the peers that may run a job: any replica may come to lead it."""
         return {peer: started_s for peer, started_s in self.ages().items() if self.runs(peer, spec)}
 
+    def features_of(self, peer: PeerId) -> tuple[str, ...] | None:
+        """Return the features of another peer, or None if it is not connected."""
+        hello = self._links.hello(peer)
+        return hello.features if hello is not None else None
+
     def has_left(self, peer: PeerId) -> bool:
         """Return whether a peer has said goodbye and is not connected."""
         return self._has_left(peer) and peer not in self._links.connected()

@@ -13,6 +13,9 @@ Rules:
 - a full group takes in one more peer when the job needs it (`Replica.recruit`), because none of
   its voters can run the job. No voter is removed in exchange, since each may hold the only copy of
   a blob. The group returns to its size as lost members are not replaced;
+- when the job comes to need a feature, each member that lacks it is replaced, or dropped if no
+  peer takes its place within REPLACE_S. Only then is the need logged. A lost member may lack it,
+  too, so it is dropped as well;
 - a branch of survivors is confirmed, which means that its output is shown, once most of the old
   replicas have joined it, or when it has waited for them as long as the job's submitter wants;
 - an outcome is final when it is in the log. Once all members have it, or after FAREWELL_S, the
@@ -34,7 +37,8 @@ from grid.replication.client import ReplicaClient
 from grid.replication.placement import newcomers
 from grid.replication.raft.limits import ELECTION_S
 from grid.replication.raft.messages import Config, NodeId, config_of
-from grid.replication.state.events import Confirmed
+from grid.replication.state.events import Confirmed, Needed
+from grid.replication.survey import RECOVERY_S
 
 if TYPE_CHECKING:
     from grid.replication.replica import Replica
@@ -49,6 +53,12 @@ UPKEEP_S: Final = 0.25
 """Between two looks at the group."""
 SHUN_S: Final = 10.0
 """A peer that would not or could not join is not asked again before."""
+REPLACE_S: Final = 15.0
+"""Members that lack a feature stay this long while peers are tried as their replacements. The
+script waits meanwhile, and three peers that never answer use up this time."""
+RETRY_S: Final = RECOVERY_S + 2.0
+"""For this long, a replacement that has refused is asked again at once. A peer refuses a new leader
+until it believes that leader's announcement, or has not heard the earlier one for RECOVERY_S."""
 FAREWELL_S: Final = 10.0
 """For members to get the outcome. Those that were away for longer learn of it from announcements,
 or ask."""
@@ -72,6 +82,9 @@ class GroupRepair:
         self._clock = clock
         self._client = client
         self._shunned: dict[PeerId, float] = {}
+        self._replacing_since_s: float | None = None
+        self._dropped: NodeId | None = None
+        """A living member whose removal was asked for. It is dismissed once that is final."""
         self._ended_s: float | None = None
         self._complete_s: float | None = None
         self._alone_s = 0.0
@@ -81,7 +94,9 @@ class GroupRepair:
         """Run until cancelled."""
         last_s = self._clock()
         while True:
-            await trio.sleep(UPKEEP_S)
+            with trio.move_on_after(UPKEEP_S):
+                await self._replica.upkeep.park()
+            needs = self._replica.needs.of(self._replica.spec)  # Asking keeps them in the table.
             now_s = self._clock()
             self._alone_s += min(now_s - last_s, 2 * UPKEEP_S)
             last_s = now_s
@@ -90,7 +105,10 @@ class GroupRepair:
             if self._replica.job_state.outcome is not None:
                 self._dissolve()
             elif self._replica.leads() and self._settled():
-                await self._mend()
+                if not (needs and await self._meet(needs)):
+                    await self._mend()
+            elif not self._replica.leads():
+                self._replacing_since_s = self._dropped = None
 
     def _confirm(self, provisional: Provisional) -> None:
         replica = self._replica
@@ -104,6 +122,70 @@ class GroupRepair:
         raft = self._replica.raft
         return raft.log.config_index <= raft.commit
 
+    # ---- needs ----
+
+    async def _meet(self, needs: tuple[str, ...]) -> bool:
+        """Take one step towards a group that has all needed features, and a log that says so.
+
+        Returns False if there is nothing to do, so that the ordinary repair has its turn.
+        """
+        replica = self._replica
+        config = replica.raft.log.config
+        if self._dropped is not None and self._dropped not in config.members:
+            # Left alone, it would open a branch of its own if this leader died in the next seconds.
+            self._client.dismiss(replica.job, replica.branch.name, self._dropped)
+        self._dropped = None
+        if replica.needs.missing(replica.spec, replica.needs.own):
+            return False  # This leader only keeps the log until it has found a successor.
+        if unfit := [node for node in config.members if node != replica.node and self._may_lack(node, needs)]:
+            await self._replace(config, unfit)
+            return True
+        self._replacing_since_s = None
+        if all(name in replica.job_state.needs for name in needs):
+            return False
+        with suppress(NotLeadingError):
+            await replica.committed(replica.propose([Needed(needs)]))
+        return True
+
+    def _may_lack(self, node: NodeId, needs: tuple[str, ...]) -> bool:
+        """Return True unless a member is known to have these features."""
+        offered = self._client.features_of(PeerId(node.peer))
+        if offered is None:  # It was found to have these when it was enlisted or they were logged.
+            offered = (*self._replica.spec.needs, *self._replica.job_state.needs)
+        return any(name not in offered for name in needs)
+
+    async def _replace(self, config: Config, unfit: list[NodeId]) -> None:
+        """Make one change that rids the group of these members.
+
+        Lost members go first. If a living one went first, the majority of the smaller group might
+        depend on a lost one, and no further change could be committed. For the same reason nothing
+        is changed while a member is disconnected but does not count as lost yet.
+        """
+        replica, now_s = self._replica, self._clock()
+        if self._replacing_since_s is None:
+            self._replacing_since_s = now_s
+        others = [node for node in config.members if node != replica.node]
+        wanted = max(1, replica.spec.options.replicas)
+        is_late = now_s - self._replacing_since_s > REPLACE_S
+        if now_s - self._replacing_since_s < RETRY_S and not self._newcomers():
+            self._shunned.clear()
+        if lost := [node for node in others if self._is_lost(node)]:
+            self._change(config, remove=lost[0])
+        elif any(self._client.features_of(PeerId(node.peer)) is None for node in others):
+            return
+        elif learners := [node for node in unfit if node in config.learners]:
+            self._drop(config, learners[0])
+        elif is_late or len(config.voters) > wanted or not (config.learners or self._newcomers()):
+            self._drop(config, unfit[0])
+        elif not config.learners:
+            await self._grow()
+        elif ready := [node for node in config.learners if replica.raft.caught_up(node)]:
+            self._promote(config, ready[0])
+
+    def _drop(self, config: Config, node: NodeId) -> None:
+        self._dropped = node
+        self._change(config, remove=node)
+
     # ---- members -----------------------------------------------------------------------------------------------------
 
     async def _mend(self) -> None:
@@ -116,7 +198,7 @@ class GroupRepair:
             self._change(config, remove=gone)
         elif ready := [node for node in config.learners if raft.caught_up(node)]:
             if len(config.voters) < wanted or ready[0].peer == self._replica.recruit:
-                self._replica.change(config_of((*config.voters, ready[0]), set(config.learners) - {ready[0]}))
+                self._promote(config, ready[0])
             else:
                 self._change(config, remove=ready[0])
         elif not config.learners and (len(config.members) < wanted or self._can_recruit()):
@@ -146,6 +228,9 @@ class GroupRepair:
     def _change(self, config: Config, remove: NodeId) -> None:
         self._replica.change(config_of(set(config.voters) - {remove}, set(config.learners) - {remove}))
 
+    def _promote(self, config: Config, learner: NodeId) -> None:
+        self._replica.change(config_of((*config.voters, learner), set(config.learners) - {learner}))
+
     def _newcomers(self) -> list[PeerId]:
         now_s = self._clock()
         shunned = [peer for peer, until_s in self._shunned.items() if now_s < until_s]
@@ -166,6 +251,8 @@ class GroupRepair:
         incarnation = await self._client.enlist(found[0], enlist)
         raft = self._replica.raft
         config = raft.log.config
+        if self._replica.needs.missing(self._replica.spec, self._client.features_of(found[0]) or ()):
+            return  # A need has arisen meanwhile. Its replica is still empty, and ends by itself.
         if incarnation is not None and self._replica.leads() and self._settled() and found[0] not in self._replica.members:
             self._replica.change(config_of(config.voters, (*config.learners, NodeId(found[0], incarnation))))
             del self._shunned[found[0]]

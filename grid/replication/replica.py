@@ -5,6 +5,8 @@
   counts suspend, so the lease of a laptop that wakes has run out, whatever woke first;
 - events are applied in the log's order on every member. An event is applied again only after a
   restart or a snapshot;
+- no event is ever skipped. A member stops before an entry that it can't read in full, and before
+  the need of a feature that it lacks;
 - a leadership begins (`took_over`) once all earlier events are known here and a majority has
   endorsed it. It ends (`stepped_down`) with the lease, even while the disk holds up the core.
 """
@@ -15,6 +17,7 @@ import logging
 import random
 import time
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final, Protocol
 
@@ -25,8 +28,10 @@ from dht.core.identity import PeerId
 from grid.platform.host import BOOT_CLOCK
 from grid.protocol.branches import Branch, LeaderProof
 from grid.protocol.codec import CodecError
-from grid.protocol.errors import NotLeadingError
+from grid.protocol.errors import NotLeadingError, RefusedError
 from grid.protocol.job import JobId, JobSpec
+from grid.protocol.needs import NeedTable, in_words
+from grid.replication import aside
 from grid.replication.batch import PENDING_BYTES_MAX, Batch
 from grid.replication.journal.journal import Journal
 from grid.replication.raft import effects as fx
@@ -115,17 +120,20 @@ class Replica:
         found: Founding | None = None,
         enlister: PeerId | None = None,
         key: bytes = b"",
+        needs: NeedTable | None = None,
     ) -> None:
         """collect: called once the first entry of a leadership is applied, and when members
         changed. It gets endorsements and calls `take_over`. settled: called when there is a state
         of the branch on the disk. found: given for a new group, which this member is to lead.
-        enlister: the peer that asked for this replica. key: the job's.
+        enlister: the peer that asked for this replica. key: the job's. needs: this peer's table,
+        to which the needs in the log are added.
 
         Raises InvariantError if the journal contradicts itself.
         """
         self.info = journal.info
         self.spec = spec
         self.key = key
+        self.needs = needs or NeedTable()
         self.job_state = JobState()
         self.proof = LeaderProof()
         self.applied_index = 0
@@ -134,6 +142,8 @@ class Replica:
         self.progress = trio.lowlevel.ParkingLot()
         """Woken when events were applied, when the leadership or the members changed, and at the
         end."""
+        self.upkeep = trio.lowlevel.ParkingLot()
+        """Wake this to have the group's repair look at it without delay."""
         self.closed = trio.Event()
         self.recruit: PeerId | None = None
         """A peer that is to become a voter while this member leads, even if the group is full."""
@@ -336,7 +346,7 @@ class Replica:
             case fx.Commit():
                 await self._apply(effect.entries)
             case fx.ApplySnapshot():
-                self._restore(effect.snapshot)
+                await self._restore(effect.snapshot)
             case fx.SnapshotWanted():
                 self._snapshot()
             case fx.BecameLeader() | fx.LeaderKnown():
@@ -359,6 +369,8 @@ class Replica:
                 await trio.lowlevel.checkpoint()
             if entry.kind is Kind.DATA:
                 for event in events_of(entry):
+                    if isinstance(event, events.Needed):
+                        await self._take_needs(event.needs)
                     self.job_state.apply(event)
                     self._hooks.applied(self, event)
             self.applied_index = entry.index
@@ -370,12 +382,26 @@ class Replica:
                 self._collect(self, self.raft.term)
         self.progress.unpark_all()
 
-    def _restore(self, snapshot: Snapshot) -> None:
+    async def _take_needs(self, needs: tuple[str, ...]) -> None:
+        """Enter needs from the log in this peer's table, or stop for good if it lacks one.
+
+        A leader logs a need only when all members have the feature, so a member lacks it only if
+        an earlier release was installed on its machine since. The journal is kept.
+        """
+        with suppress(RefusedError):  # The table is full of other names, so the job is barred anyway.
+            self.needs.add(self.spec, needs)
+        if missing := [name for name in needs if name not in self.needs.own]:
+            log.warning("job %s needs %s: update peergrid on this machine", self.job.hex()[:8], in_words(missing))
+            self.stop(aside.FAILED)
+            await trio.sleep_forever()  # `stop` has cancelled this task.
+
+    async def _restore(self, snapshot: Snapshot) -> None:
         try:
-            self.job_state = decode_state(snapshot.data) if snapshot.data else JobState()
+            job_state = decode_state(snapshot.data) if snapshot.data else JobState()
         except CodecError as error:
             raise InvariantError(f"{self!r}: a snapshot that no job's state made: {error}") from error
-        self.applied_index = snapshot.index
+        await self._take_needs(job_state.needs)
+        self.job_state, self.applied_index = job_state, snapshot.index
         self._hooks.restored(self)
         self._settled(self)
         self.progress.unpark_all()

@@ -32,6 +32,7 @@ from grid.protocol.errors import GridError, RefusedError
 from grid.protocol.job import JobId, JobSpec, SignedSpec, job_id
 from grid.protocol.lineage import prove
 from grid.protocol.messages import Dismissed, Endorse, Endorsed, Enlist, Enlisted, Mail, Message, Survey, Surveyed
+from grid.protocol.needs import NeedTable, in_words
 from grid.replication import aside, placement
 from grid.replication.branch_choice import BranchChoice, surveyed
 from grid.replication.client import Links, ReplicaClient, collect_endorsements
@@ -41,6 +42,7 @@ from grid.replication.raft.messages import NodeId, config_of
 from grid.replication.recovery import SURVEY_TIMEOUT_S, Knowledge, QuorumRecovery
 from grid.replication.repair import GroupRepair
 from grid.replication.replica import Founding, Hooks, Replica, boot_time_s
+from grid.replication.state import events
 from grid.replication.store import ReplicaStore
 
 if TYPE_CHECKING:
@@ -83,6 +85,7 @@ class ReplicaManager:
         entropy: Callable[[int], bytes],
         has_left: Callable[[PeerId], bool],
         runs: Callable[[PeerId, JobSpec], bool] = lambda peer, spec: True,
+        needs: NeedTable | None = None,
         revoked: Callable[[], Iterable[bytes]] = tuple,
         clock: Callable[[], float] = boot_time_s,
         at: FaultHook = no_fault,
@@ -97,6 +100,7 @@ class ReplicaManager:
         self._store = ReplicaStore(folder, disk, at)
         self._identity = identity
         self._client = ReplicaClient(identity, links, clock, wall, has_left, runs)
+        self._needs = needs or NeedTable()
         self._revoked = revoked
         self._rng = rng
         self._hooks = hooks
@@ -190,6 +194,7 @@ class ReplicaManager:
                 found=found,
                 enlister=enlister,
                 key=self._key(journal.info),
+                needs=self._needs,
             )
         except (InvariantError, CodecError, RefusedError) as error:
             await journal.close()
@@ -374,6 +379,10 @@ class ReplicaManager:
     ) -> None:
         """Go on without the majority, with the peers that can be reached."""
         wanted = max(1, parent.spec.options.replicas)
+        # The branch goes on with the entries that are not final here, and so with their needs.
+        pending = (event for payload in payloads for event in events.decode(payload) if isinstance(event, events.Needed))
+        self._needs.add(parent.spec, (name for event in pending for name in event.needs))
+        survivors = [peer for peer in survivors if not self._needs.missing(parent.spec, self._client.features_of(peer) or ())]
         others = placement.newcomers(self._client.candidates(parent.spec), [self.me, *survivors])
         info = replace(parent.info, branch=branch, node=self._new_node())
         async with self._lock(parent.job):
@@ -454,6 +463,8 @@ class ReplicaManager:
         job, spec = self._check(enlist.spec)
         if job not in self._held and not self._client.runs(self.me, spec):
             raise RefusedError("this peer may not run the job")
+        if missing := self._needs.missing(spec, self._needs.own):
+            raise RefusedError(f"this peer lacks {in_words(missing)}")
         prove(enlist.lineage, job, spec, peer)
         lineage = prove(enlist.lineage, job, spec, self.me)
         sealing.unseal(spec, enlist.key)

@@ -127,6 +127,9 @@ class Dispatcher:
         self.pending: list[Callable[[], list[TaskRange]]] = []
         """Each returns ranges that are not lost, though neither queued nor claimed."""
         self.will_read: Callable[[int, tuple[wire.Read, ...]], None] = lambda stage, reads: None
+        self.need: Callable[[wire.Need, Callable[[wire.ToChild, Payload], None], bool], None]
+        self.need = lambda request, post, nested: post(wire.Reply(request.id), b"")
+        """Answers a process that needs a feature. Without other peers there is nothing to wait for."""
         self.declared_listeners: list[Callable[[int], None]] = []
 
     def changed(self) -> None:

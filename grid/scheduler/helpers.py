@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import logging
 from collections import OrderedDict
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -101,6 +101,8 @@ class Helpers:
         self.on_blocked: Callable[[PeerId, str], None] = lambda peer, reason: None
         self.is_barred: Callable[[PeerId], bool] = lambda peer: False
         """Whether a peer is quarantined: it gets nothing, and nothing that it says counts."""
+        self.lacks_feature: Callable[[PeerId], bool] = lambda peer: False
+        """Returns True if a peer lacks a feature that the job needs. It may hold no tasks."""
         self.assignment: Assignment | None = None
         self._data = data
         self._identity = identity
@@ -248,7 +250,7 @@ class Helpers:
                     if granted.allows(peer, *task, task[1] + 1):
                         self.scheduler.recorder.stored(peer, task, blob, size)
                 self._holds(peer, blobs[: limits.HAVE_MAX])
-            case Relay() if peer not in granted:
+            case Relay() if peer not in granted or self.lacks_feature(peer):
                 self._close_child(peer, message.token, "given back")
             case Relay():
                 self._relays.take(peer, message)
@@ -260,6 +262,9 @@ class Helpers:
 
     def _claims(self, peer: PeerId, message: Claims) -> None:
         self._check_epoch(message.epoch)
+        if self.lacks_feature(peer):
+            self.take_back(peer, message.held)
+            return
         if message.installing:
             self.installing[peer] = None
             return
@@ -284,6 +289,12 @@ class Helpers:
         self._holds(peer, message.have[: limits.HAVE_MAX])
         if over := (*self._over(message), *unproven):
             self._outgoing.post(peer, Drop(self.scheduler.job, self.epoch, over))
+
+    def take_back(self, peer: PeerId, held: Iterable[tuple[int, Iterable[Range]]]) -> None:
+        """Have a peer drop these tasks, and run all its tasks elsewhere. Its results so far count."""
+        if ranges := tuple((stage, tuple(parts)) for stage, parts in held):
+            self._outgoing.post(peer, Drop(self.scheduler.job, self.epoch, ranges))
+        self.lost(peer)
 
     def _over(self, message: Claims) -> Iterator[tuple[int, tuple[Range, ...]]]:
         """Yield what a peer holds though it is cancelled or done, perhaps by somebody else."""

@@ -101,6 +101,8 @@ class JobRun:
         self.epoch = epoch
         self.replica = replica
         self.key = replica.key if replica is not None else b""
+        self.needs = spec.needs
+        """The features that the job needs. If it has a log, the log knows of later ones."""
         self.copies: CopyManager | None = None
         self.lost_blobs: LostBlobs | None = None
         self.abandoned = False
@@ -452,8 +454,9 @@ class JobRun:
 
     def describe(self, stages_max: int | None = None) -> dict[str, Any]:
         """Return the object of `grid show --json`, without the schema. It may omit all but the last `stages_max` stages."""
-        known: dict[str, Any] = {"epoch": self.epoch, "leader": self._services.me.hex()}
+        known: dict[str, Any] = {"epoch": self.epoch, "leader": self._services.me.hex(), "needs": self.needs}
         if self.replica is not None:
+            known["needs"] = self.replica.job_state.needs
             known |= {"replicas": [peer.hex() for peer in self.replica.voters], "branch": self.replica.branch.name.hex()}
             known["uncopied_bytes"] = self.copies.uncopied_bytes if self.copies is not None else 0
         if self.scheduler is not None:

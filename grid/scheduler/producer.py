@@ -78,6 +78,8 @@ class Producer:
                 self._scheduler.cancel(index, lo, hi, record=True)
                 if self._replayer is not None:
                     self._replayer.strike(index, lo, hi)
+            case wire.Need():
+                self._scheduler.need(message, self._post, self._nested)
             case wire.Same(number, ranges) if not self._nested:
                 if self._replayer is not None:
                     self._replayer.same(number, ranges)

@@ -50,6 +50,7 @@ def describe(
         "leader": leader,
         "replicas": known.get("replicas") or ([leader] if leader else []),
         "recovered": bool(branch or (outcome and outcome.recovered)),
+        "needs": sorted({*spec.needs, *known.get("needs", ())}),
         "stages": known.get("stages", []),
         "peers": known.get("peers", {}),
         "exit_code": outcome.exit_code if outcome else None,
@@ -65,7 +66,8 @@ def describe(
 
 def pack_shown(shown: dict[str, Any]) -> bytes:
     """Pack what `describe` returned, for the log of a job that is over."""
-    return zlib.compress(json.dumps({name: value for name, value in shown.items() if name != "uncopied_bytes"}).encode())
+    left_out = ("uncopied_bytes",) if shown.get("needs") else ("uncopied_bytes", "needs")
+    return zlib.compress(json.dumps({name: value for name, value in shown.items() if name not in left_out}).encode())
 
 
 def unpack_shown(data: bytes) -> dict[str, Any] | None:

@@ -22,7 +22,7 @@ import trio
 
 from dht.core.identity import BadSignature, Identity, PeerId
 from dht.faults import Nursery
-from grid.protocol import limits
+from grid.protocol import features, limits
 from grid.protocol.codec import CodecError
 from grid.protocol.errors import BlobLostError, GridError, RefusedError, cause_of, in_one_line
 from grid.protocol.job import JobId, first_leader
@@ -36,6 +36,7 @@ from grid.protocol.messages import (
     Holders,
     JobsWanted,
     Message,
+    Needs,
     Nothing,
     Steal,
     decode,
@@ -159,6 +160,15 @@ class Helper:
             helped.follow(entry)
         self._policy.job_known(job, entry.leader, entry.announcement.work, trio.current_time())
         self._wake.unpark_all()
+
+    def needed(self, peer: PeerId, message: Needs) -> None:
+        """Take in a job's needs, and stop helping if this peer lacks one. Raises RefusedError."""
+        entry = self._board.get(JobId(message.job))
+        if entry is None or entry.leader != peer:
+            raise RefusedError("only a job's leader may say what it needs")
+        self._board.needs.add(entry.spec, message.needs)
+        if self._services.refusal(entry.spec):
+            self.over(JobId(message.job))
 
     def grants(self, job: bytes) -> tuple[Signed, ...]:
         """Return a chain of grants that shows that this peer works for a job; () if it doesn't."""
@@ -295,6 +305,14 @@ class Helper:
             tags = tuple(sorted(slots.tags))
             steal = Steal(ask.job, entry.announcement.epoch, ask.slots, tags, memory_bytes=slots.memory_bytes)
         answer = decode(await self._mesh.request(ask.victim, encode(steal), limits.STEAL_TIMEOUT_S))
+        if isinstance(answer, Needs) and answer.give is not None:
+            # An honest peer grants nothing that needs more than this one has. Such a claim isn't
+            # remembered, or any helper could keep this peer from the job for good.
+            if any(name not in self._board.needs.own for name in answer.needs):
+                self._decline(ask, answer.give, steal.epoch)
+                return _Answer()
+            self._board.needs.add(entry.spec, answer.needs)
+            answer = answer.give
         if isinstance(answer, Nothing):
             silent = trio.current_time() - entry.heard_s > 2 * limits.ANNOUNCE_S  # until then only the leader is believed
             believed = entry.holders if silent else (entry.leader,)
@@ -405,6 +423,7 @@ class Helper:
         leader, branch, epoch = helped.leader, helped.branch, helped.epoch
         verified = bool(entry.spec.options.verify)
         remote = RemoteScheduler(job, epoch, leader, data, self._identity, services.me, self._outgoing, branch, verified)
+        remote.predates_needs = self._predates_needs
         async with (
             trio.open_nursery() as nursery,
             open_workspace(job, entry.spec, services, remote, data, epoch, nursery, key=helped.key) as workspace,
@@ -424,6 +443,10 @@ class Helper:
                 workspace.runner.closed = True
                 helped.collected = [*remote.stored(), *await self._collect(remote)]
             nursery.cancel_scope.cancel()
+
+    def _predates_needs(self, peer: PeerId) -> bool:
+        hello = self._mesh.hello(peer)
+        return hello is not None and features.NEEDS not in hello.features
 
     async def _collect(self, remote: RemoteScheduler) -> list[Completed]:
         try:

@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import math
 from collections import deque
+from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -42,6 +43,7 @@ from grid.protocol.messages import (
     Release,
     Steal,
 )
+from grid.protocol.needs import in_words
 from grid.protocol.ranges import RangeSet, TaskRange
 from grid.protocol.signed import TaskFailure, segment_name
 from grid.storage.job_blobs import JobData, Task, relayed
@@ -90,6 +92,8 @@ class RemoteScheduler:
         self.heard_s = trio.current_time()
         """When the leader was last heard."""
         self.completions = CompletionQueue(job, epoch, data, identity, verified)
+        self.predates_needs: Callable[[PeerId], bool] = lambda peer: False
+        """Returns True if a peer would drop a task's `wire.Need` without an answer."""
         self._data = data
         data.stored = self._stored
         self._identity = identity
@@ -227,6 +231,10 @@ class RemoteScheduler:
 
     def relay(self, worker: WorkerHandle, message: wire.Message, body: Payload) -> None:
         """See `SchedulerLink.relay`."""
+        if isinstance(message, wire.Need) and self.predates_needs(self.leader):
+            error = f"the machine that leads the job lacks {in_words([message.feature])}: update peergrid there"
+            worker.post(wire.Reply(message.id, error))
+            return
         self._outgoing.post(self.leader, self._data.relay(worker.token, message, body))
 
     def relay_closed(self, worker: WorkerHandle) -> None:

@@ -19,6 +19,7 @@ from grid.replication.state.events import (
     Ended,
     FilesAnswered,
     JobEvent,
+    Needed,
     Noted,
     Output,
     RangeCancelled,
@@ -52,6 +53,7 @@ EXAMPLES: list[JobEvent] = [
     Told("differs", 7, b"grid: it differs\n"),
     Confirmed(),
     Noted("key", b"data"),
+    Needed(("actors",)),
     Checkpointed(0, ((0, 2),), (5, 0), b"state", ((b"b", 9),)),
 ]
 

@@ -14,7 +14,7 @@ from typing import Final, TypeAlias
 import msgspec
 
 from grid import msgpack
-from grid.protocol import codec
+from grid.protocol import codec, features
 from grid.protocol.job import Stored
 from grid.protocol.signed import StageOptions
 
@@ -192,12 +192,23 @@ class Noted(Event, tag=30, frozen=True):
     data: bytes
 
 
+class Needed(Event, tag=31, frozen=True):
+    """The job needs these features, and all members of its group have them.
+
+    This is an event of its own and not a note, so that a release which knows nothing of needs gives
+    up its replica here instead of reading on.
+    """
+
+    needs: features.Names
+
+
 JobEvent: TypeAlias = (
     StageOpened | SegmentsCut | StageClosed | RangeDone | TaskFailed | RangeCancelled | Redo | Output | Ended | Told | Confirmed
     | Checkpointed
     | Discarded
     | FilesAnswered
     | Noted
+    | Needed
 )
 
 _decoder: msgpack.Decoder[tuple[JobEvent, ...]] = msgpack.Decoder(tuple[JobEvent, ...])

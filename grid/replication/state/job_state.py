@@ -21,7 +21,7 @@ from typing import Any, Final
 
 import msgspec
 
-from grid.protocol import limits
+from grid.protocol import features, limits
 from grid.protocol.job import Stored
 from grid.protocol.ranges import Range, RangeSet
 from grid.replication.state import events, records
@@ -95,6 +95,7 @@ class JobState:
         self.dropped = Dropped()
         self.answers: list[events.FilesAnswered] = []
         self.notes: dict[str, bytes] = {}
+        self.needs: tuple[str, ...] = ()
         self._apply: dict[type, Callable[[Any], None]] = {
             events.StageOpened: self._opened,
             events.SegmentsCut: self._cut,
@@ -111,6 +112,7 @@ class JobState:
             events.Checkpointed: self._checkpointed,
             events.FilesAnswered: self.answers.append,
             events.Noted: self._noted,
+            events.Needed: self._needed,
         }
 
     def apply(self, event: JobEvent) -> None:
@@ -391,6 +393,9 @@ class JobState:
     def _noted(self, event: events.Noted) -> None:
         if event.key in self.notes or len(self.notes) < TOLD_MAX:
             self.notes[event.key] = event.data
+
+    def _needed(self, event: events.Needed) -> None:
+        self.needs = tuple(dict.fromkeys((*self.needs, *event.needs)))[: features.NEEDS_MAX]
 
     def _told(self, event: events.Told) -> None:
         if self._write(2, event.at, event.data) and len(self.told) < TOLD_MAX:

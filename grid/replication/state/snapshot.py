@@ -10,7 +10,7 @@ from typing import Final, TypeAlias
 
 import msgspec
 
-from grid.protocol import codec, limits
+from grid.protocol import codec, features, limits
 from grid.protocol.codec import CodecError
 from grid.protocol.job import Stored
 from grid.protocol.ranges import RangeSet
@@ -20,6 +20,9 @@ from grid.replication.state.range_table import Columns
 from grid.replication.state.records import NO_TURN, NOWHERE, NUMBER_MAX, PEER, Names, Results, Segments, StageRecord
 
 VERSION: Final = 3
+VERSION_WITH_NEEDS: Final = 4
+"""Only the state of a job with needs has this version and the field `needs`. A release that would
+ignore the field refuses the version, and all other states keep the bytes that it reads."""
 
 _Row: TypeAlias = tuple[int, int, Columns, bytes | None]
 
@@ -54,6 +57,7 @@ class _Snapshot(msgspec.Struct, array_like=True, frozen=True):
     dropped: Dropped = msgspec.field(default_factory=Dropped)
     answers: tuple[FilesAnswered, ...] = ()
     notes: dict[str, bytes] = {}
+    needs: features.Names = ()
 
 
 class _Renumbering:
@@ -85,9 +89,9 @@ def encode_state(job_state: JobState, provisional: Provisional | None = None) ->
     stages = tuple(_stage(job_state.stages[index], renumbering) for index in sorted(job_state.stages))
     names = job_state.names
     del renumbering.blobs[NOWHERE]
-    return codec.encode(
+    fields = msgspec.structs.astuple(
         _Snapshot(
-            VERSION,
+            VERSION_WITH_NEEDS if job_state.needs else VERSION,
             job_state.next_stage,
             job_state.next_turn,
             tuple(job_state.output_length[fd] for fd in sorted(job_state.output_length)),
@@ -102,8 +106,10 @@ def encode_state(job_state: JobState, provisional: Provisional | None = None) ->
             job_state.dropped,
             tuple(job_state.answers),
             job_state.notes,
+            job_state.needs,
         )
     )
+    return codec.encode(fields if job_state.needs else fields[:-1])
 
 
 def _stage(stage: StageRecord, renumbering: _Renumbering) -> _Stage:
@@ -135,7 +141,8 @@ def decode_state(data: bytes) -> JobState:
 
 
 def _restore(snapshot: _Snapshot, job_state: JobState) -> JobState:
-    if snapshot.version != VERSION or len(snapshot.lengths) != len(job_state.output_length) or min(snapshot.lengths) < 0:
+    version = VERSION_WITH_NEEDS if snapshot.needs else VERSION
+    if snapshot.version != version or len(snapshot.lengths) != len(job_state.output_length) or min(snapshot.lengths) < 0:
         raise ValueError("of another version")
     names = job_state.names
     names.blobs += snapshot.blobs
@@ -152,7 +159,7 @@ def _restore(snapshot: _Snapshot, job_state: JobState) -> JobState:
     job_state.checkpoints = {checkpoint.loop: checkpoint for checkpoint in snapshot.checkpoints}
     job_state.dropped, job_state.tallies = snapshot.dropped, dict(snapshot.dropped.tallies)
     job_state.answers += snapshot.answers
-    job_state.notes = snapshot.notes
+    job_state.notes, job_state.needs = snapshot.notes, snapshot.needs
     before = -1
     for packed in snapshot.stages:
         if not before < packed.opened.stage < snapshot.next_stage:
