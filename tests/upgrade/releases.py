@@ -1,15 +1,23 @@
-"""Earlier releases, built from this repository's history into environments of their own."""
+"""Earlier releases, built from this repository's history and the means to run them."""
 
 from __future__ import annotations
 
+import json
 import os
+import shutil
 import subprocess
 import sys
+import tempfile
+from collections.abc import Sequence
 from pathlib import Path
+from typing import Any
 
 from uv import find_uv_bin
 
-ROOT = Path(__file__).resolve().parents[2]
+from tests import PATIENCE_S
+from tests.e2e.grids import Command, Grid, Peer
+from tests.program import ROOT, shell
+
 FIRST = "19180a6"
 """The first release. Its homes must open, but it need not talk to later peers."""
 SECOND = "871222d"
@@ -46,3 +54,29 @@ def python_of(commit: str, folder: Path) -> Path:
     ):
         subprocess.run([uv, "--quiet", *words], cwd=source, stdout=subprocess.DEVNULL, check=True)
     return python
+
+
+def probe(name: str, python: Path | None = None) -> Any:
+    """Run a script of `probes/` with a release's Python (None: today's code) and return its JSON."""
+    environment = shell() if python is None else shell(path="")
+    with tempfile.TemporaryDirectory() as folder:
+        script = shutil.copy(Path(__file__).with_name("probes") / f"{name}.py", Path(folder, "probe.py"))
+        environment |= {"GRID_HOME": f"{folder}/home", "GRID_SLOTS": "1"}
+        done = subprocess.run(
+            [python or sys.executable, script], cwd=folder, env=environment, capture_output=True, text=True, timeout=PATIENCE_S
+        )
+    assert done.returncode == 0, done.stderr
+    return json.loads(done.stdout)
+
+
+class Machine(Peer):
+    """A peer and its commands, run by the release whose Python is `python` (None: today's code)."""
+
+    def __init__(self, grid: Grid, name: str, python: Path | None) -> None:
+        super().__init__(grid, grid.root / name)
+        self.python = python
+
+    def _command(self, command: Sequence[str], stdin: str = "", log: Path | None = None, **environment: str) -> Command:
+        if self.python is not None:
+            command = ["env", "-u", "PYTHONPATH", str(self.python), *command[1:]]
+        return super()._command(command, stdin, log, **environment)

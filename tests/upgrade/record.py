@@ -1,0 +1,60 @@
+"""Add what is new to the snapshots in `recorded/`. Nothing that they hold is dropped or narrowed.
+
+    python -m tests.upgrade.record           # what today's code offers
+    python -m tests.upgrade.record 871222d   # what an earlier release offered
+
+Pickles and signed values are recorded from 871222d alone, because its peers accept no others.
+"""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+
+from tests.upgrade import pickle_names, snapshot, tour
+from tests.upgrade.releases import FIRST, SECOND, probe, python_of
+
+NOT_KEPT_FROM_FIRST = (
+    # The second release gave these another meaning, which stays: see docs/upgrading.md.
+    "grid.File(",
+    "grid.File requires",
+    "trust: trusted[]",
+    # These calls work, but the signatures don't show it: `File.open` passes its arguments on, and
+    # `Executor` takes options in the place of `max_workers`.
+    "grid.File.open(",
+    "grid.Executor(call_options) position",
+    # The command only said that it was not built yet.
+    "revoke:",
+)
+"""Beginnings of the names of facts that only the first release had, and that are not recorded."""
+
+
+def record(commit: str, folder: Path) -> None:
+    """Record a release, or today's code if `commit` is empty."""
+    python = python_of(commit, folder) if commit else None
+    offered = probe("interface", python)
+    os.environ["GRID_SHARE"] = f"{folder / 'tour'}:rw"
+    (folder / "tour").mkdir()
+    offered["answers"] = tour.take(folder / "tour", {fact.split()[1] for fact in offered["commands"]}, python)
+    if commit == FIRST:
+        for name, facts in offered.items():
+            offered[name] = {fact: value for fact, value in facts.items() if not fact.startswith(NOT_KEPT_FROM_FIRST)}
+    else:
+        offered |= probe("messages", python)
+    if commit == SECOND:
+        pickles = probe("pickles", python)
+        package = subprocess.check_output([python, "-I", "-c", "import grid; print(*grid.__path__, end='')"], text=True)
+        offered["pickles"] = pickles["plain"]
+        offered["pickle_names"] = dict.fromkeys(pickle_names.of_release(pickles, Path(package)))
+    else:
+        offered.pop("signed", None)
+    for name, facts in offered.items():
+        snapshot.add(name, facts)
+
+
+if __name__ == "__main__":
+    with tempfile.TemporaryDirectory() as work:
+        record(sys.argv[1] if len(sys.argv) > 1 else "", Path(work))

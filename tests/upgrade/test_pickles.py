@@ -1,0 +1,44 @@
+"""Pickles that cross machines keep the names and the bytes that they had in 871222d.
+
+Workers of that release load them, and a replay and `--verify` compare their hashes. The bytes of
+pickles that hold code depend on Python's compiler, so `test_rolling_upgrade.py` compares those.
+"""
+
+import pickle
+import pkgutil
+
+import pytest
+
+import grid
+from tests.program import ROOT
+from tests.upgrade import pickle_names, snapshot
+from tests.upgrade.releases import probe
+
+pytestmark = pytest.mark.real
+
+
+@pytest.fixture(scope="module")
+def pickles():
+    return probe("pickles")
+
+
+def test_plain_values_have_the_bytes_of_871222d(pickles):
+    assert snapshot.broken(snapshot.load("pickles"), pickles["plain"]) == []
+
+
+def test_pickles_name_only_what_871222d_has_and_all_of_that_is_still_there(pickles):
+    pinned, today = set(snapshot.load("pickle_names")), pickle_names.of_release(pickles, ROOT / "grid")
+    assert today - pinned == set(), (
+        "a worker of 871222d can't load these names. Keep the old name, or make the job need a "
+        "feature before it uses the new one, and then add it to recorded/pickle_names.json"
+    )
+    for name in pinned - today:  # Earlier releases still send it.
+        pkgutil.resolve_name(name)
+
+
+def test_names_are_found_in_a_pickle_within_a_pickle():
+    inner = pickle.dumps([grid.GridError, grid.TaskError, abs], 5)
+    assert pickle_names.in_pickles([b"head" + pickle.dumps({"state": inner}, 5)]) == {
+        "grid.api.errors:GridError",
+        "grid.api.errors:TaskError",
+    }
