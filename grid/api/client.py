@@ -286,9 +286,12 @@ class Stream:
         """At the first frame, tell the user of a peer of another release. Raises ControlError."""
         version = self._version
         error = first.error if isinstance(first, Reply) else None
-        if error is not None and error.code in ("unknown-method", "bad-request") and release.is_older(version):
+        if error is not None and release.is_older(version):
             self._ended = True
-            raise _too_old(error.code, version, self._method)
+            if error.code in ("unknown-method", "bad-request"):
+                raise _too_old(error.code, version, self._method)
+            if error.code == "internal":  # it may have imported a module of the new package
+                raise ControlError(error.code, error.message, release.advice(version))
         if self._method != "leave":  # that is what the notice asks for
             release.NOTICE.give(version)
 

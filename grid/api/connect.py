@@ -8,7 +8,7 @@ import sys
 import types
 from types import TracebackType
 
-from grid.api import current, prints, wire
+from grid.api import current, prints, release, wire
 from grid.api.callers import Callers
 from grid.api.channel.channel import Channel
 from grid.api.client import Client, ControlError, home_folder
@@ -94,7 +94,8 @@ def connect(home: str | os.PathLike[str] | None = None, *, name: str = "", netwo
         setup = greet(channel)
         if setup is None:
             channel.close()
-            raise GridError("this machine's peer did not accept the connection: look with: grid doctor")
+            hint = release.advice(client.peer_version()) or "look with: grid doctor"
+            raise GridError(f"this machine's peer did not accept the connection: {hint}")
         process.PROCESS.begin_elsewhere()
         session = current.attach(channel, setup)
         session.callers = Callers()

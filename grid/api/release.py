@@ -6,6 +6,10 @@ requests work all the same, and the user is told in one line to restart the peer
 the old peer would misread is refused before it is sent, because a peer ignores parameters that it
 doesn't know.
 
+A peer's new workers load the package that is on disk, so they can be newer than the peer. That works
+as long as `wire.py` only grows. The peer itself imports a few modules late, and may fail on a new
+one, so a fault in an older peer comes with the advice to restart it.
+
 The two releases before 0.2.0 both call themselves 0.1.0 and don't know the method `release`. They
 are told apart by whether they know the method `files`.
 """
@@ -62,6 +66,12 @@ def difference(version: str) -> tuple[str, str] | None:
     return None
 
 
+def advice(version: str) -> str:
+    """Return the same in one line, or "" for a peer of this program's version."""
+    found = difference(version)
+    return f"{found[0]}. {found[1][0].upper()}{found[1][1:]}" if found else ""
+
+
 class Notice:
     """Tells the user once that the running peer is of another release."""
 
@@ -72,9 +82,9 @@ class Notice:
 
     def give(self, version: str) -> None:
         """Show the line for a peer of this version, unless it is ours or was shown before."""
-        if version != self._shown and (found := difference(version)):
+        if version != self._shown and (line := advice(version)):
             self._shown = version
-            self.show(f"{found[0]}. {found[1][0].upper()}{found[1][1:]}")
+            self.show(line)
 
 
 NOTICE: Final = Notice()

@@ -105,6 +105,9 @@ def _accept(
 def _explain(errors: list[tuple[Address, Exception]]) -> JoinError:
     """The most telling of the failures: a member's own words before a wrong grid before silence."""
     places = ", ".join(format_address(address) for address, _ in errors)
+    if any(isinstance(error, VersionMismatch) for _, error in errors):
+        # The members that we can talk to can't have heard of an invite that another release made.
+        errors = [(address, error) for address, error in errors if not (isinstance(error, Refused) and error.code == "unknown")]
     for kind, code in ((Refused, ""), (VersionMismatch, "version"), (WrongGrid, "wrong-grid"), (HandshakeError, "refused")):
         for address, error in errors:
             if isinstance(error, kind):

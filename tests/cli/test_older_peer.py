@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import json
-import subprocess
-import sys
 from pathlib import Path
 from typing import Any
 
@@ -17,8 +15,6 @@ from grid.api.client import POINTER_NAME, Client, ControlError
 from grid.peer import control
 from grid.peer.control import Call, Control
 from grid.peer.home import Home
-from grid.worker.processes.fork_server import BOOTSTRAP
-from tests import PATIENCE_S
 from tests.cli.conftest import Grid, error_line
 
 FIRST = ("jobs", "leave", "submit", "trust")
@@ -36,6 +32,8 @@ def start(tmp_path: Path, nursery: trio.Nursery, monkeypatch: pytest.MonkeyPatch
         async def answer(call: Call) -> Any:
             if call.method == "files":
                 return call.params["request"]
+            if call.method == "attach":
+                raise AttributeError("a module of the new package met one of the old")
             served.append(call.method)
             return []
 
@@ -114,13 +112,9 @@ async def test_the_socket_of_a_deep_home_of_the_first_release_is_found(start, tm
     assert served == ["leave"]
 
 
-@pytest.mark.parametrize("told", [[], ["release=0.1.9"]])
-def test_a_fork_server_that_is_newer_than_its_peer_says_so(told):
-    folder = Path(package.__file__).parents[1]
-    done = subprocess.run(
-        [sys.executable, "-P", BOOTSTRAP, f"grid={folder}", *told], capture_output=True, text=True, timeout=PATIENCE_S
-    )
-    assert done.returncode == 1
-    (line,) = done.stderr.splitlines()
-    assert f"peergrid {package.__version__} was installed while" in line
-    assert "grid leave" in line
+async def test_a_fault_in_an_older_peer_says_to_restart_it(start, tmp_path):
+    await start((*SECOND, "attach"))
+    with pytest.raises(ControlError, match="attach failed inside the peer") as caught:
+        await trio.to_thread.run_sync(call, tmp_path / "home", "attach")
+    assert "0.1.0, which is older" in caught.value.hint
+    assert "grid leave" in caught.value.hint

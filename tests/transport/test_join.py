@@ -113,7 +113,8 @@ async def test_another_grid_answers(clock: Any, world: World, grid: Grid) -> Non
 
 
 async def test_another_version_answers(clock: Any, world: World, grid: Grid) -> None:
-    async with trio.open_nursery() as nursery:
+    """The other member, which doesn't know the invite, must not hide the reason."""
+    async with peers(world, grid, 1) as (one,), trio.open_nursery() as nursery:
         listener = await world.network("old").listen_stream(world.any_port("old"))
 
         async def old_peer() -> None:
@@ -124,7 +125,7 @@ async def test_another_version_answers(clock: Any, world: World, grid: Grid) -> 
 
         nursery.start_soon(old_peer)
         with pytest.raises(JoinError, match=r"version 7.*update peergrid here") as caught:
-            await join(world.network("new"), invite_to(grid, listener.address), JOINER, NOW_S)
+            await join(world.network("new"), invite_to(grid, listener.address, one.address), JOINER, NOW_S)
         assert caught.value.code == "version"
         await listener.aclose()
 

@@ -158,25 +158,9 @@ def prepare(arguments: list[str]) -> int:
     return control
 
 
-def check_release(arguments: list[str]) -> None:
-    """Exit with a message if the package was replaced since the peer started.
-
-    The peer runs the code that it loaded then, but this process loads what is on disk now. The
-    protocol between them is private to a release. Peers before 0.2.0 don't name their release.
-    They all show the last line of stderr as the reason why a job's Python could not start.
-    """
-    import grid
-
-    if f"release={grid.__version__}" not in arguments:
-        from grid.api.release import RESTART_HINT
-
-        sys.exit(f"peergrid {grid.__version__} was installed while the machine's peer was running. There, {RESTART_HINT}")
-
-
 def main() -> None:
     """Become a zygote; in a forked child, become that child."""
     control = prepare(sys.argv[1:])
-    check_release(sys.argv[1:])
     sys.argv[:] = [""]
 
     from grid.worker.child import zygote

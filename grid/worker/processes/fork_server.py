@@ -17,7 +17,6 @@ from pathlib import Path
 
 import trio
 
-import grid
 from grid.api import frames, wire
 from grid.platform import processes, resources
 from grid.platform.memory import anonymous_file
@@ -52,7 +51,6 @@ def command(environment: Environment, control_fd: int) -> list[str]:
         *("-S", "-s", "-P", "-X", "utf8"),
         str(BOOTSTRAP),
         f"control={control_fd}",
-        f"release={grid.__version__}",
         *(("" if name == "grid" else "fallback=") + f"{name}={folder.parent}" for name, folder in libraries().items()),
         *(f"path={entry}" for entry in environment.path),
         *(f"site={folder}" for folder in environment.sites),
