@@ -5,7 +5,7 @@ jobs: one that finished and left a file, one that failed, and one that was runni
 stopped. The running job has printed its first line, and ends by itself as soon as it runs again.
 
     old = unpack(SECOND, peer.home)
-    peer.start(*JOIN_OPTIONS)
+    peer.start()
     assert peer("wait", old.running).status == 0
 """
 
@@ -25,8 +25,6 @@ ARCHIVES = Path(__file__).with_name("homes")
 SET_ASIDE = f"{FIRST}-then-{SECOND}"
 """A home of the first release on which the second ran until it had moved the jobs to aside/."""
 HOMES = (FIRST, SECOND, SET_ASIDE)
-JOIN_OPTIONS: tuple[str, ...] = ()
-"""Options for `grid join` with which a peer treats the home as if it had been made today."""
 
 FINISHED_OUT = "[1, 1, 2, 6, 24]\n"
 FINISHED_FILE = ("output/table.txt", "1\n1\n2\n6\n24\n")

@@ -22,7 +22,7 @@ def test_identity_jobs_and_files_survive_and_the_running_job_finishes(tmp_path, 
     with Grid(tmp_path) as grid:
         peer = grid.home()
         old = old_homes.unpack(name, peer.home)
-        peer.start(*old_homes.JOIN_OPTIONS)
+        peer.start()
         assert (peer.id, peer.ready["grid"]) == (old.peer, old.grid)
 
         runs(peer("result", "--output", ".", old.finished), old_homes.FINISHED_OUT)

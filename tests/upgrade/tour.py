@@ -90,6 +90,7 @@ def _jobs(tour: Tour, machine: Machine) -> None:
     tour.step("wait, timed out", machine, "wait", "--timeout", "0.1s", "last")
     tour.step("cancel", machine, "cancel", "last")
     tour.step("wait, cancelled", machine, "wait", "last")
+    tour.step("forget", machine, "forget", "last")
 
 
 def _files(tour: Tour, machine: Machine) -> None:
@@ -100,6 +101,7 @@ def _files(tour: Tour, machine: Machine) -> None:
     tour.step("mv", machine, "mv", "grid://a.csv", "grid://b.csv")
     tour.step("fsck", machine, "fsck")
     tour.step("rm", machine, "rm", "grid://b.csv")
+    tour.step("view", machine, "view")
 
 
 def _members(tour: Tour, first: Machine, second: Machine) -> None:
@@ -108,7 +110,8 @@ def _members(tour: Tour, first: Machine, second: Machine) -> None:
     until(lambda: len(first("status", "--json").json["peers"]) == 2, "two peers see each other")
     tour.step("status", first, "status")
     tour.step("trust", first, "trust", second.id)
-    tour.step("keys export", first, "keys", "export", "recovery.key")
+    if tour.step("keys export", first, "keys", "export", "recovery.key"):  # The first release had neither.
+        tour.step("invite --list", first, "invite", "--list")
     tour.step("revoke", first, "revoke", second.id)
     # The checks' findings, and with them the exit status, depend on the machine.
     tour.step("doctor", first, "doctor")
