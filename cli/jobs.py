@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json as jsonlib
 import sys
+import time
 from collections.abc import Mapping
 from typing import Annotated, Any
 
@@ -24,7 +25,9 @@ def jobs(json: Json = False, debug: Debug = False) -> None:
     """List the grid's jobs: those that run, then the newest."""
     home, client = open_client()
     with client:
-        found = client.call("jobs")
+        stream = client.stream("jobs", older=True)
+        older = [row for _, batch, _ in stream for row in batch["jobs"]]
+    found = sorted([*stream.result, *older], key=lambda row: -row["submitted_s"]) if older else stream.result
     unreadable = aside.unreadable(home.path)
     if json:
         console.record({"jobs": found, "unreadable": [item._asdict() for item in unreadable]})
@@ -77,6 +80,7 @@ def _show(job: Mapping[str, Any]) -> None:
         "verify": checks_of(job),
         "not copied": f"{format_size(uncopied)}, on one machine only so far" if uncopied else "",
         "files": str(job.get("files") or ""),
+        "kept until": _kept_until(job, name),
         "branch": short(str(job.get("branch") or "")[16:]) if split else "",  # before, most branches have the same
         "recovered": "yes: it continued although most of the machines that kept it were gone" if job.get("recovered") else "",
         "outcomes": _outcomes(job, name),
@@ -94,6 +98,14 @@ def _show(job: Mapping[str, Any]) -> None:
     if rows := [[name(id_), str(peer["done"])] for id_, peer in dict(job.get("peers") or {}).items() if peer.get("done")]:
         lines += [[], *table(["machine", "tasks finished"], rows)]
     console.lines(lines)
+
+
+def _kept_until(job: Mapping[str, Any], name: Any) -> str:
+    """Return when the machine that answered will remove an ended job."""
+    if "kept_until_s" not in job:
+        return ""
+    when = time.strftime("%Y-%m-%d %H:%M", time.localtime(job["kept_until_s"]))
+    return f"{when} on {name(job.get('kept_by', ''))}, if there is room"
 
 
 def _outcomes(job: Mapping[str, Any], name: Any) -> str:

@@ -23,7 +23,7 @@ from cli.options import Debug, Json
 from cli.peer_log import LogHandler
 from cli.view import news_line, overview
 from grid.api.client import ControlError
-from grid.peer.home import Home, JoinOptions, parse_address, parse_size
+from grid.peer.home import Home, JoinOptions, parse_address, parse_duration, parse_size
 from grid.storage import trees
 
 if TYPE_CHECKING:
@@ -70,6 +70,9 @@ def join(
     ] = None,
     storage: Annotated[
         str | None, typer.Option(metavar="SIZE", help="Disk for grid://, e.g. 500G, or 0. Default: 40% of what is free.")
+    ] = None,
+    keep: Annotated[
+        str | None, typer.Option(metavar="TIME", help="How long to keep ended jobs and their files, e.g. 90d. Default: 30d.")
     ] = None,
     tag: Annotated[
         list[str] | None, typer.Option(metavar="T", help="Mark this machine for jobs that ask for it with --tag. Repeatable.")
@@ -121,6 +124,7 @@ def join(
         scratch_bytes=parse_size(scratch) if scratch else None,
         storage_bytes=0 if storage == "0" else parse_size(storage) if storage else None,
         memory_bytes=parse_size(memory) if memory else None,
+        keep_s=None if keep is None else parse_duration(keep),
         tags=tuple(tag) if tag else None,
         shares=_checked_shares(share) if share else None,
         name=_checked_name(name),
@@ -230,6 +234,7 @@ def _as_arguments(options: JoinOptions) -> list[str]:
     values = {"--listen": options.listen, "--advertise": options.advertise, "--slots": options.slots, "--name": options.name}
     values |= {"--scratch": options.scratch_bytes, "--processes": options.processes, "--cores": options.cores}
     values |= {"--memory": options.memory_bytes, "--storage": options.storage_bytes}
+    values["--keep"] = None if options.keep_s is None else f"{options.keep_s:f}"
     words = [word for option, value in values.items() if value is not None for word in (option, str(value))]
     words += [word for tag in options.tags or () for word in ("--tag", tag)]
     if options.shares is not None:

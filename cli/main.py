@@ -52,6 +52,7 @@ COMMANDS = {
     "wait": Command("cli.outcome", "wait", JOBS, epilog=OF_THE_SCRIPT),
     "result": Command("cli.outcome", "result", JOBS, epilog=OF_THE_SCRIPT),
     "cancel": Command("cli.jobs", "cancel", JOBS),
+    "forget": Command("cli.forget", "forget", JOBS),
     "explain": Command("cli.jobs", "explain", JOBS),
     "put": Command("cli.transfer", "put", FILES),
     "get": Command("cli.transfer", "get", FILES),

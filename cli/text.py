@@ -85,17 +85,27 @@ def table(titles: Sequence[str], rows: Iterable[Sequence[str | Cell]], width: in
     """Lay rows out under their titles. Where the width (0: any) doesn't do, the first and the last column give way."""
     cells = [[(clean(cell), "") if isinstance(cell, str) else (clean(cell[0]), cell[1]) for cell in row] for row in rows]
     cells.insert(0, [(title, "title") for title in titles])
-    widths = [min(max(cell_len(row[index][0]) for row in cells), CELL_CHARS_MAX) for index in range(len(titles))]
+    widths = [min(max(_width(row[index][0]) for row in cells), CELL_CHARS_MAX) for index in range(len(titles))]
     if width:
         for index, least in ((0, 2 * COLUMN_LEAST), (-1, COLUMN_LEAST), (0, COLUMN_LEAST)):
             over = sum(widths) + GAP * (len(widths) - 1) - width
             widths[index] -= min(max(over, 0), max(widths[index] - least, 0))
     lines = []
     for row in cells:
-        line = [(set_cell_size(fit(text, room), room + GAP), style) for (text, style), room in zip(row, widths, strict=True)]
+        line = [(_padded(text, room), style) for (text, style), room in zip(row, widths, strict=True)]
         line[-1] = (line[-1][0].rstrip(), line[-1][1])
         lines.append(fit_line(line, width) if width else line)
     return lines
+
+
+def _width(text: str) -> int:
+    """Return the width of clean text. Most is ASCII, and a table may have 10,000 rows."""
+    return len(text) if text.isascii() else cell_len(text)
+
+
+def _padded(text: str, room: int) -> str:
+    """Return clean text, cut to fit a column and filled up to the next one."""
+    return text.ljust(room + GAP) if text.isascii() and len(text) <= room else set_cell_size(fit(text, room), room + GAP)
 
 
 def bar(part: float, whole: float, width: int) -> str:

@@ -41,7 +41,7 @@ NEWS_MOST = 4
 UPDATES_MOST = 3
 """Machines for which the view says in full why they should be updated."""
 LIVE_STATES = ("running", "pending")
-ENDED_STYLES = {"finished": "green", "failed": "red", "cancelled": "yellow"}
+ENDED_STYLES = {"finished": "green", "failed": "red", "cancelled": "yellow", "removed": "dim"}
 OWNER_CHARS_MAX = 24
 
 
@@ -215,6 +215,8 @@ def _place(job: Mapping[str, Any], call: str) -> str:
     if state in LIVE_STATES:
         failed = int(job.get("failed") or 0)
         return machines + (f" ({plural(failed, 'task')} failed)" if failed else "")
+    if state == "removed":
+        return f"removed {format_age(job.get('removed_s'))}"
     if job.get("conflict"):
         return f"ended twice: grid show {call}"
     if state == "failed":

@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     from grid.peer.hosted_jobs import HostedJobs
     from grid.peer.job_list import JobList
     from grid.peer.led_jobs import LedJobs
+    from grid.peer.owner_requests import OwnerRequests
     from grid.peer.presence import Presence
     from grid.peer.queries import JobQueries
     from grid.peer.submission import Submissions
@@ -48,10 +49,11 @@ class Commands:
     presence: Presence
     services: Services
     node: Node
+    owner_requests: OwnerRequests
 
     def table(self) -> dict[str, Handler]:
         """Return the methods by the names that `grid.api.client` uses."""
-        about_jobs = (self.jobs, self.show, self.resolve, self.explain, self.cancel)
+        about_jobs = (self.jobs, self.show, self.resolve, self.explain, self.cancel, self.forget)
         following = (self.follow, self.logs, self.wait, self.result, self.result_file)
         return {method.__name__: method for method in (self.submit, self.attach, self.secrets_changed, *following, *about_jobs)}
 
@@ -152,7 +154,9 @@ class Commands:
         """Wait for the end, sending stdout; return the outcome with the list of the job's files."""
         job = _job(call.params)
         answer = await self._follower(call, job, stdout=0 if call.params.get("stdout") else -1).to_end()
-        return {**answer["outcome"], "files": await self._files(job)}
+        files = await self._files(job)
+        self.owner_requests.result_sent(job, files)
+        return {**answer["outcome"], "files": files}
 
     async def _files(self, job: JobId) -> list[dict[str, Any]]:
         """Return the entries of the job's outcome, which may take several answers."""
@@ -185,18 +189,27 @@ class Commands:
                 await call.event("data", {"offset": at}, data)
         finally:
             store.unpin(owner)
+        if start + size == int(found["whole"]):
+            self.owner_requests.blob_sent(job, blob.hex())
         return {}
 
     # ---- about jobs ----
 
     async def jobs(self, call: Call) -> Any:
-        """Return all jobs that this peer or any it can reach knows."""
-        return await self.job_list.rows()
+        """Return the running and recent jobs that this peer or any it can reach knows.
+
+        older: also send the rest of this peer's archive, which may not fit one reply, as events.
+        """
+        older = bool(call.params.get("older"))
+        rows = await self.job_list.rows(older=older)
+        for batch in self.job_list.rest(rows) if older else ():
+            await call.event("jobs", {"jobs": batch})
+        return rows
 
     async def show(self, call: Call) -> Any:
         """Return what is known of a job, with the names of its machines."""
         shown = (await self.queries.ask(_job(call.params), "show", {}))[0]
-        peers = {*shown.get("replicas", ()), *shown.get("peers", ()), shown.get("leader")} - {"", None}
+        peers = {*shown.get("replicas", ()), *shown.get("peers", ()), shown.get("leader"), shown.get("kept_by")} - {"", None}
         return {**shown, "names": {peer: self.presence.name(PeerId(bytes.fromhex(peer))) for peer in sorted(peers)}}
 
     async def resolve(self, call: Call) -> Any:
@@ -210,6 +223,10 @@ class Commands:
     async def cancel(self, call: Call) -> Any:
         """End a job of this user; with `force`, an admin ends anybody's."""
         return (await self.queries.ask(_job(call.params), "cancel", {"force": bool(call.params.get("force"))}))[0]
+
+    async def forget(self, call: Call) -> Any:
+        """Remove an ended job of this user from all machines, and return which still keep it."""
+        return await self.owner_requests.forget(_job(call.params))
 
 
 def _job(params: dict[str, Any]) -> JobId:

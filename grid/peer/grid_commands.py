@@ -12,6 +12,7 @@ from dht.core.identity import PeerId
 from dht.node import Unanswered
 from grid.api.client import ControlError
 from grid.peer import refusals
+from grid.peer.archive.archive import REMOVED
 from grid.peer.control import Call, Handler
 from grid.peer.home import format_address
 from grid.peer.profile import read_info, row
@@ -103,14 +104,15 @@ class GridCommands:
         for peer, owner, job, until_s in self.quarantine.findings():
             finding = {"owner": owner.hex(), "job": job.hex(), "until_s": until_s}
             (own if peer == me else rows.get(peer, {})).setdefault("quarantined", []).append(finding)
-        known = jobs or list(self.jobs.known().values())
+        # Removed jobs are left out: only their leaders were asked, and another machine may still have them.
+        known = [row for row in jobs or self.jobs.known().values() if row["state"] != REMOVED]
         now_s, wall_s = trio.current_time(), self.wall_s()
         return {
             "grid": self.grid.hex(),
             "self": me.hex(),
             "peers": [own, *sorted(rows.values(), key=lambda row: (row["name"], row["id"]))],
             "jobs": sorted(known, key=lambda row: row["state"] in FINAL)[:STATUS_JOBS_MAX],  # those that run, then the newest
-            "jobs_known": len(known),
+            "jobs_known": self.jobs.archived.count_listed({row["id"] for row in known}),
             "refused": self.refused(),
             "updates": updates,
             "news": [{"at_s": wall_s - (now_s - at_s), "text": text} for at_s, text in presence.news],

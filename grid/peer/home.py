@@ -100,6 +100,7 @@ class JoinOptions:
     processes: int | None = None
     cores: int | None = None
     storage_bytes: int | None = None  # for grid://
+    keep_s: float | None = None  # how long ended jobs are kept
     tags: tuple[str, ...] | None = None
     shares: tuple[str, ...] | None = None  # PATH or PATH:rw
     name: str | None = None
@@ -114,7 +115,7 @@ class JoinOptions:
 SAVED = (
     *("scratch_bytes", "processes", "cores"),
     *("listen", "advertise", "slots", "memory_bytes", "storage_bytes", "tags", "name", "no_work", "discovery"),
-    *("allow_network", "shares"),
+    *("allow_network", "shares", "keep_s"),
 )
 """What a home remembers from its joins, so that a plain `grid join` starts the same peer again."""
 

@@ -362,7 +362,7 @@ class HostedJobs:
         this branch's.
         """
         try:
-            while (mine := self.jobs.archived[job].describe().get("branch", "")) and (entry := self.jobs.board.get(job)):
+            while (mine := self.jobs.describe(job).get("branch", "")) and (entry := self.jobs.board.get(job)):
                 history = entry.announcement.branch.name
                 if history.hex() == mine or not await self._replace_outcome(job, history):
                     return
@@ -373,8 +373,8 @@ class HostedJobs:
         for peer in self.queries.holders(job)[:HOLDERS_ASKED]:
             with suppress(ControlError, CodecError, OSError):
                 shown, data = await self.queries.request(peer, job, "outcome", {})
-                if shown.get("branch", "") == history.hex():
-                    self.jobs.archived[job].output.filling = None
+                if shown.get("branch", "") == history.hex() and (old := self.jobs.archived.get(job)) is not None:
+                    old.output.filling = None
                     known = self.jobs.replace(job, codec.decode(data, Outcome), shown)
                     self._begin_filling(job, known.output, history)
                     return True
@@ -393,7 +393,8 @@ class HostedJobs:
     def is_final(self, job: JobId) -> bool:
         """See `grid.replication.recovery.Knowledge`."""
         held = self.jobs.hosted.get(job)
-        return job in self.jobs.archived or (held is not None and held.output.outcome is not None)
+        archived = job in self.jobs.archived or self.jobs.archived.was_removed(job)
+        return archived or (held is not None and held.output.outcome is not None)
 
     async def learn_outcome(self, replica: Replica, peers: Sequence[PeerId]) -> bool:
         """See `grid.replication.recovery.Knowledge`."""

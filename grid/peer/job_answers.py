@@ -8,7 +8,8 @@ knows more.
 from __future__ import annotations
 
 import json
-from collections.abc import Callable
+import time
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import Any, Final, TypeAlias
 
@@ -17,6 +18,7 @@ import trio
 
 from dht.core.identity import PeerId
 from grid.api.client import ControlError
+from grid.peer.archive.archive import REMOVED, Archive
 from grid.peer.jobs import HostedJob, JobRegistry, KnownJob
 from grid.peer.replicated_run import ReplicatedRun
 from grid.protocol import codec, limits, listing
@@ -33,7 +35,22 @@ CANCEL_S: Final = 8.0
 """For a cancelled job's outcome to become final; less than another peer waits for the answer."""
 FILES_BYTES_MAX: Final = 512 << 10
 """One part of a list of files. A message has room for twice as much."""
+LIST_BYTES_MAX: Final = 1 << 20
+LISTED_MAX: Final = 2_000
+"""The size of a list of jobs for another peer, which must fit a message, and the jobs considered for it."""
+MATCHES_MAX: Final = 8
+"""Archived jobs that are listed because they fit a name or the beginning of an id."""
+REMOVED_HINT: Final = "for its output and files, submit it again"
 Reply: TypeAlias = tuple[Any, bytes]
+
+
+class ListQuestion(msgspec.Struct, frozen=True):
+    """The parameters of the method "jobs". Peers that keep only recent jobs ignore them."""
+
+    older: bool = False
+    """List as many jobs as fit the answer, and not only the recent ones."""
+    match: str = ""
+    """Also list the jobs with this name, or with this beginning of an id, however old they are."""
 
 
 @dataclass
@@ -45,14 +62,26 @@ class JobAnswers:
     """Raises ControlError unless the member may cancel the run; True: it insists."""
     refusing: Callable[[JobSpec], list[dict[str, Any]]] = lambda spec: []
     """Returns which machines refuse a job, and why."""
+    for_owner: Callable[[JobId, str, PeerId], Awaitable[None]] | None = None
+    """Carries out "forget" and "fetched": see `grid.peer.owner_requests`."""
 
     async def answer(self, job: JobId, method: str, params: dict[str, Any], asker: PeerId) -> Reply:
         """Return the answer to a member's question about a job. Raises ControlError."""
         run, source = self.jobs.running(job), self.jobs.get(job)
+        if source is None and self.jobs.archived.was_removed(job):
+            error = removed_error(self.jobs.archived, job, self.jobs.names([self.jobs.me]))
+            # A peer that doesn't know this code gives up when a leader answers with it, but not when
+            # one of several replicas does. It must go on to the replicas, which may have the job.
+            if not params.get("replica") and method not in ("cancel", "credentials", "forget"):
+                raise ControlError("unknown-job", error.message, error.hint)
+            raise error
         if source is None:
             raise ControlError("unknown-job", f"no job {job.hex()[:12]} is kept here", "list jobs with: grid jobs")
         if method == "credentials":
             return None, self.jobs.credentials(job)
+        if method in ("forget", "fetched") and self.for_owner is not None:
+            await self.for_owner(job, method, asker)
+            return {}, b""
         if isinstance(source, HostedJob) and source.output.outcome is None:
             if not params.get("replica"):
                 raise ControlError("not-leader", f"this peer does not run job {job.hex()[:12]}")
@@ -85,15 +114,28 @@ class JobAnswers:
 
     async def reply(self, peer: PeerId, message: Ask) -> Answer:
         """Return the answer to another peer's message. Raises ControlError, RefusedError."""
-        if message.method == "jobs":
-            return Answer(json.dumps(list(self.jobs.known().values())).encode())
         try:
+            if message.method == "jobs":
+                return Answer(self._list(msgspec.json.decode(message.params, type=ListQuestion)))
             question = msgspec.json.decode(message.params, type=Question)
             job = JobId(bytes.fromhex(question.job))
         except (msgspec.MsgspecError, ValueError, RecursionError) as error:
             raise RefusedError(f"not a question: {error}") from None
         result, body = await self.answer(job, message.method, msgspec.structs.asdict(question), peer)
         return Answer(json.dumps(result).encode(), body)
+
+    def _list(self, question: ListQuestion) -> bytes:
+        """Return as many rows of `grid jobs` as fit a message: running jobs, then the newest."""
+        archive = self.jobs.archived
+        wanted = dict.fromkeys(archive.matching(question.match, MATCHES_MAX) if question.match else ())
+        known = self.jobs.known([*wanted, *(archive.newest(LISTED_MAX) if question.older else ())])
+        rows, room = [], LIST_BYTES_MAX
+        for job in sorted(known, key=lambda job: job not in wanted and known[job]["state"] in (*FINAL, REMOVED)):
+            row = json.dumps(known[job], separators=(",", ":"))
+            if (room := room - len(row) - 1) < 0:
+                break
+            rows.append(row)
+        return f"[{','.join(rows)}]".encode()
 
     async def _answer_following(self, hosted: HostedJob, method: str, params: dict[str, Any]) -> Reply:
         match method:
@@ -164,6 +206,15 @@ class JobAnswers:
             held = why_held(run, self.jobs.names, "it counts as cancelled")
             text = f"the job was stopped here, but isn't cancelled for good yet{held and ': '}{held}"
             raise ControlError("not-final", text, "to see whether it is: grid show JOB")
+
+
+def removed_error(archive: Archive, job: JobId, machine: str) -> ControlError:
+    """Return the error for a job that this peer, which people call `machine`, has removed."""
+    tombstone, text = archive.tombstone(job), f"job {job.hex()[:8]} was removed from {machine}"
+    if row := tombstone.get("row"):
+        when = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(row["removed_s"]))
+        text = f"job {job.hex()[:8]} ({row['name']}, {row['ended_as']}) was removed from {machine} at {when}: {tombstone['why']}"
+    return ControlError(REMOVED, text, REMOVED_HINT)
 
 
 def _with_outcome(answer: dict[str, Any], output: JobOutput) -> dict[str, Any]:

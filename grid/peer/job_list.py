@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
@@ -10,9 +11,11 @@ import trio
 
 from dht.core.identity import PeerId
 from grid.api.client import ControlError
+from grid.peer.archive.archive import BATCH_JOBS, REMOVED
+from grid.peer.job_answers import MATCHES_MAX
 from grid.protocol import answers
 from grid.protocol.codec import CodecError
-from grid.protocol.job import FINAL
+from grid.protocol.job import FINAL, JobId
 from grid.protocol.messages import Answer, Ask, decode, encode
 from grid.transport.errors import TransportError
 
@@ -28,7 +31,7 @@ ID_CHARS: Final = 64
 MACHINES_MAX: Final = 9
 """Named in a row: the leader, and those that did most."""
 ROWS_BYTES_MAX: Final = 3 << 20
-"""So that the list fits into a reply: about 6,000 jobs."""
+"""So that the list fits into a reply: about 6,000 jobs. `JobList.rest` has the others."""
 
 
 @dataclass
@@ -40,11 +43,14 @@ class JobList:
     mesh: Mesh
     presence: Presence
 
-    async def rows(self, leaders: set[str] | None = None) -> list[dict[str, Any]]:
-        """Return a row per job, the newest first. leaders (hex): ask only these peers."""
-        table = {row["id"]: row for row in await self._elsewhere(leaders)}
+    async def rows(self, leaders: set[str] | None = None, older: bool = False) -> list[dict[str, Any]]:
+        """Return a row for each running or recent job, the newest first.
+
+        leaders (hex): ask only these peers. older: ask them for as many jobs as they can send.
+        """
+        table = {row["id"]: row for row in await self._elsewhere(leaders, older=older)}
         me = self.jobs.me.hex()
-        for job, row in self.jobs.known().items():
+        for job, row in self.jobs.known([JobId(bytes.fromhex(job)) for job in table]).items():
             known = table.get(job.hex())
             if known is None or _rank(row, me) >= _rank(known, known["told_by"]):
                 table[job.hex()] = row
@@ -52,12 +58,24 @@ class JobList:
         rows, room = [], ROWS_BYTES_MAX
         for row in sorted(table.values(), key=lambda row: row.pop("told_as", 0)):  # no peer crowds out the others' jobs
             row.pop("told_by", None)
-            machines = list(dict.fromkeys((*([row["leader"]] if row["leader"] else ()), *row.get("peers", ()))))[:MACHINES_MAX]
-            row["machines"] = [self.presence.name(PeerId(bytes.fromhex(peer))) for peer in machines if peer not in gone]
+            self._name_machines(row, gone)
             if (room := room - len(json.dumps(row))) < 0:
                 break
             rows.append(row)
         return sorted(rows, key=lambda row: -row["submitted_s"])
+
+    def rest(self, listed: list[dict[str, Any]]) -> Iterator[list[dict[str, Any]]]:
+        """Yield the rows of all other jobs of this peer's archive in batches, the newest first."""
+        archive, gone = self.jobs.archived, {peer.hex() for peer in self.presence.gone()}
+        seen = {row["id"] for row in listed}
+        jobs = [job for job in archive.newest(archive.count_listed()) if job.hex() not in seen]
+        for first in range(0, len(jobs), BATCH_JOBS):
+            yield [self._name_machines(row, gone) for row in archive.rows(jobs[first : first + BATCH_JOBS]).values()]
+
+    def _name_machines(self, row: dict[str, Any], gone: set[str]) -> dict[str, Any]:
+        machines = list(dict.fromkeys((*([row["leader"]] if row["leader"] else ()), *row.get("peers", ()))))[:MACHINES_MAX]
+        row["machines"] = [self.presence.name(PeerId(bytes.fromhex(peer))) for peer in machines if peer not in gone]
+        return row
 
     async def resolve(self, text: str) -> str:
         """Return the full id of the newest job with that name, or of the one whose id begins so.
@@ -66,8 +84,10 @@ class JobList:
         """
         if len(text) == ID_CHARS and not set(text) - set("0123456789abcdef"):
             return text
+        here = self.jobs.known(self.jobs.archived.matching(text, MATCHES_MAX))
+        match = text.encode(errors="backslashreplace").decode()  # as `name_hash` does; JSON takes no lone surrogates
         for elsewhere in (False, True):
-            rows = await self._elsewhere() if elsewhere else list(self.jobs.known().values())
+            rows = await self._elsewhere(match=match) if elsewhere else list(here.values())
             rows.sort(key=lambda row: -row["submitted_s"])
             named = [row["id"] for row in rows if row["name"] == text]
             found = named[:1] or [row["id"] for row in rows if row["id"].startswith(text.lower())]
@@ -78,16 +98,17 @@ class JobList:
                 return str(found[0])
         raise ControlError("unknown-job", f"no job {text!r} is known to this grid", "list jobs with: grid jobs")
 
-    async def _elsewhere(self, leaders: set[str] | None = None) -> list[dict[str, Any]]:
-        """Return what other peers know, the best row of each job."""
+    async def _elsewhere(self, leaders: set[str] | None = None, **question: Any) -> list[dict[str, Any]]:
+        """Return what other peers know, the best row of each job. question: see `ListQuestion`."""
         contacts = [contact for contact in self.node.contacts() if contact.id != self.jobs.me]
         if leaders is not None:
             contacts = [contact for contact in contacts if contact.id.hex() in leaders]
         found: dict[str, dict[str, Any]] = {}
+        request = encode(Ask("jobs", json.dumps({name: value for name, value in question.items() if value}).encode()))
 
         async def ask(peer: PeerId) -> None:
             try:
-                answer = decode(await self.mesh.request(peer, encode(Ask("jobs", b"{}")), ASK_S))
+                answer = decode(await self.mesh.request(peer, request, ASK_S))
                 rows = answers.read("jobs", answer.result) if isinstance(answer, Answer) else ()
             except (TransportError, CodecError, trio.TooSlowError) as error:
                 self.mesh.counters["malformed"] += isinstance(error, CodecError)
@@ -104,6 +125,12 @@ class JobList:
         return list(found.values())
 
 
-def _rank(row: dict[str, Any], told_by: str) -> tuple[bool, int, bool]:
-    """Return which of two rows of a job to prefer: an outcome, a later epoch, the leader's own."""
-    return row["state"] in FINAL, int(row.get("epoch", 1)), row["leader"] == told_by
+def _rank(row: dict[str, Any], told_by: str) -> tuple[bool, bool, bool, int, bool]:
+    """Return a key by which the better of two rows of a job is greater.
+
+    Best is the row of a peer that keeps the ended job, which only such a peer shows by knowing the
+    time of the end. Then come a tombstone, hearsay of the end, a later epoch, and the leader's own row.
+    """
+    ended = row["state"] in FINAL
+    kept = ended and row.get("ended_s") is not None
+    return kept, row["state"] == REMOVED, ended, int(row.get("epoch", 1)), row["leader"] == told_by

@@ -11,7 +11,6 @@ from __future__ import annotations
 import contextlib
 import json
 import logging
-import shutil
 from collections.abc import Callable, Iterable
 from itertools import islice
 from pathlib import Path
@@ -21,13 +20,14 @@ import msgspec
 import trio
 
 from dht.core.identity import PeerId
+from grid.peer.archive import folders
+from grid.peer.archive.archive import Archive, damaged
+from grid.peer.archive.folders import ALONE, END, FETCHED, HISTORY, JOURNALS, LINEAGE, ArchivedJob
 from grid.protocol import answers, codec, limits
-from grid.protocol.errors import in_one_line
-from grid.protocol.job import FAILED, FINAL, PENDING, RUNNING, JobId, JobSpec, Outcome, SignedSpec, job_id
+from grid.protocol.job import FAILED, FINAL, PENDING, RUNNING, JobId, JobSpec, Outcome, SignedSpec
 from grid.protocol.job_board import JobBoard
 from grid.protocol.lineage import Lineage
 from grid.protocol.messages import Announcement
-from grid.replication import aside
 from grid.scheduler.job_run import JobRun
 from grid.scheduler.summary import describe, peers_of, stages_of, summary
 from grid.storage.disk import write_file
@@ -38,22 +38,12 @@ if TYPE_CHECKING:
     from grid.replication.state.events import TaskFailed
     from grid.replication.state.records import StageRecord
 
-ARCHIVED_MAX: Final = 200
-"""Ended jobs kept with output and files; the oldest go first."""
+RECENT_JOBS: Final = 200
+"""The newest ended jobs are on the board and in every list. Older ones are listed on request."""
 ERRORS_KEPT_MAX: Final = 100
 """Failed tasks of an ended job whose errors are kept."""
 ERROR_CHARS_MAX: Final = 4_096
 """Of a traceback the end says most."""
-ALONE: Final = "alone"
-"""A file in the folder of a job that lives in this peer only."""
-END: Final = "end"
-"""A file with the announcement of the job's outcome."""
-LINEAGE: Final = "lineage"
-"""A file that proves that this peer was made a replica, if the spec doesn't."""
-HISTORY: Final = "branch"
-"""A file that names the branch of which the folder has the output; none: the root."""
-JOURNALS: Final = "raft-*"
-"""The journals of a job's log in its folder, one for each branch."""
 log = logging.getLogger(__name__)
 
 
@@ -103,88 +93,65 @@ class HostedJob:
         return describe(self.job, self.spec, self.state, self.output.outcome, known | (self.shown or {}))
 
 
-class ArchivedJob:
-    """An ended job, as its folder has it."""
-
-    def __init__(
-        self, job: JobId, spec: JobSpec, outcome: Outcome, folder: Path, shown: dict[str, Any], output: JobOutput | None = None
-    ) -> None:
-        self.job = job
-        self.spec = spec
-        self.output = output or JobOutput(folder)
-        self.output.stdout.expect(outcome.stdout_bytes)
-        self.output.stderr.expect(outcome.stderr_bytes)
-        self.output.outcome = outcome
-        self.output.state = outcome.state
-        self._shown = shown
-        """How its leader described it at its end."""
-        self.errors: dict[str, str] = shown.get("errors", {})
-        """What tasks raised, by "stage:index"; of many only some."""
-        if output is None:
-            self.output.prints.whole = False  # a restart forgets them
-
-    def describe(self) -> dict[str, Any]:
-        """Return the object of `grid show --json`, as far as it is kept."""
-        return describe(self.job, self.spec, self.output.state, self.output.outcome, self._shown)
-
-
 KnownJob: TypeAlias = JobRun | ArchivedJob | HostedJob
 
 
 class JobRegistry:
     """The jobs, and their folders."""
 
-    def __init__(self, folder: Path, me: PeerId, board: JobBoard, forget: Callable[[str], None]) -> None:
+    def __init__(
+        self,
+        folder: Path,
+        me: PeerId,
+        board: JobBoard,
+        unpin: Callable[[str], None],
+        pin: Callable[[str, Any], None] = lambda owner, blob: None,
+    ) -> None:
+        """`pin` and `unpin` keep and give up the files of ended jobs in the blob store."""
         self.folder = folder
         self.me = me
         self.board = board
         self.led: dict[JobId, JobRun] = {}
         self.hosted: dict[JobId, HostedJob] = {}
-        self.archived: dict[JobId, ArchivedJob] = {}
+        self.archived = Archive(folder, me, pin, unpin)
+        self.closed = trio.lowlevel.ParkingLot()
+        """Wakes those who wait for `is_open` to turn false."""
         self.why_leaderless: Callable[[JobId], str] = lambda job: ""
         """Returns why a hosted job has no leader, for people; "": nothing special."""
         self.names: Callable[[Iterable[PeerId]], str] = lambda peers: " and ".join(peer.hex()[:8] for peer in peers)
         """Returns the names of machines for people."""
-        self._forget = forget
 
     # ---- keeping ----
 
     def load(self) -> None:
         """Read the folders of earlier runs."""
-        folders = [path for path in self.folder.iterdir() if path.is_dir()]
-        for folder in sorted(folders, key=lambda path: path.stat().st_mtime):
-            try:
-                if (folder / "spec").exists():
-                    self._load(folder)
-                else:
-                    _forget_records(folder)  # a job that never began; a job's log has its spec, too
-            except OSError as error:
-                log.warning("the folder of job %s can't be read now: %s", folder.name[:8], error)
-            except Exception as error:
-                log.warning("the folder of job %s is damaged: %s", folder.name[:8], in_one_line(error))
-                aside.failed(folder)
+        self.archived.load(self._settle)
+        for job in reversed(self.archived.newest(RECENT_JOBS)):
+            with contextlib.suppress(OSError, codec.CodecError):
+                folder = f"{self.folder}/{job.hex()}"
+                end = codec.decode(folders.read(f"{folder}/{END}"), Announcement)
+                self.board.hear(job, folders.read_spec(folder)[1], end, trio.current_time())
 
-    def _load(self, folder: Path) -> None:
-        signed = codec.decode((folder / "spec").read_bytes(), SignedSpec)
-        job = job_id(signed.payload)
-        spec = codec.decode(signed.payload, JobSpec)
-        if (folder / "outcome").exists():
-            outcome = codec.decode((folder / "outcome").read_bytes(), Outcome)
-        elif any(folder.glob(JOURNALS)):
-            return  # its replica goes on
-        elif (folder / ALONE).exists():
-            outcome = Outcome(FAILED, None, "the peer that led the job stopped before it ended", code="leader-stopped")
-            self.save_outcome(job, outcome)
-        else:
+    def _settle(self, folder: Path) -> bool:
+        """Deal with a folder that lacks a spec or an outcome. Return whether its job has ended now."""
+        try:
+            job = folders.read_spec(str(folder))[0] if (folder / "spec").exists() else None
+            if any(folder.glob(JOURNALS)):
+                return False  # its replica goes on, and has the spec, too
+            if folders.has_ended(folder) or (job is None and _read(folder / "stdout")):
+                raise codec.CodecError(f"its {'spec' if job is None else 'outcome'} is missing")
+        except (OSError, codec.CodecError) as error:
+            damaged(folder, error)
+            return False
+        try:
+            if job is not None and (folder / ALONE).exists():
+                why = "the peer that led the job stopped before it ended"
+                self.save_outcome(job, Outcome(FAILED, None, why, code="leader-stopped"))
+                return True
             _forget_records(folder)  # it was never accepted, or others hold it
-            return
-        shown: dict[str, Any] = {}
-        with contextlib.suppress(FileNotFoundError, codec.CodecError):  # without it less is known of the job
-            shown = answers.read("show", (folder / "shown.json").read_bytes())
-        shown["leader"] = shown.get("leader") or self.me.hex()
-        self.archived[job] = ArchivedJob(job, spec, outcome, folder, shown)
-        with contextlib.suppress(FileNotFoundError, codec.CodecError):
-            self.board.hear(job, spec, codec.decode((folder / END).read_bytes(), Announcement), trio.current_time())
+        except OSError as error:
+            log.warning("the folder of job %s can't be written now: %s", folder.name[:8], error)
+        return False
 
     def begin(self, job: JobId, run: JobRun, signed: SignedSpec) -> None:
         """Take up a job that lives on this peer alone, once its spec is on disk. Raises OSError."""
@@ -213,6 +180,8 @@ class JobRegistry:
         hosted = self.hosted.pop(job, None)
         if hosted is not None and job not in self.archived and not keep:
             _forget_records(hosted.folder)
+        self.archived.refresh(job)  # its journal is gone
+        self.closed.unpark_all()
 
     def save_outcome(self, job: JobId, outcome: Outcome) -> None:
         """Write how a job ended to its folder. Raises OSError."""
@@ -221,6 +190,7 @@ class JobRegistry:
     def archive(self, job: JobId, spec: JobSpec, outcome: Outcome, shown: dict[str, Any]) -> None:
         """Keep how a job ended, and how it was described then."""
         run, hosted = self.led.pop(job, None), self.hosted.get(job)
+        self.closed.unpark_all()
         known = self.archived.get(job)
         if known is not None and shown.get("leader") != self.me.hex():  # who led it knows more
             return
@@ -234,21 +204,24 @@ class JobRegistry:
         except OSError as error:  # then `grid show` has less to say after a restart
             log.warning("the folder of %s can't be written: %s", spec.name, error)
         source = run or hosted or known
-        self.archived[job] = ArchivedJob(job, spec, outcome, folder, shown, source.output if source is not None else None)
-        while len(self.archived) > ARCHIVED_MAX:
-            oldest = next(iter(self.archived))
-            del self.archived[oldest]
-            self._forget(f"outcome:{oldest.hex()}")
-            shutil.rmtree(self.folder / oldest.hex(), ignore_errors=True)
-
-        self.keep_end(job)
+        self._write_end(job)
+        self.archived.add(ArchivedJob(job, spec, outcome, folder, shown, source.output if source is not None else None))
 
     def keep_end(self, job: JobId) -> None:
         """Keep the announcement of a job's end, to compare it with others after a restart."""
-        entry = self.board.get(job)
-        if (self.folder / job.hex() / "outcome").exists() and entry is not None and entry.announcement.state in FINAL:
-            with contextlib.suppress(OSError):
-                write_file(self.folder / job.hex() / END, codec.encode(entry.announcement))
+        if self._write_end(job):
+            self.archived.refresh(job)
+
+    def _write_end(self, job: JobId) -> bool:
+        entry, folder = self.board.get(job), self.folder / job.hex()
+        if entry is None or entry.announcement.state not in FINAL or not (folder / "outcome").exists():
+            return False
+        end = codec.encode(entry.announcement)
+        if end == _read(folder / END):
+            return False
+        with contextlib.suppress(OSError):
+            write_file(folder / END, end)
+        return True
 
     def replace(self, job: JobId, outcome: Outcome, shown: dict[str, Any]) -> ArchivedJob:
         """Put another branch's outcome in the place of the one that is kept. Raises OSError."""
@@ -256,13 +229,14 @@ class JobRegistry:
         self.save_outcome(job, outcome)
         folder = self.folder / job.hex()
         write_file(folder / "shown.json", json.dumps(shown).encode())
-        new = self.archived[job] = ArchivedJob(job, old.spec, outcome, folder, shown, JobOutput(folder, clear=True))
+        new = ArchivedJob(job, old.spec, outcome, folder, shown, JobOutput(folder, clear=True))
+        self.archived.add(new)
         return new
 
     def ended(self, run: JobRun) -> None:
         """Move a final job that was led here to the archive."""
         assert run.output.outcome is not None
-        self.archive(run.job, run.spec, run.output.outcome, self.describe(run.job))
+        self.archive(run.job, run.spec, run.output.outcome, run.describe())
 
     # ---- finding ----
 
@@ -270,6 +244,10 @@ class JobRegistry:
         """Return the run that this peer leads; None for one that was abandoned."""
         run = self.led.get(job)
         return run if run is not None and not (run.abandoned and run.output.outcome is None) else None
+
+    def is_open(self, job: JobId) -> bool:
+        """Return whether a run or a replica here may still write to the job's folder."""
+        return job in self.led or job in self.hosted
 
     def get(self, job: JobId) -> KnownJob | None:
         """Return what this peer knows best of a job that it leads or keeps."""
@@ -281,6 +259,8 @@ class JobRegistry:
         if source is None:
             return {}
         found = source.describe()
+        if source.output.outcome is not None:
+            found |= {"kept_until_s": self.archived.kept_until_s(job), "kept_by": self.me.hex()}
         if entry is not None and entry.conflict is not None:
             found["conflicts"] = [
                 {"branch": each.branch.hex(), "state": each.state, "leader": each.leader.hex()} for each in entry.conflicts
@@ -294,15 +274,15 @@ class JobRegistry:
 
     def error_of(self, job: JobId, stage: int, index: int) -> str:
         """Return the traceback of a task that failed; "" if it didn't, or if that isn't known."""
-        if job in self.archived:
-            return self.archived[job].errors.get(f"{stage}:{index}", "")
+        if (ended := self.archived.get(job)) is not None:
+            return ended.errors.get(f"{stage}:{index}", "")
         failure = next((each.failures.get(index) for number, each in self._stages(job) if number == stage), None)
         return _text_of(failure) if failure is not None else ""
 
     def _errors(self, job: JobId) -> dict[str, str]:
         """Return what to keep of a job's errors after its end."""
-        if job in self.archived:
-            return self.archived[job].errors
+        if (ended := self.archived.get(job)) is not None:
+            return ended.errors
         failures = (failure for _, stage in self._stages(job) for failure in stage.failures.values())
         return {f"{each.stage}:{each.index}": _text_of(each) for each in islice(failures, ERRORS_KEPT_MAX)}
 
@@ -310,8 +290,11 @@ class JobRegistry:
         hosted = self.hosted.get(job)
         return hosted.replica.job_state.stages.items() if hosted is not None and hosted.replica is not None else ()
 
-    def known(self) -> dict[JobId, dict[str, Any]]:
-        """Return the lines of `grid jobs` for all jobs that this peer knows, the newest first."""
+    def known(self, also: Iterable[JobId] = ()) -> dict[JobId, dict[str, Any]]:
+        """Return the lines of `grid jobs`, the newest first.
+
+        Of the archive, which may be very long, only the recent jobs and those in `also` are listed.
+        """
         table: dict[JobId, dict[str, Any]] = {}
         for job, entry in self.board.entries():
             told = entry.announcement
@@ -319,11 +302,14 @@ class JobRegistry:
             heard = {"epoch": told.epoch, "leader": entry.leader.hex(), "replicas": [peer.hex() for peer in holders]}
             table[job] = summary(describe(job, entry.spec, told.state, None, heard))
             table[job]["reachable"] = not entry.live or trio.current_time() - entry.heard_s <= limits.JOB_FORGET_S
-        for job in dict.fromkeys((*self.hosted, *self.archived, *self.led)):
+        table |= self.archived.rows(dict.fromkeys((*table, *self.archived.newest(RECENT_JOBS), *also)))
+        for job in dict.fromkeys((*self.hosted, *self.led)):
             source = self.get(job)
             if source is None:
                 continue
             row = summary(source.describe())
+            if source.output.outcome is not None:
+                row["kept_until_s"] = self.archived.kept_until_s(job)
             if not row["leader"] and row["state"] not in FINAL and job in table:
                 row.update(leader=table[job]["leader"], epoch=table[job]["epoch"], reachable=False)
             table[job] = row
@@ -358,8 +344,13 @@ def _read(path: Path) -> bytes:
 
 
 def _forget_records(folder: Path) -> None:
-    """Remove what was written to answer questions about a job, and its folder if it is empty."""
-    for name in ("spec", "stdout", "stderr", HISTORY, LINEAGE):
+    """Remove this peer's copy of the spec and output of a job that has not ended here.
+
+    The folder of an ended job is left alone: if it is not in the archive, it could not be read.
+    """
+    if folders.has_ended(folder):
+        return
+    for name in ("spec", "stdout", "stderr", HISTORY, LINEAGE, FETCHED):
         (folder / name).unlink(missing_ok=True)
     with contextlib.suppress(OSError):
         folder.rmdir()

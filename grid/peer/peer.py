@@ -29,6 +29,8 @@ from dht.protocol import is_loopback
 from dht.saved import decode_contacts
 from grid.api.client import DISPLACED, DISPLACED_TEXT, ControlError
 from grid.peer.access import Access
+from grid.peer.archive.archive import KEEP_S
+from grid.peer.archive.retention import Retention, delete_pinned
 from grid.peer.aside_blobs import AsideBlobs
 from grid.peer.commands import Commands
 from grid.peer.files import open_files, route_files
@@ -44,6 +46,7 @@ from grid.peer.machine import Machine
 from grid.peer.members.members import Members
 from grid.peer.membership import check_still_member, enrol, forget_grid, identity_of
 from grid.peer.migration import migrate
+from grid.peer.owner_requests import OwnerRequests
 from grid.peer.presence import Presence
 from grid.peer.profile import Profile, count_slots
 from grid.peer.quarantine import Quarantine
@@ -134,6 +137,7 @@ class Peer:
     _helper: Helper
     _hosted: HostedJobs
     members: Members
+    retention: Retention
 
     async def run(self) -> None:
         """Serve until cancelled or `stop` is. Raises ControlError: it can't join, or has no place."""
@@ -146,7 +150,8 @@ class Peer:
         allowed = machine.limit(given)
         pool = machine.pool(keeps_spares=total > 0)
         slots = Slots(pool, total, options.tags or (), options.memory_bytes or resources.machine_bytes()[0])
-        self.jobs = JobRegistry(home.jobs, self.identity.id, self.board, store.unpin)
+        self.jobs = JobRegistry(home.jobs, self.identity.id, self.board, functools.partial(delete_pinned, store), store.pin)
+        self.jobs.archived.keep_s = options.keep_s or KEEP_S
         trust = TrustList(home.trusted, membership, machine.probe(), bool(options.allow_network))
         self._profile = Profile(options, membership, slots, self.jobs, self._started_s, trust)
         self.router = MessageRouter(store)
@@ -264,9 +269,8 @@ class Peer:
         home, machine, services, mesh, jobs = self._home, self._machine, self.services, self.mesh, self.jobs
         store, rng, access, trust = services.store, self._rng, self.access, self._profile.trust
         jobs.load()
-        for archived in jobs.archived.values():
-            for file in archived.output.outcome.files if archived.output.outcome else ():
-                store.pin(f"outcome:{archived.job.hex()}", file.blob.id)  # type: ignore[arg-type]
+        self.retention = Retention(jobs.archived, jobs.is_open, store, shutil.disk_usage(home.jobs).free)
+        store.extend_quota(int(STORE_SHARE * self.retention.blob_bytes))  # kept files are not in the free space
 
         def check(chain: Chain) -> Certificate:
             return membership.check(chain, time.time())
@@ -305,6 +309,8 @@ class Peer:
         )  # fmt: skip
         answers = JobAnswers(jobs, access.check_cancel, access.explain)
         queries = JobQueries(answers, mesh, membership.grid)
+        owner_requests = OwnerRequests(jobs, queries, membership, overseer)
+        answers.for_owner = owner_requests.answer
         hosted = self._hosted = HostedJobs(jobs, led, queries, helper, store, copy_holder, overseer)
         replicas = self.replicas = hosted.replicas = ReplicaManager(
             home.jobs,
@@ -407,7 +413,7 @@ class Peer:
             lambda: refusals(datagrams=node.counters, connections=mesh.counters, messages=router.counters),
             releases,
         )
-        on_jobs = Commands(queries, job_list, submissions, hosted, led, presence, services, node)
+        on_jobs = Commands(queries, job_list, submissions, hosted, led, presence, services, node, owner_requests)
         on_files = route_files(self.files, router, home)
         await on_jobs.secrets_changed()
         await nursery.start(replicas.run)
@@ -460,7 +466,7 @@ class Peer:
             return ""
 
     async def _announce(self) -> None:
-        """Announce jobs led here once more, and release copies and blobs that nobody needs."""
+        """Announce jobs led here once more, and release jobs, copies and blobs that nobody needs."""
         while True:
             await trio.sleep(limits.ANNOUNCE_S)
             with suppress(OSError):
@@ -469,6 +475,7 @@ class Peer:
                 run.announce()
                 del run  # or it stays in memory when it is over
             self._hosted.release_unknown()
+            self.retention.sweep()
 
     async def _leave(self, note: Callable[[str], Awaitable[None]], forget: bool) -> None:
         """Hand over what is led here, take no more work, and deliver the results that are due."""

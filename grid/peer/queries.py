@@ -8,6 +8,7 @@ was announced last.
 - Meanwhile, and for a job that has ended, replicas may answer, this peer's own first. What they say
   is committed.
 - A peer that isn't known here as a replica is asked nothing before it has proved that it is or was one.
+- A job is called removed only after every machine that may still keep it has been asked.
 - After GIVE_UP_S without an answer there is an error. Polls of a job that has a replica here never
   give up.
 """
@@ -26,7 +27,8 @@ import trio
 from dht.core.identity import BadSignature, PeerId
 from dht.core.membership import ANY_TIME, MembershipError, verify_chain
 from grid.api.client import ControlError
-from grid.peer.job_answers import JobAnswers, Reply
+from grid.peer.archive.archive import REMOVED
+from grid.peer.job_answers import REMOVED_HINT, JobAnswers, Reply, removed_error
 from grid.protocol import announcements, answers, codec, limits
 from grid.protocol.errors import RefusedError
 from grid.protocol.job import FINAL, JobId, SignedSpec, open_spec
@@ -54,6 +56,7 @@ STARTED_S: Final = 5.0
 """For a peer that has just started to hear of the jobs that others know."""
 ELSEWHERE: Final = frozenset(
     {"not-leader", "unknown-job", "unknown_job", "not-here", "fenced", "leader-unreachable", "internal", "busy", "shutting-down"}
+    | {REMOVED}
 )
 """Codes of errors after which another peer may have the answer."""
 
@@ -83,19 +86,24 @@ class JobQueries:
         """Return the answer of one of the job's replicas. Raises ControlError, also if the peer is none."""
         if peer not in self.replicas(job) and not await self._proves(peer, job):
             raise _unknown(job)
-        return await self._request(peer, job, method, params)
+        return await self.request_unproved(peer, job, method, params)
 
     async def _proves(self, peer: PeerId, job: JobId) -> bool:
         try:
-            _, credentials = await self._request(peer, job, "credentials", {})
+            _, credentials = await self.request_unproved(peer, job, "credentials", {})
             signed, lineage = codec.decode(credentials, tuple[SignedSpec, Lineage])
             named, spec = open_spec(signed, partial(verify_chain, self.grid, now_s=ANY_TIME), self.grid)
             prove(lineage, job, spec, peer)
-        except (ControlError, codec.CodecError, RefusedError, BadSignature, MembershipError):
+        except ControlError as error:
+            if error.code == REMOVED:  # its proof went with the job, and its word only chooses an error
+                raise
+            return False
+        except (codec.CodecError, RefusedError, BadSignature, MembershipError):
             return False
         return named == job
 
-    async def _request(self, peer: PeerId, job: JobId, method: str, params: dict[str, Any]) -> Reply:
+    async def request_unproved(self, peer: PeerId, job: JobId, method: str, params: dict[str, Any]) -> Reply:
+        """Return the answer of any member, replica or not. Raises ControlError."""
         wait_s = float(params.get("wait_s", 0.0)) + limits.CONTROL_TIMEOUT_S
         question = encode(Ask(method, json.dumps({**params, "job": job.hex()}).encode()))
         name = self.local.jobs.names([peer])
@@ -157,7 +165,10 @@ class _Question:
         entry, hosted = self._jobs.board.get(self._job), self._jobs.hosted.get(self._job)
         if self._prints_lost():
             raise self._error
-        if hosted is not None:
+        if hosted is None and (removed := self._removed(entry)) is not None:
+            if entry is not None or not self._queries.just_started():  # else its holders may not be connected yet
+                raise removed
+        elif hosted is not None:
             if waited_s > GIVE_UP_S:
                 why = self._jobs.why_leaderless(self._job) or "the machines that keep it can't choose one now"
                 raise ControlError("no-leader", f"no machine runs {hosted.spec.name}: {why}", "see: grid explain")
@@ -169,6 +180,20 @@ class _Question:
             text = f"neither {leader}, which {role} {entry.spec.name}, nor another machine that keeps it can be reached"
             hint = "if one of them comes back, so does the job: try again"
             raise ControlError("leader-unreachable", f"{text} ({self._error.message})", hint)
+
+    def _removed(self, entry: Entry | None) -> ControlError | None:
+        """Return the error for a job that nobody has served, if there is reason to call it removed."""
+        if self._jobs.archived.was_removed(self._job):
+            return removed_error(self._jobs.archived, self._job, self._jobs.names([self._jobs.me]))
+        if entry is not None and entry.live and trio.current_time() - entry.heard_s < limits.JOB_FORGET_S:
+            return None
+        if self._error.code == REMOVED:
+            return self._error
+        if entry is not None and not entry.live and self._error.code == "unknown-job":
+            # All its holders have answered. Older releases leave no tombstones, and ours don't last forever.
+            text = f"job {self._job.hex()[:8]} ({entry.spec.name}) has ended and was removed: no machine keeps it"
+            return ControlError(REMOVED, text, REMOVED_HINT)
+        return None
 
     # ---- places to ask ----
 
@@ -301,6 +326,8 @@ class _Question:
 
     def _note(self, error: ControlError) -> None:
         """Keep the error that says most."""
+        if self._error.code == REMOVED and error.code != "not-here":
+            return
         if not self._prints_lost() and (error.code != "unknown-job" or self._error.code == "unknown-job"):
             self._error = error
 

@@ -73,6 +73,8 @@ class Row(TypedDict):
     peers: NotRequired[dict[Hex, Count]]
     files: NotRequired[Count]
     ended_s: NotRequired[Time | None]
+    kept_until_s: NotRequired[Time]
+    removed_s: NotRequired[Time]
     verify: NotRequired[Verified]
 
 
@@ -94,6 +96,8 @@ class Shown(TypedDict, total=False):
     files: Count
     submitted_s: Time
     ended_s: Time | None
+    kept_until_s: Time
+    kept_by: Hex
     conflicts: list[dict[str, Name]]
     needs: list[Name]
     replicas: list[Hex]
@@ -176,6 +180,8 @@ _SHAPES: Final[dict[str, Any]] = {
     "poll": Poll,
     "files": list[File],
     "credentials": None,
+    "forget": dict[str, Any],
+    "fetched": dict[str, Any],
     "cancel": State,
     "explain": Reasons,
     "task_log": dict[str, Any],

@@ -16,8 +16,12 @@ PREPARE: Final = "prepare"
 NEEDS: Final = "needs"
 """The peer understands the message `Needs` and the event `Needed` (`grid.protocol.needs`)."""
 
+FORGET: Final = "forget"
+"""The peer answers the methods "forget" and "fetched" of `Ask`: see grid/peer/owner_requests.py."""
+
 ABILITIES: Final[dict[str, str]] = {
     PREPARE: "prepare a job's packages ahead of a takeover",
+    FORGET: "remove a job when its owner types `grid forget`",
     NEEDS: "take part in jobs that use later features",
 }
 """Each feature of this release, with the words that complete "this machine can't ..." for people."""

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -33,7 +35,12 @@ class ReplicaStore:
 
     def places(self) -> list[Path]:
         """Return the folders of all replicas, whole or not."""
-        return sorted(self.folder.glob("*/raft-*"))
+        found: list[Path] = []
+        with suppress(FileNotFoundError):
+            for job in os.listdir(self.folder):  # There may be 10,000 ended jobs, for which `glob` is slow.
+                with suppress(OSError):
+                    found += [self.folder / job / name for name in os.listdir(f"{self.folder}/{job}") if name.startswith("raft-")]
+        return sorted(found)
 
     async def create(self, info: ReplicaInfo) -> Journal:
         """Make a new replica, which is on the disk when this returns. Raises OSError.

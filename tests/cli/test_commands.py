@@ -208,7 +208,7 @@ def test_jobs_tell_of_two_outcomes(monkeypatch: pytest.MonkeyPatch, peer: Grid) 
     peer("submit", "-d", peer.script(["hang"]))
     (row,) = peer.json("jobs", "--json")["jobs"]
     row |= {"conflict": True, "state": "finished"}
-    monkeypatch.setattr(Client, "call", lambda self, method, **params: [row])
+    monkeypatch.setattr(Stream, "result", property(lambda self: [row], lambda self, value: None), raising=False)
     _, line = peer("jobs").stdout.splitlines()
     assert "finished, two outcomes" in line
     assert "ended twice: grid show 00eeeeee" in line

@@ -15,7 +15,8 @@ from grid.peer.job_list import JobList
 def jobs() -> JobList:
     rows = [("2b2f2095", "old.py", 1.0), ("e9e2e509", "2b", 2.0), ("2b77aa00", "2b", 3.0), ("a1292e06", "job.py", 4.0)]
     known = {id_: {"id": id_, "name": name, "submitted_s": at_s} for id_, name, at_s in rows}
-    return JobList(**cast(Any, {name: SimpleNamespace(known=lambda: known, contacts=list) for name in JobList.__annotations__}))
+    part = SimpleNamespace(known=lambda also: known, contacts=list, archived=SimpleNamespace(matching=lambda *_: []))
+    return JobList(**cast(Any, dict.fromkeys(JobList.__annotations__, part)))
 
 
 @pytest.mark.parametrize(("text", "found"), [("2b", "2b77aa00"), ("job.py", "a1292e06"), ("2b2", "2b2f2095"), ("E9", "e9e2e509")])

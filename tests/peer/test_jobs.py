@@ -13,7 +13,7 @@ from dht.core.identity import PeerId
 from grid.api.client import ControlError
 from grid.peer.hosted_jobs import HostedJobs
 from grid.peer.job_answers import JobAnswers
-from grid.peer.jobs import ARCHIVED_MAX, JobRegistry
+from grid.peer.jobs import JobRegistry
 from grid.protocol import codec
 from grid.protocol.branches import Branch
 from grid.protocol.job import FAILED, FINISHED, Outcome, job_id
@@ -33,10 +33,9 @@ class Home:
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
-        self.forgotten: list[str] = []
 
     def start(self) -> JobRegistry:
-        jobs = JobRegistry(self.folder, ME, JobBoard(), self.forgotten.append)
+        jobs = JobRegistry(self.folder, ME, JobBoard(), lambda owner: None)
         jobs.load()
         return jobs
 
@@ -170,15 +169,6 @@ async def test_output_of_a_job_that_is_over_stays_when_another_branch_comes(home
     replica = SimpleNamespace(job=JOB, branch=Branch(b"new", (b"",)), job_state=JobState())
     HostedJobs(jobs, none, none, none, none, none, none).restored(cast("Any", replica))
     assert followed.output.log(1).read(0, 10) == b"all"
-
-
-async def test_archive_is_bounded(home: Home) -> None:
-    jobs = home.start()
-    for number in range(ARCHIVED_MAX + 3):
-        signed = signed_spec(b"%d" % number)
-        jobs.archive(job_id(signed.payload), spec(b"%d" % number), Outcome(FINISHED, 0), SHOWN)
-    assert len(jobs.archived) == ARCHIVED_MAX
-    assert home.forgotten == [f"outcome:{job_id(signed_spec(b'%d' % n).payload).hex()}" for n in range(3)]
 
 
 async def test_damaged_folder_costs_only_itself(home: Home) -> None:

@@ -509,6 +509,49 @@ async def test_outcome_that_nobody_keeps_any_more(autojump_clock: Clock, world: 
     assert trio.current_time() - began_s < 2.0, "no leader is to come"
 
 
+def ended_everywhere(world: World, peers: list[Peer]) -> None:
+    for peer in peers[:3]:
+        said(peer.follow(), b"result")
+        archive(peer, {"leader": IDS[0].hex(), "epoch": 1})
+        peer.jobs.release(JOB)
+    world.tell(peers[0], 1, 2, FINISHED)
+
+
+async def test_removed_job_is_served_by_its_last_replica_and_then_called_removed(
+    autojump_clock: Clock, world: World, peers: list[Peer]
+) -> None:
+    ended_everywhere(world, peers)
+    for peer in peers[:2]:
+        peer.jobs.archived.remove([JOB], "its time was over")
+    for asker in peers:
+        assert (await asker.poll())[1] == b"result"
+    world.kill(peers[2])
+    for asker in (peers[0], peers[3]):
+        with pytest.raises(ControlError, match=r"was removed from .*: its time was over") as caught:
+            await asker.poll()
+        assert (caught.value.code, "try again" in caught.value.hint) == ("removed", False)
+
+
+async def test_leader_that_removed_a_job_sends_older_releases_on_to_the_replicas(
+    autojump_clock: Clock, world: World, peers: list[Peer]
+) -> None:
+    ended_everywhere(world, peers)
+    peers[0].jobs.archived.remove([JOB], "")
+    for params, code in (({}, "unknown-job"), ({"replica": True}, "removed")):
+        with pytest.raises(ControlError, match="was removed") as caught:
+            await peers[0].answers.answer(JOB, "show", params, IDS[3])
+        assert caught.value.code == code
+
+
+async def test_ended_job_that_all_its_holders_deny_is_called_removed(
+    autojump_clock: Clock, world: World, peers: list[Peer], tmp_path: Path
+) -> None:
+    world.peers[LEADER.id] = Peer(world, LEADER.id, tmp_path / "submitter")
+    world.tell(peers[0], 1, 2, FINISHED)
+    with pytest.raises(ControlError, match="was removed"):
+        await peers[3].poll()
+
+
 async def test_two_outcomes_are_shown(autojump_clock: Clock, world: World, peers: list[Peer]) -> None:
     archive(peers[1], {"leader": IDS[1].hex(), "epoch": 4, "branch": "aa"})
     branches = Branch(b"\xaa", (b"",)), Branch(b"\xbb", (b"",))

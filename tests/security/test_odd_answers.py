@@ -58,7 +58,8 @@ def job_list(*told: Any) -> JobList:
 
     node = SimpleNamespace(contacts=lambda: [SimpleNamespace(id=bytes([number])) for number in range(len(told))])
     mesh = SimpleNamespace(request=request, counters={"malformed": 0})
-    return JobList(SimpleNamespace(me=b"me", known=dict), node, mesh, PRESENCE)
+    archive = SimpleNamespace(newest=lambda count: [], count_listed=int, matching=lambda *_: [])
+    return JobList(SimpleNamespace(me=b"me", known=lambda also: {}, archived=archive), node, mesh, PRESENCE)
 
 
 class Asker:
@@ -73,6 +74,7 @@ class Asker:
     def stream(self, method: str, **params: Any) -> Events:
         commands, events = object.__new__(Commands), Events()
         vars(commands).update(queries=self, presence=PRESENCE, job_list=job_list(self.odd.get("jobs")))
+        commands.owner_requests = SimpleNamespace(result_sent=lambda job, files: None)
         events.result = trio.run(getattr(commands, method), LocalCall(params, lambda *event: events.append(event)))
         frames.encode(Reply(1, [events.result, *events]))
         return events

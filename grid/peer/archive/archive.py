@@ -1,0 +1,287 @@
+"""The ended jobs that this peer keeps, and tombstones of those that it has removed.
+
+The jobs' folders are the truth. The index (`jobs.index` in the home) is derived from them: a peer
+that starts compares each folder's stamp with the index, and reads only the folders that are new or
+have changed. So the index may be lost or damaged at any time, and needs no migration. A job is
+loaded into memory when somebody asks about it.
+
+A tombstone (`jobs.removed`) lets this peer say that a job was removed, when, and why. It is written
+before the folder goes. If a crash leaves both, or a folder is restored from a backup, the folder
+counts.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import heapq
+import logging
+import os
+import shutil
+import time
+from collections import OrderedDict
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from itertools import islice
+from pathlib import Path
+from typing import Any, Final
+
+from dht.core.identity import PeerId
+from grid.peer.archive import folders
+from grid.peer.archive.folders import ArchivedJob
+from grid.peer.archive.index import Entry, Index, name_hash
+from grid.protocol import answers, codec
+from grid.protocol.errors import in_one_line
+from grid.protocol.job import JobId, JobSpec, Outcome
+from grid.replication import aside
+from grid.scheduler.summary import describe, summary
+
+KEEP_S: Final = 30 * 86_400.0
+"""The default of `grid join --keep`."""
+LOADED_MAX: Final = 200
+"""Ended jobs in memory. The prints of a job's tasks are lost when it leaves memory."""
+TOMBSTONES_MAX: Final = 10_000
+"""Removed jobs that are remembered. Each takes about 400 bytes of memory and 900 of disk."""
+BATCH_JOBS: Final = 250
+"""Jobs that are read or written at once, so that a long list is never in memory as a whole.
+A batch of the largest rows fits a frame of the control socket."""
+DOOMED: Final = ".removed"
+"""The suffix of a folder that is being deleted. Renaming it first makes the removal atomic."""
+REMOVED: Final = "removed"
+"""The state of a removed job in `grid jobs`, and the code of the error about it."""
+log = logging.getLogger(__name__)
+
+Record = tuple[Entry, dict[str, Any]]
+
+
+def pins_of(job: bytes) -> str:
+    """Return the name under which a job's files are pinned in the blob store."""
+    return f"outcome:{job.hex()}"
+
+
+class Archive(Mapping[JobId, ArchivedJob]):
+    """The ended jobs by their ids. Looking one up may read its folder; `in` never does."""
+
+    def __init__(self, folder: Path, me: PeerId, pin: Callable[[str, Any], None], unpin: Callable[[str], None]) -> None:
+        """`pin` keeps a blob for an owner in the blob store, and `unpin` gives up an owner's blobs."""
+        self.keep_s = KEEP_S
+        self._folder = folder
+        self._me = me
+        self._pin, self._unpin = pin, unpin
+        self._index = Index(folder.with_name(f"{folder.name}.index"))
+        self._tombstones = Index(folder.with_name(f"{folder.name}.removed"))
+        self._loaded: OrderedDict[JobId, ArchivedJob] = OrderedDict()  # least recently used first
+
+    @property
+    def entries(self) -> Mapping[JobId, Entry]:
+        """The index entries of all jobs that are kept."""
+        return self._index.entries
+
+    def __contains__(self, job: object) -> bool:
+        return job in self.entries
+
+    def __iter__(self) -> Iterator[JobId]:
+        return iter(self.entries)
+
+    def __len__(self) -> int:
+        return len(self.entries)
+
+    def __getitem__(self, job: JobId) -> ArchivedJob:
+        found = self._loaded.get(job)
+        if found is None:
+            read = self._read(self._path(job)) if job in self else None
+            if read is None:
+                raise KeyError(job)
+            found = ArchivedJob(job, read[1], read[2], self._folder / job.hex(), read[3])
+        self._hold(found)
+        return found
+
+    # ---- starting ----
+
+    def load(self, settle: Callable[[Path], bool]) -> None:
+        """Bring the index in line with the folders, and pin the files of all ended jobs.
+
+        `settle` deals with a folder that lacks a spec or an outcome, and returns whether it holds
+        an ended job afterwards.
+        """
+        self._index.load()
+        self._tombstones.load()
+        indexed, changed = {job.hex(): entry for job, entry in self.entries.items()}, []
+        with os.scandir(self._folder) as found:
+            names = sorted(each.name for each in found if each.is_dir())
+        for name in names:
+            path, entry = f"{self._folder}/{name}", indexed.get(name)
+            if name.endswith(DOOMED):
+                shutil.rmtree(path, ignore_errors=True)
+            elif (stamp := folders.stamp(path)) and entry is not None and stamp == entry.stamp:
+                del indexed[name]
+            elif stamp or settle(Path(path)):
+                changed.append(path)
+        for entry in indexed.values():  # its folder has changed or is gone
+            self._index.drop(JobId(entry.job))
+        for first in range(0, len(changed), BATCH_JOBS):
+            reads = map(self._read, changed[first : first + BATCH_JOBS])
+            self._index.put(self._record(*read) for read in reads if read is not None)
+        for job in self.entries:
+            self._tombstones.drop(job)
+            self._pin_files(job)
+        self._tidy()
+
+    def _read(self, path: str) -> tuple[JobId, JobSpec, Outcome, dict[str, Any]] | None:
+        """Return the ended job in a folder, or None. A damaged folder is handed to `aside`."""
+        try:
+            return *folders.read_spec(path), *folders.read_end(path, self._me)
+        except (codec.CodecError, FileNotFoundError, IsADirectoryError, PermissionError) as error:
+            with contextlib.suppress(ValueError):
+                self._index.drop(JobId(bytes.fromhex(os.path.basename(path))))
+            if os.path.exists(path):
+                damaged(Path(path), error)
+        except OSError as error:  # this may pass, as when the process has no descriptor left
+            log.warning("the folder of job %s can't be read now: %s", os.path.basename(path)[:8], error)
+        return None
+
+    # ---- keeping ----
+
+    def add(self, ended: ArchivedJob) -> None:
+        """Keep a job, or another outcome of it. The caller has written its folder."""
+        self._hold(ended)
+        self._tombstones.drop(ended.job)
+        self.refresh(ended.job)
+
+    def refresh(self, job: JobId) -> None:
+        """Update the index after a job's folder has changed. Other jobs than kept ones are ignored."""
+        if (ended := self.get(job)) is not None:
+            self._index.put([self._record(job, ended.spec, ended.outcome, ended.shown)])
+            self._pin_files(job)
+            self._index.compact()
+
+    def mark_fetched(self, job: JobId) -> None:
+        """Note that a job's owner has its results. The job may still be on its way to the archive."""
+        mark = self._folder / job.hex() / folders.FETCHED
+        with contextlib.suppress(OSError):
+            mark.touch(exist_ok=False)
+            self.refresh(job)
+
+    def kept_until_s(self, job: JobId) -> float:
+        """Return when a job's time is over. One that is not archived yet will be in a moment."""
+        entry = self.entries.get(job)
+        return (entry.since_s if entry is not None else time.time()) + self.keep_s
+
+    def _record(self, job: JobId, spec: JobSpec, outcome: Outcome, shown: dict[str, Any]) -> Record:
+        path, known = self._path(job), self.entries.get(job)
+        since_s = folders.kept_since(path, known.since_s if known is not None else time.time())
+        row = summary(describe(job, spec, outcome.state, outcome, shown))
+        blobs = {file.blob.id: file.blob.size for file in outcome.files}
+        entry = Entry(job, spec.owner, name_hash(row["name"]), spec.created_s, since_s, folders.stamp(path))
+        entry.folder_bytes, entry.fetched = folders.disk_bytes(path, outcome), os.access(f"{path}/{folders.FETCHED}", os.F_OK)
+        entry.blobs, entry.blob_bytes = tuple(blobs), min(sum(blobs.values()), 1 << 62)
+        return entry, {"row": row if answers.is_row(row) else None}  # it is made of other peers' words
+
+    def _pin_files(self, job: JobId) -> None:
+        for blob in self.entries[job].blobs:
+            self._pin(pins_of(job), blob)
+
+    def _hold(self, ended: ArchivedJob) -> None:
+        self._loaded[ended.job] = ended
+        self._loaded.move_to_end(ended.job)
+        if len(self._loaded) > LOADED_MAX:
+            # A job whose missing output is being fetched stays, or two objects would write its files.
+            idle = (job for job, each in self._loaded.items() if each.output.filling is None and each is not ended)
+            for job in list(islice(idle, len(self._loaded) - LOADED_MAX)):
+                del self._loaded[job]
+
+    def _path(self, job: JobId) -> str:
+        return f"{self._folder}/{job.hex()}"
+
+    # ---- removing ----
+
+    def remove(self, jobs: Iterable[JobId], why: str) -> None:
+        """Delete jobs with their output and files, and leave tombstones. `why` is for people.
+
+        A job stays if its folder can't be read or renamed, or still has a journal.
+        """
+        now_s, records = time.time(), list[Record]()
+        for job in jobs:
+            ended = self.get(job)
+            if ended is not None and not any((self._folder / job.hex()).glob(folders.JOURNALS)):
+                shown, entry = ended.describe(), self.entries[job]
+                row = summary(shown) | {"state": REMOVED, "ended_as": shown["state"], "removed_s": now_s, "files": 0}
+                details = {"row": row if answers.is_row(row) else None, "why": why, "holders": shown["replicas"]}
+                records.append((Entry(job, entry.owner, entry.name_hash, entry.submitted_s, now_s), details))
+        self._tombstones.put(records, durable=True)
+        for entry, _ in records:
+            self._delete(JobId(entry.job))
+        self._tidy()
+
+    def _delete(self, job: JobId) -> None:
+        path = self._path(job)
+        try:
+            with contextlib.suppress(FileNotFoundError):
+                os.rename(path, path + DOOMED)
+        except OSError as error:
+            log.warning("the folder of job %s can't be removed: %s", job.hex()[:8], error)
+            self._tombstones.drop(job)
+            return
+        shutil.rmtree(path + DOOMED, ignore_errors=True)
+        self._index.drop(job)
+        if (ended := self._loaded.pop(job, None)) is not None:
+            ended.output.filling = None
+        self._unpin(pins_of(job))
+
+    def _tidy(self) -> None:
+        """Drop the oldest tombstones beyond the bound, and outdated lines of both files."""
+        tombstones = self._tombstones.entries
+        for job in list(islice(tombstones, max(0, len(tombstones) - TOMBSTONES_MAX))):
+            self._tombstones.drop(job)
+        self._tombstones.compact()
+        self._index.compact()
+
+    def was_removed(self, job: JobId) -> bool:
+        """Return whether this peer remembers that it has removed the job."""
+        return job in self._tombstones.entries
+
+    def tombstone(self, job: JobId) -> dict[str, Any]:
+        """Return the "row" of a removed job, "why" it was removed and its "holders", if known."""
+        return self._tombstones.details([job]).get(job, {})
+
+    # ---- listing ----
+
+    def listed(self) -> Iterator[Entry]:
+        """Yield the entries of all kept and all removed jobs."""
+        yield from self.entries.values()
+        yield from self._tombstones.entries.values()
+
+    def count_listed(self, others: Iterable[str] = ()) -> int:
+        """Return the number of kept and removed jobs, together with some other jobs (ids in hex)."""
+        ids = (JobId(bytes.fromhex(job)) for job in others)
+        return len(self) + len(self._tombstones.entries) + sum(job not in self and not self.was_removed(job) for job in ids)
+
+    def newest(self, count: int) -> list[JobId]:
+        """Return the kept or removed jobs that were submitted last, the newest first."""
+        return [JobId(entry.job) for entry in heapq.nlargest(count, self.listed(), key=lambda entry: entry.submitted_s)]
+
+    def matching(self, text: str, count: int) -> list[JobId]:
+        """Return the newest jobs that may have this name, and some whose ids begin with the text."""
+        wanted, prefix = name_hash(text), text.lower()
+        named = (entry for entry in self.listed() if entry.name_hash == wanted)
+        begun = (entry for entry in self.listed() if entry.job.hex().startswith(prefix))
+        found = *heapq.nlargest(count, named, key=lambda entry: entry.submitted_s), *islice(begun, count)
+        return [JobId(entry.job) for entry in found]
+
+    def rows(self, jobs: Iterable[JobId]) -> dict[JobId, dict[str, Any]]:
+        """Return the rows of `grid jobs` for those of the jobs that are kept or were removed."""
+        jobs = list(jobs)
+        found = self._tombstones.details(jobs) | self._index.details(jobs)
+        if lost := [job for job in jobs if job in self and job not in found]:  # the index was damaged meanwhile
+            for job in lost:
+                self.refresh(job)
+            found |= self._index.details(lost)
+        rows = {job: found[job]["row"] for job in jobs if job in found and found[job]["row"] is not None}
+        for job, row in rows.items():
+            if job in self:
+                row["kept_until_s"] = self.kept_until_s(job)
+        return rows
+
+
+def damaged(folder: Path, error: Exception) -> None:
+    """Report a job's folder that can't be read, and have it kept aside."""
+    log.warning("the folder of job %s is damaged: %s", folder.name[:8], in_one_line(error))
+    aside.failed(folder)

@@ -1,0 +1,89 @@
+"""Ended jobs on real peers: `grid forget`, `grid join --keep`, and long lists."""
+
+from __future__ import annotations
+
+import json
+import time
+
+import pytest
+
+from grid.peer.archive.folders import FETCHED
+from grid.peer.jobs import RECENT_JOBS
+from tests.e2e.grids import Grid, Peer, runs
+from tests.peer.test_archive import stored_job
+
+pytestmark = [pytest.mark.real, pytest.mark.long]
+
+JOB = "open('made.txt', 'w').write('a file')\nprint('done')\n"
+
+
+def until(condition) -> None:
+    deadline = time.monotonic() + 60
+    while not condition():
+        assert time.monotonic() < deadline
+        time.sleep(0.05)
+
+
+def is_called_removed(peer: Peer, job: str) -> None:
+    assert [row["state"] for row in peer("jobs", "--json").json["jobs"] if row["id"] == job] == ["removed"]
+    for command, status in (("show", 1), ("logs", 1), ("result", 125), ("wait", 125)):
+        done = peer(command, job[:8])
+        assert (done.status, "was removed" in done.err, "try again" in done.err) == (status, True, False), done.err
+
+
+def test_owner_forgets_a_job_on_every_machine(grid: Grid) -> None:
+    laptop = grid.found()
+    desk, away = grid.join(laptop), grid.join(laptop)
+    until(lambda: len(laptop.status()["peers"]) == 3)
+    running = laptop.detached("import time\ntime.sleep(600)\n")
+    assert "still running" in laptop("forget", running).err
+    assert laptop("cancel", running).status == 0
+    runs(laptop.job(JOB), "done\n")
+    job = laptop.show("last")["id"]
+    folders = [peer.home / "jobs" / job for peer in (laptop, desk, away)]
+    until(lambda: all((each / FETCHED).exists() and (each / "kept").exists() for each in folders))
+    assert "kept until" in laptop("show").out
+    refused = desk("forget", job)
+    assert (refused.status, "only its owner" in refused.err) == (1, True)
+    assert laptop("forget", job, "no-such-job").status == 1
+    assert all(each.exists() for each in folders)
+
+    away.stop()
+    told = laptop("forget", job, "--json").json["jobs"][0]
+    assert {each["id"] for each in told["removed_from"]} == {laptop.id, desk.id}
+    assert [each["id"] for each in told["kept_on"]] == [away.id]
+    assert [each.exists() for each in folders] == [False, False, True]
+    is_called_removed(desk, job)
+
+    away.start()
+    until(lambda: desk("result", job).out == "done\n")  # a replica that still has the job serves it
+    assert [row["state"] for row in desk("jobs", "--json").json["jobs"] if row["id"] == job] == ["finished"]
+    until(lambda: laptop("show", job).status == 0)
+    assert "is removed from" in laptop("forget", job, running).err
+    assert not folders[2].exists()
+    assert "removed already" in laptop("forget", job).err
+    is_called_removed(grid.join(laptop), job)
+
+
+def test_keep_is_remembered_and_ends_a_jobs_time(grid: Grid) -> None:
+    peer = grid.home().start("--keep", "90d")
+    runs(peer.job(JOB), "done\n")
+    peer.stop()
+    shown = peer.start().show("last")
+    assert round((shown["kept_until_s"] - shown["ended_s"]) / 86_400) == 90
+    peer.stop()
+    assert peer("join", "--keep", "soon", "--listen", "127.0.0.1:0").status == 2
+    peer.start("--keep", "1s")
+    until(lambda: not (peer.home / "jobs" / shown["id"]).exists())
+    is_called_removed(peer, shown["id"])
+
+
+def test_old_jobs_of_a_long_list_are_listed_and_found_from_any_machine(grid: Grid) -> None:
+    desk = grid.found()
+    desk.stop()
+    jobs = [stored_job(desk.home / "jobs", number).hex() for number in range(3 * RECENT_JOBS)]
+    laptop = grid.join(desk.start())
+    for peer in (desk, laptop):
+        assert [row["id"] for row in json.loads(peer("jobs", "--json").out)["jobs"]] == jobs[::-1]
+    runs(desk("result", "job0.py"), "out")
+    assert desk.status()["jobs_known"] == len(jobs)
