@@ -1,9 +1,11 @@
 """Which machines are told to update, and why."""
 
+from types import SimpleNamespace
+
 import pytest
 
 from grid.api.release import order
-from grid.peer.releases import read_any_info
+from grid.peer.releases import Releases, read_any_info
 from grid.protocol import codec, features
 from grid.protocol.updates import Release, updates
 
@@ -54,3 +56,14 @@ def test_the_status_line_of_the_first_release_is_read():
     assert (found["name"], found["state"], found["protocol"], found["slots"]["total"]) == ("old", "incompatible", 1, 0)
     with pytest.raises(codec.CodecError):
         read_any_info(codec.encode(("new", bytes(20), 0, 0, (), "0.2.0", "newer", "ann@new")))
+
+
+def test_only_the_first_release_is_answered_in_its_own_format():
+    info = codec.encode(("desk", bytes(20), 4, 1, (), "0.2.0", "alive", "ann@desk", "", True, False, "all"))
+    mesh = SimpleNamespace(incompatible=lambda: {b"first": 1, b"future": 3})
+    node = SimpleNamespace()
+    Releases(node, mesh, SimpleNamespace(info=lambda: info), None, None, None).start()
+    assert (node.info_for(b"future"), node.info_for(b"ours")) == (None, None)
+    name, *_, version, state, _ = codec.decode(node.info_for(b"first"), tuple[str, bytes, int, int, tuple, str, str, str])
+    assert (name, version) == ("desk", "0.2.0")
+    assert "update peergrid" in state

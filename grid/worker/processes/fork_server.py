@@ -24,6 +24,7 @@ from grid.protocol.errors import GridError
 from grid.worker.child import orders
 from grid.worker.processes.enclosure import Enclosure, libraries
 from grid.worker.processes.environment import Environment
+from grid.worker.processes.installation import replaced_note
 
 START_S_MAX = 60.0
 """A cold start imports from a cold disk; anything slower is broken."""
@@ -138,7 +139,7 @@ class ForkServer:
             self.close()
             raise WorkerStartError(f"the job's Python did not start within {START_S_MAX:.0f} s")
         if self.gone.is_set() or self._closed:
-            raise WorkerStartError(f"the job's Python could not start: {self.last_words()}")
+            raise WorkerStartError(f"the job's Python could not start: {self.last_words()}{replaced_note()}")
 
     def last_words(self) -> str:
         """The last line that the zygote wrote to its stderr."""

@@ -30,6 +30,7 @@ from grid.worker.processes.channel import ChildGone, shared_cell
 from grid.worker.processes.enclosure import Enclosure
 from grid.worker.processes.environment import Environment
 from grid.worker.processes.fork_server import CHANNEL_BUFFER_BYTES, ForkServer, WorkerStartError
+from grid.worker.processes.installation import replaced_note
 from grid.worker.processes.process import Child
 from grid.worker.processes.spares import Spares
 from grid.worker.processes.watch import LimitError, Watch, shrink
@@ -335,7 +336,8 @@ class JobProcesses:
         if scope.cancelled_caught:
             raise WorkerStartError(f"a {child.role} of the job was not ready within {READY_S_MAX:.0f} s")
         lines = said.decode(errors="replace").strip().splitlines()
-        raise WorkerStartError(f"a {child.role} of the job ended as it started" + (f": {lines[-1]}" if lines else ""))
+        last = f": {lines[-1]}" if lines else ""
+        raise WorkerStartError(f"a {child.role} of the job ended as it started{last}{replaced_note()}")
 
     def _on_exit(self, child: Child, status: int | None) -> None:
         with contextlib.suppress(ValueError):
