@@ -269,7 +269,8 @@ class Peer:
         home, machine, services, mesh, jobs = self._home, self._machine, self.services, self.mesh, self.jobs
         store, rng, access, trust = services.store, self._rng, self.access, self._profile.trust
         jobs.load()
-        self.retention = Retention(jobs.archived, jobs.is_open, store, shutil.disk_usage(home.jobs).free)
+        disk = shutil.disk_usage(home.jobs)
+        self.retention = Retention(jobs.archived, jobs.is_open, store, disk.total, disk.free)
         store.extend_quota(int(STORE_SHARE * self.retention.blob_bytes))  # kept files are not in the free space
 
         def check(chain: Chain) -> Certificate:

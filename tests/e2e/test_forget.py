@@ -57,6 +57,8 @@ def test_owner_forgets_a_job_on_every_machine(grid: Grid) -> None:
 
     away.start()
     until(lambda: desk("result", job).out == "done\n")  # a replica that still has the job serves it
+    runs(desk("result", job, "-o", "fetched"), "done\n")
+    assert (desk.folder / "fetched" / "made.txt").read_text() == "a file"
     assert [row["state"] for row in desk("jobs", "--json").json["jobs"] if row["id"] == job] == ["finished"]
     until(lambda: laptop("show", job).status == 0)
     assert "is removed from" in laptop("forget", job, running).err

@@ -48,13 +48,13 @@ class Machine:
         (home / "jobs").mkdir()
         self.start()
 
-    def start(self, quota_bytes=1 << 30) -> None:
+    def start(self, quota_bytes=1 << 30, free_bytes=1 << 39) -> None:
         self.store = BlobStore(self.home / "blobs", quota_bytes)
         self.jobs = JobRegistry(self.home / "jobs", LEADER.id, JobBoard(), partial(delete_pinned, self.store), self.store.pin)
         self.jobs.load()
         self.store.unpin(RESTART)
         self.archive = self.jobs.archived
-        self.retention = Retention(self.archive, self.jobs.is_open, self.store, 1 << 40)
+        self.retention = Retention(self.archive, self.jobs.is_open, self.store, 1 << 40, free_bytes)
 
     async def ends(self, owner=LEADER.id, content=b""):
         """Let a job end, with one file if there is content for it."""
@@ -128,6 +128,12 @@ async def test_owner_who_uses_most_loses_fetched_results_first_then_the_oldest(m
     machine.retention.share_bytes = 7 * MIB // 2
     assert machine.after(0) == [modest, middle, new]
     assert "room" in machine.archive.tombstone(old)["why"]
+
+
+async def test_disk_that_something_else_has_filled_costs_no_small_results(machine):
+    jobs = [await machine.ends(content=os.urandom(1_000)) for _ in range(5)]
+    machine.start(free_bytes=0)
+    assert machine.after(DAY_S) == jobs
 
 
 async def test_fresh_results_wait_and_cost_no_other_owner_anything(machine):

@@ -169,9 +169,9 @@ class Archive(Mapping[JobId, ArchivedJob]):
         path, known = self._path(job), self.entries.get(job)
         since_s = folders.kept_since(path, known.since_s if known is not None else time.time())
         row = summary(describe(job, spec, outcome.state, outcome, shown))
-        blobs = {file.blob.id: file.blob.size for file in outcome.files}
+        blobs = {file.blob.id: max(0, file.blob.size) for file in outcome.files}
         entry = Entry(job, spec.owner, name_hash(row["name"]), spec.created_s, since_s, folders.stamp(path))
-        entry.folder_bytes, entry.fetched = folders.disk_bytes(path, outcome), os.access(f"{path}/{folders.FETCHED}", os.F_OK)
+        entry.folder_bytes, entry.fetched = folders.disk_bytes(path), os.access(f"{path}/{folders.FETCHED}", os.F_OK)
         entry.blobs, entry.blob_bytes = tuple(blobs), min(sum(blobs.values()), 1 << 62)
         return entry, {"row": row if answers.is_row(row) else None}  # it is made of other peers' words
 

@@ -29,6 +29,7 @@ FETCHED: Final = "fetched"
 """An empty file that says that the job's owner has received its output and files."""
 SIGNS_OF_AN_END: Final = ("outcome", "shown.json", KEPT)
 """Only the folder of an ended job has these files."""
+MAY_BE_LARGE: Final = ("stdout", "stderr", "outcome", "shown.json")
 BLOCK_BYTES: Final = 4_096
 
 
@@ -104,12 +105,12 @@ def stamp(folder: str) -> int:
     return sum(each.st_mtime_ns + each.st_size for each in found) % (1 << 62)
 
 
-def disk_bytes(folder: str, outcome: Outcome) -> int:
-    """Return about how much disk the folder takes, including output that has yet to arrive."""
-    size = BLOCK_BYTES + outcome.stdout_bytes + outcome.stderr_bytes
+def disk_bytes(folder: str) -> int:
+    """Return about how much disk the folder takes. Only the files that can be large are measured."""
+    size = BLOCK_BYTES
     with contextlib.suppress(OSError):
-        size += BLOCK_BYTES * len(os.listdir(folder))
-        size += os.stat(f"{folder}/outcome").st_size + os.stat(f"{folder}/shown.json").st_size
+        for name in os.listdir(folder):
+            size += BLOCK_BYTES + (os.stat(f"{folder}/{name}").st_size if name in MAY_BE_LARGE else 0)
     return size
 
 

@@ -25,6 +25,10 @@ if TYPE_CHECKING:
 
 DISK_SHARE: Final = 0.25
 """Ended jobs may take this share of the room that is free, or taken by them, when the peer starts."""
+SHARE_BYTES_MIN: Final = 512 << 20
+DISK_SHARE_MIN: Final = 0.1
+"""They may always take this much, or this share of a small disk. If something else has filled the
+disk, evicting a few small results would lose them and help nobody."""
 KEPT_JOBS_MAX: Final = 100_000
 """Each job counts as at least this fraction of the share, which bounds the index in memory."""
 FRESH_S: Final = 60.0
@@ -38,13 +42,14 @@ NO_ROOM: Final = "room on the disk was short"
 class Retention:
     """The limits on one peer's archive. The peer calls `sweep` every few seconds."""
 
-    def __init__(self, archive: Archive, is_open: Callable[[JobId], bool], store: BlobStore, free_bytes: int) -> None:
-        """The archive must have been loaded. Open jobs are left alone. `free_bytes` is the disk's free space."""
+    def __init__(self, archive: Archive, is_open: Callable[[JobId], bool], store: BlobStore, disk_bytes: int, free_bytes: int) -> None:
+        """The archive must have been loaded. Jobs for which `is_open` is true are left alone."""
         self._archive, self._is_open, self._store = archive, is_open, store
         entries = self._archive.entries.values()
         self.blob_bytes = stored_bytes(store, {blob: None for entry in entries for blob in entry.blobs})
         """The size of the files that were kept when the peer started."""
-        self.share_bytes = int(DISK_SHARE * (free_bytes + self.blob_bytes + sum(entry.folder_bytes for entry in entries)))
+        room = free_bytes + self.blob_bytes + sum(entry.folder_bytes for entry in entries)
+        self.share_bytes = int(max(DISK_SHARE * room, min(SHARE_BYTES_MIN, DISK_SHARE_MIN * disk_bytes)))
 
     def sweep(self) -> None:
         """Remove the jobs whose time is over, and then as many as it takes to fit the share."""
