@@ -27,6 +27,10 @@ FEATURE = "teleport"
 RELEASES = {"N": (*features.SUPPORTED, FEATURE), "t": features.SUPPORTED, "o": ()}
 """A machine runs the Next release, which has the feature, this one, or an old one without any."""
 JOB = Job("uses", 24, 1.0)
+ALONE = (
+    b"grid: the job needs the feature 'teleport', and no other machine with it could take a copy of the job: "
+    b"leave the machine that runs it on, and see: grid explain\n"
+)
 long = pytest.mark.long
 
 
@@ -210,9 +214,7 @@ def test_without_replacements_replicas_are_dropped_and_an_updated_one_returns(pl
     async def plot(story, laptop, old, dead):
         await story.submit(strict=strict)
         await dead.kill()
-        warning = f"grid: the job needs the feature '{FEATURE}', and no other machine with it could take a copy of the job"
-        warning += ": leave the machine that runs it on, and see: grid explain\n"
-        story.job.expected = replace(story.job.expected, stderr=warning.encode())
+        story.job.expected = replace(story.job.expected, stderr=ALONE)
         await story.use()
         replica = story.replica(laptop)
         assert (replica.term, story.names(replica.members)) == (1, {laptop.name})
@@ -227,6 +229,7 @@ def test_without_replacements_replicas_are_dropped_and_an_updated_one_returns(pl
 
 
 MOMENTS = [-1.0, 0.0, 0.1, 0.3, 0.6, 0.9, 1.2, 1.5, 1.8, 3.0]
+"""Seconds from the request to the death. The group changes one member every quarter of a second."""
 
 
 @pytest.mark.parametrize("after_s", [pytest.param(s, marks=long if s in (-1.0, 0.9, 3.0) else pytest.mark.full) for s in MOMENTS])
@@ -238,7 +241,8 @@ def test_the_leader_dies_before_during_or_after_the_need(play, after_s):
             story.go.set()
             await story.until(story.asked.is_set)
             await trio.sleep(after_s)
-        assert story.used.is_set() == (after_s == 3.0) or 0 < after_s < 3.0
+        assert story.used.is_set() or after_s < 3.0
+        assert not story.used.is_set() or after_s > 1.0
         await laptop.kill()
         story.go.set()
         await story.ends_well(others[-1])
@@ -273,6 +277,24 @@ def test_a_task_may_be_the_first_to_use_a_feature(play):
 
 
 @long
+def test_a_job_waits_for_a_machine_with_the_feature_if_its_leader_lacks_it(play):
+    async def plot(story, laptop, other):
+        await story.submit()
+        story.go.set()
+        await trio.sleep(20)
+        assert not story.used.is_set()
+        reasons = (await story.ask(laptop, "explain"))["reasons"]
+        assert [each["code"] for each in reasons] == ["no-leader", "no-feature"]
+        await other.stop()
+        story.releases[other.name] = "N"
+        other.start(story.nursery)
+        story.job.expected = replace(story.job.expected, stderr=ALONE)
+        await story.ends_well(laptop)
+
+    play(plot, "tt")
+
+
+@long
 def test_a_replica_that_has_lost_the_feature_stops_at_the_need(play):
     async def plot(story, laptop, one, two):
         await story.submit()
@@ -280,7 +302,7 @@ def test_a_replica_that_has_lost_the_feature_stops_at_the_need(play):
         await story.until(lambda: story.replica(one).job_state.needs)
         await one.kill()
         story.releases[one.name], story.downgraded = "t", True
-        story.ran.pop("new", None)
+        story.ran.pop("new", None)  # It had the feature until now.
         one.start(story.nursery)
         await story.until(lambda: story.names(story.replica(laptop).members) == story.capable and one.name not in story.keepers())
         await story.ends_well(laptop)
