@@ -77,6 +77,7 @@ def _show(job: Mapping[str, Any]) -> None:
         "error": str(job.get("error") or ""),
         "runs on": f"{name(leader)}{epoch}" if leader else "no machine now. Why: grid explain",
         "copies on": ", ".join(map(name, job.get("replicas", ()))),
+        "needs": ", ".join(job.get("needs", ())),
         "verify": checks_of(job),
         "not copied": f"{format_size(uncopied)}, on one machine only so far" if uncopied else "",
         "files": str(job.get("files") or ""),

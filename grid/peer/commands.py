@@ -210,7 +210,7 @@ class Commands:
         """Return what is known of a job, with the names of its machines."""
         shown = (await self.queries.ask(_job(call.params), "show", {}))[0]
         peers = {*shown.get("replicas", ()), *shown.get("peers", ()), shown.get("leader"), shown.get("kept_by")} - {"", None}
-        return {**shown, "names": {peer: self.presence.name(PeerId(bytes.fromhex(peer))) for peer in sorted(peers)}}
+        return {"needs": [], **shown, "names": {peer: self.presence.name(PeerId(bytes.fromhex(peer))) for peer in sorted(peers)}}
 
     async def resolve(self, call: Call) -> Any:
         """Return {"id"} of the one job that an id's beginning or a name stands for."""

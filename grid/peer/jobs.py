@@ -87,6 +87,7 @@ class HostedJob:
                 "leader": self.replica.leader.hex() if self.replica.leader is not None else "",
                 "replicas": [peer.hex() for peer in self.replica.voters],
                 "branch": self.replica.branch.name.hex(),
+                "needs": self.replica.job_state.needs,
                 "stages": stages_of(self.replica.job_state),
                 "peers": peers_of(self.replica.job_state),
             }
