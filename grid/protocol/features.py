@@ -19,10 +19,14 @@ NEEDS: Final = "needs"
 FORGET: Final = "forget"
 """The peer answers the methods "forget" and "fetched" of `Ask`: see grid/peer/owner_requests.py."""
 
+FORMAT_1: Final = "format-1"
+"""The peer reads the specs that the release 19180a6 signed (`JobSpec.from_earlier_layout`)."""
+
 ABILITIES: Final[dict[str, str]] = {
     PREPARE: "prepare a job's packages ahead of a takeover",
     FORGET: "remove a job when its owner types `grid forget`",
     NEEDS: "take part in jobs that use later features",
+    FORMAT_1: "run jobs left by the first release",
 }
 """Each feature of this release, with the words that complete "this machine can't ..." for people."""
 

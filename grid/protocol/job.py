@@ -105,7 +105,8 @@ class JobSpec(msgspec.Struct, array_like=True, frozen=True):
         """Return the spec that the release 19180a6 signed (format 1), or None if this isn't one.
 
         Its options had the text `verify`, which had no effect, where `alone_after_s` is. All other
-        fields are a prefix of today's. `codec.decode` calls this.
+        fields are a prefix of today's. The job needs a feature, because the release 871222d can't
+        read its spec. `codec.decode` calls this.
         """
         try:
             fields = codec.decode(payload, list[Any])
@@ -114,13 +115,14 @@ class JobSpec(msgspec.Struct, array_like=True, frozen=True):
             if len(fields) != FORMAT_1_FIELDS or not isinstance(options, list) or not isinstance(options[place], str):
                 return None
             options[place] = JobOptions().alone_after_s
-            return codec.decode(codec.encode(fields), cls)
+            spec = codec.decode(codec.encode(fields), cls)
         except (codec.CodecError, IndexError, TypeError, ValueError, RecursionError):
             return None
+        return msgspec.structs.replace(spec, needs=(features.FORMAT_1,))
 
 
 def is_format_1(payload: bytes) -> bool:
-    """Return True if the release 19180a6 wrote this spec. The release 871222d can't read those."""
+    """Return True if the release 19180a6 wrote this spec."""
     return JobSpec.from_earlier_layout(payload) is not None
 
 

@@ -13,7 +13,7 @@ from dht.core.identity import Identity
 from dht.saved import SavedContacts
 from grid.peer.home import Home
 from grid.peer.migration import format1
-from grid.protocol import codec
+from grid.protocol import codec, features
 from grid.protocol.job import JobOptions, JobSpec, Outcome, SignedSpec, is_format_1
 from simulations.disk import Inode, MemoryDisk
 from tests.upgrade import old_homes
@@ -97,8 +97,8 @@ def trust(root, *words):
     (root / "settings.json").write_text(json.dumps(settings | {"trust": words}))
 
 
-@pytest.mark.parametrize("loses_power", [False, True])
-@pytest.mark.parametrize("name", FORMAT_1_HOMES)
+@pytest.mark.parametrize("loses_power", [pytest.param(False, marks=pytest.mark.long), True])
+@pytest.mark.parametrize("name", [pytest.param(FIRST, marks=pytest.mark.long), old_homes.SET_ASIDE])
 def test_a_migration_that_is_killed_at_any_write_finishes_at_the_next_start(tmp_path, name, loses_power):
     root = old_homes.unpack(name, tmp_path / "home").path
     trust(root, "all")
@@ -190,6 +190,7 @@ def test_a_spec_of_format_1_keeps_its_options_but_for_the_one_that_had_no_effect
     spec = codec.decode(payload, JobSpec)
     assert (spec.name, spec.options) == ("failed.py", JobOptions(3, 1.5, 60.0, 2, 1024, ("gpu",), 3, True, network=True))
     assert is_format_1(payload)
+    assert spec.needs == (features.FORMAT_1,)
     assert not is_format_1(codec.encode(spec))
     for damaged in ([*fields[:11], 5, *fields[12:]], [*fields[:11], ["x"] * 10, *fields[12:]], fields[:5], "text"):
         with pytest.raises(codec.CodecError):
