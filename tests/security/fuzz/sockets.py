@@ -33,8 +33,8 @@ from tests.security.fuzz.member import JOB, Member, member_beside
 
 GROWTH_MIB_MAX = 200
 SHARES = {"control": 0.1, "handshakes": 0.05, "datagrams": 0.35, "messages": 0.48, "frames": 0.015, "listings": 0.005}
-NOT_CALLED = {"leave", "revoke"}
-"""Commands that rightly end the test."""
+NOT_CALLED = {"leave", "revoke", "forget"}
+"""Commands that rightly end the test, or remove the job that the other inputs name."""
 
 
 class Attacks:
