@@ -42,7 +42,9 @@ NO_ROOM: Final = "room on the disk was short"
 class Retention:
     """The limits on one peer's archive. The peer calls `sweep` every few seconds."""
 
-    def __init__(self, archive: Archive, is_open: Callable[[JobId], bool], store: BlobStore, disk_bytes: int, free_bytes: int) -> None:
+    def __init__(
+        self, archive: Archive, is_open: Callable[[JobId], bool], store: BlobStore, disk_bytes: int, free_bytes: int
+    ) -> None:
         """The archive must have been loaded. Jobs for which `is_open` is true are left alone."""
         self._archive, self._is_open, self._store = archive, is_open, store
         entries = self._archive.entries.values()
