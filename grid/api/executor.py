@@ -18,7 +18,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import BrokenExecutor, Future
 from functools import partial
-from typing import Any, NamedTuple, Never, ParamSpec, TypeVar
+from typing import Any, NamedTuple, ParamSpec, TypedDict, TypeVar, Unpack
 
 from grid.api import prints
 from grid.api.calls import DEFAULT, Options, slots
@@ -70,6 +70,13 @@ class _Call(NamedTuple):
     kwargs: dict[str, Any]
 
 
+class _EarlierNames(TypedDict, total=False):
+    """The first release had `Executor(call_options)`. Its place belongs to `max_workers` today, so
+    options are accepted in that place, and under this name."""
+
+    call_options: Options | None
+
+
 class Executor(concurrent.futures.Executor):
     """The grid as a `concurrent.futures.Executor`.
 
@@ -87,11 +94,11 @@ class Executor(concurrent.futures.Executor):
         initargs: tuple[Any, ...] = (),
         *,
         options: Options | None = None,
-        call_options: Options | None = None,
-        **unknown: Never,
+        **earlier: Unpack[_EarlierNames],
     ) -> None:
-        if unknown:
-            raise TypeError(f"grid.Executor takes no {next(iter(unknown))}: its workers are processes that the grid starts")
+        call_options = earlier.pop("call_options", None)
+        if earlier:
+            raise TypeError(f"grid.Executor takes no {next(iter(earlier))}: its workers are processes that the grid starts")
         if options is not None and call_options is not None:
             raise TypeError("grid.Executor got both options and call_options, which mean the same: pass only options")
         if isinstance(max_workers, Options):

@@ -40,7 +40,11 @@ def signature(name: str, function: Any, *, method: bool = False) -> Facts:
     required = []
     for position, each in enumerate(parameters):
         if each.kind in (each.VAR_POSITIONAL, each.VAR_KEYWORD):
-            if each.annotation != "Never":
+            if unpacked := re.fullmatch(r"Unpack\[(\w+)\]", str(each.annotation)):  # A TypedDict names the keywords.
+                for key in function.__globals__[unpacked[1]].__optional_keys__:
+                    yield f"{name}({key})", "accepted"
+                    yield f"{name}({key}) default", "None"
+            elif each.annotation != "Never":
                 yield f"{name}({'*' if each.kind is each.VAR_POSITIONAL else '**'})", "accepted"
             continue
         label = str(position) if each.kind is each.POSITIONAL_ONLY else each.name
