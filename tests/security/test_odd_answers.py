@@ -106,7 +106,7 @@ def test_no_answer_breaks_a_command(tmp_path: Path, monkeypatch: pytest.MonkeyPa
     honest["jobs"].append(honest["jobs"][0] | {"id": "ab" * 32, "state": "running", "total": 2})
     asker, faults = Asker(honest), {}
     for module in (jobs, outcome):
-        monkeypatch.setattr(module, "open_client", lambda: (SimpleNamespace(last_job=job), asker))
+        monkeypatch.setattr(module, "open_client", lambda: (SimpleNamespace(last_job=job, path=peer.home), asker))
     for method, commands in COMMANDS.items():
         answers.read(method, json.dumps(honest[method]).encode())
         for path, odd in ((path, odd) for path in places(honest[method]) for odd in (*ODD, ...)):
