@@ -81,7 +81,7 @@ def _show(job: Mapping[str, Any]) -> None:
         "verify": checks_of(job),
         "not copied": f"{format_size(uncopied)}, on one machine only so far" if uncopied else "",
         "files": str(job.get("files") or ""),
-        "kept until": _kept_until(job, name),
+        "kept until": _kept_until(job),
         "branch": short(str(job.get("branch") or "")[16:]) if split else "",  # before, most branches have the same
         "recovered": "yes: it continued although most of the machines that kept it were gone" if job.get("recovered") else "",
         "outcomes": _outcomes(job, name),
@@ -101,12 +101,12 @@ def _show(job: Mapping[str, Any]) -> None:
     console.lines(lines)
 
 
-def _kept_until(job: Mapping[str, Any], name: Any) -> str:
+def _kept_until(job: Mapping[str, Any]) -> str:
     """Return when the machine that answered will remove an ended job."""
     if "kept_until_s" not in job:
         return ""
     when = time.strftime("%Y-%m-%d %H:%M", time.localtime(job["kept_until_s"]))
-    return f"{when} on {name(job.get('kept_by', ''))}, if there is room"
+    return f"{when}, if there is room"
 
 
 def _outcomes(job: Mapping[str, Any], name: Any) -> str:

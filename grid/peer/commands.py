@@ -209,7 +209,7 @@ class Commands:
     async def show(self, call: Call) -> Any:
         """Return what is known of a job, with the names of its machines."""
         shown = (await self.queries.ask(_job(call.params), "show", {}))[0]
-        peers = {*shown.get("replicas", ()), *shown.get("peers", ()), shown.get("leader"), shown.get("kept_by")} - {"", None}
+        peers = {*shown.get("replicas", ()), *shown.get("peers", ()), shown.get("leader")} - {"", None}
         return {"needs": [], **shown, "names": {peer: self.presence.name(PeerId(bytes.fromhex(peer))) for peer in sorted(peers)}}
 
     async def resolve(self, call: Call) -> Any:

@@ -261,7 +261,7 @@ class JobRegistry:
             return {}
         found = source.describe()
         if source.output.outcome is not None:
-            found |= {"kept_until_s": self.archived.kept_until_s(job), "kept_by": self.me.hex()}
+            found["kept_until_s"] = self.archived.kept_until_s(job, source.output.outcome.ended_s)
         if entry is not None and entry.conflict is not None:
             found["conflicts"] = [
                 {"branch": each.branch.hex(), "state": each.state, "leader": each.leader.hex()} for each in entry.conflicts
@@ -310,7 +310,7 @@ class JobRegistry:
                 continue
             row = summary(source.describe())
             if source.output.outcome is not None:
-                row["kept_until_s"] = self.archived.kept_until_s(job)
+                row["kept_until_s"] = self.archived.kept_until_s(job, source.output.outcome.ended_s)
             if not row["leader"] and row["state"] not in FINAL and job in table:
                 row.update(leader=table[job]["leader"], epoch=table[job]["epoch"], reachable=False)
             table[job] = row

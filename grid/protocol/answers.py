@@ -97,7 +97,6 @@ class Shown(TypedDict, total=False):
     submitted_s: Time
     ended_s: Time | None
     kept_until_s: Time
-    kept_by: Hex
     conflicts: list[dict[str, Name]]
     needs: list[Name]
     replicas: list[Hex]

@@ -25,7 +25,8 @@ def test_job_is_served_until_its_time_is_over_on_the_last_machine():
             host.peer.jobs.archived.keep_s = keep_s
         await trio.sleep(10)
         assert [len(host.peer.jobs.archived) for host in story.hosts] == [0, 0, 1]
-        assert (await story.ask(laptop, "show"))["kept_by"] == server.identity.id.hex()
+        shown = await story.ask(laptop, "show")
+        assert shown["kept_until_s"] == shown["ended_s"] + 40
         assert await states(laptop) == ["finished"]
         await trio.sleep(30)
         for host in story.hosts:

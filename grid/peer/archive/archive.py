@@ -36,6 +36,9 @@ from grid.scheduler.summary import describe, summary
 
 KEEP_S: Final = 30 * 86_400.0
 """The default of `grid join --keep`."""
+JUST_ENDED_S: Final = 60.0
+"""The time of a job that is archived this soon after its end counts from the end, so that all its
+replicas name the same date."""
 LOADED_MAX: Final = 200
 """Ended jobs in memory. The prints of a job's tasks are lost when it leaves memory."""
 TOMBSTONES_MAX: Final = 10_000
@@ -160,14 +163,19 @@ class Archive(Mapping[JobId, ArchivedJob]):
             mark.touch(exist_ok=False)
             self.refresh(job)
 
-    def kept_until_s(self, job: JobId) -> float:
-        """Return when a job's time is over. One that is not archived yet will be in a moment."""
-        entry = self.entries.get(job)
-        return (entry.since_s if entry is not None else time.time()) + self.keep_s
+    def kept_until_s(self, job: JobId, ended_s: float = 0.0) -> float:
+        """Return when a job's time is over. `ended_s` matters for one that is about to be archived."""
+        return self._since_s(job, ended_s) + self.keep_s
+
+    def _since_s(self, job: JobId, ended_s: float) -> float:
+        if (entry := self.entries.get(job)) is not None:
+            return entry.since_s
+        now_s = time.time()
+        return ended_s if abs(now_s - ended_s) < JUST_ENDED_S else now_s
 
     def _record(self, job: JobId, spec: JobSpec, outcome: Outcome, shown: dict[str, Any]) -> Record:
-        path, known = self._path(job), self.entries.get(job)
-        since_s = folders.kept_since(path, known.since_s if known is not None else time.time())
+        path = self._path(job)
+        since_s = folders.kept_since(path, self._since_s(job, outcome.ended_s))
         row = summary(describe(job, spec, outcome.state, outcome, shown))
         blobs = {file.blob.id: max(0, file.blob.size) for file in outcome.files}
         entry = Entry(job, spec.owner, name_hash(row["name"]), spec.created_s, since_s, folders.stamp(path))
