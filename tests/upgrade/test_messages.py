@@ -34,6 +34,11 @@ def test_golden_bytes_decode_and_encode_to_the_same_values():
         assert begins_with(msgspec.msgpack.decode(msgspec.msgpack.encode(value)), msgspec.msgpack.decode(golden)), name
 
 
+def test_each_message_type_has_golden_bytes():
+    missing = sorted(messages.message_types().keys() - snapshot.load("messages").keys())
+    assert not missing, f"there are no golden bytes of {', '.join(missing)}. Add them with: {snapshot.RECORD}"
+
+
 def test_tags_and_the_order_types_and_limits_of_fields_hold():
     assert snapshot.broken(snapshot.load("layouts"), dict(messages.layouts())) == []
 
