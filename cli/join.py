@@ -124,7 +124,7 @@ def join(
         scratch_bytes=parse_size(scratch) if scratch else None,
         storage_bytes=0 if storage == "0" else parse_size(storage) if storage else None,
         memory_bytes=parse_size(memory) if memory else None,
-        keep_s=None if keep is None else parse_duration(keep),
+        keep_s=None if keep is None else _checked_keep(keep),
         tags=tuple(tag) if tag else None,
         shares=_checked_shares(share) if share else None,
         name=_checked_name(name),
@@ -189,6 +189,14 @@ def _checked_shares(texts: list[str]) -> tuple[str, ...]:
     return parse_shares(texts)
 
 
+def _checked_keep(text: str) -> float:
+    """Return the seconds of `--keep`. Elsewhere a bare number means seconds, but here that would remove results."""
+    keep_s = parse_duration(text)
+    if text.strip()[-1].isdigit():
+        raise UsageError(f"--keep {text} has no unit", f"for days, type: grid join --keep {text.strip()}d")
+    return keep_s
+
+
 def _checked_name(text: str | None) -> str | None:
     if text is not None and (not text.isprintable() or not 0 < len(text) <= 64):
         raise UsageError("a name has 1 to 64 printable characters", "")
@@ -234,7 +242,7 @@ def _as_arguments(options: JoinOptions) -> list[str]:
     values = {"--listen": options.listen, "--advertise": options.advertise, "--slots": options.slots, "--name": options.name}
     values |= {"--scratch": options.scratch_bytes, "--processes": options.processes, "--cores": options.cores}
     values |= {"--memory": options.memory_bytes, "--storage": options.storage_bytes}
-    values["--keep"] = None if options.keep_s is None else f"{options.keep_s:f}"
+    values["--keep"] = None if options.keep_s is None else f"{options.keep_s:f}s"
     words = [word for option, value in values.items() if value is not None for word in (option, str(value))]
     words += [word for tag in options.tags or () for word in ("--tag", tag)]
     if options.shares is not None:

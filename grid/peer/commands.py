@@ -18,6 +18,7 @@ from grid.peer.follower import Follower
 from grid.peer.standby import until_standby
 from grid.protocol.errors import GridError
 from grid.protocol.job import FAILED, JobId
+from grid.storage.blobs.blob import BlobMissing, BlobUnavailable
 
 if TYPE_CHECKING:
     from dht.node import Node
@@ -181,12 +182,16 @@ class Commands:
         blob, start, size = bytes.fromhex(found["blob"]), int(found["start"]), int(found["size"])
         owner = f"file:{secrets.token_hex(8)}"
         try:
-            if not store.has(blob):  # type: ignore[arg-type]
-                assert fetcher is not None
-                await fetcher.ensure(blob, int(found["whole"]), holders, owner=owner)  # type: ignore[arg-type]
+            assert fetcher is not None
+            # This also replaces a damaged copy with another machine's.
+            await fetcher.ensure(blob, int(found["whole"]), holders, owner=owner)  # type: ignore[arg-type]
             for at in range(0, size, FILE_BYTES):
                 data = await store.read(blob, start + at, min(FILE_BYTES, size - at))  # type: ignore[arg-type]
                 await call.event("data", {"offset": at}, data)
+        except (BlobMissing, BlobUnavailable):
+            text = f"no machine that can be reached has an intact copy of the file {name!r}"
+            hint = f"start the machines under 'copies on' in grid show {job.hex()[:8]}, or submit the job again"
+            raise ControlError("file-unavailable", text, hint) from None
         finally:
             store.unpin(owner)
         if start + size == int(found["whole"]):

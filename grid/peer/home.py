@@ -35,6 +35,9 @@ FORMAT = 3
 """The version of everything that this release stores in a home (see `grid.peer.migration`)."""
 UNNUMBERED_FORMAT = 2
 """The last format whose homes have no file `format`."""
+KEEP_UNKNOWN_S = 3_650 * 86_400.0
+"""Ended jobs are kept this long if the settings are damaged. The default would remove jobs that a
+longer `--keep` was protecting."""
 DEFAULT_PORT = 4743
 SETTINGS_BYTES_MAX = 64 << 10
 """Ours are under 1 KiB; more is not our file."""
@@ -249,14 +252,18 @@ class Home:
 
     def settle(self, options: JoinOptions, *, save: bool = True) -> JoinOptions:
         """Return `options` with saved settings and defaults filled in. save: remember them."""
+        existed = self.settings.exists()
         if save:
             from grid.replication import aside
 
-            saved = aside.read(self.path, self.settings, _decode_settings) or {}
+            found = aside.read(self.path, self.settings, _decode_settings)
         else:
-            saved = _try_reading(self.settings, _decode_settings) or {}
+            found = _try_reading(self.settings, _decode_settings)
+        saved = found or {}
         known: dict[str, Any] = {name: saved[name] for name in SAVED if saved.get(name) is not None}
         known.update({name: value for name in SAVED if (value := getattr(options, name)) is not None})
+        if existed and found is None:
+            known.setdefault("keep_s", KEEP_UNKNOWN_S)
         if save and known != saved:
             write_file(self.settings, json.dumps(known, default=list).encode())
         known["tags"] = tuple(known.get("tags", ()))

@@ -175,6 +175,10 @@ class _Question:
         elif entry is None:
             if not self._queries.just_started():
                 raise self._error
+        elif not entry.live and self._error.code == "not-here":
+            text = f"the stored output of {entry.spec.name} is incomplete on all machines that can be reached"
+            hint = f"start the machines under 'copies on' in grid show {self._job.hex()[:8]}, or submit the job again"
+            raise ControlError("leader-unreachable", text, hint)
         elif not entry.live or waited_s > GIVE_UP_S:
             leader, role = self._jobs.names([entry.leader]), "runs" if entry.live else "ran"
             text = f"neither {leader}, which {role} {entry.spec.name}, nor another machine that keeps it can be reached"

@@ -75,9 +75,42 @@ def test_keep_is_remembered_and_ends_a_jobs_time(grid: Grid) -> None:
     assert round((shown["kept_until_s"] - shown["ended_s"]) / 86_400) == 90
     peer.stop()
     assert peer("join", "--keep", "soon", "--listen", "127.0.0.1:0").status == 2
+    assert "--keep 30d" in peer("join", "--keep", "30", "--listen", "127.0.0.1:0").error
     peer.start("--keep", "1s")
     until(lambda: not (peer.home / "jobs" / shown["id"]).exists())
     is_called_removed(peer, shown["id"])
+
+
+def test_a_damaged_file_comes_from_another_machine_or_is_named(grid: Grid, tmp_path) -> None:
+    desk = grid.found()
+    laptop = grid.join(desk)
+    runs(desk.job("open('big.txt', 'w').write('result' * 500_000)\nprint('done')"), "done\n")
+    runs(laptop("result", "job.py", "-o", str(tmp_path / "copy")), "done\n")
+
+    def damage() -> None:
+        desk.stop()
+        (blob,) = [path for path in (desk.home / "blobs").rglob("*") if path.stat().st_size == 3_000_000]
+        blob.chmod(0o600)
+        blob.write_bytes(b"damage" * 500_000)
+        desk.start()
+
+    damage()
+    until(lambda: len([peer for peer in desk.status()["peers"] if peer["state"] == "alive"]) == 2)
+    runs(desk("result", "job.py", "-o", str(tmp_path / "mended")), "done\n")
+    assert (tmp_path / "mended/big.txt").read_text() == "result" * 500_000
+    laptop.stop()
+    damage()
+    assert "intact copy of the file 'big.txt'" in desk("result", "job.py", "-o", str(tmp_path / "lost")).error
+
+
+def test_lost_output_is_not_blamed_on_the_network(grid: Grid) -> None:
+    peer = grid.found()
+    runs(peer.job(JOB), "done\n")
+    job = peer.show("last")["id"]
+    until(lambda: not any((peer.home / "jobs" / job).glob("raft-*")))
+    peer.stop()
+    (peer.home / "jobs" / job / "stdout").unlink()
+    assert "the stored output of job.py is incomplete" in peer.start()("result", job).error
 
 
 def test_old_jobs_of_a_long_list_are_listed_and_found_from_any_machine(grid: Grid) -> None:

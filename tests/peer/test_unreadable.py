@@ -79,6 +79,16 @@ def test_damaged_settings_are_kept_when_new_ones_are_saved(tmp_path, text):
     assert [path.read_text() for path in reported(tmp_path)] == [text]
 
 
+def test_damaged_settings_do_not_shorten_the_time_for_which_jobs_are_kept(tmp_path):
+    home = Home.open(tmp_path, create=True)
+    assert home.settle(JoinOptions()).keep_s is None
+    home.settle(JoinOptions(keep_s=900 * 86_400.0))
+    home.settings.write_text(home.settings.read_text()[:-3])
+    for save in (False, True, False):
+        assert home.settle(JoinOptions(), save=save).keep_s == 3_650 * 86_400
+    assert home.settle(JoinOptions(keep_s=60.0)).keep_s == 60
+
+
 async def test_blobs_of_an_unreadable_job_are_kept_until_it_is_deleted(tmp_path):
     first = BlobStore(tmp_path / "blobs", 1 << 30, disk=QuickDisk())
     named, other = [await first.put(content, durable=True) for content in (b"result", b"cached")]
