@@ -45,7 +45,7 @@ INCOMPATIBLE: Final = "incompatible"
 """The state, in `grid status`, of a machine that runs but can't talk to this one."""
 FIRST_PROTOCOL: Final = 1
 ASK_S: Final = 1.0
-"""For the machines that are not connected to say which version they run. A person waits."""
+"""Machines that are not connected get this long to say which version they run, as a person is waiting."""
 ASKED_MAX: Final = 1_000
 """As many machines as `grid status` lists."""
 TOLD_AGAIN_S: Final = 3600.0
@@ -79,7 +79,7 @@ class Releases:
     overseer: Overseer
     _members_told: dict[PeerId, float] = field(default_factory=dict)
     _callers_told: dict[str, float] = field(default_factory=dict)
-    """When the log last named each machine, or each address, by trio's clock."""
+    """These tables hold the time, by trio's clock, at which the log last named a machine or an address."""
 
     def start(self) -> None:
         """Begin to hear of failed handshakes, and to answer 19180a6 in its own format."""

@@ -25,7 +25,7 @@ HINT: Final = "install the newest peergrid there, then restart its peer: grid le
 
 @dataclass(frozen=True)
 class Release:
-    """What is known here of the release that one machine runs."""
+    """The release that one machine runs, as far as this peer knows it."""
 
     id: str
     name: str

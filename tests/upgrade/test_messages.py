@@ -1,4 +1,4 @@
-"""What peers of earlier releases send is understood, and what we send has the layout they expect.
+"""We understand the messages of earlier releases, and ours have the layout that they expect.
 
 The golden bytes of a type come from the first release that had it, from 871222d on.
 """
