@@ -23,6 +23,7 @@ with grid.Executor(max_workers=2) as pool:
 reveal_type(ref)
 reveal_type(ref.get())
 grid.submit(total, "wrong")
+grid.Executor(call_options=grid.options(retries=1))
 grid.Executor(mp_context=3)
 """
 
@@ -38,5 +39,6 @@ def test_refs_pass_for_what_they_stand_for(tmp_path: Path) -> None:
         'note: Revealed type is "grid.api.refs.Ref[list[int]]"',
         'note: Revealed type is "list[int]"',
         'error: Argument 2 has incompatible type "str"; expected "list[int]"  [arg-type]',
-        'error: Argument "mp_context" to "Executor" has incompatible type "int"; expected "Never"  [arg-type]',
+        'error: Unexpected keyword argument "mp_context" for "Executor"  [call-arg]',
+        'note: "Executor" defined in "grid.api.executor"',
     ]
