@@ -71,8 +71,11 @@ class _Call(NamedTuple):
 
 
 class _EarlierNames(TypedDict, total=False):
-    """The first release had `Executor(call_options)`. Its place belongs to `max_workers` today, so
-    options are accepted in that place, and under this name."""
+    """Keywords of `Executor` that programs written for the first release may pass.
+
+    That release's only parameter was `call_options`. The first position belongs to `max_workers`,
+    so `Executor` accepts options both in that position and under this keyword.
+    """
 
     call_options: Options | None
 

@@ -47,7 +47,7 @@ FIRST_PROTOCOL: Final = 1
 ASK_S: Final = 1.0
 """Machines that are not connected get this long to say which version they run, as a person is waiting."""
 ASKED_MAX: Final = 1_000
-"""As many machines as `grid status` lists."""
+"""At most this many machines are asked, which is as many as `grid status` lists."""
 TOLD_AGAIN_S: Final = 3600.0
 """The log names a machine that can't talk to this one at most this often."""
 MEMBERS_TOLD_MAX: Final = 256

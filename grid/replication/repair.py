@@ -57,8 +57,9 @@ REPLACE_S: Final = 15.0
 """Members that lack a feature stay this long while peers are tried as their replacements. The
 script waits meanwhile, and three peers that never answer use up this time."""
 RETRY_S: Final = RECOVERY_S + 2.0
-"""For this long, a replacement that has refused is asked again at once. A peer refuses a new leader
-until it believes that leader's announcement, or has not heard the earlier one for RECOVERY_S."""
+"""During the first RETRY_S seconds of a replacement, the leader asks peers again even if they have
+just refused. Such a refusal is often temporary: a peer refuses a new leader until it has verified
+that leader's announcement, or has heard nothing from the previous leader for RECOVERY_S."""
 FAREWELL_S: Final = 10.0
 """For members to get the outcome. Those that were away for longer learn of it from announcements,
 or ask."""
