@@ -14,7 +14,7 @@ which no task began anywhere: peers go on with what they hold while nobody leads
 had ended, whether or not anybody had heard of it), and those of them that ran *again*. Every job's result is checked. The last
 line is all of it as JSON.
 
-The harness is the tests' own (tests/e2e/survival.py).
+The harness is the tests' own (tests/e2e/survival/jobs.py).
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from pathlib import Path
 from typing import Any
 
 from tests.e2e.grids import Grid, Peer, until
-from tests.e2e.survival import Watched, ask, can_come_back, grow, printed, revive, steady, submit
+from tests.e2e.survival.jobs import Watched, ask, can_come_back, grow, printed, revive, steady, submit
 
 IN_A_ROW = 3
 AWAKE_S = 10.0

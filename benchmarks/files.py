@@ -23,8 +23,9 @@ from typing import Any
 
 from blake3 import blake3
 
-from grid.api import fs, fs_link
-from grid.api.units import parse_size
+from grid.api.remote_files import fs, fs_link
+from grid.ipc import file_requests
+from grid.ipc.units import parse_size
 
 GRID = [sys.executable, "-m", "cli"]
 REPAIR_S = 120
@@ -144,7 +145,7 @@ def whole(damaged: list[Path]) -> bool:
         # Up to the first that is still wrong: hashing all at each look would take the cores from the peers.
         while damaged and (not damaged[-1].exists() or blake3(damaged[-1].read_bytes()).hexdigest() == damaged[-1].name):
             damaged.pop()
-    report = fs_link.ask(fs_link.Check())
+    report = fs_link.ask(file_requests.Check())
     return not (damaged or report["under_replicated"] or report["unavailable"])
 
 

@@ -20,9 +20,9 @@ import trio
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
 
-from grid.api import wire
 from grid.api.pickling import serialize
 from grid.api.pickling.functions import dump_function
+from grid.ipc import wire
 from grid.worker.processes.pool import Child, JobProcesses, WorkerPool
 
 SEGMENT_BYTES = 64 << 10

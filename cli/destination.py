@@ -5,7 +5,7 @@
 - So is what shells, git and editors would run by themselves, unless it goes into a new folder.
 - A file appears whole: it is written under a temporary name and moved.
 - A new file or folder is created with the mode that the script asked for, so the kernel applies the
-  user's umask, or the default ACL and the group of the folder. See `grid.api.folders.umask`.
+  user's umask, or the default ACL and the group of the folder. See `grid.ipc.umask`.
 
 A job may leave a million files, so paths are plain strings, and the checks of a folder are cached.
 """
@@ -21,7 +21,7 @@ import stat
 from collections.abc import Callable, Iterable
 from typing import Final
 
-from grid.api.folders import umask
+from grid.ipc import umask
 
 STARTUP_NAMES = re.compile(
     r"\.(git|hg|svn|jj|github|husky|ssh|gnupg|config|local|venv|tox|vscode|idea|ipython|jupyter|gitconfig|pre-commit-config\.yaml"

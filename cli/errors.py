@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from grid.api.client import ControlError
+from grid.ipc.control_client import ControlError
 
 FAILED = 1
 WRONG_USE = 2

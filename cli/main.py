@@ -11,7 +11,7 @@ import sys
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 if TYPE_CHECKING:
-    from grid.api.client import ControlError
+    from grid.ipc.control_client import ControlError
 
 
 class Command(NamedTuple):
@@ -35,34 +35,34 @@ OF_THE_SCRIPT = """Exit status: the script's own (128+N if signal N ended it); 2
 125 the grid failed or isn't there, 130 Ctrl-C or cancelled."""
 
 COMMANDS = {
-    "join": Command("cli.join", "join", GRID),
-    "invite": Command("cli.peers", "invite", GRID),
-    "status": Command("cli.status", "status", GRID),
-    "leave": Command("cli.peers", "leave", GRID),
-    "revoke": Command("cli.peers", "revoke", GRID),
-    "keys": Command("cli.keys", "keys", GRID),
-    "submit": Command("cli.submit", "submit", JOBS, VERBATIM, OF_THE_SCRIPT),
-    "run": Command("cli.run", "run", JOBS, VERBATIM),
-    "sql": Command("cli.sql", "sql", JOBS),
-    "view": Command("cli.sql_views", "view", JOBS),
-    "secret": Command("cli.secrets", "secret", JOBS),
-    "jobs": Command("cli.jobs", "jobs", JOBS),
-    "show": Command("cli.jobs", "show", JOBS),
-    "logs": Command("cli.outcome", "logs", JOBS),
-    "wait": Command("cli.outcome", "wait", JOBS, epilog=OF_THE_SCRIPT),
-    "result": Command("cli.outcome", "result", JOBS, epilog=OF_THE_SCRIPT),
-    "cancel": Command("cli.jobs", "cancel", JOBS),
-    "forget": Command("cli.forget", "forget", JOBS),
-    "explain": Command("cli.jobs", "explain", JOBS),
-    "put": Command("cli.transfer", "put", FILES),
-    "get": Command("cli.transfer", "get", FILES),
-    "cat": Command("cli.transfer", "cat", FILES),
-    "ls": Command("cli.names", "ls", FILES),
-    "mv": Command("cli.names", "mv", FILES),
-    "rm": Command("cli.names", "rm", FILES),
-    "fsck": Command("cli.names", "fsck", FILES),
-    "trust": Command("cli.trust", "trust", MACHINE),
-    "doctor": Command("cli.doctor", "doctor", MACHINE),
+    "join": Command("cli.commands.join", "join", GRID),
+    "invite": Command("cli.commands.members", "invite", GRID),
+    "status": Command("cli.commands.status", "status", GRID),
+    "leave": Command("cli.commands.members", "leave", GRID),
+    "revoke": Command("cli.commands.members", "revoke", GRID),
+    "keys": Command("cli.commands.keys", "keys", GRID),
+    "submit": Command("cli.commands.submit", "submit", JOBS, VERBATIM, OF_THE_SCRIPT),
+    "run": Command("cli.commands.run", "run", JOBS, VERBATIM),
+    "sql": Command("cli.commands.sql", "sql", JOBS),
+    "view": Command("cli.commands.sql_views", "view", JOBS),
+    "secret": Command("cli.commands.secrets", "secret", JOBS),
+    "jobs": Command("cli.commands.jobs", "jobs", JOBS),
+    "show": Command("cli.commands.jobs", "show", JOBS),
+    "logs": Command("cli.commands.results", "logs", JOBS),
+    "wait": Command("cli.commands.results", "wait", JOBS, epilog=OF_THE_SCRIPT),
+    "result": Command("cli.commands.results", "result", JOBS, epilog=OF_THE_SCRIPT),
+    "cancel": Command("cli.commands.jobs", "cancel", JOBS),
+    "forget": Command("cli.commands.forget", "forget", JOBS),
+    "explain": Command("cli.commands.jobs", "explain", JOBS),
+    "put": Command("cli.commands.fs_transfer", "put", FILES),
+    "get": Command("cli.commands.fs_transfer", "get", FILES),
+    "cat": Command("cli.commands.fs_transfer", "cat", FILES),
+    "ls": Command("cli.commands.fs", "ls", FILES),
+    "mv": Command("cli.commands.fs", "mv", FILES),
+    "rm": Command("cli.commands.fs", "rm", FILES),
+    "fsck": Command("cli.commands.fs", "fsck", FILES),
+    "trust": Command("cli.commands.trust", "trust", MACHINE),
+    "doctor": Command("cli.commands.doctor", "doctor", MACHINE),
 }
 
 
@@ -85,10 +85,10 @@ def main(arguments: list[str] | None = None) -> int:
 def _run(name: str, argv: list[str]) -> int:
     import typer
 
-    from cli.console import StdoutClosed, console
+    from cli.display.console import StdoutClosed, console
     from cli.errors import DETACHED, FAILED, status_of
-    from grid.api.client import ControlError
-    from grid.api.release import NOTICE
+    from grid.ipc.control_client import ControlError
+    from grid.ipc.release import NOTICE
 
     console.json, console.debug = _wants_json(name, argv), False
     usual_show = NOTICE.show
@@ -126,7 +126,7 @@ def _command(name: str) -> Any:
 
     import typer
 
-    from cli.light import lighten, lighten_help
+    from cli.option_types import lighten, lighten_help
 
     app = typer.Typer(
         help="Run a Python script on all your machines. Start with: grid join",
@@ -163,7 +163,7 @@ def _usage(error: Any, name: str) -> ControlError:
 
 
 def _fault(error: Exception) -> ControlError:
-    from grid.api.client import ControlError
+    from grid.ipc.control_client import ControlError
 
     if isinstance(error, OSError) and error.strerror:
         where = f"{error.filename}: " if error.filename else ""
@@ -180,7 +180,7 @@ def _wants_json(name: str, argv: list[str]) -> bool:
 
 
 def _version() -> int:
-    from cli.console import StdoutClosed, console
+    from cli.display.console import StdoutClosed, console
     from grid import __version__
 
     try:

@@ -8,10 +8,10 @@ from typing import Annotated, Any
 
 import typer
 
-from cli.console import console
+from cli.display.console import console
+from cli.display.text import clean, short
 from cli.errors import Failure
-from cli.text import clean, short
-from grid.api.client import Client, ControlError
+from grid.ipc.control_client import Client, ControlError
 from grid.peer.home import Home
 
 
@@ -71,7 +71,7 @@ def resolve_job(home: Home, client: Client, text: str, *, own: bool = False) -> 
 
 def _job_of_grid(jobs: Sequence[Mapping[str, Any]]) -> str:
     """Return the newest job, of those that run if there are any, and say which one it is."""
-    from cli.view import in_order
+    from cli.display.overview import in_order
 
     if not jobs:
         raise ControlError("unknown-job", "you haven't submitted a job from this machine", "all jobs: grid jobs")

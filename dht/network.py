@@ -3,7 +3,7 @@ trio sockets.
 
 Rules this file keeps:
 
-- nothing above this file touches a socket, so the in-memory twin (`dht.memory`) can stand in for
+- nothing above this file touches a socket, so the in-memory twin (`simulations.doubles.network`) can stand in for
   all of it;
 - one port number serves TCP and UDP: when port 0 is asked for, the number given is free for the
   other protocol too;

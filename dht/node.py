@@ -20,20 +20,20 @@ from pathlib import Path
 
 import trio
 
-from dht.contact import Contact, Target
 from dht.core.datagram import Kind
 from dht.core.identity import ID_BYTES, PeerId
 from dht.core.membership import Chain, Membership, MembershipError
 from dht.core.records import LIFETIME_S_MAX, Record, RecordError, Validator, make_record, newest
-from dht.crawling import Census, ContactCrawl, Crawl, ValueCrawl
-from dht.faults import Overseer
+from dht.kademlia.contact import Contact, Target
+from dht.kademlia.crawling import Census, ContactCrawl, Crawl, ValueCrawl
+from dht.kademlia.protocol import Protocol
+from dht.kademlia.rpc import Rpc, Unanswered
+from dht.kademlia.saved import SavedContacts
+from dht.kademlia.storage import Storage
+from dht.kademlia.tuning import Tuning
+from dht.kademlia.upkeep import REPLICAS, GroupRepair, places
 from dht.network import Address, Network
-from dht.protocol import Protocol
-from dht.rpc import Rpc, Unanswered
-from dht.saved import SavedContacts
-from dht.storage import Storage
-from dht.tuning import Tuning
-from dht.upkeep import REPLICAS, GroupRepair, places
+from dht.supervision import Overseer
 
 __all__ = ["Contact", "Node", "Unanswered"]
 

@@ -134,9 +134,9 @@ def __getattr__(name: str) -> Any:
 
 def _finish() -> None:
     """Registered before the script's own exit handlers, so it runs after them: they and its threads use the grid, too."""
-    current = sys.modules.get("grid.api.current")
+    current = sys.modules.get("grid.api.session.current")
     if current is not None and current.attached() is not None:
-        from grid.api.ending import finish
+        from grid.api.session.shutdown import finish
 
         finish()
 

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 import trio
 
-from grid.api.client import ControlError
+from grid.ipc.control_client import ControlError
 from grid.protocol import limits
 from grid.protocol.job import FINISHED
 from simulations.host import Host

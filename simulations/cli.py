@@ -13,7 +13,8 @@ import typer
 from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn
 
-from simulations import sabotage, scale, scenario, world
+from simulations import scenario, world
+from simulations.experiments import sabotage, scale
 
 app = typer.Typer(add_completion=False, no_args_is_help=True, help="Worlds of real peers in virtual time.")
 

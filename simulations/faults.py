@@ -18,7 +18,7 @@ import trio
 from grid.protocol import limits
 from grid.replication.raft.effects import Point
 from simulations.chance import MODELS, draw, residual
-from simulations.disk import JOURNAL_POINTS, Pace
+from simulations.doubles.disk import JOURNAL_POINTS, Pace
 from simulations.host import Host
 from simulations.scene import Scene
 

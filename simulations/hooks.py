@@ -12,7 +12,7 @@ import trio
 
 from dht.core import identity
 from dht.core.identity import PeerId
-from grid.peer.hosted_jobs import HostedJobs
+from grid.peer.jobs.hosted_jobs import HostedJobs
 from grid.peer.router import MessageRouter
 from grid.protocol.messages import AnyMessage
 from grid.protocol.ranges import TaskRange
@@ -25,8 +25,8 @@ from grid.replication.replica import Replica
 from grid.scheduler.scheduler import Scheduler
 from grid.storage.job_output import JobOutput
 from simulations.checks import Checks
+from simulations.doubles.sources import here
 from simulations.scene import Scene
-from simulations.sources import here
 from simulations.trace import digest
 
 SMALL: list[tuple[Any, str, Any]] = [

@@ -3,7 +3,7 @@ it.
 
 What is durable here: the home's files are on a plain disk that never forgets (a folder in memory),
 but for jobs' output, of which a power cut takes any part that was not synced; the journals of jobs'
-ledgers are on `simulations.disk`, which forgets whatever was not synced. Rules: a killed peer does
+ledgers are on `simulations.doubles.disk`, which forgets whatever was not synced. Rules: a killed peer does
 nothing more that anyone can see: its network is dead first, its disk refuses, and its home is out
 of its reach while its tasks end.
 """
@@ -22,12 +22,11 @@ import trio
 
 from dht.core.identity import Identity
 from dht.core.membership import ROLES, Membership, issue
-from dht.memory import MemoryHost
 from dht.node import Node
-from grid.api.client import ControlError
-from grid.peer import membership as enrolment
+from grid.ipc.control_client import ControlError
 from grid.peer.home import Home, JoinOptions
 from grid.peer.machine import Machine
+from grid.peer.members import membership as enrolment
 from grid.peer.peer import Peer
 from grid.storage.blobs.disk import Disk
 from grid.storage.disk import write_file
@@ -35,11 +34,12 @@ from grid.worker.processes.environment import EnvironmentFailed
 from grid.worker.processes.fork_server import WorkerStartError
 from grid.worker.processes.watch import Limits
 from grid.worker.sandbox.probe import Probe
-from simulations.directory import DirectoryNode
-from simulations.disk import LifeDisk, MemoryDisk, Pace
-from simulations.processes import SimPool
+from simulations.doubles.directory import DirectoryNode
+from simulations.doubles.disk import LifeDisk, MemoryDisk, Pace
+from simulations.doubles.network import MemoryHost
+from simulations.doubles.processes import SimPool
+from simulations.doubles.sources import EPOCH_S, Freezer, here
 from simulations.setting import Setting
-from simulations.sources import EPOCH_S, Freezer, here
 
 PORT = 4743
 END_S = 30.0

@@ -86,13 +86,14 @@ class Scenario(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 def names(swarm: bool = False) -> list[str]:
     """All scenarios, or those that swarms run."""
-    found = sorted(path.stem for path in FOLDER.glob("*.toml"))
+    found = sorted(path.stem for path in FOLDER.glob("*/*.toml"))
     return [name for name in found if load(name).in_swarm] if swarm else found
 
 
 def load(name: str) -> Scenario:
     """Raises FileNotFoundError, msgspec.ValidationError."""
-    data = tomllib.loads((FOLDER / f"{name}.toml").read_text("utf-8"))
+    path = next(FOLDER.glob(f"*/{name}.toml"), FOLDER / f"{name}.toml")
+    data = tomllib.loads(path.read_text("utf-8"))
     for fault in data.get("fault", ()):
         kind = fault.pop("kind")
         options = dict(fault)

@@ -12,10 +12,10 @@ from typing import Any
 
 import trio
 
-from dht.memory import MemoryNetwork
 from simulations import scenario
-from simulations.children import MAINS
-from simulations.directory import Directory
+from simulations.doubles.children import MAINS
+from simulations.doubles.directory import Directory
+from simulations.doubles.network import MemoryNetwork
 from simulations.trace import Trace
 
 STEP_S = 0.5

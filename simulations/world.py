@@ -27,11 +27,12 @@ from typing import Any
 
 import trio
 
-from grid.api.client import ControlError
+from grid.ipc.control_client import ControlError
 from grid.worker.processes.environment import python_minor
-from simulations import faults, hooks, scenario, sources
+from simulations import faults, hooks, scenario
 from simulations.checks import Checks
-from simulations.clock import WorldClock
+from simulations.doubles import sources
+from simulations.doubles.clock import WorldClock
 from simulations.host import Host, memberships
 from simulations.programs import serial
 from simulations.scene import Scene, SimJob

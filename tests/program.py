@@ -184,7 +184,7 @@ def shell(path: str = str(ROOT), **more: str) -> dict[str, str]:
 
 def serve(descriptor: int) -> None:
     """Run a command a request, each in a process of its own, until nobody can ask any more."""
-    for module in [*(command.module for command in COMMANDS.values()), "cli.packing.pack", "grid.peer.peer"]:
+    for module in [*(command.module for command in COMMANDS.values()), "grid.packing.pack", "grid.peer.peer"]:
         importlib.import_module(module)
     gc.freeze()
     with socket.socket(fileno=descriptor) as asked:

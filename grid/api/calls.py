@@ -18,18 +18,19 @@ from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any, ParamSpec, TypeVar
 
-from grid.api import process_state, wire
 from grid.api.analysis.captures import Captures
-from grid.api.current import current
-from grid.api.functions import function_name
 from grid.api.pickling import serialize
 from grid.api.pickling.definitions import SCALARS
 from grid.api.refs import Ref
-from grid.api.session import Session
+from grid.api.session import process_state
+from grid.api.session.current import current
+from grid.api.session.function_table import function_name
+from grid.api.session.session import Session
 from grid.api.stages import feed
 from grid.api.stages.map_stage import MapStage
 from grid.api.stages.submit_stage import GridFuture, SubmitStage
-from grid.api.units import parse_size
+from grid.ipc import segment_format, wire
+from grid.ipc.units import parse_size
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -78,7 +79,7 @@ def put(obj: T) -> Ref[T]:
     Raises TypeError or PicklingError if the object can't be pickled, GridError if it can't be
     stored.
     """
-    writer = serialize.SegmentWriter(serialize.STORED)
+    writer = serialize.SegmentWriter(segment_format.STORED)
     writer.add(obj)
     parts, size = writer.finish()
     return Ref(current().requests.put(parts, size), size)
@@ -154,7 +155,7 @@ class Options:
         session = current()
         if session.in_process is not None:
             return session.in_process.map(function, self._options, iterables, return_exceptions)  # type: ignore[no-any-return]
-        kind = serialize.ONE if len(iterables) == 1 else serialize.MANY
+        kind = segment_format.ONE if len(iterables) == 1 else segment_format.MANY
         name = function_name(function)
         stage = MapStage(session, function, iterables, name, ordered, self._options, kind, return_exceptions)
         feed.start(stage, iterables)

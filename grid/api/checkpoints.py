@@ -20,9 +20,7 @@ from collections.abc import Iterable
 from types import CodeType
 from typing import Any, Final, TypeVar
 
-from grid.api import prints, wire
 from grid.api.analysis.loop_state import LoopState
-from grid.api.current import current
 from grid.api.errors import GridError, warn
 from grid.api.folders import folder
 from grid.api.folders.saved import SavedFiles
@@ -30,8 +28,11 @@ from grid.api.pickling import serialize, values
 from grid.api.pickling.class_table import ClassTable
 from grid.api.pickling.definitions import DEFINITIONS
 from grid.api.refs import Ref, unload_unused
-from grid.api.session import Session
+from grid.api.session import task_output
+from grid.api.session.current import current
+from grid.api.session.session import Session
 from grid.api.stages.submit_stage import SubmitStage
+from grid.ipc import segment_format, wire
 
 T = TypeVar("T")
 
@@ -153,7 +154,7 @@ class Loop:
 
     def _restore(self, path: str) -> None:
         data = serialize.map_file(path)
-        if data[: len(serialize.MAGIC)] != serialize.MAGIC:
+        if data[: len(segment_format.MAGIC)] != segment_format.MAGIC:
             data = serialize.map_file(self._session.requests.fetch(*pickle.loads(data)))
         DEFINITIONS.capture()  # so that objects come back as instances of the script's own classes
         self.state, files, random, count = serialize.load_results(data)[0]
@@ -176,7 +177,7 @@ class Loop:
         session.until_quiet(finish_some)
         session.open_functions = None
         session.stages.forget_read()
-        prints.show_all()
+        task_output.show_all()
         for stream in (sys.stdout, sys.stderr, sys.__stdout__, sys.__stderr__):
             with contextlib.suppress(AttributeError, OSError, ValueError):  # the script has replaced or closed it
                 stream.flush()  # type: ignore[union-attr]

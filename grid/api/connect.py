@@ -8,16 +8,17 @@ import sys
 import types
 from types import TracebackType
 
-from grid.api import current, prints, release, wire
-from grid.api.callers import Callers
-from grid.api.channel.channel import Channel
-from grid.api.client import Client, ControlError, home_folder
 from grid.api.errors import GridError
-from grid.api.folders import folder, outside
-from grid.api.launch import greet, origin
-from grid.api.session import Session
+from grid.api.folders import folder, outside_writes
+from grid.api.pickling.module_origin import is_installed
+from grid.api.session import current, task_output
+from grid.api.session.callers import Callers
+from grid.api.session.launch import greet, origin
+from grid.api.session.session import Session
 from grid.api.settings import modules, process
-from grid.api.sources import is_installed
+from grid.ipc import release, wire
+from grid.ipc.channel import Channel
+from grid.ipc.control_client import Client, ControlError, home_folder
 from grid.platform import loader
 
 _connection: Connection | None = None
@@ -44,7 +45,7 @@ class Connection:
                     self._session.finish()
             finally:
                 current.leave(self._session)
-                outside.current.bring_home()
+                outside_writes.current.bring_home()
 
     def __enter__(self) -> Connection:
         return self
@@ -99,7 +100,7 @@ def connect(home: str | os.PathLike[str] | None = None, *, name: str = "", netwo
         process.PROCESS.begin_elsewhere()
         session = current.attach(channel, setup)
         session.callers = Callers()
-        prints.shown_live = True
+        task_output.shown_live = True
         folder.begin_at_home(setup.workdir, setup.picture)
         modules.MODULES.told = _send_whole
         _connection = Connection(session, home, network)

@@ -6,8 +6,8 @@ import os
 from dataclasses import dataclass
 from pathlib import Path
 
-from grid.api.current import current
-from grid.api.seeds import stage_seed, task_seed
+from grid.api.session.current import current
+from grid.api.session.seeds import stage_seed, task_seed
 
 
 @dataclass(frozen=True)

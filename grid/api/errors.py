@@ -5,6 +5,8 @@ from __future__ import annotations
 import sys
 import warnings
 
+from grid.ipc.errors import PackError as PackError
+
 
 class GridError(Exception):
     """The grid could not do what was asked: it is gone, a file is missing, an option is wrong."""
@@ -53,17 +55,6 @@ class RemoteTraceback(Exception):
 
     def __str__(self) -> str:
         return f'\n"""\n{self.text.rstrip()}\n"""'
-
-
-class PackError(Exception):
-    """A script can't be run as it is: `message` says what is wrong, `hint` what to do."""
-
-    code = "pack"
-
-    def __init__(self, message: str, hint: str = "") -> None:
-        super().__init__(message)
-        self.message = message
-        self.hint = hint
 
 
 BY_KIND: dict[str, type[TaskError]] = {

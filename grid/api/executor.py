@@ -20,11 +20,11 @@ from concurrent.futures import BrokenExecutor, Future
 from functools import partial
 from typing import Any, NamedTuple, ParamSpec, TypedDict, TypeVar, Unpack
 
-from grid.api import prints
 from grid.api.calls import DEFAULT, Options, slots
-from grid.api.current import current
-from grid.api.functions import function_name
-from grid.api.session import Session
+from grid.api.session import task_output
+from grid.api.session.current import current
+from grid.api.session.function_table import function_name
+from grid.api.session.session import Session
 from grid.api.stages.map_stage import MapStage
 from grid.api.stages.outcomes import CANCELLED, Outcome
 from grid.api.stages.submit_stage import GridFuture, flush_all
@@ -196,7 +196,7 @@ class Executor(concurrent.futures.Executor):
                 session.wait(self._idle, lambda: not self._futures)
                 session.wait_for_callbacks()
             for call in sorted(self._printed):
-                prints.show((call, 0))
+                task_output.show((call, 0))
             for stage in stages:
                 stage.absorb()
 
@@ -229,7 +229,7 @@ class Executor(concurrent.futures.Executor):
     def _ended(self, future: GridFuture) -> None:
         with self._lock:
             del self._futures[id(future)]
-            if prints.holds((future.call, 0)):
+            if task_output.holds((future.call, 0)):
                 self._printed.append(future.call)
             if isinstance(future, LimitedFuture) and future.begun:
                 self._running -= 1

@@ -22,14 +22,15 @@ import sys
 from collections.abc import Iterable, Iterator
 from typing import Any
 
-from grid.api import fs, wire
-from grid.api.current import attached, current
-from grid.api.extents import IN_CATALOGUE, Extent, ExtentReader, cut, materialize
-from grid.api.folders import unsent
-from grid.api.patterns import PACK_BYTES, STDLIB, library, library_folder, manifest_name, matcher, plain_name, split, walk
+from grid.api.folders import unsent_messages
 from grid.api.pickling import values
 from grid.api.pickling.values import note_read
-from grid.api.session import Session
+from grid.api.remote_files import fs
+from grid.api.remote_files.extents import IN_CATALOGUE, Extent, ExtentReader, cut, materialize
+from grid.api.session.current import attached, current
+from grid.api.session.session import Session
+from grid.ipc import wire
+from grid.ipc.patterns import PACK_BYTES, STDLIB, library, library_folder, manifest_name, matcher, plain_name, split, walk
 
 HOLDERS_KNOWN_MAX = 200_000
 """As many files as grid:// can keep."""
@@ -262,7 +263,7 @@ def files(pattern: str | os.PathLike[str] = "**") -> list[File]:
             # A link leads to what was fetched here, an absolute path to what lies here: not everywhere.
             if str(file) not in found or file.is_absolute() or os.path.islink(str(file)) or _is_copy(session, file):
                 found[str(file)] = file
-    if session is not None and unsent.is_session(session.setup):  # its tasks work in another folder
+    if session is not None and unsent_messages.is_session(session.setup):  # its tasks work in another folder
         found = {text: File(text, file.size, "", os.path.abspath(file)) for text, file in found.items()}
     if not found:
         raise FileNotFoundError(f"no file matches {text!r}: submit with --file {shlex.quote(text)}")

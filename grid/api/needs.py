@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from weakref import WeakKeyDictionary
 
-from grid.api import wire
 from grid.api.channel.requests import Requests
-from grid.api.current import current
+from grid.api.session.current import current
+from grid.ipc import wire
 
 _granted: WeakKeyDictionary[Requests, set[str]] = WeakKeyDictionary()
 """The features that the leader has confirmed, for each session. A process may run several jobs."""

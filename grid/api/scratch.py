@@ -12,7 +12,7 @@ import shutil
 import threading
 from pathlib import Path
 
-from grid.api.current import current
+from grid.api.session.current import current
 
 _lock = threading.Lock()
 _task: tuple[int, int, int] | None = None

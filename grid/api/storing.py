@@ -11,12 +11,12 @@ import shutil
 import stat
 from typing import Any
 
-from grid.api import wire
-from grid.api.current import current
 from grid.api.files import File, StoredFile
 from grid.api.folders import folder
 from grid.api.folders.local_copy import open_inodes
 from grid.api.refs import Ref
+from grid.api.session.current import current
+from grid.ipc import wire
 
 DISCARDS_MAX = 256
 """Blobs in one frame, and so in one message to a peer and one event of the log."""

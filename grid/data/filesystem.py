@@ -16,9 +16,9 @@ from typing import Any
 from fsspec.spec import AbstractFileSystem
 from fsspec.utils import stringify_path
 
-from grid.api import fs
-from grid.api.patterns import has_magic
+from grid.api.remote_files import fs
 from grid.data.shared_reader import SharedReader
+from grid.ipc.patterns import has_magic
 
 
 class GridFileSystem(AbstractFileSystem):  # type: ignore[misc]

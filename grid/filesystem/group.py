@@ -22,7 +22,7 @@ from typing import Final
 import trio
 
 from dht.core.identity import PeerId
-from dht.faults import Overseer
+from dht.supervision import Overseer
 from grid.filesystem import keepers, voters, witnesses
 from grid.filesystem.catalogue import CONFLICTS, Catalogue
 from grid.filesystem.events import Confirmed, Event, Merge, Operation, Outcome

@@ -18,7 +18,7 @@ from msgspec.structs import replace
 
 from dht.core.codec import decode
 from dht.core.identity import PeerId
-from dht.faults import Overseer
+from dht.supervision import Overseer
 from grid.filesystem import access, answers, repair
 from grid.filesystem import messages as asked
 from grid.filesystem.catalogue import CONFLICTS, covers

@@ -1,4 +1,4 @@
-"""What this machine's commands and jobs can ask of the file system (`grid.api.fs_link`), and leaving it.
+"""What this machine's commands and jobs can ask of the file system (`grid.ipc.file_requests`), and leaving it.
 
 Rules: a process names files only within its own staging folder; whatever goes wrong is its OSError.
 """
@@ -17,14 +17,14 @@ import trio
 
 from dht.core.identity import PeerId
 from dht.core.membership import Membership
-from grid.api import fs_link as link
-from grid.api.client import ControlError
 from grid.filesystem import views
 from grid.filesystem.contents import Contents
 from grid.filesystem.events import Confirmed, Operation, Outcome, Remove, Rename
 from grid.filesystem.messages import Check, Count, Health, List, Page, Row
 from grid.filesystem.node import FileNode
 from grid.filesystem.peers import each
+from grid.ipc import file_requests
+from grid.ipc.control_client import ControlError
 from grid.storage.blobs.blob import StoreFull, blob_id_from_hex
 from grid.storage.exchange import Exchange
 
@@ -51,34 +51,34 @@ class FileService:
     async def answer(self, job: bytes, staging: Exchange, request: bytes) -> str:
         """Return JSON: the "result", or an OSError's arguments as "error". job: b"" for this machine's user."""
         try:
-            return json.dumps({"result": await self._do(job, staging, link.decoder.decode(request))})
+            return json.dumps({"result": await self._do(job, staging, file_requests.decoder.decode(request))})
         except OSError as error:
             return json.dumps({"error": (error.errno or errno.EIO, error.strerror or str(error), str(error.filename or ""))})
         except (StoreFull, ValueError) as error:
             return json.dumps({"error": (errno.ENOSPC if isinstance(error, StoreFull) else errno.EINVAL, str(error), "")})
 
-    async def _do(self, job: bytes, staging: Exchange, request: link.Request) -> Any:
+    async def _do(self, job: bytes, staging: Exchange, request: file_requests.Request) -> Any:
         match request:
-            case link.List(path, depth, cursor):
+            case file_requests.List(path, depth, cursor):
                 page = await self.node.catalogue.ask(List(False, path, depth, bytes.fromhex(cursor)), Page) or Page()
                 there = self.node.peers.reachable()
                 return [_row(row, there, path, self._grid) for row in page.rows], page.cursor.hex(), page.stale
-            case link.Read(blob, size, offset, length, into):
+            case file_requests.Read(blob, size, offset, length, into):
                 part = staging.private_path() if into else None
                 found = await self._contents.read(blob_id_from_hex(blob), size, offset, length, part)
                 return str(staging.give(found, into) if found == part else found)
-            case link.Write(files, overwrite):
+            case file_requests.Write(files, overwrite):
                 self._check_role(job)
                 with ExitStack() as stack:
                     taken = [(path, stack.enter_context(staging.taking(at))) for path, at in files]
                     outcome, copies = await self._contents.write(taken, overwrite, job)
                 _check(outcome)
                 return copies
-            case link.Remove(paths, recursive):
+            case file_requests.Remove(paths, recursive):
                 return await self._commit(Remove(paths, recursive), job)
-            case link.Rename():
+            case file_requests.Rename():
                 return await self._commit(Rename(*msgspec.structs.astuple(request)), job)
-            case link.Check(scrub, accept_loss):
+            case file_requests.Check(scrub, accept_loss):
                 if accept_loss and not job:
                     self._check_role(job)
                     await self.node.catalogue.ensure(anyway=True)

@@ -1,6 +1,6 @@
 """The control socket: where commands of this machine's user reach their peer.
 
-The server's end of grid/api/client.py. Rules:
+The server's end of grid/ipc/control_client.py. Rules:
 
 - only the user who runs the peer is served (the folder's mode and the kernel's credentials see to
   it);
@@ -23,9 +23,9 @@ from typing import Any
 import trio
 
 import grid
-from dht.faults import contained, log_fault
-from grid.api import frames
-from grid.api.client import REQUEST_BYTES_MAX, ControlError, Error, Event, Reply, Request, request_decoder, socket_address
+from dht.supervision import contained, log_fault
+from grid.ipc import frames
+from grid.ipc.control_client import REQUEST_BYTES_MAX, ControlError, Error, Event, Reply, Request, request_decoder, socket_address
 from grid.peer.home import ConfigError, Home
 from grid.peer.params import Params
 from grid.platform.sockets import peer_uid

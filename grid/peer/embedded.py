@@ -1,6 +1,6 @@
 """The embedded grid: what `python job.py` runs on. One machine, no network, gone with the script.
 
-Started by `grid.api.launch` as `python -P -m grid.peer.embedded --fd N`; the protocol
+Started by `grid.api.session.launch` as `python -P -m grid.peer.embedded --fd N`; the protocol
 is described there. Rules: it imports neither the DHT nor the transport; its files lie in one
 temporary folder, removed at the end; it ends when its socket does. The options of the script's
 header that say how tasks run hold here, too; tags don't choose among one machine.
@@ -26,9 +26,9 @@ import msgspec
 import trio
 
 from dht.core.identity import PeerId
-from grid.api import script_header, wire
-from grid.api.errors import PackError
-from grid.api.temporary import TemporaryFolder
+from grid.ipc import script_header, wire
+from grid.ipc.errors import PackError
+from grid.ipc.temporary import TemporaryFolder
 from grid.platform import capacity, resources
 from grid.protocol.job import JobId
 from grid.protocol.signed import StageOptions

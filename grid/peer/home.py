@@ -25,8 +25,8 @@ from typing import Any
 
 import msgspec
 
-from grid.api import units
-from grid.api.client import OUT, SOCKET_NAME, ControlError, home_folder
+from grid.ipc import units
+from grid.ipc.control_client import OUT, SOCKET_NAME, ControlError, home_folder
 from grid.platform import capacity
 from grid.platform.host import machine_id, network_cards
 from grid.storage.disk import sync_folder, write_file
@@ -51,12 +51,12 @@ class ConfigError(ControlError):
 
 
 def parse_size(text: str) -> int:
-    """Return the bytes that "4G" means, for example (see `grid.api.units`). Raises ConfigError."""
+    """Return the bytes that "4G" means, for example (see `grid.ipc.units`). Raises ConfigError."""
     return int(_parsed(units.parse_size, text))
 
 
 def parse_duration(text: str) -> float:
-    """Return the seconds in a text such as "1h30m" (see `grid.api.units`). Raises ConfigError."""
+    """Return the seconds in a text such as "1h30m" (see `grid.ipc.units`). Raises ConfigError."""
     return _parsed(units.parse_duration, text)
 
 

@@ -6,7 +6,7 @@ from typing import Annotated, Any, Final, NoReturn
 
 import msgspec
 
-from grid.api.client import ControlError
+from grid.ipc.control_client import ControlError
 from grid.protocol.answers import Count, Hash, Hex, Leadership, Position
 from grid.protocol.transcript import Span
 

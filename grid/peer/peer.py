@@ -1,7 +1,7 @@
 """A peer, the daemon on each machine. `Peer` builds its parts and runs them in one nursery.
 
 Parts know each other only through what is handed to them here. A fault in a part's work ends that
-work alone (`dht.faults`). When `serve` returns, every task, process and socket of the peer is gone.
+work alone (`dht.supervision`). When `serve` returns, every task, process and socket of the peer is gone.
 """
 
 from __future__ import annotations
@@ -18,53 +18,53 @@ from typing import Any
 
 import trio
 
-from dht import grants
+from dht import invites
 from dht.core.identity import PeerId
 from dht.core.membership import Certificate, Chain, Membership
 from dht.discovery import Discovery
-from dht.faults import Overseer
+from dht.kademlia.protocol import is_loopback
+from dht.kademlia.saved import decode_contacts
 from dht.network import Address, Network, RealNetwork
 from dht.node import Node
-from dht.protocol import is_loopback
-from dht.saved import decode_contacts
-from grid.api.client import DISPLACED, DISPLACED_TEXT, ControlError
-from grid.peer.access import Access
+from dht.supervision import Overseer
+from grid.ipc.control_client import DISPLACED, DISPLACED_TEXT, ControlError
 from grid.peer.archive.archive import KEEP_S
 from grid.peer.archive.retention import Retention, delete_pinned
 from grid.peer.aside_blobs import AsideBlobs
-from grid.peer.commands import Commands
-from grid.peer.files import open_files, route_files
-from grid.peer.gossip import Gossip
-from grid.peer.grid_commands import GridCommands
+from grid.peer.commands.file_commands import open_files, route_files
+from grid.peer.commands.grid_commands import GridCommands
+from grid.peer.commands.job_commands import Commands
 from grid.peer.home import ConfigError, Home, JoinOptions, format_address, parse_address
-from grid.peer.hosted_jobs import HostedJobs
-from grid.peer.job_answers import JobAnswers
-from grid.peer.job_list import JobList
-from grid.peer.jobs import JobRegistry
-from grid.peer.led_jobs import LedJobs
+from grid.peer.job_registry import JobRegistry
+from grid.peer.jobs.gossip import Gossip
+from grid.peer.jobs.hosted_jobs import HostedJobs
+from grid.peer.jobs.job_answers import JobAnswers
+from grid.peer.jobs.job_list import JobList
+from grid.peer.jobs.leader_check import Witnesses
+from grid.peer.jobs.led_jobs import LedJobs
+from grid.peer.jobs.owner_requests import OwnerRequests
+from grid.peer.jobs.queries import JobQueries
+from grid.peer.jobs.submission import Submissions
+from grid.peer.jobs.verification import Verification
 from grid.peer.machine import Machine
 from grid.peer.members.members import Members
-from grid.peer.membership import check_still_member, enrol, forget_grid, identity_of
+from grid.peer.members.membership import check_still_member, enrol, forget_grid, identity_of
+from grid.peer.members.presence import Presence
+from grid.peer.members.profile import Profile, count_slots
+from grid.peer.members.releases import Releases
 from grid.peer.migration import migrate
-from grid.peer.owner_requests import OwnerRequests
-from grid.peer.presence import Presence
-from grid.peer.profile import Profile, count_slots
-from grid.peer.quarantine import Quarantine
-from grid.peer.queries import JobQueries
-from grid.peer.readiness import Readiness
-from grid.peer.refusals import refusals
-from grid.peer.releases import Releases
+from grid.peer.policy.access import Access
+from grid.peer.policy.quarantine import Quarantine
+from grid.peer.policy.refusals import refusals
+from grid.peer.policy.shares import sandbox_of
+from grid.peer.policy.trust import TrustList
 from grid.peer.router import ABOUT_JOBS, JobMessages, MessageRouter
-from grid.peer.shares import sandbox_of
-from grid.peer.submission import Submissions
-from grid.peer.successors import Candidates
-from grid.peer.trust import TrustList
-from grid.peer.verification import Verification
-from grid.peer.witnesses import Witnesses
+from grid.peer.takeover.readiness import Readiness
+from grid.peer.takeover.successors import Candidates
 from grid.platform import resources
 from grid.protocol import limits, messages
+from grid.protocol.gossip.job_board import JobBoard
 from grid.protocol.job import FINAL, JobSpec, open_spec
-from grid.protocol.job_board import JobBoard
 from grid.replication import aside
 from grid.replication.replicas import ReplicaManager
 from grid.storage import trees
@@ -236,7 +236,7 @@ class Peer:
                 state_path=self._home.contacts,
                 info=self._profile.info,
             )
-            grants.register(node)
+            invites.register(node)
             await nursery.start(functools.partial(node.run, bootstrap=bootstrap))
             if listen[1] == 0:
                 self._home.remember_port(address[1])

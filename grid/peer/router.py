@@ -2,7 +2,7 @@
 
 - A message that breaks a rule is counted and dropped. It never ends the connection, for the peer
   may be honest and merely late: the job has ended here, or the epoch is over.
-- `grid.peer.access` says who may send what.
+- `grid.peer.policy.access` says who may send what.
 - Nothing is handled before this peer's parts are there (`ready`).
 """
 
@@ -19,8 +19,8 @@ from msgspec.structs import replace
 
 from dht.core.identity import BadSignature, PeerId
 from dht.core.membership import Chain, MembershipError
-from dht.faults import log_fault
-from grid.api.client import ControlError
+from dht.supervision import log_fault
+from grid.ipc.control_client import ControlError
 from grid.protocol import codec
 from grid.protocol.codec import CodecError
 from grid.protocol.errors import GridError, RefusedError
@@ -53,7 +53,7 @@ from grid.transport.errors import RemoteError
 from grid.transport.hello import Hello
 
 if TYPE_CHECKING:
-    from grid.peer.jobs import JobRegistry
+    from grid.peer.job_registry import JobRegistry
     from grid.peer.members.admission import Admission
     from grid.storage.blobs.store import BlobStore
     from grid.transport.outgoing import OutgoingQueue

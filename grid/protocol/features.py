@@ -14,10 +14,10 @@ PREPARE: Final = "prepare"
 """The peer answers `Prepare`, and passes on a job that it leads but can't start."""
 
 NEEDS: Final = "needs"
-"""The peer understands the message `Needs` and the event `Needed` (`grid.protocol.needs`)."""
+"""The peer understands the message `Needs` and the event `Needed` (`grid.protocol.gossip.needs`)."""
 
 FORGET: Final = "forget"
-"""The peer answers the methods "forget" and "fetched" of `Ask`: see grid/peer/owner_requests.py."""
+"""The peer answers the methods "forget" and "fetched" of `Ask`: see grid/peer/jobs/owner_requests.py."""
 
 FORMAT_1: Final = "format-1"
 """The peer reads the specs that the release 19180a6 signed (`JobSpec.from_earlier_layout`)."""

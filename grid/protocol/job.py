@@ -69,7 +69,7 @@ class JobOptions(msgspec.Struct, array_like=True, frozen=True):
     """
     network: bool = False
     verify: Annotated[str, msgspec.Meta(max_length=32)] = ""
-    """See `grid.api.verification.parse_mode`."""
+    """See `grid.ipc.verification.parse_mode`."""
 
 
 class JobSpec(msgspec.Struct, array_like=True, frozen=True):

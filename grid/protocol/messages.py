@@ -52,7 +52,7 @@ class Announcement(Message, tag=1, frozen=True):
     version: int
     state: str
     work: bool  # the leader has ranges to give
-    signature: bytes = b""  # by the leader; see grid/protocol/announcements.py
+    signature: bytes = b""  # by the leader; see grid/protocol/gossip/announcements.py
     branch: Branch = Branch()
     proof: LeaderProof = LeaderProof()
     key: bytes = b""

@@ -29,8 +29,8 @@ from grid.platform.host import BOOT_CLOCK
 from grid.protocol.branches import Branch, LeaderProof
 from grid.protocol.codec import CodecError
 from grid.protocol.errors import NotLeadingError, RefusedError
+from grid.protocol.gossip.needs import NeedTable, in_words
 from grid.protocol.job import JobId, JobSpec
-from grid.protocol.needs import NeedTable, in_words
 from grid.replication import aside
 from grid.replication.batch import PENDING_BYTES_MAX, Batch
 from grid.replication.journal.journal import Journal

@@ -24,15 +24,15 @@ import trio
 from msgspec.structs import replace
 
 from dht.core.identity import Identity, PeerId
-from dht.faults import Overseer
+from dht.supervision import Overseer
 from grid.protocol import codec, sealing
 from grid.protocol.branches import Branch, Standing, endorse
 from grid.protocol.codec import CodecError
 from grid.protocol.errors import GridError, RefusedError
+from grid.protocol.gossip.needs import NeedTable, in_words
 from grid.protocol.job import JobId, JobSpec, SignedSpec, job_id
 from grid.protocol.lineage import prove
 from grid.protocol.messages import Dismissed, Endorse, Endorsed, Enlist, Enlisted, Mail, Message, Survey, Surveyed
-from grid.protocol.needs import NeedTable, in_words
 from grid.replication import aside, placement
 from grid.replication.branch_choice import BranchChoice, surveyed
 from grid.replication.client import Links, ReplicaClient, collect_endorsements

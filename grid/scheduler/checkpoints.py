@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Final
 
 import trio
 
-from grid.api import wire
+from grid.ipc import wire
 from grid.protocol import limits
 from grid.protocol.errors import NotLeadingError, in_one_line
 from grid.protocol.job import Stored
@@ -34,7 +34,7 @@ from grid.storage.needed import Needed
 
 if TYPE_CHECKING:
     from grid.replication.replica import Replica
-    from grid.scheduler.driver_output import DriverOutput
+    from grid.scheduler.output.driver_output import DriverOutput
     from grid.scheduler.recorder import EventRecorder
     from grid.scheduler.scheduler import Scheduler
     from grid.storage.copies import CopyManager

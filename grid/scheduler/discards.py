@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 from grid.replication.state.events import Discarded
 
 if TYPE_CHECKING:
-    from grid.scheduler.helpers import Helpers
+    from grid.scheduler.helpers.helpers import Helpers
     from grid.scheduler.recorder import EventRecorder
     from grid.storage.copies import CopyManager
     from grid.storage.stored_blobs import Task

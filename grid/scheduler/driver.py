@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 import msgspec
 import trio
 
-from grid.api import wire
+from grid.ipc import wire
 from grid.platform import resources
 from grid.platform.memory import has_memfd
 from grid.protocol import limits

@@ -22,7 +22,7 @@ import msgspec
 import trio
 
 from dht.core.identity import BadSignature, PeerId
-from grid.api import replay
+from grid.ipc import segment_hints
 from grid.protocol import codec, limits
 from grid.protocol.codec import CodecError
 from grid.protocol.errors import GridError, NotLeadingError, cause_of, in_one_line
@@ -30,16 +30,16 @@ from grid.protocol.job import FAILED, FINISHED, RUNNING, JobId, JobSpec, Outcome
 from grid.protocol.signed import StageOptions
 from grid.scheduler.checkpoints import LoggedCheckpoints
 from grid.scheduler.discards import discard_everywhere
-from grid.scheduler.dispatcher import PeerTally
 from grid.scheduler.driver import killed, serve_driver, start_again, start_driver
-from grid.scheduler.driver_output import DriverOutput
 from grid.scheduler.lost_blobs import LostBlobs
-from grid.scheduler.output_files import keep_output
-from grid.scheduler.output_search import warn_of_limits
+from grid.scheduler.output.driver_output import DriverOutput
+from grid.scheduler.output.output_files import keep_output
+from grid.scheduler.output.output_search import warn_of_limits
 from grid.scheduler.recorder import EventRecorder
 from grid.scheduler.replay.replayer import Recorded, Replayer
 from grid.scheduler.scheduler import Scheduler
 from grid.scheduler.summary import describe, pack_outcome, pack_shown, progress_of
+from grid.scheduler.tasks.dispatcher import PeerTally
 from grid.storage import payload as payloads
 from grid.storage.disk import write_file
 from grid.storage.job_blobs import JobData
@@ -49,7 +49,7 @@ from grid.worker.workspace import Caller, Services, Workspace, open_workspace
 if TYPE_CHECKING:
     from grid.protocol.messages import Message
     from grid.replication.replica import Replica
-    from grid.scheduler.helpers import Helpers
+    from grid.scheduler.helpers.helpers import Helpers
     from grid.storage.copies import CopyManager
     from grid.worker.processes.pool import Child
 
@@ -330,7 +330,7 @@ class JobRun:
         if recorded is not None:
             scheduler.replayer = Replayer(recorded, scheduler, recorder, copies, nursery, place.data.counts)
             path = place.spool.path("cuts")
-            replay.write(path, recorded.cuts)
+            segment_hints.write(path, recorded.cuts)
             place.setup = msgspec.structs.replace(place.setup, replay=path)
         if copies is not None:
             restart = partial(start_again, replica, recorder, why="", times_max=LOST_MAX)

@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Collection, Reversible
 from dataclasses import dataclass, field
 
-from grid.api import wire
+from grid.ipc import wire
 from grid.protocol import limits
 from grid.protocol.errors import RefusedError
 from grid.protocol.ranges import RangeSet, size_of
@@ -29,7 +29,7 @@ class StageState:
     ordered: bool
     options: StageOptions
     function: bytes
-    """Its name in every epoch (`grid.scheduler.dispatcher.Function.same`)."""
+    """Its name in every epoch (`grid.scheduler.tasks.dispatcher.Function.same`)."""
     function_size: int
     parent: tuple[int, int] | None = None
     declared: int = 0

@@ -13,13 +13,13 @@ from typing import TYPE_CHECKING
 
 from blake3 import blake3
 
-from grid.api import wire
+from grid.ipc import wire
 from grid.protocol import limits
 from grid.protocol.errors import RefusedError
 from grid.protocol.signed import StageOptions
 from grid.scheduler.delivery import Delivery
-from grid.scheduler.dispatcher import Dispatcher, Function, Item
 from grid.scheduler.ledger import StageState
+from grid.scheduler.tasks.dispatcher import Dispatcher, Function, Item
 from grid.storage import payload as payloads
 from grid.storage.payload import FileSlice, Payload, SpoolFile
 

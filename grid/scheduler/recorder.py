@@ -25,7 +25,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 import trio
 
 from dht.core.identity import PeerId
-from grid.api import wire
+from grid.ipc import wire
 from grid.protocol import codec, limits
 from grid.protocol.errors import NotLeadingError
 from grid.protocol.grant_chain import LEADERS_MAX, Leadership

@@ -1,7 +1,7 @@
 """The scheduler of one job: its tasks, and whoever makes them.
 
 It is the `SchedulerLink` of the task runner on its own peer. What other peers send reaches the same
-methods through `grid.scheduler.helpers`.
+methods through `grid.scheduler.helpers.helpers`.
 """
 
 from __future__ import annotations
@@ -12,15 +12,15 @@ from typing import TYPE_CHECKING
 import trio
 
 from dht.core.identity import PeerId
-from grid.api import wire
-from grid.api.verification import LEFT_BEHIND
+from grid.ipc import wire
+from grid.ipc.verification import LEFT_BEHIND
 from grid.protocol import limits
 from grid.protocol.errors import RefusedError
 from grid.protocol.job import JobId
 from grid.protocol.ranges import RangeSet, TaskRange
 from grid.protocol.signed import StageOptions
-from grid.scheduler.dispatcher import Dispatcher
 from grid.scheduler.producer import Post, Producer, post_body
+from grid.scheduler.tasks.dispatcher import Dispatcher
 from grid.storage.payload import Payload, Spool
 from grid.worker.worker_handle import WorkerHandle
 

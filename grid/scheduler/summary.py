@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from grid.replication.state.job_state import JobState
-    from grid.scheduler.dispatcher import Dispatcher
+    from grid.scheduler.tasks.dispatcher import Dispatcher
 
 ROW_PEERS_MAX: Final = 8
 """In a list of jobs, each names the machines that did most of its tasks."""

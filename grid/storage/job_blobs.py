@@ -19,7 +19,7 @@ import trio
 
 from dht.core.identity import PeerId
 from grid import msgpack
-from grid.api import frames, wire
+from grid.ipc import frames, wire
 from grid.protocol import limits
 from grid.protocol.errors import BlobLostError, RefusedError
 from grid.protocol.job import BlobRef, JobId

@@ -18,7 +18,7 @@ from typing import Final
 
 import trio
 
-from grid.api import fs_link, wire
+from grid.ipc import file_requests, wire
 
 NAMES_MAX: Final = 100_000
 """That a job gives to blobs here at one time; for more, its processes make symbolic links."""
@@ -65,7 +65,7 @@ class Loans:
     async def answer(self, ask: Callable[[bytes], Awaitable[str]], request: bytes) -> str:
         """Pass on a request about grid://, and lend the file that the answer names."""
         answer = await ask(request)
-        if isinstance(fs_link.decoder.decode(request), fs_link.Read) and (path := json.loads(answer).get("result")):
+        if isinstance(file_requests.decoder.decode(request), file_requests.Read) and (path := json.loads(answer).get("result")):
             return json.dumps({"result": str(await self.lend(Path(path)))})
         return answer
 

@@ -20,7 +20,7 @@ from typing import TypeAlias
 
 from blake3 import blake3
 
-from grid.api.channel.shared_memory import BLOCKS_MAX
+from grid.ipc.shared_memory import BLOCKS_MAX
 from grid.platform import capacity, memory
 from grid.protocol.limits import SHARED_BYTES_MAX
 from grid.storage.exchange import Exchange, name_of

@@ -27,8 +27,8 @@ import trio
 
 from dht.core.identity import PeerId
 from dht.core.membership import Membership, MembershipError
-from dht.faults import Overseer, contained
 from dht.network import Address, Network
+from dht.supervision import Overseer, contained
 from grid.protocol import codec
 from grid.transport import compression
 from grid.transport.channel import SecureChannel

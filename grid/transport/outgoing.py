@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final
 import trio
 
 from dht.core.identity import PeerId
-from dht.faults import Nursery
+from dht.supervision import Nursery
 from grid.protocol.errors import GridError
 from grid.protocol.messages import Message, encode
 from grid.transport.errors import TransportError

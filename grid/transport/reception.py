@@ -17,8 +17,8 @@ import trio
 from trio.abc import HalfCloseableStream
 
 from dht.core.rates import source_of
-from dht.faults import Overseer
 from dht.network import Address, Listener
+from dht.supervision import Overseer
 from grid.protocol import codec
 from grid.transport.channel import SecureChannel, respond
 from grid.transport.dialling import format_address

@@ -11,7 +11,7 @@ from contextlib import contextmanager
 import trio
 
 from dht.core.identity import PeerId
-from dht.faults import log_fault
+from dht.supervision import log_fault
 from grid.protocol import codec
 from grid.transport import compression
 from grid.transport.errors import RemoteError, TransportError

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 import trio
 
 from dht.core.identity import Identity
-from grid.api.verification import BATCH_TASKS_MAX
+from grid.ipc.verification import BATCH_TASKS_MAX
 from grid.protocol import codec, limits
 from grid.protocol.evidence import RECEIPT_DOMAIN, Receipt
 from grid.protocol.job import JobId

@@ -21,12 +21,12 @@ from typing import TYPE_CHECKING, NamedTuple
 import trio
 
 from dht.core.identity import BadSignature, Identity, PeerId
-from dht.faults import Nursery
+from dht.supervision import Nursery
 from grid.protocol import features, limits
 from grid.protocol.codec import CodecError
 from grid.protocol.errors import BlobLostError, GridError, RefusedError, cause_of, in_one_line
+from grid.protocol.gossip.job_board import Entry, JobBoard
 from grid.protocol.job import JobId, first_leader
-from grid.protocol.job_board import Entry, JobBoard
 from grid.protocol.messages import (
     Claims,
     Completed,

@@ -22,9 +22,10 @@ from typing import TYPE_CHECKING, Final
 import trio
 
 from dht.core.identity import Identity, PeerId
-from grid.api import wire
+from grid.ipc import wire
 from grid.protocol import limits
 from grid.protocol.errors import RefusedError
+from grid.protocol.gossip.needs import in_words
 from grid.protocol.job import JobId
 from grid.protocol.messages import (
     Accepted,
@@ -43,13 +44,12 @@ from grid.protocol.messages import (
     Release,
     Steal,
 )
-from grid.protocol.needs import in_words
 from grid.protocol.ranges import RangeSet, TaskRange
 from grid.protocol.signed import TaskFailure, segment_name
 from grid.storage.job_blobs import JobData, Task, relayed
 from grid.storage.needed import Needed
+from grid.storage.nested_calls import Relays
 from grid.storage.payload import Payload
-from grid.storage.relays import Relays
 from grid.worker.completions import CompletionQueue
 from grid.worker.grants import Granter
 from grid.worker.intake import GrantIntake

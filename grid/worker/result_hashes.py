@@ -12,8 +12,8 @@ from typing import Final
 
 from blake3 import blake3
 
-from grid.api.pickling.serialize import ALIGNMENT, CHUNK, HEAD, MAGIC
-from grid.api.verification import BATCH_TASKS_MAX, FLAGS_AT, PLAIN_BYTES_MAX, PROBE_FLAGS
+from grid.ipc.segment_format import ALIGNMENT, CHUNK, HEAD, MAGIC
+from grid.ipc.verification import BATCH_TASKS_MAX, FLAGS_AT, PLAIN_BYTES_MAX, PROBE_FLAGS
 from grid.protocol import limits
 from grid.protocol.errors import RefusedError
 from grid.protocol.evidence import HASH_BYTES

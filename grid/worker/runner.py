@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING
 
 import trio
 
-from grid.api import wire
+from grid.ipc import wire
 from grid.protocol import limits
 from grid.protocol.ranges import RangeSet, TaskRange
 from grid.storage.payload import Spool

@@ -5,7 +5,7 @@ from __future__ import annotations
 
 from typing import Protocol
 
-from grid.api import wire
+from grid.ipc import wire
 from grid.storage.payload import Payload
 from grid.worker.worker_handle import WorkerHandle
 

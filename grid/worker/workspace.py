@@ -23,8 +23,8 @@ from typing import TYPE_CHECKING
 import trio
 
 from dht.core.identity import PeerId
-from dht.faults import Nursery
-from grid.api import patterns, secrets, wire
+from dht.supervision import Nursery
+from grid.ipc import patterns, secrets, wire
 from grid.protocol.errors import RefusedError
 from grid.protocol.job import JobId, JobSpec, first_leader
 from grid.protocol.limits import HEARTBEAT_S

@@ -17,11 +17,13 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
-from grid.api import current, functions, refs, wire
-from grid.api.channel.channel import Channel, ChannelClosed
+from grid.api import refs
 from grid.api.pickling import serialize
 from grid.api.pickling.classes import set_namespace
 from grid.api.pickling.functions import load_function
+from grid.api.session import current, function_table
+from grid.ipc import wire
+from grid.ipc.channel import Channel, ChannelClosed
 from tests import PATIENCE_S
 
 
@@ -178,7 +180,7 @@ class FakePeer:
 
     def _segment(self, number: int, first: int, data: bytes, count: int) -> None:
         stage = self._stages[number]
-        function = load_function(functions.fetched(self._functions[stage.fn]))
+        function = load_function(function_table.fetched(self._functions[stage.fn]))
         segment = serialize.load_segment(bytearray(data))
         assert len(segment.items) == count
         call = refs.bind(segment, function)

@@ -17,9 +17,9 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 import grid
-from grid.api import wire
-from grid.api.current import current
 from grid.api.pickling import serialize
+from grid.api.session.current import current
+from grid.ipc import wire
 from tests import PATIENCE_S
 from tests.api.fake_peer import FakePeer
 

@@ -13,7 +13,8 @@ import pytest
 
 import grid
 from grid.api import files as files_module
-from grid.api import ref_cache, refs, wire
+from grid.api import ref_cache, refs
+from grid.ipc import wire
 from tests import PATIENCE_S
 from tests.api.fake_peer import FakePeer, driving
 

@@ -229,7 +229,7 @@ def test_embedded_grid_killed_in_mid_job_is_one_line(tmp_path: Path) -> None:
         """
         import grid, os, signal, time
         future = grid.submit(time.sleep, 100)
-        from grid.api import current
+        from grid.api.session import current
         os.kill(current._embedded.process.pid, signal.SIGKILL)
         try:
             future.result()
@@ -368,7 +368,7 @@ def test_executors_and_callbacks_work_where_python_starts_no_more_threads(tmp_pa
     script = """
         import concurrent.futures, grid
         from unittest import mock
-        mock.patch("grid.api.session.Session.start_thread", return_value=None).start()
+        mock.patch("grid.api.session.session.Session.start_thread", return_value=None).start()
         seen = []
         with grid.Executor(2) as pool:
             futures = [pool.submit(abs, -x) for x in range(20)]

@@ -8,10 +8,10 @@ import threading
 import pytest
 
 import grid
-from grid.api import wire
-from grid.api.current import current
+from grid.api.session.current import current
 from grid.api.stages import outcomes
 from grid.api.stages.submit_stage import SubmitStage
+from grid.ipc import wire
 from tests import PATIENCE_S
 from tests.program import until
 

@@ -18,7 +18,7 @@ import cloudpickle
 import pytest
 
 import grid
-from grid.api import current
+from grid.api.session import current
 
 pytestmark = [pytest.mark.real, pytest.mark.long, pytest.mark.filterwarnings("default")]
 

@@ -14,8 +14,8 @@ from typing import Any
 import pytest
 
 import grid
-from grid.api import wire
-from grid.api.current import current
+from grid.api.session.current import current
+from grid.ipc import wire
 from tests import PATIENCE_S
 from tests.api.fake_peer import FakePeer, driving
 from tests.api.test_calls import fail_at_3, square
@@ -145,7 +145,7 @@ def test_peer_gone_while_a_task_waits(worker: FakePeer) -> None:
 
 
 def test_seed_of_a_task_is_the_one_its_generators_get(worker: FakePeer) -> None:
-    from grid.api.seeds import stage_seed, task_seed
+    from grid.api.session.seeds import stage_seed, task_seed
 
     here = grid.context()
     assert (here.stage, here.task, here.attempt) == (4, 17, 1)

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from grid.api.client import Client, Stream
+from grid.ipc.control_client import Client, Stream
 from tests.cli.conftest import FINISHED, Grid, error_line
 
 JOB_KEYS = {"id", "name", "owner", "state"}

@@ -14,8 +14,8 @@ from typing import Any
 import pytest
 import trio
 
-from grid.api import frames
-from grid.api.client import REQUEST_BYTES_MAX, Client, ConnectionLost, ControlError, NoPeer, Request, socket_address
+from grid.ipc import frames
+from grid.ipc.control_client import REQUEST_BYTES_MAX, Client, ConnectionLost, ControlError, NoPeer, Request, socket_address
 from grid.peer import control
 from grid.peer.control import Call, Control
 from grid.peer.home import Home

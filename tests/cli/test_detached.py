@@ -9,12 +9,12 @@ from typing import Any, cast
 
 import pytest
 
-from cli import attach
-from cli.attach import Follower
-from cli.console import console
+from cli import follow
+from cli.commands.submit import Job, _detached
+from cli.display.console import console
 from cli.errors import DETACHED, GRID_FAILED, Failure
-from cli.submit import Job, _detached
-from grid.api.client import Client, ControlError
+from cli.follow import Follower
+from grid.ipc.control_client import Client, ControlError
 from grid.protocol.transcript import digest
 
 JOB = "ab" * 32
@@ -88,7 +88,7 @@ def follower(tmp_path: Path) -> Follower:
 
 
 def test_peer_that_does_not_come_back_leaves_the_way_to_the_job(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    monkeypatch.setattr(attach, "RECONNECT_S", -1.0)
+    monkeypatch.setattr(follow, "RECONNECT_S", -1.0)
     with pytest.raises(Failure) as caught:
         follower(tmp_path)._reconnect()
     assert caught.value.status == GRID_FAILED

@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from cli import files
+from cli import download
 from cli.errors import Failure
 from grid.protocol import limits, listing
 from grid.protocol.job import BlobRef, OutputFile
@@ -32,7 +32,7 @@ def peer_with(page: bytes) -> tuple[Any, str, list[dict[str, Any]]]:
 
 def fetch(into: Path, modes: dict[str, int]) -> dict[str, int]:
     """Fetch files with these recorded modes, and return the modes that they get."""
-    files.fetch(*peer_with(listing.pack_page([OutputFile(name, PACK, mode, 0, 1) for name, mode in modes.items()])), into)
+    download.fetch(*peer_with(listing.pack_page([OutputFile(name, PACK, mode, 0, 1) for name, mode in modes.items()])), into)
     return {name: stat.S_IMODE((into / name).stat().st_mode) for name in modes}
 
 
@@ -45,7 +45,7 @@ def mask(request: pytest.FixtureRequest) -> Iterator[int]:
 
 def test_files_on_a_page_come_home(tmp_path: Path) -> None:
     page = listing.pack_page([OutputFile(f"out/{i}", PACK, 0o666, i, 2) for i in range(9)] + [OutputFile("empty", PACK)])
-    files.fetch(*peer_with(page), tmp_path)
+    download.fetch(*peer_with(page), tmp_path)
     assert {path.name: path.read_text() for path in (tmp_path / "out").iterdir()} == {str(i): f"{i}{i + 1}" for i in range(9)}
     assert sorted(os.listdir(tmp_path)) == ["empty", "out"]
 
@@ -58,7 +58,7 @@ def test_files_on_a_page_come_home(tmp_path: Path) -> None:
 def test_damaged_page_is_an_error_and_nothing_is_written(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, page: bytes) -> None:
     monkeypatch.setattr(limits, "OUTPUT_FILES_MAX", 3)
     with pytest.raises(Failure, match="list of files is damaged"):
-        files.fetch(*peer_with(page), tmp_path)
+        download.fetch(*peer_with(page), tmp_path)
     assert not os.listdir(tmp_path)
 
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from cli.migrating import open_migrated
+from cli.peer_process.migrating import open_migrated
 from grid.peer import migration
 from grid.peer.home import FORMAT, UNNUMBERED_FORMAT, ConfigError, Home
 from tests.cli.conftest import Grid, error_line

@@ -10,8 +10,8 @@ import pytest
 import trio
 
 import grid as package
-from grid.api import release
-from grid.api.client import POINTER_NAME, Client, ControlError
+from grid.ipc import release
+from grid.ipc.control_client import POINTER_NAME, Client, ControlError
 from grid.peer import control
 from grid.peer.control import Call, Control
 from grid.peer.home import Home

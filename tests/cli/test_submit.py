@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from cli import local
+from cli.peer_process import local
 from tests import PATIENCE_S
 from tests.cli.conftest import FINISHED, Grid, error_line
 

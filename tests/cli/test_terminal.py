@@ -16,12 +16,12 @@ from collections.abc import Callable, Iterator
 import pytest
 from rich.cells import cell_len
 
-from cli.console import Console, render
-from cli.progress import Prints, Progress
-from cli.status import Rate
-from cli.text import bar, clean, format_duration, format_size, table, wrap_line
-from cli.view import overview, plain_machines
-from grid.api.client import ControlError
+from cli.commands.status import Rate
+from cli.display.console import Console, render
+from cli.display.overview import overview, plain_machines
+from cli.display.progress import Prints, Progress
+from cli.display.text import bar, clean, format_duration, format_size, table, wrap_line
+from grid.ipc.control_client import ControlError
 from tests import PATIENCE_S
 from tests.cli.conftest import FINISHED, PROGRAM, Grid
 
@@ -294,7 +294,7 @@ def test_job_is_called_by_its_id_where_names_repeat() -> None:
 
 def test_names_move_no_cursor_and_are_no_markup(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> None:
     name = "[red]a\x1b[2Jb\rc\x08\x9b1A\udce9"
-    monkeypatch.setattr("cli.console.is_terminal", lambda stream: True)
+    monkeypatch.setattr("cli.display.console.is_terminal", lambda stream: True)
     peer = machine(1, name=name, state=name, address=name, owner_name=name, idle_because=name)
     status = {"peers": [peer], "jobs": [job(1, name=name, state=name, machines=[name])], "news": [{"at_s": 1, "text": name}]}
     console = Console()
@@ -310,7 +310,7 @@ def test_names_move_no_cursor_and_are_no_markup(capsys: pytest.CaptureFixture[st
 def test_wide_names_keep_the_moving_lines_on_one_line_each(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("cli.console.is_terminal", lambda stream: True)
+    monkeypatch.setattr("cli.display.console.is_terminal", lambda stream: True)
     monkeypatch.setenv("COLUMNS", "11")
     Console().live([[("計算計算計算計算", "")], [("e\u0301" * 20, "")], [("x" * 20, "")]])
     assert capsys.readouterr().err.splitlines() == ["計算計算…", "e\u0301" * 9 + "…", "x" * 9 + "…"]

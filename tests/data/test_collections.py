@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from tests import PATIENCE_S
-from tests.e2e import survival
 from tests.e2e.grids import runs, until
+from tests.e2e.survival import jobs
 from tests.examples.conftest import three_peers as three_peers
 from tests.examples.harness import INSTALL_S, ThreePeers
 from tests.program import shell
@@ -108,13 +108,13 @@ print(shuffled.merge(frame, on="n").n.sum().compute(scheduler="grid"))
 
 @pytest.mark.long
 def test_leader_dies_amid_a_shuffle(three_peers: ThreePeers) -> None:
-    assert three_peers.script_survives(survival.NOTE + AMID, *PACKAGES).out == f"{sum(range(100_000))}\n"
+    assert three_peers.script_survives(jobs.NOTE + AMID, *PACKAGES).out == f"{sum(range(100_000))}\n"
 
 
 @pytest.mark.long
 def test_new_leader_has_the_results_of_finished_calls(three_peers: ThreePeers) -> None:
     peers = three_peers.whole()
-    job = survival.submit(peers[0], peers, survival.NOTE + REPLAYED, *PACKAGES)
+    job = jobs.submit(peers[0], peers, jobs.NOTE + REPLAYED, *PACKAGES)
     until(lambda: job.stdout() or job.over, "all results are on record", INSTALL_S)
     job.kill(job.leader())
     job.gate.open()

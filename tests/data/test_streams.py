@@ -15,7 +15,7 @@ import pytest
 from tests import PATIENCE_S
 from tests.data.test_stream_parts import append, kafka_topic
 from tests.e2e.grids import Grid, until
-from tests.e2e.survival import Watched, submit
+from tests.e2e.survival.jobs import Watched, submit
 from tests.examples.harness import ThreePeers
 
 pytestmark = [pytest.mark.real, pytest.mark.long]

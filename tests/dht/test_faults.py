@@ -15,17 +15,17 @@ from hypothesis import given
 from hypothesis import strategies as st
 from trio.testing import MockClock
 
-from dht.contact import Contact, Target
 from dht.core.codec import encode
 from dht.core.datagram import DATAGRAM_BYTES_MAX, MAGIC, VERSION, Kind, Packet, seal
 from dht.core.messages import Find
 from dht.core.records import Record, RecordError, make_record
-from dht.memory import MemoryNetwork
+from dht.kademlia.contact import Contact, Target
+from dht.kademlia.protocol import Protocol
+from dht.kademlia.routing import Table
+from dht.kademlia.storage import Storage
 from dht.network import DatagramSocket
 from dht.node import Node, Unanswered
-from dht.protocol import Protocol
-from dht.routing import Table
-from dht.storage import Storage
+from simulations.doubles.network import MemoryNetwork
 from tests.dht.world import EPOCH_S, ROOT, Grid, founder, identity, member, memory_grid, until, wall_clock
 
 
@@ -186,7 +186,7 @@ async def test_a_lookup_finds_a_peer_by_its_id(autojump_clock: MockClock) -> Non
 @pytest.mark.long
 async def test_no_store_storm(autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(Protocol.__init__.__kwdefaults__, "k", 2)
-    monkeypatch.setattr("dht.routing.DEPTH_STEP", 1)  # full buckets: most contacts are replacements only
+    monkeypatch.setattr("dht.kademlia.routing.DEPTH_STEP", 1)  # full buckets: most contacts are replacements only
     async with trio.open_nursery() as nursery:
         grid = memory_grid(nursery)
         await grid.start_all(16)

@@ -8,8 +8,8 @@ import pytest
 import trio
 from trio.abc import HalfCloseableStream
 
-from dht.memory import MemoryNetwork
-from dht.memorystream import STREAM_BUFFER_BYTES
+from simulations.doubles.network import MemoryNetwork
+from simulations.doubles.streams import STREAM_BUFFER_BYTES
 
 
 async def connected(world: MemoryNetwork, port: int = 1) -> tuple[HalfCloseableStream, HalfCloseableStream]:

@@ -10,15 +10,14 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from dht.contact import Contact, Target
 from dht.core.identity import peer_id
 from dht.core.invite import make_invite
 from dht.core.membership import ROLES, Membership, MembershipError
 from dht.core.records import RecordError, make_record
-from dht.grants import find_grant, publish_grant, register
-from dht.node import Node, Unanswered
-from dht.protocol import Protocol
-from dht.storage import (
+from dht.invites import find_grant, publish_grant, register
+from dht.kademlia.contact import Contact, Target
+from dht.kademlia.protocol import Protocol
+from dht.kademlia.storage import (
     BYTES_MAX,
     ISSUER_BYTES_MAX,
     ISSUER_KINDS_PER_KEY_MAX,
@@ -27,6 +26,7 @@ from dht.storage import (
     RECORDS_PER_KEY_MAX,
     Storage,
 )
+from dht.node import Node, Unanswered
 from tests import PATIENCE_S
 from tests.dht.world import (
     EPOCH_S,
@@ -584,7 +584,7 @@ def test_storage_bounds_an_issuers_share() -> None:
 
 
 def test_storage_lets_the_farthest_keys_go_first(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("dht.storage.KEYS_MAX", 20)
+    monkeypatch.setattr("dht.kademlia.storage.KEYS_MAX", 20)
     storage = _storage()
     for number in range(20):
         _put(storage, number % 3, (100 + number).to_bytes(20, "big"))
@@ -597,7 +597,7 @@ def test_storage_lets_the_farthest_keys_go_first(monkeypatch: pytest.MonkeyPatch
 
 
 def test_storage_bounds_its_bytes(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("dht.storage.BYTES_MAX", 10_000)
+    monkeypatch.setattr("dht.kademlia.storage.BYTES_MAX", 10_000)
     storage = _storage()
     for number in range(100, 0, -1):
         _put(storage, number, number.to_bytes(20, "big"), value=bytes(900))

@@ -12,10 +12,10 @@ import trio
 
 from dht.core.identity import Identity
 from dht.core.membership import ROLES, Membership, Role
-from dht.memory import MemoryNetwork
+from dht.kademlia.tuning import Tuning
 from dht.network import Address, Network, RealNetwork
 from dht.node import Node
-from dht.tuning import Tuning
+from simulations.doubles.network import MemoryNetwork
 
 EPOCH_S = 1_700_000_000.0
 PORT = 4743

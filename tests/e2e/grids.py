@@ -16,7 +16,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any
 
-from grid.api.client import Client
+from grid.ipc.control_client import Client
 from grid.worker.sandbox.probe import probe
 from tests import PATIENCE_S
 from tests.program import PROGRAM, Program, shell, until

@@ -14,7 +14,7 @@ import pytest
 
 from tests.e2e.gates import GATE, Gate
 from tests.e2e.grids import Grid, Peer, until
-from tests.e2e.survival import ask
+from tests.e2e.survival.jobs import ask
 
 pytestmark = pytest.mark.real
 

@@ -8,7 +8,7 @@ import time
 import pytest
 
 from grid.peer.archive.folders import FETCHED
-from grid.peer.jobs import RECENT_JOBS
+from grid.peer.job_registry import RECENT_JOBS
 from tests.e2e.grids import Grid, Peer, runs
 from tests.peer.test_archive import stored_job
 

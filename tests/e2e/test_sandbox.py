@@ -14,7 +14,7 @@ import pytest
 from grid.platform.processes import children, inner_pid
 from grid.worker.sandbox.probe import probe
 from tests.e2e.grids import NO_PACKAGES, Command, Grid, Peer, runs
-from tests.e2e.survival import NOTE, see_each_other, submit
+from tests.e2e.survival.jobs import NOTE, see_each_other, submit
 from tests.program import ROOT, until
 
 pytestmark = pytest.mark.real

@@ -17,9 +17,9 @@ from pathlib import Path
 
 import platformdirs
 
-from tests.e2e import survival
 from tests.e2e.gates import GATE
 from tests.e2e.grids import Grid, Peer, until
+from tests.e2e.survival import jobs
 from tests.program import ROOT
 
 INSTALL_S = 600.0
@@ -41,7 +41,7 @@ class Survived:
     out: str
     err: str
     folder: Path
-    job: survival.Watched
+    job: jobs.Watched
 
 
 class ThreePeers:
@@ -49,14 +49,14 @@ class ThreePeers:
 
     def __init__(self, grid: Grid) -> None:
         grid.options = ["--allow-network"]
-        self.peers = survival.grow(grid, 3)
+        self.peers = jobs.grow(grid, 3)
         for peer in self.peers:
             share_environments(peer)
-        survival.can_come_back(self.peers)
+        jobs.can_come_back(self.peers)
 
     def whole(self) -> list[Peer]:
         """All three, running."""
-        survival.revive(self.peers)
+        jobs.revive(self.peers)
         return self.peers
 
     def survives(
@@ -77,14 +77,14 @@ class ThreePeers:
     def script_survives(self, text: str, *options: str, file: str = "job.py", arguments: Sequence[str] = ()) -> Survived:
         """Run a script. Its leader dies when it, or one of its tasks, has called `gate()`."""
         peers = self.whole()
-        job = survival.submit(peers[0], peers, text, *options, file=file, arguments=arguments)
+        job = jobs.submit(peers[0], peers, text, *options, file=file, arguments=arguments)
         until(lambda: any(job.gate.seen(peer.id) for peer in peers) or job.over, "the job is at its gate", INSTALL_S)
         assert not job.over, job.output()
         job.kill(job.leader())
         job.gate.open()
         return self.result(job)
 
-    def result(self, job: survival.Watched) -> Survived:
+    def result(self, job: jobs.Watched) -> Survived:
         """Wait until a job has ended well."""
         witness = job.witnesses[0]
         folder = Path(tempfile.mkdtemp(dir=witness.folder.parent))

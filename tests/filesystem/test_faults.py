@@ -9,12 +9,12 @@ from pathlib import Path
 import pytest
 import trio
 
-from grid.api import fs_link as link
-from grid.api.client import ControlError
 from grid.filesystem.catalogue import Catalogue
 from grid.filesystem.holdings import TRUST_S, Holdings
 from grid.filesystem.peers import each
 from grid.filesystem.repair import ROUND_S
+from grid.ipc import file_requests
+from grid.ipc.control_client import ControlError
 from tests.filesystem.world import Host, World, succeeds, until
 
 SOME = {f"d/{number}": b"%d" % number * 99 for number in range(20)}
@@ -69,10 +69,10 @@ async def test_both_sides_of_a_partition_write_and_only_the_majority_decides(wor
     a, _, c = await world.add(3)
     await a.put({"old": b"0", "moved": b"1", "changed": b"2"})
     c.side = 1
-    await a.ask(link.Remove(("old",), False))
+    await a.ask(file_requests.Remove(("old",), False))
     await a.put({"lock": b"a"}, overwrite=False)
     await c.put({"changed": b"3"})
-    await c.ask(link.Rename("moved", "there", True, False, False))
+    await c.ask(file_requests.Rename("moved", "there", True, False, False))
     with pytest.raises(BlockingIOError):
         await c.put({"lock": b"c"}, overwrite=False)
     await world.heal()
@@ -88,7 +88,7 @@ async def test_a_survivor_rebuilds_with_new_machines(world: World, autojump_cloc
     d, e = await world.add(2)
     await until(lambda: d.held == e.held == len(SOME))
     c.kill()
-    await d.ask(link.Check(accept_loss=True))
+    await d.ask(file_requests.Check(accept_loss=True))
     await d.put({"new": b""}, overwrite=False)
     assert await e.files() == SOME | {"new": b""}
 
@@ -130,7 +130,7 @@ async def test_those_who_handed_the_names_on_do_not_vouch_for_an_old_log(world: 
         await host.start()
     await (await old.start()).put({"b": b"b"})
     await trio.sleep(ROUND_S)
-    rows, _, stale = await old.ask(link.List("", -1))
+    rows, _, stale = await old.ask(file_requests.List("", -1))
     assert ([row[0] for row in rows], stale) == (["a", "b"], True)
     with pytest.raises(BlockingIOError):
         await old.put({"lock": b"second"}, overwrite=False)
@@ -158,7 +158,7 @@ async def test_a_branch_is_not_confirmed_twice_by_the_same_machines(world: World
         host.kill()
     await (await survivor.start()).put({"e": b"e"})
     await trio.sleep(ROUND_S)
-    rows, _, stale = await survivor.ask(link.List("", -1))
+    rows, _, stale = await survivor.ask(file_requests.List("", -1))
     assert ([row[0] for row in rows], stale) == (list("abce"), True)
     for host in later:
         await host.start()
@@ -208,7 +208,7 @@ async def test_a_full_grid_refuses_until_a_removal_has_freed_space(world: World,
     await a.put(SOME | {"same": SOME["d/0"]})
     with pytest.raises(OSError, match="--storage"):
         await a.put({"more": b"x"})
-    await b.ask(link.Remove(("d",), True))
+    await b.ask(file_requests.Remove(("d",), True))
     await until(lambda: a.held == b.held == 1)
     assert len(a.blobs()) == len(b.blobs()) == 1
     await a.put({"more": b"x"})
@@ -242,7 +242,7 @@ async def test_a_file_whose_every_copy_has_rotted_is_pieced_together(world: Worl
         rot(host.blobs()[0], number << 20)
     (reader,) = await world.add(1, quota_bytes=0)
     assert await reader.files() == {"big": data}
-    await reader.ask(link.Check(scrub=True))
+    await reader.ask(file_requests.Check(scrub=True))
     assert [path.read_bytes() for host in hosts for path in host.blobs()] == [data, data]
 
 
@@ -253,7 +253,7 @@ async def test_the_last_copy_rots_and_is_never_read(world: World, autojump_clock
     await trio.sleep(TRUST_S)
     with pytest.raises(OSError, match="good copy"):
         await a.files()
-    assert (await a.ask(link.Check(scrub=True)))["examples"] == ["x"]
+    assert (await a.ask(file_requests.Check(scrub=True)))["examples"] == ["x"]
 
 
 async def test_the_only_holder_leaves(world: World, autojump_clock) -> None:
@@ -307,7 +307,7 @@ async def test_whatever_happens_what_was_acknowledged_stays(world: World, autoju
         async def act(host: Host = host, name: str = name) -> None:
             if kept and rng.random() < 0.3:
                 del kept[name := rng.choice(list(kept))]
-                if await succeeds(host.ask(link.Remove((name,), False))):
+                if await succeeds(host.ask(file_requests.Remove((name,), False))):
                     removed.append(name)
             elif await succeeds(host.put({name: name.encode()})):
                 kept[name] = name.encode()

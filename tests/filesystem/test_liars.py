@@ -10,7 +10,6 @@ import trio
 from msgspec.structs import replace
 
 from dht.core.membership import ROLES, Membership
-from grid.api import fs_link as link
 from grid.filesystem import messages as asked
 from grid.filesystem import views, witnesses
 from grid.filesystem.catalogue import Catalogue, decode
@@ -18,9 +17,10 @@ from grid.filesystem.events import Event, Outcome, Remove, Rename
 from grid.filesystem.group import ALONE_S, CATALOGUE
 from grid.filesystem.holdings import LEASE_S
 from grid.filesystem.peers import NoAnswer
+from grid.ipc import file_requests
 from grid.protocol.messages import Mail, encode
 from grid.replication.raft import messages as raft
-from tests.core.material import MEMBERSHIP, NOW_S, THIEF
+from tests.doubles.material import MEMBERSHIP, NOW_S, THIEF
 from tests.filesystem.test_catalogue import do, merge
 from tests.filesystem.world import Host, World, until
 
@@ -109,7 +109,7 @@ async def test_not_even_the_leader_makes_up_a_view(world: World, autojump_clock)
     await host.put({"views/a.json": b"1", "views/b.json": b"2"})
 
     async def is_signed() -> bool:
-        return (await host.ask(link.List("views/a.json", 0)))[0][0][-1]
+        return (await host.ask(file_requests.List("views/a.json", 0)))[0][0][-1]
 
     assert await is_signed()
     files = host.node.group.replica.state.files
@@ -128,10 +128,10 @@ async def test_workers_write_while_the_laptops_are_closed(world: World, autojump
     for host in closed:
         host.kill()
     await server.put({"a": b"new"})
-    await server.ask(link.Remove(("b",), False))
+    await server.ask(file_requests.Remove(("b",), False))
     for host in closed[:2]:
         await host.start()
-    rows, _, _ = await closed[0].ask(link.List("", -1))
+    rows, _, _ = await closed[0].ask(file_requests.List("", -1))
     assert [row[:2] for row in rows if not row[0].startswith("lost+found/")] == [["a", 3]]
     await world.heal()
 

@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 import grid
-from grid.api import fs
-from grid.api.client import NoPeer
+from grid.api.remote_files import fs
+from grid.ipc.control_client import NoPeer
 
 
 def test_duckdbs_threads_seek_and_read_in_one_file_without_a_lock(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -38,7 +38,7 @@ def test_a_script_is_told_once_that_its_listing_may_lack_files(monkeypatch: pyte
     from grid.data.filesystem import GridFileSystem
 
     monkeypatch.setattr("grid.api.errors._warned_about", set())
-    monkeypatch.setattr("grid.api.fs_link.ask", lambda *_: ([("d/a", 1, "0" * 64)], "", True))
+    monkeypatch.setattr("grid.api.remote_files.fs_link.ask", lambda *_: ([("d/a", 1, "0" * 64)], "", True))
     listing = grid.files if how == "files" else getattr(GridFileSystem(), how)
     with pytest.warns(UserWarning, match="are away") as told:
         assert len(listing("grid://d")) == len(listing("grid://d")) == 1

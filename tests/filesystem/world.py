@@ -12,11 +12,11 @@ from typing import Any
 import msgspec
 import trio
 
-from dht.faults import Overseer
-from grid.api import fs_link as link
+from dht.supervision import Overseer
 from grid.filesystem.node import FileNode
 from grid.filesystem.peers import NoAnswer, Peers
 from grid.filesystem.service import FileService
+from grid.ipc import file_requests
 from grid.protocol import messages
 from grid.storage.blobs.disk import RealDisk
 from grid.storage.blobs.fetch import Fetcher
@@ -24,7 +24,7 @@ from grid.storage.blobs.serving import BlobServer
 from grid.storage.blobs.store import BlobStore
 from grid.storage.exchange import Exchange
 from grid.transport.errors import BlobMissing, PeerUnreachable, RemoteError
-from tests.core.material import MEMBERSHIP
+from tests.doubles.material import MEMBERSHIP
 
 JOB = b"job"
 
@@ -118,7 +118,7 @@ class Host:
 
     # ---- as its user, or on a worker as a job ----
 
-    async def ask(self, request: link.Request) -> Any:
+    async def ask(self, request: file_requests.Request) -> Any:
         job = JOB if self.id in self.world.workers else b""
         answer = json.loads(await self.service.answer(job, self.staging, msgspec.msgpack.encode(request)))
         if "error" in answer:
@@ -129,12 +129,12 @@ class Host:
         staged = {path: self.world.rng.randbytes(8).hex() for path in files}
         for path, name in staged.items():
             (self.home / name).write_bytes(files[path])
-        return await self.ask(link.Write(tuple(staged.items()), overwrite))
+        return await self.ask(file_requests.Write(tuple(staged.items()), overwrite))
 
     async def files(self) -> dict[str, bytes]:
-        rows, _, _ = await self.ask(link.List("", -1))
+        rows, _, _ = await self.ask(file_requests.List("", -1))
         return {
-            path: (self.home / await self.ask(link.Read(blob, size, 0, size, ""))).read_bytes() for path, size, blob, *_ in rows
+            path: (self.home / await self.ask(file_requests.Read(blob, size, 0, size, ""))).read_bytes() for path, size, blob, *_ in rows
         }
 
     def blobs(self) -> list[Path]:

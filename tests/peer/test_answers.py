@@ -12,7 +12,7 @@ from grid.protocol import answers
 from grid.protocol.codec import CodecError
 from grid.protocol.job import FINISHED, BlobRef, Outcome, OutputFile
 from grid.replication.raft.limits import ENTRY_BYTES_MAX
-from grid.scheduler.output_files import NAMED_FILES_MAX
+from grid.scheduler.output.output_files import NAMED_FILES_MAX
 from grid.scheduler.summary import pack_outcome, pack_shown, unpack_outcome, unpack_shown
 
 POLL: dict[str, Any] = {

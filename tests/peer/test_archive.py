@@ -14,13 +14,13 @@ from msgspec.structs import replace
 
 from grid.peer.archive import archive, folders, index
 from grid.peer.archive.retention import FRESH_S, Retention, delete_pinned
-from grid.peer.jobs import RECENT_JOBS, JobRegistry
+from grid.peer.job_registry import RECENT_JOBS, JobRegistry
 from grid.protocol import codec
+from grid.protocol.gossip.job_board import JobBoard
 from grid.protocol.job import FINISHED, BlobRef, Outcome, OutputFile, job_id
-from grid.protocol.job_board import JobBoard
 from grid.storage.blobs.blob import StoreFull
 from grid.storage.blobs.store import RESTART, BlobStore
-from tests.core.material import LEADER, signed_spec, spec
+from tests.doubles.material import LEADER, signed_spec, spec
 
 DAY_S = 86_400
 MIB = 1 << 20

@@ -8,12 +8,12 @@ from pathlib import Path
 
 import pytest
 
-from grid.peer.jobs import JobRegistry
+from grid.peer.job_registry import JobRegistry
 from grid.protocol import codec
+from grid.protocol.gossip.job_board import JobBoard
 from grid.protocol.job import FINISHED, Outcome, job_id
-from grid.protocol.job_board import JobBoard
 from grid.replication import aside
-from tests.core.material import LEADER, signed_spec
+from tests.doubles.material import LEADER, signed_spec
 
 SIGNED = signed_spec()
 JOB = job_id(SIGNED.payload)

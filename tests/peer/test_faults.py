@@ -7,8 +7,8 @@ import logging
 import pytest
 import trio
 
-from dht import faults
-from dht.faults import Overseer, contained
+from dht import supervision
+from dht.supervision import Overseer, contained
 
 
 async def test_a_fault_in_one_task_leaves_the_others(caplog: pytest.LogCaptureFixture) -> None:
@@ -40,7 +40,7 @@ async def test_what_is_to_last_begins_anew(autojump_clock: object, monkeypatch: 
 
     async with trio.open_nursery() as nursery:
         Overseer(nursery).keep(lasts, 3)
-    assert [round(at - begun[0], 3) for at in begun] == [0, faults.AGAIN_S, 2 * faults.AGAIN_S]
+    assert [round(at - begun[0], 3) for at in begun] == [0, supervision.AGAIN_S, 2 * supervision.AGAIN_S]
 
 
 async def test_cancellation_passes_whatever_else_happens() -> None:

@@ -12,17 +12,17 @@ import trio
 import trio.testing
 
 from dht.core.identity import Identity, PeerId
-from grid.peer.gossip import Gossip
+from grid.peer.jobs.gossip import Gossip
 from grid.protocol import limits
-from grid.protocol.announcements import sign_announcement
 from grid.protocol.branches import Branch, LeaderProof, endorse
 from grid.protocol.errors import RefusedError
+from grid.protocol.gossip.announcements import sign_announcement
+from grid.protocol.gossip.job_board import JobBoard
 from grid.protocol.job import FINISHED, RUNNING, job_id
-from grid.protocol.job_board import JobBoard
 from grid.protocol.lineage import extend
 from grid.protocol.messages import Announcement, JobsWanted
-from tests.core.fakes import FakeQueue
-from tests.core.material import LEADER, MEMBERSHIP, NOW_S, ROOT, signed_spec
+from tests.doubles.fakes import FakeQueue
+from tests.doubles.material import LEADER, MEMBERSHIP, NOW_S, ROOT, signed_spec
 
 ME, NEAR, FAR, OTHER = (PeerId(bytes([n]) * 20) for n in (1, 2, 3, 4))
 SIGNED = signed_spec()

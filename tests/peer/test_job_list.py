@@ -7,8 +7,8 @@ from typing import Any, cast
 
 import pytest
 
-from grid.api.client import ControlError
-from grid.peer.job_list import JobList
+from grid.ipc.control_client import ControlError
+from grid.peer.jobs.job_list import JobList
 
 
 @pytest.fixture

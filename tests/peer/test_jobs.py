@@ -10,17 +10,17 @@ import pytest
 import trio
 
 from dht.core.identity import PeerId
-from grid.api.client import ControlError
-from grid.peer.hosted_jobs import HostedJobs
-from grid.peer.job_answers import JobAnswers
-from grid.peer.jobs import JobRegistry
+from grid.ipc.control_client import ControlError
+from grid.peer.job_registry import JobRegistry
+from grid.peer.jobs.hosted_jobs import HostedJobs
+from grid.peer.jobs.job_answers import JobAnswers
 from grid.protocol import codec
 from grid.protocol.branches import Branch
+from grid.protocol.gossip.job_board import JobBoard
 from grid.protocol.job import FAILED, FINISHED, Outcome, job_id
-from grid.protocol.job_board import JobBoard
 from grid.protocol.transcript import digest
 from grid.replication.state.job_state import JobState
-from tests.core.material import signed_spec, spec
+from tests.doubles.material import signed_spec, spec
 
 ME, OTHER = PeerId(b"m" * 20), PeerId(b"o" * 20)
 SPEC, SIGNED = spec(), signed_spec()

@@ -9,9 +9,9 @@ import pytest
 
 from dht.core.identity import Identity
 from dht.core.membership import Membership, Role
-from grid.api.client import ControlError
+from grid.ipc.control_client import ControlError
 from grid.peer.home import Home
-from grid.peer.membership import identity_of, load, save, take_new_identity
+from grid.peer.members.membership import identity_of, load, save, take_new_identity
 
 
 def member(folder: Path, roles: Role) -> Home:

@@ -10,12 +10,12 @@ from typing import Any, cast
 import pytest
 import trio
 
-from grid.api.client import ControlError
-from grid.peer.led_jobs import LedJobs
-from grid.peer.submission import Submissions, job_options
+from grid.ipc.control_client import ControlError
+from grid.peer.jobs.led_jobs import LedJobs
+from grid.peer.jobs.submission import Submissions, job_options
 from grid.storage.blobs.blob import BlobId, blob_id
 from grid.storage.blobs.store import BlobStore
-from tests.core.material import LEADER, MEMBERSHIP
+from tests.doubles.material import LEADER, MEMBERSHIP
 
 
 def submissions(store: BlobStore) -> Submissions:

@@ -10,8 +10,8 @@ import trio
 from trio.testing import MockClock
 
 from dht.core.identity import PeerId
-from grid.peer import presence
-from grid.peer.presence import LOOK_S, Presence
+from grid.peer.members import presence
+from grid.peer.members.presence import LOOK_S, Presence
 from grid.protocol.job import CANCELLED, RUNNING
 
 ME, LAP, OLD, NEW = (PeerId(letter * 20) for letter in (b"d", b"l", b"o", b"n"))

@@ -14,14 +14,14 @@ from msgspec.structs import replace
 
 from dht.core.identity import PeerId
 from dht.core.membership import ROLES
-from grid.api.client import ControlError
-from grid.peer.job_answers import JobAnswers
-from grid.peer.jobs import JobRegistry
-from grid.peer.queries import GIVE_UP_S, RETRY_S, JobQueries
+from grid.ipc.control_client import ControlError
+from grid.peer.job_registry import JobRegistry
+from grid.peer.jobs.job_answers import JobAnswers
+from grid.peer.jobs.queries import GIVE_UP_S, RETRY_S, JobQueries
 from grid.protocol import limits
 from grid.protocol.branches import Branch, LeaderProof
+from grid.protocol.gossip.job_board import JobBoard
 from grid.protocol.job import CANCELLED, FINISHED, RUNNING, JobId, Outcome, job_id, sign_spec
-from grid.protocol.job_board import JobBoard
 from grid.protocol.lineage import extend
 from grid.protocol.messages import Announcement, Answer, Ask, JobsWanted, decode, encode
 from grid.protocol.signed import StageOptions
@@ -31,7 +31,7 @@ from grid.scheduler.job_run import JobRun
 from grid.scheduler.summary import describe
 from grid.storage.job_output import JobOutput
 from grid.transport.errors import PeerUnreachable, RemoteError
-from tests.core.material import LEADER, MEMBERSHIP, NOW_S, ROOT, THIEF, signed_spec, spec
+from tests.doubles.material import LEADER, MEMBERSHIP, NOW_S, ROOT, THIEF, signed_spec, spec
 
 SPEC, SIGNED = spec(), signed_spec()
 JOB = job_id(SIGNED.payload)

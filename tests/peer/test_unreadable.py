@@ -18,7 +18,7 @@ from grid.replication.raft.log import founding
 from grid.replication.raft.messages import config_of
 from grid.storage.blobs.store import RESTART, BlobStore
 from tests.filesystem.world import QuickDisk
-from tests.replica.world import world_of
+from tests.replication.replica.world import world_of
 
 
 class KillableDisk(QuickDisk):

@@ -14,9 +14,10 @@ from dht.core.invite import Invite
 from dht.core.membership import Membership
 from grid.peer.home import Home
 from grid.peer.members.members import Members
-from grid.peer.membership import enrol
-from simulations import scenario, sources
-from simulations.clock import WorldClock
+from grid.peer.members.membership import enrol
+from simulations import scenario
+from simulations.doubles import sources
+from simulations.doubles.clock import WorldClock
 from simulations.host import PORT, Host, memberships
 from simulations.setting import Setting
 

@@ -11,7 +11,7 @@ from blake3 import blake3
 from msgspec.structs import replace
 
 from dht.core.identity import BadSignature, Identity
-from grid.api import wire
+from grid.ipc import wire
 from grid.protocol import codec
 from grid.protocol.errors import RefusedError
 from grid.protocol.messages import Claims, Completed, Drop, Give, GrantChain, Printed, Relay, RelayClosed
@@ -26,11 +26,11 @@ from grid.protocol.signed import (
     TaskFailure,
     sign,
 )
-from grid.scheduler.granted import UNPROVEN_HEARTBEATS_MAX, Granted
-from grid.scheduler.reclaim import Reclaimer
-from tests.core.fakes import DIGEST, FUNCTION, JOB, result_bytes
-from tests.core.material import LEADER, OTHER, THIEF
-from tests.core.team import IDENTITIES, Team
+from grid.scheduler.helpers.reclaim import Reclaimer
+from grid.scheduler.tasks.granted import UNPROVEN_HEARTBEATS_MAX, Granted
+from tests.doubles.fakes import DIGEST, FUNCTION, JOB, result_bytes
+from tests.doubles.material import LEADER, OTHER, THIEF
+from tests.doubles.team import IDENTITIES, Team
 
 
 @pytest.fixture

@@ -12,10 +12,10 @@ from dht.core.identity import Identity
 from dht.core.invite import Invite
 from dht.core.membership import ROLES, Membership, MembershipError, Role
 from dht.core.statements import Revocation, signed
-from grid.api.client import ControlError
+from grid.ipc.control_client import ControlError
 from grid.peer.home import Home
+from grid.peer.members.membership import save
 from grid.peer.members.recovery import import_key
-from grid.peer.membership import save
 from grid.transport.errors import BlobMissing, PeerUnreachable
 from simulations.host import PORT
 from tests.security.lab import SPREAD_S, Lab, Machine, simulated

@@ -19,7 +19,7 @@ from tests.program import ROOT
 
 pytestmark = pytest.mark.long
 
-USERS = ("grid.api", "grid.data", "grid.worker.child")
+USERS = ("grid.api",  "grid.data", "grid.worker.child")
 LOADERS = tuple(
     f"{module}.{name}"
     for module in ("pickle", "_pickle", "cloudpickle", "cloudpickle.cloudpickle", "marshal")
@@ -29,7 +29,7 @@ LIBRARIES = ("shelve", "multiprocessing", "dill", "joblib", "numpy", "pandas", "
 """They unpickle by themselves."""
 NOT_FOLLOWED = {
     "grid.api.settings.modules.Modules",  # `import grid` makes one; only a worker gives it pickled state
-    "grid.api.current.current",  # the session of a script, for files that a job stored; those in grid:// need none
+    "grid.api.session.current.current",  # the session of a script, for files that a job stored; those in grid:// need none
 }
 """Where a name is too coarse. The audit hook below runs through both."""
 FILES = {

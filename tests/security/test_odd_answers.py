@@ -18,16 +18,17 @@ import pytest
 import trio
 import typer
 
-from cli import jobs, outcome, view
-from grid.api import frames
-from grid.api.client import ControlError, Reply
+from cli.commands import jobs, results
+from cli.display import overview
 from grid.filesystem.events import Content, Event, Write
 from grid.filesystem.messages import Commit, List, Page
 from grid.filesystem.peers import NoAnswer
-from grid.peer.commands import Commands
-from grid.peer.job_list import JobList
+from grid.ipc import frames
+from grid.ipc.control_client import ControlError, Reply
+from grid.peer.commands.job_commands import Commands
+from grid.peer.jobs.job_list import JobList
 from grid.protocol import answers, codec, messages
-from simulations import sources
+from simulations.doubles import sources
 from simulations.host import LocalCall
 from tests.e2e.grids import Grid, runs
 from tests.security.fuzz.inputs import ODD, places, replaced
@@ -37,9 +38,9 @@ from tests.security.lab import Lab, simulated
 
 PRESENCE = SimpleNamespace(name=lambda peer: "desk", names=lambda peers: "desk", gone=dict)
 COMMANDS: dict[str, list[Callable[[], None]]] = {
-    "show": [jobs.show, outcome.wait],
-    "poll": [outcome.wait],
-    "files": [outcome.result],
+    "show": [jobs.show, results.wait],
+    "poll": [results.wait],
+    "files": [results.result],
     "explain": [jobs.explain],
     "cancel": [lambda: jobs.cancel("last")],
     "jobs": [jobs.jobs],
@@ -105,7 +106,7 @@ def test_no_answer_breaks_a_command(tmp_path: Path, monkeypatch: pytest.MonkeyPa
     honest["explain"]["reasons"] = [{"code": "running", "text": "it runs", "tasks": 1}]
     honest["jobs"].append(honest["jobs"][0] | {"id": "ab" * 32, "state": "running", "total": 2})
     asker, faults = Asker(honest), {}
-    for module in (jobs, outcome):
+    for module in (jobs, results):
         monkeypatch.setattr(module, "open_client", lambda: (SimpleNamespace(last_job=job, path=peer.home), asker))
     for method, commands in COMMANDS.items():
         answers.read(method, json.dumps(honest[method]).encode())
@@ -120,7 +121,7 @@ def test_no_answer_breaks_a_command(tmp_path: Path, monkeypatch: pytest.MonkeyPa
                     with suppress(typer.Exit, ControlError):
                         command()
                 if method == "jobs":
-                    view.overview({"jobs": told, "peers": [{"id": peer.id, "state": "gone"}]}, 120, 50)
+                    overview.overview({"jobs": told, "peers": [{"id": peer.id, "state": "gone"}]}, 120, 50)
                 assert not HARMFUL.search("".join(capsys.readouterr()))
             except Exception as error:
                 faults[method, *path] = f"{odd!r:.30}: {error!r:.100}"

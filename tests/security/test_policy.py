@@ -10,18 +10,18 @@ import pytest
 from msgspec.structs import replace
 
 from dht.core.membership import ROLES, Membership
-from grid.api.client import ControlError
 from grid.api.pickling import paths
 from grid.api.pickling.class_table import ClassTable
 from grid.api.pickling.pickler import cloud_dumps
 from grid.api.pickling.values import OUT_OF_BAND_BYTES, Pickled, pickle_value
-from grid.peer.trust import TrustList
+from grid.ipc.control_client import ControlError
+from grid.peer.policy.trust import TrustList
 from grid.protocol import codec, sealing
 from grid.protocol.errors import RefusedError
 from grid.protocol.job import JobOptions
 from grid.protocol.policy import Policy, Refusal, refusal
 from grid.worker.sandbox.probe import Probe
-from tests.core.material import LEADER, MEMBERSHIP, NOW_S, OTHER, ROOT, THIEF, spec
+from tests.doubles.material import LEADER, MEMBERSHIP, NOW_S, OTHER, ROOT, THIEF, spec
 
 OWN, FOREIGN = spec(submitter=THIEF), spec()
 SAME_OWNER = replace(FOREIGN, owner=THIEF.id)

@@ -14,26 +14,26 @@ from msgspec.structs import replace
 
 from dht.core.identity import BadSignature, Identity, PeerId
 from dht.core.membership import ROLES, Amendments, Membership
-from grid.api.client import ControlError
 from grid.data.sql.sources.views import FOLDER
 from grid.filesystem import access as files
 from grid.filesystem import events
 from grid.filesystem import messages as asked
 from grid.filesystem.peers import NoAnswer
-from grid.peer.access import RULES, Access
+from grid.ipc.control_client import ControlError
+from grid.peer.policy.access import RULES, Access
 from grid.peer.router import MessageRouter
 from grid.protocol import messages, signed
-from grid.protocol.announcements import check_announcement, sign_announcement
 from grid.protocol.errors import RefusedError
+from grid.protocol.gossip.announcements import check_announcement, sign_announcement
+from grid.protocol.gossip.job_board import JobBoard
 from grid.protocol.grant_chain import HeldChains, open_chain
 from grid.protocol.job import job_id, open_spec, sign_spec
-from grid.protocol.job_board import JobBoard
 from grid.protocol.policy import Policy
 from grid.replication import placement
 from grid.storage.blobs.blob import BlobId
 from grid.transport.hello import Hello
-from simulations.nonsense import Nonsense
-from tests.core.material import LEADER, MEMBERSHIP, NOW_S, OTHER, ROOT, THIEF, announcement, signed_spec, spec
+from simulations.experiments.nonsense import Nonsense
+from tests.doubles.material import LEADER, MEMBERSHIP, NOW_S, OTHER, ROOT, THIEF, announcement, signed_spec, spec
 
 JOB = job_id(signed_spec().payload)
 REPLIES = {"Give", "Nothing", "Answer", "Holders", "Renewed", "Enlisted", "Surveyed", "Endorsed", "Chunks", "RosterPage"}

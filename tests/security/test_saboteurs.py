@@ -1,4 +1,4 @@
-"""The validator alone against saboteurs: the worlds of `simulations.sabotage`, cheap enough for many seeds."""
+"""The validator alone against saboteurs: the worlds of `simulations.experiments.sabotage`, cheap enough for many seeds."""
 
 from __future__ import annotations
 
@@ -9,12 +9,12 @@ from itertools import count, islice
 import pytest
 
 from dht.core.identity import PeerId
-from grid.api.verification import TRUST_RESULTS, TRUSTED_SHARE, Mode
+from grid.ipc.verification import TRUST_RESULTS, TRUSTED_SHARE, Mode
 from grid.scheduler.verify.escrow import LAG_S
 from grid.scheduler.verify.ruling import Basis, Vote
 from grid.scheduler.verify.trust import Trust
 from grid.scheduler.verify.validator import Conditions, Validator
-from simulations.sabotage import KINDS, Saboteur
+from simulations.experiments.sabotage import KINDS, Saboteur
 
 PEERS = [PeerId(bytes([number])) for number in range(20)]
 ME, A, B = PEERS[:3]

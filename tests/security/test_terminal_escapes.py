@@ -12,8 +12,8 @@ from typing import Any
 
 import pytest
 
-from cli.peer_log import ENTRY_CHARS_MAX, WARNINGS, LogHandler
-from cli.terminal import Filter, Screen
+from cli.display.peer_log import ENTRY_CHARS_MAX, WARNINGS, LogHandler
+from cli.display.terminal import Filter, Screen
 from tests.e2e.grids import Grid, Peer
 from tests.program import PROGRAM
 from tests.security.fuzz.parsers import HARMFUL, HARMLESS

@@ -21,8 +21,8 @@ from msgspec.structs import replace
 from dht.core.identity import BadSignature, Identity, PeerId
 from dht.core.membership import ROLES, Membership
 from grid.api.pickling import serialize
-from grid.api.verification import CHANCE, CLOCK, LOCAL, MACHINE, NUMERIC, TRUST_RESULTS, Mode, parse_mode
-from grid.peer.quarantine import Quarantine
+from grid.ipc.verification import CHANCE, CLOCK, LOCAL, MACHINE, NUMERIC, TRUST_RESULTS, Mode, parse_mode
+from grid.peer.policy.quarantine import Quarantine
 from grid.protocol.errors import RefusedError
 from grid.protocol.evidence import QUARANTINE_S, RECEIPT_DOMAIN, Receipt
 from grid.protocol.messages import Evidence
@@ -37,8 +37,8 @@ from grid.scheduler.verify.trust import Trust
 from grid.scheduler.verify.validator import Conditions, Decision, Validator
 from grid.worker import result_hashes
 from grid.worker.child.probe import Probe
-from simulations import sabotage
-from tests.core.material import LEADER, MEMBERSHIP, NOW_S, OTHER, THIEF
+from simulations.experiments import sabotage
+from tests.doubles.material import LEADER, MEMBERSHIP, NOW_S, OTHER, THIEF
 
 ME, A, B, C, D = (PeerId(name) for name in (b"me", b"a", b"b", b"c", b"d"))
 SEEN: list[int] = []

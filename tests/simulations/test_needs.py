@@ -7,20 +7,21 @@ from dataclasses import replace
 import pytest
 import trio
 
-from grid.api import wire
-from grid.api.client import ControlError
-from grid.peer.profile import Profile
+from grid.ipc import wire
+from grid.ipc.control_client import ControlError
+from grid.peer.members.profile import Profile
 from grid.peer.router import MessageRouter
 from grid.protocol import features, messages
 from grid.protocol.job import JobId
 from grid.replication.replica import Replica
 from grid.transport.errors import RemoteError
 from grid.worker.processes.environment import python_minor
-from simulations import children, programs, world
+from simulations import programs, world
+from simulations.doubles import children
+from simulations.doubles.sources import here
 from simulations.programs import Function, serial
 from simulations.scenario import Job, Scenario
 from simulations.scene import SimJob
-from simulations.sources import here
 from tests.simulations import test_takeover
 
 FEATURE = "teleport"

@@ -39,8 +39,8 @@ from grid.protocol.messages import (
 from grid.scheduler.summary import pack_shown
 from grid.transport.errors import TransportError
 from simulations import world
+from simulations.experiments.nonsense import Nonsense
 from simulations.host import memberships
-from simulations.nonsense import Nonsense
 from simulations.scenario import Job, Scenario
 from simulations.world import World
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from simulations import scenario, world
-from simulations.planted import BUGS, WHERE
+from simulations.experiments.planted import BUGS, WHERE
 
 SEEDS = 200
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import trio
 
-from grid.api.client import ControlError
+from grid.ipc.control_client import ControlError
 from tests.simulations.test_takeover import play
 
 

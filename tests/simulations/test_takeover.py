@@ -9,20 +9,20 @@ from dataclasses import replace
 import pytest
 import trio
 
-from grid.api.client import ControlError
-from grid.peer import standby
-from grid.peer.profile import Profile
-from grid.peer.readiness import Readiness
+from grid.ipc.control_client import ControlError
+from grid.peer.members.profile import Profile
+from grid.peer.takeover import standby
+from grid.peer.takeover.readiness import Readiness
 from grid.protocol.job import JobId
 from grid.protocol.messages import Prepare, Prepared, decode, encode
 from grid.transport.errors import RemoteError
 from grid.worker.processes.environment import python_minor
 from simulations import world
+from simulations.doubles.sources import here
 from simulations.host import Host, memberships
 from simulations.programs import serial
 from simulations.scenario import Job, Scenario
 from simulations.scene import SimJob
-from simulations.sources import here
 
 JOB = Job("sums", 24, 2.0)
 long = pytest.mark.long

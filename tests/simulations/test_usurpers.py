@@ -13,8 +13,8 @@ import trio
 
 from dht.core.identity import PeerId
 from grid.peer.peer import Peer
-from grid.protocol.announcements import sign_announcement
 from grid.protocol.branches import END_MAX, Branch, LeaderProof, endorse
+from grid.protocol.gossip.announcements import sign_announcement
 from grid.protocol.job import FINISHED, RUNNING, JobId
 from grid.protocol.lineage import extend
 from grid.protocol.messages import Announcement, Ask, Dismissed, Enlist, Mail, Nothing, Steal, Survey, Surveyed, encode

@@ -10,12 +10,12 @@ import trio
 
 from dht.core.identity import Identity, PeerId
 from dht.core.membership import Chain, Membership, Role
-from dht.memory import MemoryNetwork
 from dht.network import Address, Network, RealNetwork
 from grid.transport.errors import RemoteError
 from grid.transport.hello import Credentials, Hello, HelloInfo
 from grid.transport.mesh import Mesh
 from grid.transport.noise import Buffer
+from simulations.doubles.network import MemoryNetwork
 
 NOW_S = 1_800_000_000.0
 MEMBER = Role.SUBMIT | Role.WORK | Role.INVITE

@@ -75,7 +75,7 @@ if sys.argv[1] == "join":
 elif "AS_PYTHON" in os.environ:
     major, minor = os.environ["AS_PYTHON"].split(".")
     claimed = types.SimpleNamespace(major=major, minor=minor)
-    module("grid.pack", "cli.packing.pack").sys = types.SimpleNamespace(**vars(sys) | {{"version_info": claimed}})
+    module("grid.pack", "grid.packing.pack").sys = types.SimpleNamespace(**vars(sys) | {{"version_info": claimed}})
 sys.exit(main())
 """
 

@@ -14,8 +14,12 @@ import re
 from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 
-PACKAGES = ("api", "data", "worker/child")
+PACKAGES = ("api", "data", "ipc", "worker/child")
 INDIRECT = {
+    "grid.api.folders.leftovers": "_Copy",
+    "grid.api.folders.private": "Version",
+    "grid.api.folders.saved": "Snapshot",
+    "grid.api.settings.modules": "_Missing",
     "grid.data.dask.shuffle": "Written _write _frame_barrier _bag_barrier _read_frame _read_bag",
     "grid.data.sharing": "Stored",
     "grid.data.sql.convert": "read_files",

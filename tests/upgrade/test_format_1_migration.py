@@ -8,14 +8,14 @@ import shutil
 import msgspec
 import pytest
 
-from dht.contact import Contact
 from dht.core.identity import Identity
-from dht.saved import SavedContacts
+from dht.kademlia.contact import Contact
+from dht.kademlia.saved import SavedContacts
 from grid.peer.home import Home
 from grid.peer.migration import format1
 from grid.protocol import codec, features
 from grid.protocol.job import JobOptions, JobSpec, Outcome, SignedSpec, is_format_1
-from simulations.disk import Inode, MemoryDisk
+from simulations.doubles.disk import Inode, MemoryDisk
 from tests.upgrade import old_homes
 from tests.upgrade.releases import FIRST, SECOND
 

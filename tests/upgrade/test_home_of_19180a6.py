@@ -6,7 +6,7 @@ import msgspec
 import pytest
 
 from grid.peer.home import Home
-from grid.peer.membership import identity_of, load
+from grid.peer.members.membership import identity_of, load
 from grid.protocol import codec
 from grid.protocol.job import SPEC_DOMAIN, SignedSpec, job_id
 from tests.e2e.grids import Grid, runs

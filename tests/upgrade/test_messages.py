@@ -9,7 +9,7 @@ import msgspec
 
 from dht.core import invite, statements
 from dht.core.membership import Chain, verify_chain
-from grid.peer.profile import read_info
+from grid.peer.members.profile import read_info
 from grid.protocol import codec
 from tests.upgrade import snapshot
 from tests.upgrade.probes import messages

@@ -4,7 +4,7 @@ import pytest
 
 from tests.e2e.gates import GATE, Gate
 from tests.e2e.grids import Grid, runs
-from tests.e2e.survival import NOTE, Diary
+from tests.e2e.survival.jobs import NOTE, Diary
 from tests.program import until
 from tests.upgrade.releases import SECOND, Machine, in_history, probe, python_of
 

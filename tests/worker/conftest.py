@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 import trio
 
-from grid.api import wire
 from grid.api.pickling import paths, serialize
 from grid.api.pickling.functions import dump_function
+from grid.ipc import segment_format, wire
 from grid.worker.processes.pool import Child, JobProcesses, WorkerPool
 from tests import PATIENCE_S
 
@@ -49,7 +49,7 @@ class Tasks:
         lo: int | None = None,
         hi: int | None = None,
         stage: int = 0,
-        kind: int = serialize.ONE,
+        kind: int = segment_format.ONE,
         attempt: int = 0,
         timed: bool = False,
     ) -> int:
@@ -111,7 +111,7 @@ class Tasks:
     async def call(self, function: Callable[[], Any]) -> Any:
         """The result of one call."""
         self.results.clear()
-        await self.run(function, [((), None)], kind=serialize.CALL)
+        await self.run(function, [((), None)], kind=segment_format.CALL)
         assert not self.failures, self.failures[0][0].traceback
         return self.results[0]
 

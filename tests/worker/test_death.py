@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 import trio
 
-from grid.api import wire
+from grid.ipc import wire
 from grid.platform.features import HAS_PROC
 from grid.worker.processes.environment import Environment
 from grid.worker.processes.pool import ChildGone, JobProcesses, WorkerPool, WorkerStartError

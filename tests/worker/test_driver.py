@@ -14,8 +14,8 @@ import msgspec
 import pytest
 import trio
 
-from grid.api import wire
 from grid.api.pickling import serialize
+from grid.ipc import wire
 from grid.worker.processes.pool import Child, JobProcesses
 from tests import PATIENCE_S
 

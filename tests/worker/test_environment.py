@@ -14,7 +14,7 @@ import pytest
 import trio
 import uv
 
-from grid.api import wire
+from grid.ipc import wire
 from grid.worker.processes import environment as module
 from grid.worker.processes.environment import Environment, EnvironmentFailed, ensure, python_minor
 from grid.worker.processes.pool import WorkerPool

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 import trio
 
-from grid.api import wire
+from grid.ipc import wire
 from grid.worker.processes import spares
 from grid.worker.processes.environment import Environment
 from grid.worker.processes.pool import JobProcesses, WorkerPool
@@ -35,7 +35,7 @@ async def test_bare_environment_has_the_standard_library_and_grid_only(tasks: Ta
     names = ("numpy", "trio", "blake3", "pytest", "dht", "cli", "simulations", "tests", "six", "typing_extensions")
     assert importable(*names)() != []  # the peer itself has some of them
     assert await tasks.call(importable(*names)) == []
-    own = ("grid", "grid.api.wire", "cloudpickle", "msgspec", "json", "sqlite3")
+    own = ("grid", "grid.ipc.wire", "cloudpickle", "msgspec", "json", "sqlite3")
     assert await tasks.call(importable(*own)) == list(own)
 
 

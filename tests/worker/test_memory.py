@@ -12,8 +12,8 @@ from unittest.mock import Mock
 import pytest
 import trio
 
-from grid.api import wire
 from grid.api.pickling import serialize
+from grid.ipc import wire
 from grid.platform import resources
 from grid.platform.features import HAS_PROC
 from grid.platform.memory import anonymous_file

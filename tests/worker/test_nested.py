@@ -8,9 +8,9 @@ from typing import Any
 import pytest
 import trio
 
-from grid.api import wire
 from grid.api.pickling import serialize
 from grid.api.pickling.functions import load_function
+from grid.ipc import wire
 from tests import PATIENCE_S
 from tests.worker.conftest import Tasks
 

@@ -9,9 +9,9 @@ from collections.abc import AsyncIterator
 import pytest
 import trio
 
-from grid.api import wire
-from grid.api.channel.channel import Channel
 from grid.api.pickling import serialize
+from grid.ipc import wire
+from grid.ipc.channel import Channel
 from grid.worker.processes.process import Child
 from tests import PATIENCE_S
 from tests.worker.conftest import Tasks, poll

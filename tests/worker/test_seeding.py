@@ -8,7 +8,7 @@ import sys
 
 import pytest
 
-from grid.api.seeds import stage_seed, task_seed
+from grid.api.session.seeds import stage_seed, task_seed
 from tests import PATIENCE_S
 
 

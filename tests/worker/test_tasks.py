@@ -13,8 +13,8 @@ from typing import Any
 import pytest
 import trio
 
-from grid.api import wire
 from grid.api.pickling import serialize
+from grid.ipc import segment_format, wire
 from grid.worker.processes.pool import JobProcesses
 from tests import PATIENCE_S
 from tests.worker.conftest import Tasks, poll
@@ -40,9 +40,9 @@ async def test_closure_and_partial_and_kwargs(tasks: Tasks) -> None:
     assert (await tasks.run(lambda x: x + captured["k"], [1]))[0] == 11
     tasks.results.clear()
     calls = [((2,), {"base": 2}), ((2, 3), None)]
-    assert await tasks.run(functools.partial(pow, 10), calls[1:], kind=serialize.CALL, stage=1) == {0: 1}
+    assert await tasks.run(functools.partial(pow, 10), calls[1:], kind=segment_format.CALL, stage=1) == {0: 1}
     tasks.results.clear()
-    assert await tasks.run(lambda x, base=0: x * base, calls, kind=serialize.CALL, stage=2) == {0: 4, 1: 6}
+    assert await tasks.run(lambda x, base=0: x * base, calls, kind=segment_format.CALL, stage=2) == {0: 4, 1: 6}
 
 
 async def test_part_of_a_segment(tasks: Tasks) -> None:

@@ -15,8 +15,8 @@ import trio
 from grid.worker.processes.environment import python_minor
 from grid.worker.slots import Slots
 from grid.worker.workspace import Services, open_workspace
-from tests.core.fakes import JOB, FakeData, FakeProcesses, FakeScheduler
-from tests.core.material import THIEF, spec
+from tests.doubles.fakes import JOB, FakeData, FakeProcesses, FakeScheduler
+from tests.doubles.material import THIEF, spec
 
 SPEC = msgspec.structs.replace(spec(), python=python_minor())
 

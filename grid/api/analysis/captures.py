@@ -25,7 +25,7 @@ from typing import Any
 
 from cloudpickle import cloudpickle
 
-from grid.api.analysis import reach
+from grid.api.analysis import purity
 from grid.api.errors import warn
 from grid.api.pickling.pickler import CloudPickler, cloud_dumps
 from grid.api.settings.modules import MODULES
@@ -68,7 +68,7 @@ class Captures:
         self._namespaces = [noted for noted in self._bound.values() if noted[1]]
         self._functions = [(part, _parts(part)) for part in pickler.by_value if part is not thing and not isinstance(part, type)]
         self._own = _parts(thing) if isinstance(thing, types.FunctionType) else None
-        self.closed = reach.is_closed(thing, pickler.by_value)
+        self.closed = purity.is_closed(thing, pickler.by_value)
         """Whether calls with plain arguments see nothing of the script but what was captured."""
         self._data = list(data.values())
         """What can change in place, and the way to it."""

@@ -12,7 +12,7 @@ from typing import Any, Final, NamedTuple, TypeAlias
 from cloudpickle import cloudpickle
 
 from grid.api.pickling.definitions import nested
-from grid.api.sources import is_scripts
+from grid.api.pickling.module_origin import is_scripts
 
 OBJECT: Final = "its object"
 """Stands among the variables for the list of `results.append`, and the like."""

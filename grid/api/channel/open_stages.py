@@ -8,8 +8,8 @@ from __future__ import annotations
 import contextlib
 import threading
 
-from grid.api import wire
 from grid.api.errors import GridError
+from grid.ipc import wire
 
 UNREAD_MAX = 16
 """Stages with errors that nobody read, which the end of the script reports."""

@@ -26,10 +26,10 @@ import time
 from collections.abc import Callable
 from typing import Any, Protocol
 
-from grid.api import frames
-from grid.api.channel.channel import Channel, ChannelClosed
 from grid.api.channel.task_slot import TaskSlot
 from grid.api.errors import GridError
+from grid.ipc import frames
+from grid.ipc.channel import Channel, ChannelClosed
 
 PUMP_STEP_S = 0.05
 """A waiting thread that reads notices within this time that another thread has ended its wait."""

@@ -13,8 +13,8 @@ import os
 import threading
 from collections.abc import Callable, Sequence
 
-from grid.api import wire
 from grid.api.errors import GridError
+from grid.ipc import wire
 
 
 class Requests:

@@ -13,9 +13,9 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 
-from grid.api import wire
 from grid.api.channel.open_stages import OpenStages
 from grid.api.errors import GridError
+from grid.ipc import wire
 
 IDLE_SHARE = 0.25
 """A task whose own calls are under way waits for them if it uses less of a processor than this."""

@@ -27,7 +27,7 @@ from io import BufferedReader
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from grid.api.errors import GridError
-from grid.api.folders import wal
+from grid.api.folders import sqlite_wal
 
 WHOLE, PART, EDIT, FOLDER, LINK, GONE, AWAY = range(7)
 """A file written anew, added to at its end, or changed in place; a folder made; a symbolic link;
@@ -114,7 +114,7 @@ def state_of(path: str) -> State | None:
         return None
     if stat.S_ISDIR(found.st_mode):
         return State(found.st_mode)
-    if (stat.S_ISREG(found.st_mode) and not wal.holds_no_data(path, found.st_size)) or stat.S_ISLNK(found.st_mode):
+    if (stat.S_ISREG(found.st_mode) and not sqlite_wal.holds_no_data(path, found.st_size)) or stat.S_ISLNK(found.st_mode):
         return State(found.st_mode, found.st_size, found.st_mtime_ns, found.st_ino)
     return None
 
@@ -261,7 +261,7 @@ def make(root: str, change: Change) -> None:
     """Change this folder alike. Raises GridError, OSError."""
     path = path_of(root, change.name)
     if change.kind == GONE:
-        if not wal.empty(path):
+        if not sqlite_wal.empty(path):
             remove(path)
         return
     if not os.path.isdir(parent := os.path.dirname(path)):
@@ -285,7 +285,7 @@ def make(root: str, change: Change) -> None:
             if stat.S_IMODE(os.fstat(file.fileno()).st_mode) != stat.S_IMODE(change.mode):
                 os.fchmod(file.fileno(), stat.S_IMODE(change.mode))
         _keep_order(path, change.time_ns)
-        wal.arrived(path)
+        sqlite_wal.arrived(path)
 
 
 _made_ns = 0

@@ -22,14 +22,14 @@ from typing import Any, Final
 
 from grid.api import patches
 from grid.api.channel import requests
-from grid.api.folders import changes, opens, outside, wal, watch
+from grid.api.folders import changes, opens, outside_writes, sqlite_wal, watcher
 from grid.api.folders.changes import AWAY, EDIT, FOLDER, GONE, LINK, PART, WHOLE, Change, State
+from grid.api.folders.layers import Layers, Sent
 from grid.api.folders.local_copy import LocalCopy, no_folder_now, open_inodes, removals
-from grid.api.folders.sent import Layers, Sent
 from grid.api.refs import Ref
 
 REMOVED_SHOWN_MAX: Final = 5
-_DATABASES: Final = (b"SQLite format 3\0", b"\x89HDF\r\n\x1a\n", b"\xce\x9a\x57\x13", b"\xcf\x9a\x57\x13", *wal.LOG_STARTS)
+_DATABASES: Final = (b"SQLite format 3\0", b"\x89HDF\r\n\x1a\n", b"\xce\x9a\x57\x13", b"\xcf\x9a\x57\x13", *sqlite_wal.LOG_STARTS)
 """How files begin that programs add to in place: SQLite, HDF5, GDBM, SQLite's log."""
 
 
@@ -64,7 +64,7 @@ class Folder:
 
     def touched(self) -> bool:
         """Whether something here may have changed since `take`, or was written elsewhere."""
-        return self.copy.since_task != {} or not self.copy.quiet() or outside.current.new != []
+        return self.copy.since_task != {} or not self.copy.quiet() or outside_writes.current.new != []
 
     def stored(self, path: str) -> None:
         """The task has stored this file: if it is new and stays as it is, it doesn't travel."""
@@ -85,12 +85,12 @@ class Folder:
             for name, folder in shut.items():
                 os.chmod(self.copy.path(name), folder.mode | stat.S_IRWXU)
                 closing[name] = Change(name, FOLDER, folder.mode)
-            changed = self.copy.changed({**events, watch.FOLDERS: 0}, self._base)
+            changed = self.copy.changed({**events, watcher.FOLDERS: 0}, self._base)
         opens.complete()
         held = open_inodes(self.copy.root)
         if not self.copy.watch.active:
-            events = events | {name: watch.READ_FIRST for name in changed if self.copy.path(name) in opens.read_first}
-        read = {name for name in changed if events.get(name, 0) & watch.READ_FIRST}
+            events = events | {name: watcher.READ_FIRST for name in changed if self.copy.path(name) in opens.read_first}
+        read = {name for name in changed if events.get(name, 0) & watcher.READ_FIRST}
         known = {name for name in changed if name in read or self.copy.path(name) in opens.opened}
         kept: dict[str, State] = {}
         found: list[Change] = []
@@ -265,12 +265,12 @@ class Folder:
             self._away[name] = change.data
         elif change.kind == WHOLE and _is_database(change.data):
             self._digests[name] = changes.digest(path)
-        if change.kind != GONE and name.endswith(wal.LOG) and name in self._base:
+        if change.kind != GONE and name.endswith(sqlite_wal.LOG) and name in self._base:
             self._logs[path] = None
 
     def _settle(self) -> None:
         self._locks.close()
-        wal.lock(self._logs, self._locks)
+        sqlite_wal.lock(self._logs, self._locks)
         self.copy.settle()
         self.sent.begin(self._base, self._layers)
 
@@ -381,7 +381,7 @@ def begin_at_home(root: str, name: str) -> None:
 
 def arrive(found: Sequence[Change], key: changes.Key) -> None:
     """A task's result has arrived: put the files that it left in place. Raises GridError."""
-    found = outside.current.arrive(found, key[0])
+    found = outside_writes.current.arrive(found, key[0])
     if current is not None and found:
         current.copy.arrivals.make(found, key)
         current.copy.arrived(len(found))
@@ -390,7 +390,7 @@ def arrive(found: Sequence[Change], key: changes.Key) -> None:
 
 
 class _Aspect:
-    """See `grid.api.process_state`."""
+    """See `grid.api.session.process_state`."""
 
     name = "folder"
 

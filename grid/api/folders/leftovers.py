@@ -33,7 +33,7 @@ from grid.api.folders import changes
 from grid.api.folders.changes import Change
 from grid.api.folders.local_copy import open_inodes
 from grid.api.folders.private import Version
-from grid.api.temporary import TemporaryFolder
+from grid.ipc.temporary import TemporaryFolder
 from grid.platform.files import path_of
 
 FOLDER: Final = "grid-outside"

@@ -12,7 +12,7 @@ import os
 from collections.abc import Iterable
 from typing import Final, TypeAlias
 
-from grid.api.folders import changes, opens, watch
+from grid.api.folders import changes, opens, watcher
 from grid.api.folders.changes import Change, State
 from grid.platform.files import open_files
 from grid.platform.notifications import CLOSE_WRITE, IS_FOLDER, MODIFY, MOVED
@@ -38,7 +38,7 @@ class LocalCopy:
         """What has happened since the last task, or the last call, was seen to."""
         self._worker = worker
         self._arrived = 0
-        self.watch = watch.Watch(root, watch.ALL if worker else watch.FINISHED)
+        self.watch = watcher.Watch(root, watcher.ALL if worker else watcher.FINISHED)
         self.quiet = self.watch.quiet
         self.watch.follow(["", *(name for name, state in self.first.items() if state.is_folder)])
         self.settle()
@@ -73,7 +73,7 @@ class LocalCopy:
 
     def changed(self, events: Events, before: dict[str, State]) -> dict[str, State | None]:
         """What is not as it was, by name, folders before what is in them; None: it is gone."""
-        if watch.FOLDERS in events:
+        if watcher.FOLDERS in events:
             now = self._scan("")
             names: Iterable[str] = now.keys() | before.keys()
         else:
@@ -97,7 +97,7 @@ class LocalCopy:
             state = changes.state_of(self.path(name))
             if state is not None:
                 now[name] = state
-            if events[name] & IS_FOLDER and events[name] & watch.FINISHED:
+            if events[name] & IS_FOLDER and events[name] & watcher.FINISHED:
                 scanned.add(name)
                 if state is not None and state.is_folder:
                     now |= self._scan(name)
@@ -136,7 +136,7 @@ def no_folder_now(old: State, state: State) -> bool:
 
 def _add(events: Events, later: Events) -> None:
     for name, kinds in later.items():
-        events[name] = events[name] | kinds & ~watch.READ_FIRST if name in events else kinds
+        events[name] = events[name] | kinds & ~watcher.READ_FIRST if name in events else kinds
 
 
 def open_inodes(root: str, *modes: int) -> dict[int, str]:

@@ -24,10 +24,10 @@ import zlib
 from collections.abc import Callable, Iterator
 from typing import Final, NamedTuple
 
-from grid.api import wire
 from grid.api.folders import changes
 from grid.api.folders.changes import LEFT, Change
-from grid.api.folders.watch import Watch
+from grid.api.folders.watcher import Watch
+from grid.ipc import wire
 
 SENT_BYTES_MAX: Final = 512 << 20
 """By one sandbox: it may be temporary files. One file gets a quarter of the rest, so that small ones still fit."""

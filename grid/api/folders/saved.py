@@ -18,7 +18,7 @@ import weakref
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from grid.api.channel import requests
-from grid.api.folders import changes, outside
+from grid.api.folders import changes, outside_writes
 from grid.api.folders.changes import FOLDER, LINK, PART, WHOLE, Change, State
 from grid.api.folders.folder import Folder
 from grid.api.folders.leftovers import BYTES_MAX, listed
@@ -52,14 +52,14 @@ class SavedFiles:
     def __init__(self, folder: Folder) -> None:
         self._copy = folder.copy
         self._sent = folder.sent
-        self._private_before = list(outside.current.own())
+        self._private_before = list(outside_writes.current.own())
         self._chunks: dict[State, list[Chunk]] = {}
         self._streams: weakref.WeakSet[io.TextIOWrapper] = weakref.WeakSet()
         self._earlier = weakref.WeakSet(stream for _, stream in self._open() if stream is not None)
 
     def obstacle(self) -> str:
         """Return why the files can't be saved now, or ""."""
-        own = outside.current.own()
+        own = outside_writes.current.own()
         if sum(state.size for state in map(changes.state_of, own.values()) if state) > BYTES_MAX:
             return f"more than {BYTES_MAX >> 30} GiB are in {listed(own)}; use a relative path, or tempfile"
         for name, stream in self._open():
@@ -99,10 +99,10 @@ class SavedFiles:
             else:
                 found.append(stored(path)._replace(name=name))
         private: dict[str, Change | None] = dict.fromkeys(self._private_before)
-        for name, path in outside.current.own().items():
+        for name, path in outside_writes.current.own().items():
             with contextlib.suppress(FileNotFoundError):  # a task's second run may still be at work
                 private[name] = stored(path)
-        leftovers = outside.current.gathered().save(stored) if outside.current.left() else []
+        leftovers = outside_writes.current.gathered().save(stored) if outside_writes.current.left() else []
         return Snapshot(found, positions, self._sent.own, private, leftovers), blobs
 
     def restore(self, snapshot: Snapshot) -> None:
@@ -127,7 +127,7 @@ class SavedFiles:
     def _open(self) -> list[tuple[str, io.TextIOWrapper | None]]:
         """Flush and return the files that are open for writing; None for those that are not text."""
         names = open_inodes(self._copy.root)
-        if own := {path[1:]: f"/{name}" for name, path in outside.current.own().items()}:
+        if own := {path[1:]: f"/{name}" for name, path in outside_writes.current.own().items()}:
             names |= {inode: own[path] for inode, path in open_inodes("/").items() if path in own}
         if not names.keys() <= self._by_inode().keys():
             self._streams.update(thing for thing in gc.get_objects() if type(thing) is io.TextIOWrapper)
@@ -147,14 +147,14 @@ class SavedFiles:
 
 
 def _restore_outside(snapshot: Snapshot) -> None:
-    own = outside.current.own()
+    own = outside_writes.current.own()
     for name, change in snapshot.private.items():
         if change is not None:
-            outside.current.claim(path := outside.current.path(name))
+            outside_writes.current.claim(path := outside_writes.current.path(name))
             _write(path, change)
         elif name in own:
             changes.remove(own[name])
-    outside.current.gathered().restore(snapshot.leftovers, _write)
+    outside_writes.current.gathered().restore(snapshot.leftovers, _write)
 
 
 def _write(path: str, change: Change) -> None:

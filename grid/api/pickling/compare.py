@@ -18,11 +18,11 @@ import types
 from collections.abc import Callable
 from typing import Any
 
-from grid.api import wire
-from grid.api.channel.channel import ChannelClosed
 from grid.api.pickling import serialize
 from grid.api.pickling.classes import loading
 from grid.api.pickling.pickler import CloudPickler, cloud_dumps
+from grid.ipc import wire
+from grid.ipc.channel import ChannelClosed
 
 BYTES_MAX = 8 << 20
 """Two bodies together; more is different without a look: results must not wait behind it."""

@@ -1,7 +1,7 @@
 """Functions on their way to workers, with the state that they expect around them.
 
 A function's bytes are its pickle alone, unless it expects some state of its process (see
-`grid.api.process_state`). Then the pickled states come first, so that a worker can apply them
+`grid.api.session.process_state`). Then the pickled states come first, so that a worker can apply them
 before it loads the function.
 """
 
@@ -15,7 +15,7 @@ from typing import Any, TypeAlias
 from grid.api.pickling import main_module
 from grid.api.pickling.pickler import cloud_dumps
 from grid.api.pickling.unsendable import explain
-from grid.api.wire import Buffer
+from grid.ipc.wire import Buffer
 
 MARK = 0x67
 """First byte of a function with states around it; a pickle begins with 0x80."""

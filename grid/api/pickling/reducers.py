@@ -28,7 +28,7 @@ from typing import Any
 
 from cloudpickle import cloudpickle
 
-from grid.api.sources import is_own_module
+from grid.api.pickling.module_origin import is_own_module
 
 Reduced = str | tuple[Any, ...]
 

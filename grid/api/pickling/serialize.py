@@ -5,8 +5,7 @@
 - A segment's bytes depend on its items alone. Classes of `__main__` travel once per segment, and
   items name them by their content, so an item's digest doesn't involve the pickled classes.
 
-Layout, little endian: HEAD, CHUNKs, BUFFERs, the pickled classes, the chunks' pickles, padding, the
-buffers. A chunk is the pickle of one value (count 0) or of a sequence of `count` scalars.
+`grid.ipc.segment_format` describes the bytes.
 """
 
 from __future__ import annotations
@@ -25,29 +24,14 @@ from grid.api.pickling.definitions import SCALARS
 from grid.api.pickling.exceptions import limit
 from grid.api.pickling.paths import relocatable
 from grid.api.pickling.values import OUT_OF_BAND_BYTES, BlobRead, Pickled, is_large, nbytes, pickle_value
-from grid.api.wire import CALLS, Buffer, Read
+from grid.ipc.segment_format import ALIGNMENT, BUFFER, CHUNK, HAS_FILES, HAS_REFS, HEAD, MAGIC, MANY, ONE
+from grid.ipc.wire import Buffer, Read
 
-HEAD = struct.Struct("<2sBBIIQ")
-"""Magic, kind, flags, number of chunks, number of buffers, length of the classes' pickle."""
-CHUNK = struct.Struct("<QII")
-"""Length of the pickle, count of values (0: one bare value), number of its buffers."""
-BUFFER = struct.Struct("<QQ")
-"""Offset from the segment's start, length."""
-MAGIC = b"g1"
-HAS_REFS = 1
-HAS_FILES = 2
-"""The last chunk is no value: it says which files its values' tasks left."""
-ALIGNMENT = 64
-"""A cache line, and what numpy and Arrow ask for."""
 EXCEPTION_BYTES_MAX = 1 << 20
 """Of a larger exception only the text reaches the caller, since it travels in a frame."""
 READ_BYTES_MIN = 64 << 10
 """Where less of a blob is read, that has no say in where the task runs."""
 
-ONE, MANY, CALL = 0, 1, CALLS
-"""What an item is: the only argument, a tuple of arguments, or (args, kwargs or None)."""
-STORED = 3
-"""The kind of what `grid.put` stores: to discard that never deletes an equal argument or result."""
 GENERATORS = (types.GeneratorType, types.AsyncGeneratorType, types.CoroutineType)
 
 
@@ -62,7 +46,7 @@ class SegmentWriter:
     """Gathers values into one segment. `table`: their classes, which several segments may share."""
 
     flags = 0
-    """Further ones for the head: see `grid.api.verification`."""
+    """Further ones for the head: see `grid.ipc.verification`."""
 
     def __init__(self, kind: int = ONE, table: ClassTable | None = None) -> None:
         self.kind = kind

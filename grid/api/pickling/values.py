@@ -23,7 +23,7 @@ from grid.api.pickling.exceptions import limit
 from grid.api.pickling.paths import is_bound, reduce_path, relocatable
 from grid.api.pickling.pickler import CloudPickler
 from grid.api.pickling.reducers import reduce_constant
-from grid.api.wire import Buffer
+from grid.ipc.wire import Buffer
 
 OUT_OF_BAND_BYTES = 64 << 10
 """Below this a copy is cheaper than a buffer of its own."""

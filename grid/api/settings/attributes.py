@@ -21,9 +21,9 @@ from functools import reduce
 from typing import Any, Final, NamedTuple
 
 from grid.api.pickling.definitions import SCALARS
+from grid.api.pickling.module_origin import is_installed
 from grid.api.pickling.pickler import can_send
 from grid.api.settings.standard import Setting
-from grid.api.sources import is_installed
 
 Path = tuple[str, str]
 """A module and a dotted name in it."""

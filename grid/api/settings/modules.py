@@ -1,7 +1,7 @@
 """What a script changes in its own modules: `import settings; settings.rate = 3`.
 
 A worker imports a module as it is in its file. What the script has changed since is sent with its
-functions (see `grid.api.process_state`). Rules:
+functions (see `grid.api.session.process_state`). Rules:
 
 - this is about modules that travel with a job, beside the script and on PYTHONPATH, never installed
   ones;
@@ -28,7 +28,7 @@ from operator import is_
 from typing import Any, Final
 
 from grid.api import patches
-from grid.api.sources import is_own
+from grid.api.pickling.module_origin import is_own
 
 QUICK_BYTES_MAX = 16 << 10
 """Of one value that is looked at again at each submit, in some 50 µs. Longer ones are when a
@@ -279,7 +279,7 @@ def watch(imported: Callable[[types.ModuleType], None]) -> None:
         imported(module)
 
     def exec_module(self: SourceFileLoader, module: types.ModuleType) -> None:
-        own = module.__name__.startswith(("grid.api.", "grid.platform.", "grid.worker."))
+        own = module.__name__.startswith(("grid.api.", "grid.ipc.", "grid.platform.", "grid.worker."))
         if own:
             vars(module)["__builtins__"] = functions
         execute(self, module)

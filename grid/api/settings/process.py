@@ -62,7 +62,7 @@ class _Seen:
 
 
 class Process:
-    """The settings of this process, as an aspect of `grid.api.process_state`."""
+    """The settings of this process, as an aspect of `grid.api.session.process_state`."""
 
     name = "process"
 
@@ -127,7 +127,7 @@ class Process:
         )
 
     def capture(self) -> bytes | None:
-        """See `grid.api.process_state`."""
+        """See `grid.api.session.process_state`."""
         for module, name in PRIVATE.items():
             if module in sys.modules:
                 self._changed(name)
@@ -154,7 +154,7 @@ class Process:
         return seen.state
 
     def changed(self, state: bytes | None) -> bool:
-        """See `grid.api.process_state`."""
+        """See `grid.api.session.process_state`."""
         seen: _Seen | None = getattr(self._local, "seen", None)
         if seen is None or seen.state is _UNKNOWN or not seen.holds(self._version) or (self._assigned and self._assigns(seen)):
             return self._state() != state
@@ -181,7 +181,7 @@ class Process:
         self._watch()
 
     def enter(self, state: bytes | None) -> None:
-        """See `grid.api.process_state`. Raises GridError if a setting can't be applied here."""
+        """See `grid.api.session.process_state`. Raises GridError if a setting can't be applied here."""
         if state != self._entered:
             values = self._load(state, self._base) if state is not None else {}
             self._target = self._base | values

@@ -14,8 +14,8 @@ from collections.abc import Callable
 from concurrent.futures._base import CANCELLED_AND_NOTIFIED, FINISHED, LOGGER, PENDING, RUNNING
 from typing import TYPE_CHECKING, Any
 
-from grid.api import prints
 from grid.api.errors import TaskError
+from grid.api.session import task_output
 from grid.api.stages.outcomes import CANCELLED, Outcome
 
 if TYPE_CHECKING:
@@ -143,5 +143,5 @@ class OrderedFuture(concurrent.futures.Future[Any]):
             outcome = self._outcome
             return TaskError("the task failed") if outcome is not None and outcome.failed else self._exception
         error = self.load()
-        prints.show((self.call, 0))
+        task_output.show((self.call, 0))
         return error

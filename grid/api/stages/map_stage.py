@@ -19,14 +19,15 @@ from collections.abc import Callable, Generator, Iterable, Sequence
 from itertools import chain, repeat
 from typing import Any, NamedTuple
 
-from grid.api import prints, wire
 from grid.api.channel.flusher import FLUSH_S
 from grid.api.errors import GridError, report_unread
 from grid.api.folders import changes, folder
 from grid.api.pickling import exceptions, serialize
-from grid.api.session import Session
+from grid.api.session import task_output
+from grid.api.session.session import Session
 from grid.api.stages.outcomes import Failure, Outcome, open_results
 from grid.api.stages.stage import SEGMENT_BYTES, Stage
+from grid.ipc import segment_format, wire
 
 SEGMENT_TASKS_MAX = 16_384
 """Tasks in a segment whose arguments take almost no bytes."""
@@ -187,7 +188,7 @@ class MapStage(Stage):
         if path:
             with contextlib.suppress(OSError), open(path, "rb") as file:
                 size = os.fstat(file.fileno()).st_size
-                self._has_files |= serialize.has_files(file.read(serialize.HEAD.size))
+                self._has_files |= serialize.has_files(file.read(segment_format.HEAD.size))
         elif not self._has_files:
             self._has_files = serialize.has_files(body)
         self._arrive(Arrived(lo, hi - lo, body, path, size, skip))
@@ -346,14 +347,14 @@ class MapStage(Stage):
         """Yield each result after its files are in place and its task's prints are shown."""
         for offset, value in enumerate(values):
             if offset + skip in files:
-                prints.arrive(files[offset + skip], (self._call, lo + offset))
-                prints.show((self._call, lo + offset))
+                task_output.arrive(files[offset + skip], (self._call, lo + offset))
+                task_output.show((self._call, lo + offset))
             yield value
 
     def _hand_over(self, arrived: Arrived) -> None:
         """Put the files of these tasks in place and write what the tasks printed."""
         for key in self._arrive_files(arrived):
-            prints.show(key)
+            task_output.show(key)
 
     def _arrive_files(self, arrived: Arrived) -> list[changes.Key]:
         """Put the files of these tasks in place; return the tasks that had any."""
@@ -364,7 +365,7 @@ class MapStage(Stage):
         for position, found in sorted(serialize.files_in(data).items()):
             if arrived.skip <= position < arrived.skip + arrived.tasks:
                 keys.append((self._call, arrived.lo + position - arrived.skip))
-                prints.arrive(found, keys[-1])
+                task_output.arrive(found, keys[-1])
         return keys
 
     # ---- the end ---------------------------------------------------------------------------------

@@ -12,10 +12,10 @@ import threading
 import weakref
 from typing import Any
 
-from grid.api import wire
 from grid.api.channel.requests import Requests
 from grid.api.errors import BY_KIND, RemoteTraceback, TaskError
 from grid.api.pickling import serialize
+from grid.ipc import wire
 
 MAPPED_FILES_MAX = 128
 """Results that are memory maps at a time. Each holds a file descriptor, of which a process may have

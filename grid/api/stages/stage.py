@@ -21,12 +21,12 @@ from itertools import chain
 from threading import Condition, RLock
 from typing import Any
 
-from grid.api import wire
 from grid.api.channel import open_stages
 from grid.api.errors import GridError
 from grid.api.pickling import serialize
 from grid.api.pickling.class_table import ClassTable
-from grid.api.session import Session
+from grid.api.session.session import Session
+from grid.ipc import wire
 
 PAGE_READS_MAX = 2048
 """Told with one page: under half a megabyte of its header. Further tasks run anywhere."""

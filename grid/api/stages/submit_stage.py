@@ -20,17 +20,18 @@ import time
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from grid.api import prints, wire
 from grid.api.analysis.captures import Captures
 from grid.api.channel.flusher import FLUSH_S
 from grid.api.errors import GridError
 from grid.api.folders import folder
 from grid.api.pickling import exceptions, serialize
 from grid.api.pickling.values import Pickled, pickle_call
-from grid.api.session import Session
+from grid.api.session import task_output
+from grid.api.session.session import Session
 from grid.api.stages.futures import OrderedFuture
 from grid.api.stages.outcomes import CANCELLED, Failure, Outcome, Values, open_results
 from grid.api.stages.stage import SEGMENT_BYTES, Stage
+from grid.ipc import segment_format, wire
 
 PENDING_BYTES_MAX = 64 << 20
 """How much may be held back when the peer wants no more for now; then `submit` waits."""
@@ -44,7 +45,7 @@ class SubmitStage(Stage):
     ) -> None:
         """`args`: all arguments of the first call."""
         self._futures: dict[int, GridFuture] = {}
-        super().__init__(session, function, tuple([arg] for arg in args), name, False, options, serialize.CALL)
+        super().__init__(session, function, tuple([arg] for arg in args), name, False, options, segment_format.CALL)
         self._table.watch(Captures)
         self._first_at = 0.0
         session.flusher.start()
@@ -123,7 +124,7 @@ class SubmitStage(Stage):
             for position, found in serialize.files_in(data).items():
                 index = lo + position - skip
                 if lo <= index < hi and (future := self._futures.get(index)) is not None:
-                    prints.arrive(found, (future.call, 0))
+                    task_output.arrive(found, (future.call, 0))
         except GridError as error:
             return Outcome(error=error)
         return None

@@ -12,7 +12,8 @@ from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
 
 import grid
-from grid.data.sql import formats, local, progress, readers, text
+from grid.data.sql import formats, progress, readers, text
+from grid.data.sql.engine import local
 from grid.data.sql.errors import SqlError
 from grid.data.sql.readers import Chunk, CutInQuotes
 from grid.data.sql.table import Table, check_spelling

@@ -17,7 +17,7 @@ from typing import IO, Any
 import msgspec
 
 import grid
-from grid.api import fs
+from grid.api.remote_files import fs
 
 SUFFIXES = {
     **dict.fromkeys((".parquet", ".parq", ".pq"), "parquet"),

@@ -18,7 +18,8 @@ from pathlib import Path
 from typing import Any
 
 import grid
-from grid.data.sql import local, plan, resources, runtime_filters, session
+from grid.data.sql import plan, runtime_filters
+from grid.data.sql.engine import local, resources, session
 from grid.data.sql.plan import Kind, Node, Unsplittable
 from grid.data.sql.protobuf import field, get
 from grid.data.sql.stages import Cutter, Stage

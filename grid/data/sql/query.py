@@ -18,7 +18,7 @@ from dataclasses import replace
 from typing import Any
 
 import grid
-from grid.api.current import current, is_embedded
+from grid.api.session.current import current, is_embedded
 from grid.data.sql import DATAFUSION, PARTITIONS_VARIABLE, REQUIREMENTS, errors, progress, runtime_filters, tasks
 from grid.data.sql import text as words
 from grid.data.sql.errors import SqlError

@@ -9,7 +9,8 @@ from collections.abc import Iterator
 from typing import Any
 
 import grid
-from grid.data.sql import formats, local, shuffle
+from grid.data.sql import formats, shuffle
+from grid.data.sql.engine import local
 from grid.data.sql.shuffle import Piece
 
 ROWS_SHOWN = 20

@@ -9,14 +9,15 @@ import sys
 from typing import Any
 
 import grid
-from grid.api import patterns
-from grid.api.current import current
 from grid.api.files import StoredFile, script_folder
-from grid.api.folders.unsent import is_session
-from grid.data.sql import convert, formats, local, readers
+from grid.api.folders.unsent_messages import is_session
+from grid.api.session.current import current
+from grid.data.sql import convert, formats, readers
+from grid.data.sql.engine import local
 from grid.data.sql.errors import SqlError
 from grid.data.sql.result import Result
 from grid.data.sql.table import Table, hive_partitions, merged, parts_of
+from grid.ipc import patterns
 
 FRAME_ROWS = 65536
 """A data frame is written in slices, so that it has several row groups for tasks to share."""

@@ -9,7 +9,8 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from grid.api.errors import GridError
-from grid.data.sql import errors, local, plan, resources, session, shuffle
+from grid.data.sql import errors, plan, shuffle
+from grid.data.sql.engine import local, resources, session
 from grid.data.sql.plan import Kind, Node, Split, Unsplittable
 from grid.data.sql.planner import result_schema
 from grid.data.sql.result import Result

@@ -18,9 +18,9 @@ import time
 from collections.abc import Hashable
 from typing import Final, NamedTuple
 
-from grid.api.current import attached
 from grid.api.errors import GridError
-from grid.api.folders import walls
+from grid.api.folders import sandbox_messages
+from grid.api.session.current import attached
 from grid.data.streams.batch import BATCH_BYTES, WAIT_S, Batch, lines_of
 
 POLL_S: Final = 0.1
@@ -69,8 +69,8 @@ def poll(source: str, follow: bool, position: Position | None) -> Batch:
     single = os.path.isfile(source) or not (os.path.isdir(source) or glob.has_magic(source))
     machine, folder = os.uname().nodename, _folder_of(source)
     session = attached()
-    if position is None and session is not None and session.setup.walls and walls.hides(source, session.setup.walls):
-        raise GridError(f"{walls.not_shown(folder, session.setup)}; if only some have it, tag them and pass tags=[...]")
+    if position is None and session is not None and session.setup.walls and sandbox_messages.hides(source, session.setup.walls):
+        raise GridError(f"{sandbox_messages.not_shown(folder, session.setup)}; if only some have it, tag them and pass tags=[...]")
     listed = _list(source, single)
     missing = not os.path.isfile(source) if single else not listed and not follow
     if not os.path.isdir(folder) or (position is None and missing):

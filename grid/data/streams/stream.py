@@ -21,9 +21,9 @@ from typing import Any, Final
 from grid.api import calls
 from grid.api.analysis.loop_state import LoopState
 from grid.api.checkpoints import Loop
-from grid.api.current import attached
 from grid.api.errors import warn
-from grid.api.folders import folder, unsent
+from grid.api.folders import folder, unsent_messages
+from grid.api.session.current import attached
 from grid.data.streams import files, kafka, tcp
 from grid.data.streams.batch import Batch
 from grid.data.streams.windowing import OpenWindows, Rules, Window, aggregate, seconds
@@ -98,7 +98,7 @@ def _open(source: str, follow: bool, tags: Iterable[str], saved: bool) -> Source
         read = kafka.read
     elif "://" in source:
         raise ValueError(f"{source} is no source of a stream: give a path, tcp://HOST:PORT or kafka://HOST:PORT/TOPIC")
-    elif not os.path.isabs(source) and (session := attached()) is not None and unsent.is_session(session.setup):
+    elif not os.path.isabs(source) and (session := attached()) is not None and unsent_messages.is_session(session.setup):
         source, tags = os.path.abspath(source), tuple(tags) or (f"peer:{session.setup.peer[:16]}",)  # a notebook's own file
     elif follow and folder.current is not None and os.path.abspath(source).startswith(folder.current.copy.root):
         raise ValueError(f"{source} is the job's own copy, which doesn't grow: give an absolute path, or follow=False")

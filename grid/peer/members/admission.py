@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, Final
 import trio
 from msgspec.structs import replace
 
-from dht import grants
+from dht import invites
 from dht.core.codec import decode, encode
 from dht.core.identity import peer_id
 from dht.core.invite import INVITE_LIFETIME_S_MAX, USES_MAX, Grant, InviteError, check_grant, make_invite
@@ -26,7 +26,7 @@ from dht.core.membership import ROLES, Chain, Membership, MembershipError, Role
 from dht.core.rates import Buckets
 from dht.core.records import RecordError
 from dht.core.statements import Admitted, Claim, Withdrawal, signed
-from grid.api.client import ControlError
+from grid.ipc.control_client import ControlError
 from grid.peer.home import format_address
 from grid.replication import aside
 from grid.storage.disk import write_file
@@ -107,7 +107,7 @@ class Admission:
     async def _publish(self, grant: Grant) -> None:
         with trio.move_on_after(LOOKUP_S):
             try:
-                await grants.publish_grant(self.node, grant)
+                await invites.publish_grant(self.node, grant)
             except RecordError as error:  # too many are published: only this peer can admit with it
                 log.debug("the invite is known to this peer alone: %s", error)
 
@@ -166,7 +166,7 @@ class Admission:
         if hello.claim is None or hello.claim.key != hello.public:
             raise RemoteError("refused", "the joiner has not signed for this invite")
         grant = next((replace(each, chain=self.membership.chain) for each in self._grants if each.key == hello.invite), None)
-        grant = grant or grants.held_grant(self.node, hello.invite, hello.claim.terms)
+        grant = grant or invites.held_grant(self.node, hello.invite, hello.claim.terms)
         if grant is None and self._lookups >= LOOKUPS_MAX:
             raise RemoteError("full", "the peer looks up too many other invites just now: try again")
         grant = grant or await self._look_up(hello.invite, hello.claim.terms)
@@ -186,7 +186,7 @@ class Admission:
         try:
             await trio.sleep(wait_s)
             with trio.move_on_after(LOOKUP_S):
-                return await grants.find_grant(self.node, invite, terms)
+                return await invites.find_grant(self.node, invite, terms)
         finally:
             self._lookups -= 1
         return None

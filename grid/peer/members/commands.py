@@ -16,7 +16,7 @@ from dht.core import lineage
 from dht.core.identity import peer_id
 from dht.core.membership import Membership, MembershipError, Role
 from dht.core.statements import KEYS_MAX, Admitted, Revocation, signed
-from grid.api.client import ControlError
+from grid.ipc.control_client import ControlError
 from grid.peer.control import Call, Handler
 from grid.peer.home import parse_address
 from grid.peer.members import recovery
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from grid.peer.members.admission import Admission
     from grid.peer.members.directory import Directory
     from grid.peer.members.sync import RosterSync
-    from grid.peer.trust import TrustList
+    from grid.peer.policy.trust import TrustList
 
 
 @dataclass

@@ -17,7 +17,7 @@ from dht.core.identity import PeerId, peer_id
 from dht.core.membership import ROLES, Chain, Membership
 from dht.core.roster import Roster
 from dht.core.statements import NAME_CHARS_MAX
-from grid.api.client import ControlError
+from grid.ipc.control_client import ControlError
 from grid.peer.home import Home
 from grid.protocol import codec
 from grid.replication import aside

@@ -16,23 +16,23 @@ import trio
 
 from dht.core.identity import PeerId, peer_id
 from dht.core.membership import ANY_TIME, Chain, Membership, MembershipError, verify_chain
-from dht.faults import Overseer
 from dht.network import Address
+from dht.supervision import Overseer
 from grid.peer.home import Home
 from grid.peer.members.admission import Admission
 from grid.peer.members.commands import MemberCommands
 from grid.peer.members.directory import Directory
+from grid.peer.members.membership import load_roster, save
 from grid.peer.members.renewal import Renewal
 from grid.peer.members.sync import RosterSync
-from grid.peer.membership import load_roster, save
 from grid.protocol import messages
 from grid.protocol.job import CANCELLED, JobId
 
 if TYPE_CHECKING:
     from dht.node import Node
-    from grid.peer.jobs import JobRegistry
-    from grid.peer.presence import Presence
-    from grid.peer.profile import Profile
+    from grid.peer.job_registry import JobRegistry
+    from grid.peer.members.presence import Presence
+    from grid.peer.members.profile import Profile
     from grid.transport.hello import Hello
     from grid.transport.mesh import Mesh
 

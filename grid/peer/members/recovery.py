@@ -16,10 +16,10 @@ from dht.core.identity import Identity, PeerId
 from dht.core.membership import ALL_ROLES, CERTIFICATE_LIFETIME_S, Chain, Membership, MembershipError
 from dht.core.statements import Extension, self_admitted, signed
 from dht.network import Address
-from grid.api.client import ControlError
-from grid.api.patterns import RECOVERY_KEY
+from grid.ipc.control_client import ControlError
+from grid.ipc.patterns import RECOVERY_KEY
 from grid.peer.home import Home, JoinOptions
-from grid.peer.membership import forget_if_out, identity_of, load, load_roster, save
+from grid.peer.members.membership import forget_if_out, identity_of, load, load_roster, save
 from grid.storage.disk import write_file
 
 if TYPE_CHECKING:

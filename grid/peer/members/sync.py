@@ -20,7 +20,7 @@ from dht.core.identity import PeerId
 from dht.core.membership import Role
 from dht.core.roster import PAGE_BYTES, Roster
 from dht.core.statements import Statement
-from dht.faults import Nursery
+from dht.supervision import Nursery
 from grid.protocol.codec import CodecError
 from grid.protocol.messages import RosterDigest, RosterPage, RosterWanted, decode, encode
 from grid.storage.disk import write_file

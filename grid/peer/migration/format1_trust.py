@@ -8,11 +8,11 @@ import re
 
 from dht.core.identity import peer_id
 from dht.core.membership import Chain
+from dht.kademlia.saved import SavedContacts
 from dht.network import Address
-from dht.saved import SavedContacts
 from grid.peer.home import Home, read_json
 from grid.peer.migration import durable
-from grid.peer.trust import ALL, GROUPS, OWNER, PREFIX_CHARS_MIN
+from grid.peer.policy.trust import ALL, GROUPS, OWNER, PREFIX_CHARS_MIN
 from grid.protocol import codec
 from grid.protocol.policy import TRUSTED_MAX
 from grid.storage.blobs.disk import Disk

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Final
 import trio
 from blake3 import blake3
 
-from grid.api import frames, fs_link, wire
+from grid.ipc import file_requests, frames, wire
 from grid.protocol.errors import NotLeadingError, in_one_line
 from grid.replication.state.events import DIGEST_BYTES, FilesAnswered
 from grid.storage.payload import hash_into
@@ -71,13 +71,13 @@ class RecordedFiles:
         self._bytes = sum(map(_size, self._job_state.answers))
 
     async def _answer(self, body: bytes) -> str:
-        ask, exchange, request = self._data.files, self._data.exchange, fs_link.decoder.decode(body)
+        ask, exchange, request = self._data.files, self._data.exchange, file_requests.decoder.decode(body)
         assert ask is not None
         assert exchange is not None
         if not (paths := _paths(request)):
             return await ask(body)
         digest, staged = blake3(body), []
-        if isinstance(request, fs_link.Write):
+        if isinstance(request, file_requests.Write):
             digest = blake3(repr((paths, request.overwrite)).encode())
             staged = [name for _, name in request.files]
             for path in staged if request.overwrite else ():  # a lock is the same whichever machine's name is in it
@@ -89,7 +89,7 @@ class RecordedFiles:
             for path in staged:  # the script may read what it has written, though grid:// has freed that since
                 await self._data.take(path)
             return zlib.decompressobj().decompress(event.answer, frames.HEADER_BYTES_MAX).decode()
-        if change := not isinstance(request, fs_link.List):
+        if change := not isinstance(request, file_requests.List):
             self._changed |= self._named.intersection(paths)
             await self._recorder.flushed()
         answer = await ask(body)
@@ -102,15 +102,15 @@ class RecordedFiles:
         return answer
 
 
-def _paths(request: fs_link.Request) -> tuple[str, ...]:
+def _paths(request: file_requests.Request) -> tuple[str, ...]:
     match request:
-        case fs_link.List(path):
+        case file_requests.List(path):
             return (path,)
-        case fs_link.Write(files):
+        case file_requests.Write(files):
             return tuple(path for path, _ in files)
-        case fs_link.Remove(paths):
+        case file_requests.Remove(paths):
             return paths
-        case fs_link.Rename(source, target):
+        case file_requests.Rename(source, target):
             return source, target
     return ()
 

@@ -14,7 +14,7 @@ from typing import Final, TypeAlias
 
 from blake3 import blake3
 
-from grid.api.pickling.serialize import ALIGNMENT, BUFFER, CALL, CHUNK, HAS_REFS, HEAD, MAGIC
+from grid.ipc.segment_format import ALIGNMENT, BUFFER, CALL, CHUNK, HAS_REFS, HEAD, MAGIC
 from grid.replication.state.events import DIGEST_BYTES
 
 Keys: TypeAlias = tuple[bytes, ...]

@@ -24,7 +24,7 @@ from typing import Any, NamedTuple, TypeAlias
 
 import msgspec
 
-from grid.api.pickling.serialize import CALL
+from grid.ipc.segment_format import CALL
 from grid.protocol.job import Stored
 from grid.protocol.ranges import Range, RangeSet
 from grid.protocol.signed import StageOptions

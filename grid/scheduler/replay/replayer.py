@@ -18,15 +18,15 @@ from typing import TYPE_CHECKING, Final
 
 import trio
 
-from grid.api import replay as cuts
-from grid.api import wire
+from grid.ipc import segment_hints as cuts
+from grid.ipc import wire
 from grid.protocol import limits
 from grid.protocol.job import Stored
 from grid.protocol.ranges import RangeSet, TaskRange
 from grid.replication.state.events import DIGEST_BYTES, RangeDone, Redo, TaskFailed, Where
-from grid.scheduler.dispatcher import Dispatcher, Item
 from grid.scheduler.lost_blobs import DISCARDED_NEEDED
 from grid.scheduler.replay.matching import RecordMatcher, Reuse
+from grid.scheduler.tasks.dispatcher import Dispatcher, Item
 from grid.storage import payload as payloads
 from grid.storage.payload import FileSlice, Payload
 from grid.storage.stored_blobs import StoredBlobs

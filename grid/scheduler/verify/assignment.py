@@ -19,7 +19,7 @@ from grid.worker.task_queue import STEAL_RANGES_MAX, TaskQueue
 
 if TYPE_CHECKING:
     from grid.protocol.messages import Give, Steal
-    from grid.scheduler.dispatcher import Dispatcher
+    from grid.scheduler.tasks.dispatcher import Dispatcher
     from grid.scheduler.verify.verifier import Verifier
     from grid.worker.grants import Granter
 

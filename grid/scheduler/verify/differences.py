@@ -12,8 +12,8 @@ import struct
 from collections.abc import Sequence
 from typing import Final
 
-from grid.api.pickling.serialize import BUFFER, CHUNK, HAS_FILES, HAS_REFS, HEAD
-from grid.api.verification import FLAGS_AT, NUMERIC
+from grid.ipc.segment_format import BUFFER, CHUNK, HAS_FILES, HAS_REFS, HEAD
+from grid.ipc.verification import FLAGS_AT, NUMERIC
 
 ROUNDING: Final = "floating-point numbers are rounded differently"
 DRIFT: Final = "only floating-point numbers differ, and rounding errors can grow"

@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from typing import Any, Final, NamedTuple
 
 from dht.core.identity import PeerId
-from grid.api.verification import READS
+from grid.ipc.verification import READS
 from grid.scheduler.verify.differences import DRIFT
 
 FAILS: Final = "it fails on some machines, or in different ways"

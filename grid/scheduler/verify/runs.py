@@ -13,8 +13,8 @@ import msgspec
 from blake3 import blake3
 
 from dht.core.identity import PeerId
-from grid.api import wire
-from grid.api.verification import LOCAL, PROBED, READS
+from grid.ipc import wire
+from grid.ipc.verification import LOCAL, PROBED, READS
 from grid.protocol import codec
 from grid.protocol.signed import Signed
 from grid.scheduler.verify import differences

@@ -8,7 +8,7 @@ from __future__ import annotations
 import msgspec
 
 from dht.core.identity import PeerId
-from grid.api.verification import TRUST_RESULTS, Mode
+from grid.ipc.verification import TRUST_RESULTS, Mode
 from grid.scheduler.verify.ruling import DOUBTS, FAILS, Basis, Ruling
 
 

@@ -16,8 +16,8 @@ import trio
 
 from dht.core.identity import BadSignature, Identity, PeerId, verify
 from dht.core.membership import Chain
-from grid.api import wire
-from grid.api.verification import Mode
+from grid.ipc import wire
+from grid.ipc.verification import Mode
 from grid.protocol import codec
 from grid.protocol.errors import RefusedError
 from grid.protocol.evidence import RECEIPT_DOMAIN, Receipt
@@ -34,8 +34,8 @@ from grid.worker import result_hashes
 
 if TYPE_CHECKING:
     from grid.protocol.messages import Steal
-    from grid.scheduler.dispatcher import Dispatcher
     from grid.scheduler.ledger import StageState
+    from grid.scheduler.tasks.dispatcher import Dispatcher
 
 
 @dataclass(frozen=True)

@@ -1,7 +1,7 @@
 """The driver process: runs the job's script as Python would, with a session on the job's channel.
 
 The script is the real `__main__`, its folder comes first in sys.path, its exit status is Python's.
-The process ends as any Python program does, and `grid.api.ending` waits for the stages that are not
+The process ends as any Python program does, and `grid.api.session.shutdown` waits for the stages that are not
 done by then.
 """
 
@@ -18,11 +18,13 @@ import threading
 import types
 from typing import Any
 
-from grid.api import completion, current, wire
-from grid.api.channel.channel import Channel
-from grid.api.folders import folder, unsent
-from grid.api.seeds import stage_seed
-from grid.api.session import Session
+from grid.api.folders import folder, unsent_messages
+from grid.api.session import current
+from grid.api.session.seeds import stage_seed
+from grid.api.session.session import Session
+from grid.api.stages import ordered_wait
+from grid.ipc import wire
+from grid.ipc.channel import Channel
 from grid.worker.child.prints import errors_of
 from grid.worker.child.seeding import Seeder
 from grid.worker.child.start import start_child
@@ -33,7 +35,7 @@ def main(sock: socket.socket) -> int:
     channel = Channel(sock, wire.to_child_decoder)
     setup = start_child(channel)
     _renew_streams()
-    completion.install()
+    ordered_wait.install()
     _attach(channel, setup)
     seeder = Seeder(setup.seed)
     seed = stage_seed(setup.seed, -1)
@@ -77,7 +79,7 @@ def _renew_streams() -> None:
 
 def report(error: BaseException, setup: wire.Setup) -> int:
     """Say what ended the script, as Python does, without our own frames."""
-    unsent.explain(error, setup)
+    unsent_messages.explain(error, setup)
     trace = error.__traceback__
     while trace is not None and trace.tb_frame.f_code.co_filename in (__file__,):
         trace = trace.tb_next

@@ -12,10 +12,12 @@ from itertools import repeat
 from operator import is_
 from typing import Any, Final
 
-from grid.api import functions, process_state, refs, wire
-from grid.api.analysis import losses
+from grid.api import refs
+from grid.api.analysis import lost_updates
 from grid.api.pickling import serialize
 from grid.api.pickling.functions import States, load_function, load_states, unwrap
+from grid.api.session import function_table, process_state
+from grid.ipc import wire
 from grid.platform import memory
 from grid.worker.child import threads
 
@@ -32,7 +34,7 @@ class LoadedFunction:
     def __init__(self, function: Callable[..., Any], states: States) -> None:
         self.function = function
         self.states = states
-        self.guard = losses.Guard(function, *states[losses.NAME]) if losses.NAME in states else None
+        self.guard = lost_updates.Guard(function, *states[lost_updates.NAME]) if lost_updates.NAME in states else None
 
 
 class Loader:
@@ -61,7 +63,7 @@ class Loader:
             known = self._functions[run.fn]
             self._enter(known.states, run.threads)
             return known
-        around, pickled = unwrap(functions.fetched(data))
+        around, pickled = unwrap(function_table.fetched(data))
         states = load_states(around)
         self._enter(states, run.threads)
         loaded = self._functions[run.fn] = LoadedFunction(load_function(pickled), states)

@@ -11,7 +11,7 @@ import weakref
 from typing import IO, Any, Final
 
 from grid.api import patches
-from grid.api.folders import outside
+from grid.api.folders import outside_writes
 
 _READING: Final = ("r", "rb", "rt")
 
@@ -30,7 +30,7 @@ class OpenFiles:
     def _opened(self, call: patches.Call) -> None:
         if call.error is None and call.argument(1, "mode", "r") not in _READING:
             self.files.add(call.result)
-            outside.current.note(call.path("file"))
+            outside_writes.current.note(call.path("file"))
 
     def flush(self) -> None:
         """Write out what is buffered. What a file can't take is its task's to find out, at close."""

@@ -11,7 +11,7 @@ from collections import deque
 from typing import Any, TypeAlias
 
 from grid import msgpack
-from grid.api import frames, wire
+from grid.ipc import frames, wire
 
 FDS_MAX = 8
 """Descriptors in one order; a fork takes five."""

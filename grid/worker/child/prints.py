@@ -17,7 +17,8 @@ import time
 from collections.abc import Callable
 from typing import Final
 
-from grid.api import patches, wire
+from grid.api import patches
+from grid.ipc import wire
 from grid.platform import processes
 
 PRINT_FLUSH_BYTES: Final = 8 << 10

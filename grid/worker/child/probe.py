@@ -14,7 +14,7 @@ from types import CodeType, FrameType
 from typing import Any, Final
 
 from grid.api.patches import FORWARDER_NAME
-from grid.api.verification import CHANCE, CLOCK, LOCAL, MACHINE, NUMERIC
+from grid.ipc.verification import CHANCE, CLOCK, LOCAL, MACHINE, NUMERIC
 
 _NAMES: Final = {
     CLOCK: "time monotonic perf_counter process_time thread_time clock_gettime times now utcnow today strftime localtime gmtime "

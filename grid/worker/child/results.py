@@ -19,16 +19,16 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Final
 
-from grid.api import wire
 from grid.api.errors import GridError, unpicklable
-from grid.api.folders import changes, outside, unsent
+from grid.api.folders import changes, outside_writes, unsent_messages
 from grid.api.folders.changes import Change
 from grid.api.folders.folder import Folder
 from grid.api.pickling import paths, serialize
 from grid.api.pickling.classes import set_namespace
 from grid.api.pickling.values import OUT_OF_BAND_BYTES
 from grid.api.ref_cache import cache
-from grid.api.session import Session
+from grid.api.session.session import Session
+from grid.ipc import wire
 from grid.worker.child.prints import Prints
 
 FLUSH_NS: Final = 50_000_000
@@ -154,7 +154,7 @@ class Reporter:
         return bool(files)
 
     def _take_outside(self, index: int) -> list[Change]:
-        return outside.current.take()
+        return outside_writes.current.take()
 
     def take_prints(self, index: int) -> bool:
         """The same with what was written to stdout since the last look."""
@@ -241,7 +241,7 @@ class Reporter:
 
     def fail(self, index: int, error: BaseException, trace: TracebackType | None) -> None:
         """Report that task `index` raised."""
-        unsent.explain(error, self._session.setup)
+        unsent_messages.explain(error, self._session.setup)
         self._fail(index, "raised", type(error).__qualname__, _message(error), _format(error, trace), error)
 
     def fail_all(self, kind: str, error: BaseException, message: str) -> None:

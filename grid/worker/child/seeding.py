@@ -11,7 +11,7 @@ from collections.abc import Callable
 from types import ModuleType
 from typing import Any
 
-from grid.api.seeds import stage_seed, task_seed
+from grid.api.session.seeds import stage_seed, task_seed
 from grid.api.settings.modules import MODULES
 
 MASKS = {"random": -1, "numpy.random": 0xFFFFFFFF}

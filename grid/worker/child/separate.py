@@ -12,14 +12,14 @@ import os
 from collections.abc import Callable
 from typing import Any
 
-from grid.api import wire
-from grid.api.folders import outside
+from grid.api.folders import outside_writes
 from grid.api.folders.changes import LEFT, OUTSIDE, Change
 from grid.api.pickling.class_table import ClassTable
 from grid.api.pickling.classes import set_namespace
 from grid.api.pickling.serialize import ResultWriter
 from grid.api.pickling.values import is_large, pickle_value
-from grid.api.verification import BATCH_TASKS_MAX, LEFT_BEHIND, PLAIN_BYTES_MAX, PROBED
+from grid.ipc import wire
+from grid.ipc.verification import BATCH_TASKS_MAX, LEFT_BEHIND, PLAIN_BYTES_MAX, PROBED
 from grid.worker.child.probe import Probe
 from grid.worker.child.results import FLUSH_BYTES, Reporter
 
@@ -67,7 +67,7 @@ class SeparateReporter(Reporter):
             self._session.channel.send(wire.Print(self._run.stage, index, 2), LEFT_BEHIND)
         for change in found:
             if change.kind == OUTSIDE:  # it names the machine, and only a worker's first task has it
-                self._session.channel.send(wire.Print(self._run.stage, index, 2), os.fsencode(f"{outside.line(change)}\n"))
+                self._session.channel.send(wire.Print(self._run.stage, index, 2), os.fsencode(f"{outside_writes.line(change)}\n"))
         return [change for change in found if change.kind not in (LEFT, OUTSIDE)]
 
     def _attach(self, index: int, files: list[Change]) -> None:

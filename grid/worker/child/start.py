@@ -11,12 +11,12 @@ import sys
 import time
 import types
 
-from grid.api import wire
-from grid.api.channel.channel import Channel
-from grid.api.folders import folder, outside, questions, umask
+from grid.api.folders import folder, outside_writes, unsent_hooks
 from grid.api.folders.private import Journal, Private
 from grid.api.pickling import exceptions, paths
 from grid.api.settings import process
+from grid.ipc import umask, wire
+from grid.ipc.channel import Channel
 
 
 def start_child(channel: Channel) -> wire.Setup:
@@ -46,9 +46,9 @@ def start_child(channel: Channel) -> wire.Setup:
     if setup.code:
         exceptions.name_files_as_at_home(setup.code)
     process.PROCESS.begin(setup.inherited)
-    questions.guard(setup)
+    unsent_hooks.guard(setup)
     private = None if setup.walls is None else Private(setup, setup.walls)
     journal = Journal(private, folder.current.copy.watch) if private and folder.current and setup.role == "worker" else None
-    outside.current.begin(setup, private, journal)
+    outside_writes.current.begin(setup, private, journal)
     channel.send(wire.Ready(os.getpid(), platform.python_version()))
     return setup

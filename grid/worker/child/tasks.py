@@ -15,14 +15,15 @@ from functools import partial
 from itertools import islice
 from typing import Any, Final
 
-from grid.api import current, wire
-from grid.api.channel.channel import Channel, ChannelClosed
-from grid.api.folders import folder, outside
+from grid.api.folders import folder, outside_writes
 from grid.api.pickling import main_module
 from grid.api.ref_cache import cache
-from grid.api.seeds import stage_seed, task_seed
-from grid.api.session import Session
+from grid.api.session import current
+from grid.api.session.seeds import stage_seed, task_seed
+from grid.api.session.session import Session
 from grid.api.settings import process
+from grid.ipc import wire
+from grid.ipc.channel import Channel, ChannelClosed
 from grid.worker.child import tidy
 from grid.worker.child.loading import Loader
 from grid.worker.child.open_files import OpenFiles
@@ -87,7 +88,7 @@ class TaskLoop:
         if self._files is not None:
             if self._files.touched():
                 self._files.take()
-                outside.current.skip()
+                outside_writes.current.skip()
             call = self._files.fetching(call)
         if loaded.guard is not None:
             call = loaded.guard.around(loaded.guard.seeding(call, self._seed_of), len(items))

@@ -17,8 +17,8 @@ import time
 from collections import deque
 from typing import Any, Final, NoReturn
 
-from grid.api import frames, wire
-from grid.api.channel.channel import Channel, ChannelClosed
+from grid.ipc import frames, wire
+from grid.ipc.channel import Channel, ChannelClosed
 from grid.platform.processes import limit_allocations
 from grid.worker.child.start import start_child
 from grid.worker.child.tasks import TaskLoop

@@ -25,8 +25,8 @@ import socket
 from collections.abc import Callable
 from typing import NoReturn
 
-from grid.api import frames
-from grid.api.wire import RESERVED_BYTES
+from grid.ipc import frames
+from grid.ipc.wire import RESERVED_BYTES
 from grid.platform import appends, files, processes
 from grid.worker.child import orders as control
 

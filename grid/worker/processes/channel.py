@@ -17,7 +17,7 @@ from typing import Any
 
 import trio
 
-from grid.api import frames, wire
+from grid.ipc import frames, wire
 from grid.platform.memory import anonymous_file
 
 RECEIVE_BYTES = 256 << 10

@@ -27,7 +27,7 @@ from typing import IO, TYPE_CHECKING, Final
 import trio
 from blake3 import blake3
 
-from dht.faults import Nursery
+from dht.supervision import Nursery
 from grid.platform import features, loader
 from grid.storage import trees
 from grid.worker.processes.tools import EnvironmentFailed as EnvironmentFailed

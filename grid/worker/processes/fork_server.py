@@ -17,7 +17,7 @@ from pathlib import Path
 
 import trio
 
-from grid.api import frames, wire
+from grid.ipc import frames, wire
 from grid.platform import processes, resources
 from grid.platform.memory import anonymous_file
 from grid.protocol.errors import GridError

@@ -11,7 +11,7 @@ import os
 from typing import Final
 
 import grid
-from grid.api.release import RESTART_HINT
+from grid.ipc.release import RESTART_HINT
 
 
 def _stamp() -> tuple[int, int] | None:

@@ -21,8 +21,8 @@ from typing import Final
 import msgspec
 import trio
 
-from dht.faults import Overseer, contained
-from grid.api import wire
+from dht.supervision import Overseer, contained
+from grid.ipc import wire
 from grid.platform import resources
 from grid.storage import trees
 from grid.worker.processes import bytecode

@@ -7,7 +7,7 @@ import mmap
 import socket
 from collections.abc import Callable
 
-from grid.api.wire import RESERVED_BYTES, LimitMemory
+from grid.ipc.wire import RESERVED_BYTES, LimitMemory
 from grid.platform import resources
 from grid.worker.processes.channel import ChildChannel, ChildGone
 

@@ -18,7 +18,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Final, NamedTuple, TypeAlias
 
-from grid.api import wire
+from grid.ipc import wire
 from grid.platform import loader
 from grid.platform.capacity import physical_bytes
 from grid.platform.memory import anonymous_file

@@ -18,7 +18,7 @@ from typing import Any
 import trio
 
 from dht.core.invite import Invite
-from grid.api.client import ControlError
+from grid.ipc.control_client import ControlError
 from grid.peer.control import Call, Control, Handler
 from grid.peer.home import Home, JoinOptions
 

@@ -1,4 +1,4 @@
-"""On the path of the commands under test: `grid.peer.peer` and `cli.packing.pack` are the fakes beside this file."""
+"""On the path of the commands under test: `grid.peer.peer` and `grid.packing.pack` are the fakes beside this file."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from importlib.machinery import ModuleSpec
 from pathlib import Path
 from typing import Any
 
-FAKES = {"grid.peer.peer": "fake_peer.py", "cli.packing.pack": "fake_pack.py"}
+FAKES = {"grid.peer.peer": "fake_peer.py", "grid.packing.pack": "fake_pack.py"}
 
 
 class Finder:

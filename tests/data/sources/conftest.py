@@ -17,7 +17,7 @@ from typing import Any
 import pytest
 
 import grid
-from grid.api import current
+from grid.api.session import current
 from tests import PATIENCE_S
 from tests.program import until
 

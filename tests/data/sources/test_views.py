@@ -14,9 +14,9 @@ from grid.data.sql.sources.views import View, Views
 from tests.data.sources.conftest import PASSWORD, Server, rows
 from tests.data.sources.test_databases import sqlite
 from tests.data.sources.test_lakes import write_delta
-from tests.e2e import survival
 from tests.e2e.gates import GATE
 from tests.e2e.grids import runs, until
+from tests.e2e.survival import jobs
 from tests.examples.conftest import three_peers as three_peers
 from tests.examples.harness import INSTALL_S, ThreePeers
 
@@ -66,7 +66,7 @@ def test_password_stays_on_its_machine_and_rows_outlive_it(postgres: Server, thr
         assert first("trust", second.id).status == 0
     runs(second("sql", "SELECT n FROM total"), "n\n15\n")
     assert "grid secret" in first.job("import grid\ngrid.sql('FROM c', c='postgresql://ada:sesame@db/shop/c')").error
-    job = survival.submit(first, three_peers.peers, GATE + TWICE, "--network")
+    job = jobs.submit(first, three_peers.peers, GATE + TWICE, "--network")
     until(lambda: job.stdout() or job.over, "the rows are on record")
     postgres.run("DROP TABLE clients")
     job.kill(first)

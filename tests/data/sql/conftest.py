@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from grid.api import current
+from grid.api.session import current
 
 
 @pytest.fixture

@@ -11,9 +11,9 @@ from pathlib import Path
 import pytest
 
 from benchmarks.data import tpch
-from tests.e2e import survival
 from tests.e2e.gates import GATE
 from tests.e2e.grids import Grid, runs, until
+from tests.e2e.survival import jobs
 from tests.examples.harness import INSTALL_S, ThreePeers
 
 pytestmark = [pytest.mark.real, pytest.mark.long]
@@ -100,7 +100,7 @@ def test_tpch_gives_the_rows_of_duckdb(three_peers: ThreePeers, tmp_path: Path, 
     tpch.generate(tmp_path / "data", scale)
     peers[0].folder = tmp_path
     script = GATE + TPCH.format(tables=tpch.TABLES, queries=tpch.QUERIES)
-    job = survival.submit(peers[0], peers, script, "--file", "data", "--alone-after", "1s")
+    job = jobs.submit(peers[0], peers, script, "--file", "data", "--alone-after", "1s")
     for number in (5, 18) if deaths else ():
         until(lambda number=number: f"amid {number}" in job.stdout() or job.over, "a query is under way", INSTALL_S)
         assert not job.over, job.output()

@@ -12,8 +12,9 @@ from typing import Any
 import pytest
 
 import grid
-from cli.packing import implied
-from grid.data.sql import convert, local, readers, text
+from grid.data.sql import convert, readers, text
+from grid.data.sql.engine import local
+from grid.packing import implied
 
 pytestmark = pytest.mark.usefixtures("here")
 

@@ -16,7 +16,7 @@ from msgspec import inspect
 
 from grid import msgpack
 from grid.protocol import codec
-from simulations.nonsense import Nonsense
+from simulations.experiments.nonsense import Nonsense
 from tests.program import ROOT
 
 ESCAPES = "\x1b]0;title\x07\x1b[2J\x9b2J\u202e\r\n"

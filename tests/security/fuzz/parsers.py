@@ -18,7 +18,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from cli.terminal import Filter, Screen
+from cli.display.terminal import Filter, Screen
 from dht.core import codec as plain_codec
 from dht.core import datagram
 from dht.core.identity import Identity
@@ -26,10 +26,10 @@ from dht.core.invite import Invite, InviteError
 from dht.core.roster import Roster
 from dht.core.statements import Statement
 from grid import msgpack
-from grid.api import client, frames
 from grid.filesystem import catalogue
 from grid.filesystem.events import Event
-from grid.peer.profile import Runs, read_info
+from grid.ipc import control_client, frames
+from grid.peer.members.profile import Runs, read_info
 from grid.protocol import answers, codec, messages
 from grid.protocol.errors import RefusedError
 from grid.protocol.job import Outcome
@@ -156,8 +156,8 @@ def parsers(folder: Path) -> dict[str, Parser]:
             (codec.CodecError, datagram.OtherVersion),
         ),
         "frames": Parser(
-            lambda inputs: frames.encode(inputs.message(client.Request)),
-            lambda data: list(frames.FrameReader(client.request_decoder).feed(data)),
+            lambda inputs: frames.encode(inputs.message(control_client.Request)),
+            lambda data: list(frames.FrameReader(control_client.request_decoder).feed(data)),
             frames.FrameError,
         ),
         "invite": Parser(lambda _: invite, lambda data: Invite.decode(data.decode("latin-1")), InviteError),

@@ -15,11 +15,11 @@ import msgspec
 import trio
 from msgspec.structs import replace
 
-from cli import view
-from grid.api import client, frames, fs_link
+from cli.display import overview
 from grid.filesystem import messages as files
+from grid.ipc import control_client, file_requests, frames
 from grid.protocol import answers, codec, messages
-from grid.protocol.announcements import sign_announcement
+from grid.protocol.gossip.announcements import sign_announcement
 from grid.protocol.job import JobSpec, sign_spec
 from grid.transport.errors import TransportError
 from grid.transport.frames import Frame
@@ -109,11 +109,11 @@ class Attacks:
             return codec.encode(messages.Answer(json.dumps(rows).encode()))
 
         self.member.handler.answer = answer
-        with client.Client.open(self.peer.home) as user:
+        with control_client.Client.open(self.peer.home) as user:
             for _ in range(count):
                 jobs, status = await trio.to_thread.run_sync(lambda: (user.call("jobs"), user.call("status")))
                 assert self.job in [row["id"] for row in jobs]
-                view.plain_jobs(jobs), view.plain_machines(status), view.overview(status | {"jobs": jobs}, 120, 50)
+                overview.plain_jobs(jobs), overview.plain_machines(status), overview.overview(status | {"jobs": jobs}, 120, 50)
 
     async def control(self, count: int) -> None:
         await trio.to_thread.run_sync(self._control, count)
@@ -125,10 +125,10 @@ class Attacks:
         names = sorted(set(re.findall(r'params(?:\[|\.get\()"(\w+)"', source)))
         values = [value for value in ODD if value != 1 << 70]
         for _ in range(count):
-            params = {"job": self.job, "request": self.inputs.encoded(fs_link.Request)}
+            params = {"job": self.job, "request": self.inputs.encoded(file_requests.Request)}
             params |= {name: rng.choice(values) for name in rng.sample(names, rng.randrange(5))}
-            data = frames.encode(client.Request(1, rng.choice(methods), params))
-            with socket.socket(socket.AF_UNIX) as sock, client.socket_address(self.peer.home) as address:
+            data = frames.encode(control_client.Request(1, rng.choice(methods), params))
+            with socket.socket(socket.AF_UNIX) as sock, control_client.socket_address(self.peer.home) as address:
                 sock.connect(address)
                 sock.settimeout(0.5)  # some rightly wait
                 is_damaged = rng.random() < 0.3

@@ -22,10 +22,16 @@ import typing
 import warnings
 
 import grid
-from grid.api import files, process_state
-from grid.api.analysis import losses
+from grid.api import files
 from grid.api.folders import changes
 from grid.api.pickling import classes, functions, serialize
+
+try:
+    from grid.api.analysis import lost_updates
+    from grid.api.session import process_state
+except ImportError:  # Release 871222d has them under other names.
+    from grid.api import process_state
+    from grid.api.analysis import losses as lost_updates
 
 HERE = pathlib.Path(__file__).parent
 Number = typing.TypeVar("Number")
@@ -104,7 +110,7 @@ def plain_values():
 
 def sent(label, function):
     """Return a function's bytes, and the identity by which a replay recognises its calls."""
-    states = {**process_state.capture(), **losses.watched(function)}
+    states = {**process_state.capture(), **lost_updates.watched(function)}
     data = functions.dump_function(function, states)
     return {label: data.hex(), f"{label}: identity": process_state.identify(data, states).hex()}
 

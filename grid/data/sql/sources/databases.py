@@ -12,9 +12,10 @@ from collections.abc import Iterator
 from typing import Any, NamedTuple, Protocol
 
 import grid
-from grid.api.current import current
-from grid.api.folders.walls import how_to_share
-from grid.data.sql import formats, local
+from grid.api.folders.sandbox_messages import how_to_share
+from grid.api.session.current import current
+from grid.data.sql import formats
+from grid.data.sql.engine import local
 from grid.data.sql.errors import SqlError
 from grid.data.sql.table import Table
 

@@ -10,11 +10,10 @@ from dataclasses import replace
 from typing import Any, TypeVar
 
 import grid
-from grid.api import fs
-from grid.api.client import NoPeer
-from grid.api.current import current
 from grid.api.files import script_folder
-from grid.api.folders.unsent import is_session
+from grid.api.folders.unsent_messages import is_session
+from grid.api.remote_files import fs
+from grid.api.session.current import current
 from grid.data.sql import errors, text
 from grid.data.sql.errors import SqlError
 from grid.data.sql.sources import databases, delta, iceberg, places, pushdown, views
@@ -23,6 +22,7 @@ from grid.data.sql.sources.postgres import Postgres
 from grid.data.sql.sources.sqlite import Sqlite
 from grid.data.sql.table import Table
 from grid.data.sql.tables import resolve, shared
+from grid.ipc.control_client import NoPeer
 
 T = TypeVar("T")
 

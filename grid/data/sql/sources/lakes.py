@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 
 import grid
-from grid.data.sql import local
+from grid.data.sql.engine import local
 from grid.data.sql.errors import SqlError
 from grid.data.sql.sources.places import Place
 

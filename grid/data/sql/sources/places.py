@@ -10,8 +10,9 @@ import urllib.parse
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from grid.api import fs, secrets
+from grid.api.remote_files import fs
 from grid.data.sql.errors import SqlError
+from grid.ipc import secrets
 
 PACKAGES = {
     "postgresql": ("adbc_driver_postgresql", "adbc-driver-postgresql>=1.13,<2"),

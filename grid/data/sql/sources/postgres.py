@@ -13,13 +13,13 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any
 
-from grid.api import secrets
-from grid.api.client import home_folder
-from grid.api.current import current
+from grid.api.session.current import current
 from grid.data.sql.errors import SqlError
 from grid.data.sql.sources.databases import Column, Statement
 from grid.data.sql.sources.places import Place
 from grid.data.sql.text import quoted
+from grid.ipc import secrets
+from grid.ipc.control_client import home_folder
 
 DEFAULTS = {"connect_timeout": "15", "application_name": "grid", "keepalives_idle": "60"}
 """A server that is gone must end the query, not hold it."""

@@ -15,7 +15,8 @@ from dataclasses import dataclass
 from decimal import Decimal
 from typing import Any
 
-from grid.data.sql import local, session, text
+from grid.data.sql import text
+from grid.data.sql.engine import local, session
 from grid.data.sql.sources.databases import Described, Statement
 from grid.data.sql.table import Table
 

@@ -11,8 +11,8 @@ from dataclasses import dataclass
 from typing import Any
 
 import grid
-from grid.api.current import current
 from grid.api.files import StoredFile
+from grid.api.session.current import current
 from grid.data.sql.errors import SqlError
 from grid.data.sql.sources.databases import Column, Statement
 from grid.data.sql.text import quoted

@@ -13,11 +13,11 @@ from pathlib import Path
 
 import msgspec
 
-from grid.api import fs
-from grid.api.client import home_folder
+from grid.api.remote_files import fs
 from grid.data.sql import text
 from grid.data.sql.errors import SqlError
 from grid.data.sql.sources import places
+from grid.ipc.control_client import home_folder
 
 FOLDER = "grid://views"
 NAME = re.compile(r"[^\W\d]\w{0,99}")

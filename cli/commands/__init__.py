@@ -1,0 +1,1 @@
+"""The commands of the program `grid`, with one file for each group."""

@@ -1,0 +1,152 @@
+"""`grid doctor`: what this machine has, checked here, and what its peer says of itself if one runs."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import socket
+import sys
+import time
+from collections.abc import Iterator
+from typing import NamedTuple
+
+import typer
+
+from cli.display.console import console
+from cli.display.text import format_size
+from cli.errors import FAILED
+from cli.options import Debug, Json
+from cli.peer_process import unreadable
+from grid.ipc import release
+from grid.ipc.control_client import Client, ControlError, NoPeer
+from grid.peer.home import Home, parse_address
+from grid.platform import features
+from grid.platform.memory import has_memfd
+
+DISK_FREE_BYTES_MIN = 1 << 30
+"""Below this, spooled results of a modest job fill the disk."""
+YEAR_2025_S = 1_735_689_600
+
+
+class Check(NamedTuple):
+    """One finding. `ok` is None where something is merely worth knowing."""
+
+    name: str
+    ok: bool | None
+    text: str
+    hint: str = ""
+
+
+def doctor(json: Json = False, debug: Debug = False) -> None:
+    """Check this machine: Python, uv, sandbox, ports, clock, disk."""
+    checks = list(_checks())
+    failed = any(check.ok is False for check in checks)
+    if json:
+        console.record({"ok": not failed, "checks": [check._asdict() for check in checks]})
+    else:
+        for check in checks:
+            _show(check)
+    if failed:
+        raise typer.Exit(FAILED)
+
+
+def _show(check: Check) -> None:
+    mark, style = {True: ("ok", "green"), False: ("FAIL", "red"), None: ("note", "yellow")}[check.ok]
+    hint = f". Try: {check.hint}" if check.hint else ""
+    console.lines([[(f"{mark:<4}", style), (f"  {check.name:<8} {check.text}{hint}", "")]])
+
+
+def _checks() -> Iterator[Check]:
+    yield Check("python", True, f"{sys.version.split()[0]} at {sys.executable}")
+    if not has_memfd():
+        reason = f"{features.VARIABLE} is set" if features.FORCED else "this system lacks Linux's /proc or memfds"
+        yield Check("platform", None, f"POSIX fallbacks are in use because {reason}: see docs/platforms.md")
+    yield _uv()
+    try:
+        home = Home.open()
+    except ControlError as error:
+        yield Check("home", False, error.message, error.hint)
+        return
+    yield Check("home", True, f"{home.path}{'' if home.joined else ' (no grid joined yet)'}")
+    if damaged := unreadable.obstacle(home):
+        yield Check("data", False, damaged.message, damaged.hint)
+    for item in unreadable.findings(home):
+        yield Check("data", None, f"{item.path} is kept but not used: {item.reason}", item.hint)
+    yield _disk(home)
+    yield _clock()
+    yield from _peer(home)
+
+
+def _uv() -> Check:
+    from importlib.util import find_spec
+
+    if find_spec("uv") is not None:
+        import uv
+
+        try:
+            return Check("uv", True, str(uv.find_uv_bin()))
+        except FileNotFoundError:
+            pass
+    path = shutil.which("uv")
+    if path:
+        return Check("uv", True, path)
+    return Check("uv", False, "not found: jobs with dependencies can't be built here", "pip install uv")
+
+
+def _disk(home: Home) -> Check:
+    folder = home.path
+    while not folder.exists():
+        folder = folder.parent
+    free = shutil.disk_usage(folder).free
+    ok = free >= DISK_FREE_BYTES_MIN and os.access(folder, os.W_OK)
+    return Check("disk", ok, f"{format_size(free)} free at {folder}", "" if ok else "make room, or move it: GRID_HOME")
+
+
+def _clock() -> Check:
+    now_s = time.time()
+    if now_s < YEAR_2025_S:
+        return Check("clock", False, f"says {time.strftime('%F', time.gmtime(now_s))}", "set it: certificates expire by it")
+    return Check("clock", True, time.strftime("%F %T UTC", time.gmtime(now_s)))
+
+
+def _peer(home: Home) -> Iterator[Check]:
+    try:
+        with Client.open(home.path) as client:
+            yield Check("peer", True, "runs")
+            if difference := release.difference(client.peer_version()):
+                yield Check("update", None, *difference)
+            for found in client.call("doctor").get("checks", ()):
+                yield Check(str(found["name"]), found.get("ok"), str(found.get("text", "")), str(found.get("hint", "")))
+    except NoPeer as error:
+        yield Check("peer", None, error.message, error.hint)
+        yield _ports(home)
+        yield _sandbox()
+    except ControlError as error:
+        yield Check("peer", False, error.message, error.hint)
+
+
+def _sandbox() -> Check:
+    from grid.worker.sandbox.probe import probe
+
+    found = probe()
+    if found.why:
+        text = f"no sandbox ({found.why}): this machine will run only its own jobs and those of machines that it trusts"
+        return Check("sandbox", None, text, found.hint)
+    return Check("sandbox", True, f"jobs will run in bubblewrap ({found.bwrap})")
+
+
+def _ports(home: Home) -> Check:
+    from grid.peer.home import JoinOptions
+
+    listen = home.settle(JoinOptions(), save=False).listen or ""
+    host, port = parse_address(listen)
+    for kind, what in ((socket.SOCK_STREAM, "TCP"), (socket.SOCK_DGRAM, "UDP")):
+        try:
+            family, _, _, _, address = socket.getaddrinfo(host, port, type=kind, flags=socket.AI_PASSIVE)[0]
+            with socket.socket(family, kind) as probe:
+                if kind == socket.SOCK_STREAM:
+                    probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+                probe.bind(address)
+        except OSError as error:
+            return Check("ports", False, f"{what} {listen}: {error.strerror}", "choose another: grid join --listen HOST:PORT")
+    return Check("ports", True, f"TCP and UDP {listen} are free")

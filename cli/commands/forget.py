@@ -1,0 +1,57 @@
+"""The command that removes ended jobs: forget."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Annotated, Any
+
+import typer
+
+from cli.display.console import console
+from cli.display.text import clean, listed, short
+from cli.errors import FAILED
+from cli.options import Debug, Json, open_client, resolve_job
+from grid.ipc.control_client import ConnectionLost, ControlError
+
+_HELP = "A job's name, its id or the beginning of the id; 'last' is the newest submitted from this machine."
+
+
+def forget(
+    jobs: Annotated[list[str], typer.Argument(metavar="JOB...", help=_HELP, show_default=False)],
+    json: Json = False,
+    debug: Debug = False,
+) -> None:
+    """Remove ended jobs of yours, with their output and files, from all machines."""
+    home, client = open_client()
+    done: list[dict[str, Any]] = []
+    refused: list[dict[str, str]] = []
+    with client:
+        # All names are looked up first, so that a typing error removes nothing.
+        for job in dict.fromkeys([resolve_job(home, client, text, own=True) for text in jobs]):
+            try:
+                done.append(client.call("forget", job=job))
+            except ControlError as error:
+                if len(jobs) == 1 or isinstance(error, ConnectionLost):
+                    raise
+                refused.append({"job": job, "code": error.code, "message": error.message, "hint": error.hint})
+                if not json:
+                    console.fail(error)
+            else:
+                if not json:
+                    _tell(done[-1])
+    if json:
+        console.record({"jobs": done, "refused": refused})
+    if refused or any(each["kept_on"] and not each["removed_from"] for each in done):
+        raise typer.Exit(FAILED)
+
+
+def _tell(result: Mapping[str, Any]) -> None:
+    job = short(result["job"])
+    if names := [clean(machine["name"]) for machine in result["removed_from"]]:
+        console.say(f"job {job} is removed from {listed(names, len(names))}")
+    elif not result["kept_on"]:
+        console.say(f"job {job} was removed already")
+    for machine in result["kept_on"]:
+        console.say(f"{clean(machine['name'])} still keeps job {job}: {clean(machine['reason'])}", "yellow")
+    if result["kept_on"]:
+        console.say(f"When that has changed, type: grid forget {job}")

@@ -1,0 +1,175 @@
+"""Names in grid://: ls, rm, mv; and fsck, for the state of it all."""
+
+from __future__ import annotations
+
+import errno
+import posixpath
+from typing import Annotated
+
+import typer
+
+from cli.display.console import console
+from cli.display.text import clean, format_age, format_size, listed, plural, table
+from cli.errors import FAILED, UsageError
+from cli.options import Debug, Json
+from grid.api.remote_files import fs, fs_link
+from grid.ipc import file_requests
+from grid.ipc.control_client import ControlError
+from grid.ipc.patterns import has_magic, matcher
+
+Urls = Annotated[list[str], typer.Argument(metavar="grid://PATH...", help="Paths or patterns, such as 'grid://logs/*.txt'.")]
+NoClobber = Annotated[bool, typer.Option("--no-clobber", "--if-absent", "-n", help="Fail rather than replace a file.")]
+
+
+def remote(url: str) -> str:
+    """Return the path of an argument. Raises UsageError: a shell's `*` must never name the grid's files."""
+    if not fs.is_url(url):
+        raise UsageError(f"{url} is not a path on the grid", f"write: grid://{url.lstrip('/')}")
+    return fs.normal(url)
+
+
+def is_folder(path: str) -> bool:
+    """Return whether the grid has a folder of this name."""
+    try:
+        return fs.stat(path).is_dir
+    except FileNotFoundError:
+        return False
+
+
+def matches(url: str) -> dict[str, list[fs.Info]]:
+    """Return the files and folders that an argument names, each with its files. Raises FileNotFoundError."""
+    pattern = remote(url)
+    files, fits = _noted(fs.glob(pattern)), matcher(pattern, whole=True)
+    if pattern and not files:
+        raise fs.error(errno.ENOENT, pattern)
+    found: dict[str, list[fs.Info]] = {}
+    for info in files:
+        top = pattern
+        if pattern and not f"{info.path}/".startswith(f"{pattern}/"):
+            parts = info.path.split("/")
+            top = next(filter(fits, ("/".join(parts[:count]) for count in range(1, len(parts)))), info.path)
+        found.setdefault(top, []).append(info)
+    return found
+
+
+def _noted(found: fs.Listing) -> fs.Listing:
+    if found.stale:
+        console.say(fs.STALE, "yellow")
+    return found
+
+
+def ls(
+    url: Annotated[str, typer.Argument(metavar="[grid://PATH]", help="A folder, a file or a pattern.")] = "grid://",
+    recursive: Annotated[bool, typer.Option("--recursive", "-r", "-R", help="All files below, at any depth.")] = False,
+    long: Annotated[bool, typer.Option("--long", "-l", help="With sizes, copies and ages.")] = False,
+    json: Json = False,
+    debug: Debug = False,
+) -> None:
+    """List the grid's files."""
+    try:
+        found: list[fs.Info] = _noted(fs.ls(url, recursive))
+    except FileNotFoundError:
+        if not has_magic(url):
+            raise
+        tops = matches(fs_link.SCHEME + fs.normal(url)).items()
+        found = [info for top, files in tops for info in (files if recursive or files[0].path == top else [fs.Info(top)])]
+    if json:
+        console.record({"files": [_record(info) for info in found]})
+    elif not found:
+        console.say("The grid has no files. Store some: grid put PATH grid://")
+    elif long:
+        console.lines(table(("path", "size", "copies", "written"), map(_cells, found)))
+    else:
+        console.data("\n".join(clean(info.url) + "/" * info.is_dir for info in found))
+
+
+def _record(info: fs.Info) -> dict[str, object]:
+    named: dict[str, object] = {"path": info.url, "type": "directory" if info.is_dir else "file", "size": info.size}
+    of_file = {"modified_s": info.modified_s, "copies": info.copies, "holders": info.holders, "blake3": info.blob}
+    return named if info.is_dir else named | of_file
+
+
+def _cells(info: fs.Info) -> tuple[str, ...]:
+    if info.is_dir:
+        return clean(info.url) + "/", "", "", ""
+    return clean(info.url), format_size(info.size), str(info.copies), format_age(info.modified_s)
+
+
+def rm(
+    urls: Urls,
+    recursive: Annotated[bool, typer.Option("--recursive", "-r", "-R", help="Remove folders, too.")] = False,
+    force: Annotated[bool, typer.Option("--force", "-f", help="What isn't there is no error.")] = False,
+    json: Json = False,
+    debug: Debug = False,
+) -> None:
+    """Remove files from the grid, for good. Their space is free in about a minute."""
+    found: dict[str, list[fs.Info]] = {}
+    for url in urls:
+        if not remote(url):
+            raise UsageError("grid:// is everybody's files", "to remove them all: grid rm -r 'grid://*'")
+        try:
+            found |= matches(url)
+        except FileNotFoundError:
+            if not force:
+                raise
+    for top, files in found.items():
+        if files[0].path != top and not recursive:
+            raise ControlError("folder", f"grid://{top} is a folder", "to remove all that is in it, add -r")
+    _report(fs.remove(*found, recursive=recursive), "removed")
+
+
+def mv(
+    urls: Annotated[list[str], typer.Argument(metavar="grid://FROM... grid://TO", help="With a / at the end: into that folder.")],
+    no_clobber: NoClobber = False,
+    replace: Annotated[bool, typer.Option("--replace", help="A folder takes the place of the folder TO and all in it.")] = False,
+    json: Json = False,
+    debug: Debug = False,
+) -> None:
+    """Rename a file or folder of the grid in one step: readers see the old or the new."""
+    *sources, url = urls
+    if not sources:
+        raise UsageError("say what to rename, and to what", "for example: grid mv grid://draft.csv grid://final.csv")
+    target, tops = remote(url), [top for source in sources for top in matches(source)]
+    into = len(tops) > 1 or (not replace and (url.endswith("/") or is_folder(target)))
+    moves = {f"{target}/{posixpath.basename(top)}" if into else target: top for top in tops}
+    if len(moves) < len(tops):
+        raise UsageError("several of these have the same name", "move them into different folders")
+    _report(sum(fs.rename(top, to, not no_clobber, replace=replace) for to, top in moves.items()), "moved")
+
+
+def _report(files: int, what: str) -> None:
+    if console.json:
+        console.record({"files": files})
+    else:
+        console.say(f"{plural(files, 'file')} {what}")
+
+
+def fsck(
+    scrub: Annotated[bool, typer.Option("--scrub", help="First have every copy read, and mended if it is damaged.")] = False,
+    accept_loss: Annotated[
+        bool, typer.Option("--accept-loss", help="Stop waiting for machines that kept the names and are lost for good.")
+    ] = False,
+    json: Json = False,
+    debug: Debug = False,
+) -> None:
+    """Show how full the machines are and whether all files have their copies. Fails if one can't be read."""
+    console.busy("checking")
+    report = fs_link.ask(file_requests.Check(scrub, accept_loss))
+    if json:
+        console.record(report)
+    else:
+        rows = [
+            (clean(peer["name"]), format_size(peer["used_bytes"]), format_size(peer["quota_bytes"]), str(peer["damaged"]))
+            for peer in report["peers"]
+        ]
+        console.lines(table(("machine", "used", "quota", "damaged"), rows))
+        console.data(f"{plural(report['files'], 'file')}, {format_size(report['bytes'])}")
+        if few := report["under_replicated"]:
+            console.data(f"{plural(few, 'file')} with fewer than {report['wanted']} copies: more are made where there is room")
+        if lost := report["unavailable"]:
+            names = listed([f"grid://{clean(path)}" for path in report["examples"][:3]])
+            console.data(f"{plural(lost, 'file')} without a good copy on any machine that answers, such as {names}")
+        if report["stale"]:
+            console.say(f"{fs.STALE}, and no space is freed. If they are lost for good: grid fsck --accept-loss", "yellow")
+    if report["unavailable"]:
+        raise typer.Exit(FAILED)

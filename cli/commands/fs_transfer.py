@@ -1,0 +1,173 @@
+"""Files into and out of grid://: put, get, cat. They read their arguments as `cp -r` does."""
+
+from __future__ import annotations
+
+import errno
+import os
+import posixpath
+import shutil
+import sys
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import IO, Annotated
+
+import typer
+
+from cli.commands.fs import NoClobber, Urls, is_folder, matches, remote
+from cli.display.console import console
+from cli.display.text import bar, format_size, plural
+from cli.errors import UsageError
+from cli.options import Debug, Json
+from grid.api.remote_files import fs
+from grid.peer.home import Home
+
+READ_BYTES = 4 << 20
+GETS_AT_ONCE = 4
+"""Hides the round trips of small files."""
+
+
+class _Progress:
+    def __init__(self, files: int, size: int) -> None:
+        self._all_files, self._all_bytes = files, size
+        self.files = self.bytes = 0
+        self.add(0, 0)
+
+    def add(self, files: int, size: int) -> None:
+        self.files += files
+        self.bytes += size
+        text = f"{self.files:,} of {plural(self._all_files, 'file')}, {format_size(self.bytes)} of {format_size(self._all_bytes)}"
+        console.live([[(f"{bar(self.bytes, self._all_bytes or 1, 20)} {text}", "")]])
+
+    def end(self, where: str, **more: int) -> None:
+        console.live([])
+        if console.json:
+            console.record({"files": self.files, "bytes": self.bytes, **more})
+        else:
+            console.say(f"{plural(self.files, 'file')} ({format_size(self.bytes)}) {where}")
+
+
+def put(
+    paths: Annotated[list[str], typer.Argument(metavar="PATH... grid://DIR/", help="Files or folders (-: stdin), and where.")],
+    no_clobber: NoClobber = False,
+    json: Json = False,
+    debug: Debug = False,
+) -> None:
+    """Store files on the grid. Returns once three machines have them on disk, or all if there are fewer.
+
+    With a / at the end they go into that folder: grid put sales grid://data/ makes grid://data/sales.
+
+    Without it, one file or folder gets that name.
+    """
+    *sources, url = paths
+    if not sources or not fs.is_url(url):
+        raise UsageError("say what to store, and where", "for example: grid put sales grid://data/")
+    Home.open()  # Files are staged in the home, so one of a newer release must be refused first.
+    target = fs.normal(url)
+    if sources == ["-"]:
+        if url.endswith("/"):
+            raise UsageError("stdin has no name", f"give it one: grid put - {url}NAME")
+        with fs.Upload(target, not no_clobber) as file:
+            shutil.copyfileobj(sys.stdin.buffer, file, READ_BYTES)
+            progress = _Progress(1, file.tell())
+            progress.add(1, file.tell())
+        copies, where = fs.stat(target).copies, target
+    else:
+        into = url.endswith("/") or len(sources) > 1 or (not os.path.isdir(sources[0]) and is_folder(target))
+        tops = [fs.normal(f"{target}/{_name(source)}") if into else target for source in sources]
+        files: dict[str, str] = {}
+        for source, top in zip(sources, tops, strict=True):
+            for local, path in _walk(source, top, ()):
+                if files.setdefault(path, local) != local:
+                    raise UsageError(f"{files[path]} and {local} would both be grid://{path}", "put them into different folders")
+        if not files:
+            raise UsageError(f"there is no file in {sources[0]}", "folders in grid:// need not be made")
+        progress = _Progress(len(files), sum(map(os.path.getsize, files.values())))
+        copies = fs.put(((local, path) for path, local in files.items()), not no_clobber, progress.add)
+        where = tops[0] if len(tops) == 1 else target
+    progress.end(f"stored at grid://{where}, on {plural(copies, 'machine')}", copies=copies)
+    if copies == 1:
+        console.say("Only one machine has a copy. Others get theirs when they join or come back: see grid fsck", "yellow")
+
+
+def _name(source: str) -> str:
+    name = os.path.basename(source.rstrip("/"))
+    return "." if name == ".." else name
+
+
+def _walk(local: str, path: str, above: tuple[str, ...]) -> Iterator[tuple[str, str]]:
+    """Yield each file and its path on the grid. Links are followed; what can't be stored is an error."""
+    if os.path.isdir(local):
+        if (real := os.path.realpath(local)) in above:
+            raise OSError(errno.ELOOP, "this link leads to a folder that holds it", local)
+        for name in sorted(os.listdir(local)):
+            yield from _walk(os.path.join(local, name), f"{path}/{name}", (*above, real))
+    elif os.path.isfile(local):
+        yield local, fs.normal(path)
+    else:
+        os.stat(local)
+        raise OSError(errno.EINVAL, "this is neither a file nor a folder", local)
+
+
+def get(
+    paths: Annotated[list[str], typer.Argument(metavar="grid://PATH... [DEST]", help="Paths or patterns, and where to.")],
+    json: Json = False,
+    debug: Debug = False,
+) -> None:
+    """Fetch files from the grid: into DEST if that is a folder (default: this one), else under that name."""
+    *urls, dest = [*paths, "."] if fs.is_url(paths[-1]) or len(paths) == 1 else paths
+    files: dict[Path, fs.Info] = {}
+    for url in urls:
+        for top, found in matches(url).items():
+            into = dest.endswith("/") or os.path.isdir(dest) or len(urls) > 1 or top != remote(url)
+            for info in found:
+                local = Path(dest, fs.normal(info.path[len(posixpath.dirname(top) if into else top) :]))
+                if files.setdefault(local, info) != info:
+                    raise UsageError(f"{files[local].url} and {info.url} would both be {local}", "fetch the folder above them")
+    for folder in {local.parent for local in files if local != Path(dest)}:
+        if not Path(real := os.path.realpath(folder)).is_relative_to(os.path.realpath(dest)):  # any member chooses the names
+            raise UsageError(f"a link leads from {folder} out of {dest}", f"to write to {real}, give that as the destination")
+    progress = _Progress(len(files), sum(info.size for info in files.values()))
+    pool = ThreadPoolExecutor(GETS_AT_ONCE)
+    stopped: list[bool] = []
+    try:
+        for size in pool.map(lambda local: _fetch(files[local], local, stopped), files):
+            progress.add(1, size)
+    finally:
+        stopped.append(True)
+        pool.shutdown(cancel_futures=True)
+    progress.end(f"fetched to {os.path.commonpath(list(files) or [Path(dest)]) or dest}")
+
+
+def _fetch(info: fs.Info, local: Path, stopped: list[bool]) -> int:
+    """Write a file, whole or not at all. A device or a pipe is written to, not replaced."""
+    local.parent.mkdir(parents=True, exist_ok=True)
+    special = local.exists() and not local.is_file()
+    temporary = local.with_name(f".grid-{os.urandom(6).hex()}")
+    try:
+        with info.open() as source, open(local if special else temporary, "wb") as file:
+            while not stopped and (data := _read(source, info)):
+                file.write(data)
+        if not (stopped or special):
+            temporary.replace(local)
+    finally:
+        temporary.unlink(missing_ok=True)
+    return info.size
+
+
+def _read(source: IO[bytes], info: fs.Info) -> bytes:
+    try:
+        return source.read(min(READ_BYTES, info.size))
+    except OSError as error:
+        raise OSError(error.errno, error.strerror, info.url) from None
+
+
+def cat(urls: Urls, debug: Debug = False) -> None:
+    """Print files of the grid."""
+    for url in urls:
+        for top, (info, *_) in matches(url).items():
+            if info.path != top:
+                raise fs.error(errno.EISDIR, top)
+            with info.open() as source:
+                while data := _read(source, info):
+                    console.raw(data)

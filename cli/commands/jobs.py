@@ -1,0 +1,150 @@
+"""What runs and why it waits: jobs, show, cancel, explain."""
+
+from __future__ import annotations
+
+import json as jsonlib
+import sys
+import time
+from collections.abc import Mapping
+from typing import Annotated, Any
+
+import typer
+
+from cli.display.console import console, is_terminal, size
+from cli.display.overview import in_order, job_lines, owner_of, plain_jobs
+from cli.display.text import format_age, format_duration, format_size, listed, short, table
+from cli.display.verify import checks_of
+from cli.options import Debug, JobArgument, Json, LastJob, open_client, resolve_job
+from grid.replication import aside
+
+UNREADABLE_SHOWN_MAX = 5
+"""More warnings than this would push the jobs off the screen."""
+
+
+def jobs(json: Json = False, debug: Debug = False) -> None:
+    """List the grid's jobs: those that run, then the newest."""
+    home, client = open_client()
+    with client:
+        stream = client.stream("jobs", older=True)
+        older = [row for _, batch, _ in stream for row in batch["jobs"]]
+    found = sorted([*stream.result, *older], key=lambda row: -row["submitted_s"]) if older else stream.result
+    unreadable = aside.unreadable(home.path)
+    if json:
+        console.record({"jobs": found, "unreadable": [item._asdict() for item in unreadable]})
+        return
+    if not found:
+        console.say("no jobs yet. Submit one: grid submit JOB.py")
+    elif is_terminal(sys.stdout):
+        width, height = size()
+        console.lines(job_lines(in_order(found), width, height - 2, ids=True))
+    else:
+        console.lines(plain_jobs(in_order(found)))
+    for item in unreadable[:UNREADABLE_SHOWN_MAX]:
+        console.say(f"warning: {item.path} is kept but not used: {item.reason}. Try: {item.hint}", "yellow")
+    if len(unreadable) > UNREADABLE_SHOWN_MAX:
+        console.say(f"warning: {len(unreadable)} items in all can't be read. List them: grid doctor", "yellow")
+
+
+def show(job: LastJob = "last", json: Json = False, debug: Debug = False) -> None:
+    """Show one job: how far it is, which machines keep it, and what each of them did."""
+    home, client = open_client()
+    with client:
+        found = client.call("show", job=resolve_job(home, client, job))
+    if json:
+        console.record(found)
+    else:
+        _show(found)
+
+
+def _show(job: Mapping[str, Any]) -> None:
+    names = dict(job.get("names") or {})
+
+    def name(peer: object) -> str:
+        return str(names.get(str(peer)) or short(str(peer)))
+
+    leader = job.get("leader")
+    split = bool(job.get("conflicts"))
+    uncopied = int(job.get("uncopied_bytes") or 0)
+    epoch = f" (epoch {job.get('epoch', 0)})" if split else ""
+    fields = {
+        "job": str(job.get("name", "")),
+        "id": str(job.get("id", "")),
+        "owner": owner_of(job),
+        "state": str(job.get("state", "")),
+        "exit": "" if job.get("exit_code") is None else str(job["exit_code"]),
+        "submitted": format_age(job.get("submitted_s")),
+        "took": format_duration(job["ended_s"] - job["submitted_s"]) if job.get("ended_s") and job.get("submitted_s") else "",
+        "error": str(job.get("error") or ""),
+        "runs on": f"{name(leader)}{epoch}" if leader else "no machine now. Why: grid explain",
+        "copies on": ", ".join(map(name, job.get("replicas", ()))),
+        "needs": ", ".join(job.get("needs", ())),
+        "verify": checks_of(job),
+        "not copied": f"{format_size(uncopied)}, on one machine only so far" if uncopied else "",
+        "files": str(job.get("files") or ""),
+        "kept until": _kept_until(job),
+        "branch": short(str(job.get("branch") or "")[16:]) if split else "",  # before, most branches have the same
+        "recovered": "yes: it continued although most of the machines that kept it were gone" if job.get("recovered") else "",
+        "outcomes": _outcomes(job, name),
+    }
+    if job.get("state") not in ("running", "pending"):
+        fields["ran on"] = fields.pop("runs on")
+    lines = table(["", ""], [[(title, "dim"), value] for title, value in fields.items() if value])[1:]
+    if stages := list(job.get("stages", ())):
+        rows = [
+            [str(s.get("index")), str(s.get("name", "")), f"{s.get('done', 0)}/{s.get('total')}", str(s.get("failed", 0))]
+            for s in stages
+        ]
+        title = "stage" if any(s.get("failed") for s in stages) else ""  # a number for `grid logs --task`
+        lines += [[], *table([title, "function", "done", "failed"], rows)]
+    if rows := [[name(id_), str(peer["done"])] for id_, peer in dict(job.get("peers") or {}).items() if peer.get("done")]:
+        lines += [[], *table(["machine", "tasks finished"], rows)]
+    console.lines(lines)
+
+
+def _kept_until(job: Mapping[str, Any]) -> str:
+    """Return when the machine that answered will remove an ended job."""
+    if "kept_until_s" not in job:
+        return ""
+    when = time.strftime("%Y-%m-%d %H:%M", time.localtime(job["kept_until_s"]))
+    return f"{when}, if there is room"
+
+
+def _outcomes(job: Mapping[str, Any], name: Any) -> str:
+    """What other branches of the job ended with, where several did."""
+    others = [f"{each.get('state')} on {name(each.get('leader', ''))}" for each in job.get("conflicts", ())]
+    return f"{len(others) + 1}, since it continued in two places. The other: {listed(others)}" if others else ""
+
+
+def cancel(
+    job: JobArgument,
+    force: Annotated[bool, typer.Option("--force", help="Cancel another owner's job (needs the admin role).")] = False,
+    json: Json = False,
+    debug: Debug = False,
+) -> None:
+    """Cancel a job, from any machine of the grid."""
+    home, client = open_client()
+    with client:
+        full = resolve_job(home, client, job, own=True)
+        found = client.call("cancel", job=full, force=force) or {}
+    if json:
+        console.record({"job": full, **found})
+    else:
+        console.say(f"job {short(full)} is {found.get('state', 'cancelled')}")
+
+
+def explain(job: LastJob = "last", json: Json = False, debug: Debug = False) -> None:
+    """Say why a job's tasks are waiting."""
+    home, client = open_client()
+    with client:
+        full = resolve_job(home, client, job)
+        found = client.call("explain", job=full)
+    if json:
+        console.record({"job": full, **found})
+        return
+    reasons = list(found.get("reasons", ()))
+    if reasons:
+        console.lines([[(str(reason.get("text") or jsonlib.dumps(reason)), "")] for reason in reasons])
+    else:
+        console.say("no task is waiting")
+    for update in found.get("updates", ()):
+        console.lines([[(str(update["text"]), "yellow")]])

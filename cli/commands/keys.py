@@ -1,0 +1,84 @@
+"""`grid keys`: a recovery key, for the day when the machine that started the grid is lost."""
+
+from __future__ import annotations
+
+import enum
+import os
+import stat
+import sys
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from cli.display.console import console
+from cli.display.text import short
+from cli.errors import UsageError
+from cli.options import Debug, Json, open_client
+from cli.peer_process.migrating import open_migrated
+from grid.ipc.control_client import ControlError
+
+KEY_BYTES_MAX = 1 << 20
+"""A key's file holds one page of statements about members; a larger file is something else."""
+
+
+class Action(enum.StrEnum):
+    """What to do with a recovery key."""
+
+    export = "export"
+    import_ = "import"
+
+
+def keys(
+    action: Annotated[Action, typer.Argument(metavar="export|import", help="Make a key, or use one.", show_default=False)],
+    file: Annotated[str, typer.Argument(metavar="FILE", help="The key's file; - is stdout or stdin.")] = "-",
+    json: Json = False,
+    debug: Debug = False,
+) -> None:
+    """Export a recovery key, or import one to make this machine an admin."""
+    if file == "-" and (sys.stdout if action is Action.export else sys.stdin).isatty():
+        raise UsageError("a recovery key is a secret that belongs in a file", f"grid keys {action} FILE")
+    try:
+        (_export if action is Action.export else _import)(file)
+    except OSError as error:
+        raise ControlError("file", f"can't {action} the key: {error.filename or file}: {error.strerror}") from None
+
+
+def _export(file: str) -> None:
+    _home, client = open_client()
+    with client:
+        if file == "-":
+            made = client.call("export_key")
+            if stat.S_ISREG(os.fstat(1).st_mode):  # the shell has made it readable for all
+                os.fchmod(1, 0o600)
+        else:
+            with os.fdopen(os.open(file, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w") as out:
+                try:
+                    made = client.call("export_key") | {"file": file}
+                    out.write(made.pop("key"))
+                    out.flush()
+                    os.fsync(out.fileno())
+                except BaseException:
+                    os.unlink(file)
+                    raise
+    if console.json:
+        console.record(made)
+        return
+    if file == "-":
+        console.raw(made["key"].encode())
+    console.say("Keep this recovery key away from this machine: whoever has it is an admin of the grid.")
+    console.say(f"To use it: grid keys import FILE. If it gets lost: grid revoke {short(made['id'])}", "dim")
+
+
+def _import(file: str) -> None:
+    from grid.peer.members.recovery import import_key
+
+    with sys.stdin.buffer if file == "-" else Path(file).open("rb") as source:
+        text = source.read(KEY_BYTES_MAX).decode("ascii", "replace")
+    home = open_migrated()
+    with home.lock():
+        admin = import_key(home, text)
+    if console.json:
+        console.record({"grid": admin.grid.hex(), "peer": admin.identity.id.hex(), "role": "admin"})
+    else:
+        console.say(f"This machine is an admin of grid {short(admin.grid.hex())}. Start it: grid join -d")

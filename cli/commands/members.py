@@ -1,0 +1,219 @@
+"""Who belongs to the grid: invite, revoke, leave."""
+
+from __future__ import annotations
+
+import contextlib
+import enum
+import sys
+import time
+from typing import Annotated, Any
+
+import typer
+
+from cli.display.console import console, is_terminal
+from cli.display.text import clean, format_duration, listed, plural, short, table
+from cli.errors import UsageError
+from cli.options import Debug, Json, open_client
+from grid.ipc.control_client import Client, NoPeer
+from grid.peer.home import ConfigError, Home, parse_duration
+
+STOP_TIMEOUT_S = 10.0
+"""For a peer that has answered to end its processes."""
+NAMED_MAX = 100
+"""Machines named in one sentence; --json has all."""
+
+
+class RoleName(enum.StrEnum):
+    """What an invited machine may do."""
+
+    member = "member"
+    worker = "worker"
+    submitter = "submitter"
+    admin = "admin"
+
+
+def invite(
+    uses: Annotated[
+        int, typer.Option("--uses", min=1, max=10_000, help="How many machines may join with it; one invite admits up to 256.")
+    ] = 1,
+    expires: Annotated[str, typer.Option("--expires", metavar="TIME", help="How long it can be used, up to 30d.")] = "24h",
+    role: Annotated[RoleName, typer.Option("--role", help="What the machines that join may do.")] = RoleName.member,
+    same_owner: Annotated[
+        bool, typer.Option("--same-owner", help="The machines are yours, and so are their jobs.")
+    ] = False,
+    list_: Annotated[bool, typer.Option("--list", help="List this machine's invites that can still be used.")] = False,
+    revoke: Annotated[
+        str | None, typer.Option("--revoke", metavar="ID", help="End an invite: its id, or - to read the invite from stdin.")
+    ] = None,
+    json: Json = False,
+    debug: Debug = False,
+) -> None:
+    """Print an invite for another machine. There, type: grid join - <<<INVITE"""
+    if list_ and revoke is not None:
+        raise UsageError("--list and --revoke don't go together")
+    if list_:
+        _list_invites()
+        return
+    if revoke is not None:
+        _revoke_invite((sys.stdin.readline() if revoke == "-" else revoke).strip().lower())
+        return
+    from dht.core.invite import INVITE_LIFETIME_S_MAX, USES_MAX
+
+    asked_s = parse_duration(expires)
+    expires_s = float(min(max(int(asked_s), 1), INVITE_LIFETIME_S_MAX))
+    terms = {"uses": min(uses, USES_MAX), "expires_s": expires_s, "role": role.value}
+    text = _call("invite", **terms, same_owner=same_owner)["invite"]
+    if uses > USES_MAX:
+        console.say(f"This invite admits {USES_MAX} machines, not {uses:,}: that is the limit. Run grid invite again for more.")
+    if asked_s > INVITE_LIFETIME_S_MAX:
+        days = INVITE_LIFETIME_S_MAX // 86_400
+        console.say(f"This invite lasts {days} days, not {clean(expires)}: that is the limit. Run grid invite again then.")
+    if json:
+        console.record({"invite": text, **terms})
+    elif is_terminal(sys.stdout):
+        console.say("On the other machine, paste:", "dim")
+        console.data(f"grid join - <<<{text}")
+    else:
+        console.data(text)
+
+
+def _call(method: str, **params: Any) -> Any:
+    _home, client = open_client()
+    with client:
+        return client.call(method, **params)
+
+
+def _list_invites() -> None:
+    found = _call("invites")
+    rows = [
+        [
+            short(each["id"]),
+            each["role"] + ", same owner" * each["same_owner"],
+            f"{len(each['used_by'])}/{each['uses']}",
+            format_duration(max(0, int(each["expires_at_s"] - time.time()))),
+            clean(", ".join(each["used_by"])),
+        ]
+        for each in found["invites"]
+    ]
+    if console.json:
+        console.record(found)
+    elif rows:
+        console.lines(table(["id", "role", "used", "expires in", "used by"], rows))
+        console.say("To end one: grid invite --revoke ID", "dim")
+    else:
+        console.say("This machine has no invite that can still be used")
+
+
+def _revoke_invite(text: str) -> None:
+    from dht.core.invite import Invite, InviteError
+
+    params = {"id": text}
+    if text.startswith("grid"):
+        try:
+            whole = Invite.decode(text.rpartition("<<<")[2])
+        except InviteError as error:
+            raise UsageError(*str(error).split(": ", 1)) from None
+        params = {"id": whole.key.id.hex(), "key": whole.key.public.hex(), "terms": whole.terms.hex()}
+    done = _call("revoke_invite", **params)
+    if console.json:
+        console.record(done)
+        return
+    console.say(f"Invite {short(done['id'])} is revoked. {_told(done['told'])}")
+    if done["used_by"]:
+        console.say(f"Already in with it: {clean(listed(done['used_by'], NAMED_MAX))}. To throw one out: grid revoke NAME")
+
+
+def revoke(
+    peer: Annotated[str, typer.Argument(metavar="PEER", help="A machine's name, or its id.", show_default=False)],
+    with_invited: Annotated[bool, typer.Option("--with-invited", help="Also all machines that came in through it.")] = False,
+    keep: Annotated[
+        list[str] | None, typer.Option("--keep", metavar="PEER", help="Let this one stay all the same. Repeatable.")
+    ] = None,
+    json: Json = False,
+    debug: Debug = False,
+) -> None:
+    """Throw a machine out of the grid, for good. Only an admin may.
+
+    Its jobs are cancelled and its invites end. The machines that it has invited stay.
+    """
+    params = {"peer": peer, "with_invited": with_invited, "keep": keep or []}
+    done = _call("revoke", **params, ask=not json and sys.stdin.isatty())
+    if "told" not in done:
+        console.say(f"These came in through it and would go, too (--keep PEER spares one): {_machines(done['revoked'][1:])}")
+        typer.confirm("Revoke them all?", abort=True, err=True)
+        done = _call("revoke", **params)
+    if json:
+        console.record(done)
+        return
+    console.say(f"Revoked {_machines(done['revoked'])}. {_told(done['told'])}")
+    if done["kept"]:
+        console.say(f"These came in through it and stay: {_machines(done['kept'])}. Revoke any that you don't know.")
+
+
+def _machines(machines: list[dict[str, Any]]) -> str:
+    return listed([f"{clean(each['name'])} ({short(each['id'])}{', admin' * each['admin']})" for each in machines], NAMED_MAX)
+
+
+def _told(count: int) -> str:
+    if not count:
+        return "No other machine has heard of it yet: they will when they meet this one."
+    return f"Confirmed by {plural(count, 'other machine')}; any others hear of it as soon as they are on."
+
+
+def leave(
+    forget: Annotated[bool, typer.Option("--forget", help="Forget the grid, too: coming back needs a new invite.")] = False,
+    force: Annotated[
+        bool, typer.Option("--force", help="With --forget: even if that loses jobs or files that no other machine keeps.")
+    ] = False,
+    json: Json = False,
+    debug: Debug = False,
+) -> None:
+    """Take this machine out of the grid; its jobs continue elsewhere.
+
+    A job that no other machine keeps stays on this one's disk, and goes on when the machine joins again. With --forget it would
+    be lost, so that is refused.
+    """
+    from cli.peer_process import service
+
+    home = Home.open()
+    try:
+        client = Client.open(home.path)
+    except NoPeer:
+        if forget and home.out.exists():
+            from grid.peer.members.membership import forget_if_out
+
+            with home.lock():
+                forget_if_out(home)
+            if home.joined:
+                raise
+            service.remove(home)
+            _tell_left({"forgotten": True}, "To come back, ask for an invite")
+            return
+        if forget or not service.remove(home):
+            raise
+        console.say("The peer didn't run. It is no longer started with this machine")
+        return
+    with client:
+        for name, data, _body in (stream := client.stream("leave", forget=forget, **({"force": True} if force else {}))):
+            if name == "note":
+                console.say(str(data.get("text", "")), "dim")
+    _wait_until_free(home)
+    had_service = service.remove(home)
+    back = "To come back, ask for an invite" if forget else f"To come back: grid join {'--service' if had_service else '-d'}"
+    _tell_left({"forgotten": forget, **(stream.result or {})}, back)
+
+
+def _tell_left(result: dict[str, Any], back: str) -> None:
+    if console.json:
+        console.record({"left": True, **result})
+    else:
+        console.say(f"This machine has left the grid. {back}")
+
+
+def _wait_until_free(home: Home) -> None:
+    """Wait until the peer's process is gone, so that a `join` typed next finds the home free."""
+    deadline = time.monotonic() + STOP_TIMEOUT_S
+    while time.monotonic() < deadline:
+        with contextlib.suppress(ConfigError), home.lock():
+            return
+        time.sleep(0.02)

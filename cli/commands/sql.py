@@ -1,0 +1,197 @@
+"""`grid sql`: runs a query as a job, or without a grid as `grid run` would, and hands over its result.
+
+The job is a script of two lines, so its packages and files travel as any job's do. It leaves the
+result as a file: printed, all of it would pass through the job's log. Nothing reaches stdout or the
+output file unless the query succeeded.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import enum
+import json
+import os
+import shutil
+import subprocess
+import sys
+import tempfile
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Annotated, Any
+
+import typer
+
+from cli.commands.sql_tables import Tables
+from cli.display.console import console, is_terminal
+from cli.errors import DETACHED, FAILED, Failure, UsageError, status_of_outcome
+from cli.interrupts import termination_raises
+from cli.options import Debug
+from grid.api.remote_files import fs
+from grid.data.sql import PARTITIONS_VARIABLE, formats, text
+from grid.ipc.control_client import Client, NoPeer
+from grid.ipc.errors import PackError
+from grid.ipc.temporary import TemporaryFolder
+from grid.peer.home import Home, parse_size
+
+SCRIPT = """# /// script
+# dependencies = {requirements}
+# [tool.grid]
+# {memory}
+# ///
+from grid.data.sql.command import main
+raise SystemExit(main(*{arguments!a}))
+"""
+COPY_BYTES = 1 << 20
+NAME_CHARS = 40
+"""Of the query, as its job's name."""
+QUERY = "A SELECT, such as \"SELECT count(*) FROM 'sales/*.parquet'\"; a .sql file; or - for stdin."
+TABLE = """Name a table: a file, folder or pattern (Parquet, CSV, JSON, Delta, Iceberg; here or in grid://), FILE.db/TABLE, \
+or postgresql://USER@HOST/DB/TABLE. Repeatable."""
+FORMAT = "table, csv, json or parquet. By default what -o's suffix says; else table on a terminal, csv elsewhere."
+
+
+class Format(enum.StrEnum):
+    """How rows are written."""
+
+    table = "table"
+    csv = "csv"
+    json = "json"
+    parquet = "parquet"
+
+
+def sql(
+    query: Annotated[str, typer.Argument(metavar="QUERY", help=QUERY, show_default=False)],
+    table: Annotated[list[str] | None, typer.Option("--table", "-t", metavar="NAME=PATH", help=TABLE)] = None,
+    form: Annotated[Format | None, typer.Option("--format", metavar="FORMAT", help=FORMAT)] = None,
+    output: Annotated[str | None, typer.Option("--output", "-o", metavar="FILE", help="Write the result to this file.")] = None,
+    explain: Annotated[bool, typer.Option("--explain", help="Show the stages instead of running them.")] = False,
+    memory: Annotated[str | None, typer.Option(metavar="SIZE", help="Memory per task, e.g. 1G.")] = None,
+    partitions: Annotated[
+        int | None, typer.Option(metavar="N", min=1, max=512, help="Tasks per stage (default: by size).")
+    ] = None,
+    debug: Debug = False,
+) -> None:
+    """Run a SQL query over files: on the grid, or on this machine if it isn't on one."""
+    query, output = query_text(query), None if output == "-" else output
+    chosen = "explain" if explain else _format(form, output)
+    with termination_raises(), contextlib.ExitStack() as stack:
+        status = run(query, Tables(query, table or [], stack), chosen, output, memory, partitions)
+    raise typer.Exit(status)
+
+
+def run(
+    query: str, tables: Tables, chosen: str, output: str | None, memory: str | None = None, partitions: int | None = None
+) -> int:
+    """Run a query and deliver its result; return the exit status. chosen: a format, "preview" or "explain"."""
+    suffix = Path(output).suffix if output and formats.codec_of(output) else ""
+    result = f"result.{chosen}{suffix}"
+    env = {PARTITIONS_VARIABLE: str(partitions)} if partitions else {}
+    with TemporaryFolder() as folder:
+        script = Path(folder, "query.py").resolve()
+        limit = f"memory = {parse_size(memory)}" if memory else ""
+        arguments = query, tables.texts, chosen, result
+        script.write_text(SCRIPT.format(requirements=json.dumps(tables.requirements), memory=limit, arguments=arguments))
+        home = Home.open()
+        try:
+            client = Client.open(home.path)
+        except NoPeer:
+            if home.joined:
+                raise
+            status = _run_here(script, env, result, output)
+        else:
+            with client:
+                options = {"files": tables.files, "env": env, "name": " ".join(query.split())[:NAME_CHARS]}
+                status = _run_on_grid(home, client, script, options | tables.options, result, output)
+    return status if status in (0, DETACHED) else FAILED
+
+
+def query_text(query: str) -> str:
+    """Return the query that an argument is or names. Raises UsageError."""
+    if query == "-":
+        query = sys.stdin.read()
+    elif query.endswith(".sql") and (os.path.exists(query) or " " not in query):
+        query = Path(query).read_text("utf-8-sig")
+    if not text.tokens(query):
+        raise UsageError("the query is empty", "grid sql \"SELECT count(*) FROM 'sales.csv'\"")
+    return query
+
+
+def _format(form: Format | None, output: str | None) -> str:
+    """Return the result's format. Raises UsageError if it can't go where it should."""
+    if output is None:
+        if form == Format.parquet and is_terminal(sys.stdout):
+            raise UsageError("Parquet can't be read on a terminal", "add -o FILE")
+        return form.value if form else "preview" if is_terminal(sys.stdout) else "csv"
+    if os.path.isdir(output) or output.endswith("/"):
+        raise UsageError(f"{output} is a folder", f"name a file: -o {os.path.join(output, 'result.parquet')}")
+    if "://" in output and not fs.is_url(output):
+        raise UsageError(f"can't write to {output}", "name a file here or in grid://")
+    if not fs.is_url(output):
+        Path(output).parent.mkdir(parents=True, exist_ok=True)
+    return form.value if form else formats.of_path(output)
+
+
+def _run_here(script: Path, env: dict[str, str], result: str, output: str | None) -> int:
+    """Run the script with an embedded grid, which reads the files where they are."""
+    from cli.commands.run import python_for
+
+    console.busy("Preparing DataFusion")
+    try:
+        python = python_for(script, [])
+    except PackError as error:
+        raise Failure(error.code, error.message, error.hint, status=FAILED) from None
+    console.live([])
+    status = subprocess.run([python, script], cwd=script.parent, env=os.environ | env, check=False).returncode
+    if status < 0:
+        raise Failure("killed", f"the query's process was ended by signal {-status}", status=FAILED)
+    if status == 0:
+        with (script.parent / result).open("rb") as file:
+            _deliver(iter(lambda: file.read(COPY_BYTES), b""), output)
+    return status
+
+
+def _run_on_grid(home: Home, client: Client, script: Path, options: dict[str, Any], result: str, output: str | None) -> int:
+    from cli.commands.results import tell_end
+    from cli.commands.submit import Job, pack_job, staging_folder
+    from cli.download import Packs
+    from cli.follow import Detached, Follower
+
+    follower = Follower(home.path, client)
+    try:
+        with staging_folder(home.staging) as staging:
+            with contextlib.chdir(script.parent):
+                submission = pack_job(Job(script, [], options, None, False, None), staging) | {"lay_out": False}
+            console.busy("Handing the query to the grid")
+            outcome = follower.run(client.stream("submit", submission=submission, detach=False), home.remember_job)
+        status = status_of_outcome(outcome)
+        if status == 0:
+            left = follower.client.call("result", job=follower.job, stdout=False)["files"]
+            _deliver(Packs(follower.client, follower.job).bodies(next(file for file in left if file["name"] == result)), output)
+        elif status != FAILED:  # else the script has said why
+            tell_end(follower.client, follower.job, outcome)
+    except Detached:
+        return DETACHED
+    finally:
+        follower.client.close()
+    return status
+
+
+def _deliver(bodies: Iterable[bytes], output: str | None) -> None:
+    """Write the result to stdout, or to a file, which appears whole."""
+    if output is None:
+        for body in bodies:
+            console.raw(body, plain=True)
+        return
+    if fs.is_url(output):
+        with fs.open(output, "wb") as file:
+            file.writelines(bodies)
+        return
+    if os.path.exists(output) and not os.path.isfile(output):  # a device or a pipe
+        with open(output, "wb") as file:
+            file.writelines(bodies)
+        return
+    target = Path(output).resolve()
+    with tempfile.TemporaryDirectory(prefix=".grid-", dir=target.parent) as folder:
+        with open(Path(folder, "result"), "wb") as file:
+            file.writelines(bodies)
+        shutil.move(file.name, target)

@@ -1,0 +1,130 @@
+"""The tables of `grid sql` and `grid view`: what a job calls them, and which files and packages it needs for them."""
+
+from __future__ import annotations
+
+import contextlib
+import glob
+import os
+import sqlite3
+import urllib.parse
+from dataclasses import replace
+from pathlib import Path
+
+import typer
+
+from cli.commands.secrets import lent
+from cli.display.console import console
+from cli.errors import FAILED, UsageError
+from grid.api.remote_files import fs
+from grid.data.sql import REQUIREMENTS, errors, text
+from grid.data.sql.sources import places, views
+from grid.data.sql.sources.places import Place
+from grid.ipc import secrets
+from grid.ipc.control_client import home_folder
+from grid.ipc.errors import PackError
+from grid.ipc.temporary import TemporaryFolder
+
+LIBPQ_VARIABLES = {"PGHOST": "host", "PGPORT": "port", "PGUSER": "user", "PGSSLMODE": "sslmode", "PGPASSFILE": "passfile"}
+"""Tasks don't have the shell's variables, so these go into a URL that doesn't say otherwise."""
+
+
+class Tables:
+    """Those of one query. What is made for them lasts as long as `stack`. Raises UsageError.
+
+    lasting: they are a view's, so a password from this shell's variables is of no use.
+    """
+
+    def __init__(self, query: str, given: list[str], stack: contextlib.ExitStack, lasting: bool = False) -> None:
+        self._query, self._stack, self._lasting = query, stack, lasting
+        self.files: list[str] = []
+        """Absolute paths and patterns, to be sent along."""
+        try:
+            self.places = {name: list(map(self._place, texts)) for name, texts in _used(query, given).items()}
+            kinds = {place.kind for each in self.places.values() for place in each} | views.kinds(query, self.places)
+        except errors.SqlError as error:
+            raise UsageError(str(error)) from None
+        here = any(place.kind == "postgresql" for each in self.places.values() for place in each)
+        self.options = {"network": "postgresql" in kinds, "here": here}
+        """Of the job. here: this machine must run it, for no other may reach the database or have its password."""
+        self.requirements = [*REQUIREMENTS, *places.requirements(kinds)]
+        for name, each in self.places.items():
+            if len(each) > 1 and any(place.kind != "files" for place in each):
+                raise UsageError(f"--table {name} is given twice, which only files can be", "use two names and UNION ALL")
+
+    @property
+    def texts(self) -> dict[str, list[str]]:
+        """The places of each table, as `grid.sql` takes them."""
+        return {name: list(map(str, each)) for name, each in self.places.items()}
+
+    def _place(self, given: str) -> Place:
+        place = places.parse(os.path.expanduser(given))
+        if place.kind == "postgresql":
+            return self._postgres(place)
+        if fs.is_url(place.path):
+            return place
+        path = _absolute(place.path, self._query)
+        if place.kind == "sqlite" and (home_folder() / "membership").exists():
+            path = self._backup(path)
+        self.files.append(path)
+        return replace(place, path=path)
+
+    def _postgres(self, place: Place) -> Place:
+        user, _, address = urllib.parse.urlsplit(place.path).netloc.rpartition("@")
+        said = {"user": user, "host": address.partition(":")[0], "port": address.rpartition("]")[2].partition(":")[2]}
+        options = {key: os.environ[name] for name, key in LIBPQ_VARIABLES.items() if os.environ.get(name) and not said.get(key)}
+        options |= {"machine": secrets.machine(), **place.options}
+        name = options.get("secret")
+        if name not in secrets.names(home_folder()):
+            value = None if self._lasting else os.environ.get(name or "PGPASSWORD")
+            if value:
+                options["secret"] = self._stack.enter_context(lent(value))
+            elif name:
+                raise UsageError(f"this machine has no secret {name}", f"type: grid secret {name}")
+        return replace(place, options=options)
+
+    def _backup(self, path: str) -> str:
+        """Return a copy of a SQLite file as it is at one moment, with what its write-ahead log holds."""
+        folder = self._stack.enter_context(TemporaryFolder())
+        copy = os.path.join(folder, os.path.basename(path))
+        try:
+            with (
+                contextlib.closing(sqlite3.connect(f"{Path(path).as_uri()}?mode=ro", uri=True)) as source,
+                contextlib.closing(sqlite3.connect(copy)) as target,
+            ):
+                source.execute("SELECT count(*) FROM sqlite_master").fetchall()  # if it is locked, a backup would wait for ever
+                source.backup(target)
+        except sqlite3.Error as error:
+            raise UsageError(f"can't read {path}: {error}") from None
+        return copy
+
+
+def _used(query: str, given: list[str]) -> dict[str, list[str]]:
+    """Return the places of each table that the query uses."""
+    tables: dict[str, list[str]] = {}
+    for word in given:
+        places.refuse_password(word)
+        name, _, place = word.partition("=")
+        if not name or not place or "://" in name:
+            raise UsageError(f"--table {word} doesn't give a name and a path", "write --table NAME=PATH")
+        tables.setdefault(name, []).append(place)
+    return {name: tables.get(name, [name]) for name in text.tables(query, tables)}
+
+
+def _absolute(place: str, query: str) -> str:
+    """Return a path or pattern of this machine as an absolute one. It must name a file."""
+    from grid.packing.inputs import expand
+
+    path = os.path.abspath(place)
+    if not os.path.exists(path):
+        path = os.path.normpath(os.path.join(glob.escape(os.getcwd()), place))
+    notes: list[str] = []
+    try:
+        count = sum(1 for _ in expand(path, Path(), notes)) if place else 0
+    except PackError as error:
+        raise UsageError(error.message, error.hint) from None
+    for note in notes:
+        console.say(note, "yellow")
+    if not count:
+        console.say(f"error: {errors.at_word(f'no file matches {place!r}', query, place)}")
+        raise typer.Exit(FAILED)
+    return path

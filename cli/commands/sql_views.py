@@ -1,0 +1,147 @@
+"""`grid view`: named queries. A view is planned before it is kept, so a wrong one never replaces a good one."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from dataclasses import replace
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from cli.commands import sql
+from cli.commands.sql_tables import Tables
+from cli.display.console import console
+from cli.errors import FAILED, Failure, UsageError
+from cli.interrupts import termination_raises
+from cli.options import Debug, Json
+from grid.api.remote_files import fs
+from grid.data.sql import text
+from grid.data.sql.errors import SqlError
+from grid.data.sql.sources import views
+from grid.data.sql.sources.views import View, Views
+from grid.peer.home import Home
+from grid.replication import aside
+
+VERBS = ("list", "show", "drop")
+"""`grid view drop NAME` is understood, too; so no view has one of these names."""
+NAME = "Without it, list the views."
+QUERY = "A SELECT, a .sql file, or - for stdin. Without it, show the view."
+
+
+def view(
+    name: Annotated[str | None, typer.Argument(metavar="[NAME]", help=NAME, show_default=False)] = None,
+    query: Annotated[str | None, typer.Argument(metavar="[QUERY]", help=QUERY, show_default=False)] = None,
+    table: Annotated[list[str] | None, typer.Option("--table", "-t", metavar="NAME=PATH", help=sql.TABLE)] = None,
+    drop: Annotated[bool, typer.Option("--drop", help="Remove the view.")] = False,
+    json: Json = False,
+    debug: Debug = False,
+) -> None:
+    """Give a query a name, which queries on all machines of the grid can use as a table."""
+    if name in VERBS:
+        name, query, drop = query, None, name == "drop"
+    Home.open()  # This refuses a home that we must not change.
+    kept = Views()
+    try:
+        if name is None and not drop:
+            _list(kept)
+        elif name is None or not views.NAME.fullmatch(name) or name.lower() in VERBS:
+            raise UsageError("a view needs a name of letters, digits and _ (not list, show or drop)", 'grid view NAME "SELECT …"')
+        elif query is not None and not drop:
+            _define(kept, name.lower(), sql.query_text(query), table or [])
+        elif drop and name.lower() in kept.names():
+            _drop(kept, name.lower())
+        elif (found := kept.get(name.lower())) is None:
+            raise Failure("no-view", f"no view is named {name}", "list them with: grid view", status=FAILED)
+        elif json:
+            console.record(_record(name.lower(), found))
+        else:
+            named = [f"-- --table {key}={place}" for key, each in found.tables.items() for place in each if place != key]
+            console.data("\n".join([found.query, *named]))
+    except SqlError as error:
+        raise Failure("view", str(error), status=FAILED) from None
+
+
+def _all(kept: Views, but: str = "") -> dict[str, View]:
+    views = {}
+    for name in kept.names():
+        try:
+            if name != but and (found := kept.get(name)) is not None:
+                views[name] = found
+        except SqlError as error:  # any member can write there, and the other views are as good as before
+            console.say(str(error), "yellow")
+    return views
+
+
+def _record(name: str, found: View) -> dict[str, object]:
+    return {"name": name, "query": found.query, "tables": found.tables}
+
+
+def _list(kept: Views) -> None:
+    found = _all(kept)
+    if console.json:
+        console.record({"views": [_record(*each) for each in found.items()]})
+        return
+    for name, each in found.items():
+        console.data(f"{name.ljust(max(map(len, found)))}  {' '.join(each.query.split())}")
+    if not found:
+        console.say('There are no views yet. Make one: grid view NAME "SELECT …"')
+
+
+def _define(kept: Views, name: str, query: str, given: list[str]) -> None:
+    if text.tokens(query)[0].key in ("explain", "describe", "show"):
+        raise UsageError("only a SELECT can be a view")
+    home = Home.open(create=True)
+    with termination_raises(), contextlib.ExitStack() as stack:
+        tables = Tables(query, given, stack, lasting=True)
+        kept.closure(views.named(query, tables.places), within=(name,))
+        if status := sql.run(query, tables, "explain", os.devnull):
+            raise typer.Exit(status)
+        before = None
+        with contextlib.suppress(SqlError):
+            before = kept.get(name)
+        copies = _copy(name, tables) if tables.files and kept.folder is None else ""
+        if before is None and kept.folder is not None and name in kept.names():
+            aside.move(home.path, kept.folder / f"{name}.json", "the view was damaged, and was defined again")
+        kept.put(name, made := View(query.strip(), tables.texts, copies))
+    if before is not None and not any(before.copies in place for each in made.tables.values() for place in each):
+        _remove_copies(before)
+    if console.json:
+        console.record(_record(name, made))
+    else:
+        where = "This machine is on no grid, so it alone" if kept.folder else "The grid"
+        console.say(f'{where} keeps the {"new " * (before is not None)}view {name}. Try: grid sql "SELECT * FROM {name}"')
+
+
+def _copy(name: str, tables: Tables) -> str:
+    """Put the local files where all machines find them, and let the tables name those. Return the folder."""
+    from grid.packing.inputs import expand
+
+    folder = f"{views.FOLDER}/{name}.{os.urandom(4).hex()}"
+    paths = dict.fromkeys(path for pattern in tables.files for path in expand(pattern, Path(), []))
+    console.busy("Copying the view's files to the grid")
+    fs.put((path, folder + path) for path in paths)
+    for each in tables.places.values():
+        each[:] = [replace(place, path=folder + place.path) if place.path in tables.files else place for place in each]
+    console.say("The view reads copies of this machine's files as they are now. For files that change, name them in grid://")
+    return folder
+
+
+def _drop(kept: Views, name: str) -> None:
+    found = None
+    with contextlib.suppress(SqlError):  # nobody shall have to sign a view to be rid of it
+        found = kept.get(name)
+    if users := [other for other, each in _all(kept, but=name).items() if name in each.uses]:
+        raise Failure("view-used", f"{name} is used by {', '.join(users)}", f"first: grid view {users[0]} --drop", status=FAILED)
+    kept.drop(name)
+    if found is not None:
+        _remove_copies(found)
+    if console.json:
+        console.record({"dropped": name})
+
+
+def _remove_copies(found: View) -> None:
+    if found.copies:
+        with contextlib.suppress(FileNotFoundError):
+            fs.remove(found.copies, recursive=True)

@@ -1,0 +1,73 @@
+"""`grid status`: the grid as this machine's peer sees it."""
+
+from __future__ import annotations
+
+import contextlib
+import sys
+import time
+from collections.abc import Mapping
+from typing import Annotated, Any
+
+import typer
+
+from cli.display.console import console, is_terminal, size
+from cli.display.overview import in_order, overview, plain_jobs, plain_machines
+from cli.options import Debug, Json, open_client
+from grid.ipc.control_client import Client
+
+WATCH_INTERVAL_S = 1.0
+WATCH_FOOTER = "Ctrl-C closes this view; everything keeps running"
+
+
+def status(
+    watch: Annotated[bool, typer.Option("--watch", "-w", help="Keep it on the screen, live.")] = False,
+    json: Json = False,
+    debug: Debug = False,
+) -> None:
+    """Show the grid's jobs and machines."""
+    _home, client = open_client()
+    with client, contextlib.suppress(KeyboardInterrupt):
+        if watch and not json and is_terminal(sys.stdout):
+            _watch_on_screen(client)
+        show(client.call("status"))
+        while watch:
+            time.sleep(WATCH_INTERVAL_S)
+            show(client.call("status"))
+
+
+def show(found: Mapping[str, Any]) -> None:
+    """Print one status object: as much as fits on a terminal, everything elsewhere."""
+    if console.json:
+        console.record(found)
+    elif is_terminal(sys.stdout):
+        width, height = size()
+        console.lines(overview(found, width, height - 2))  # the prompts before and after it stay on the screen
+    else:
+        jobs = in_order(found.get("jobs", ()))
+        console.lines([*plain_jobs(jobs), [], *plain_machines(found)] if jobs else plain_machines(found))
+
+
+def _watch_on_screen(client: Client) -> None:
+    """Raises KeyboardInterrupt: there is no other end."""
+    rate = Rate()
+    with console.whole_screen():
+        while True:
+            found = client.call("status")
+            width, height = size()
+            console.frame(overview(found, width, height, rate=rate.update(found), footer=WATCH_FOOTER))
+            time.sleep(WATCH_INTERVAL_S)
+
+
+class Rate:
+    """Tasks per second, measured over the last looks."""
+
+    def __init__(self) -> None:
+        self._looks: list[tuple[float, dict[str, int]]] = []
+
+    def update(self, found: Mapping[str, Any], now_s: float | None = None) -> float:
+        """Take in a status object read at `now_s` (monotonic)."""
+        done = {str(job.get("id", "")): int(job.get("done") or 0) for job in found.get("jobs", ())}
+        self._looks = [*self._looks[-4:], (time.monotonic() if now_s is None else now_s, done)]
+        (first_s, before), (last_s, _) = self._looks[0], self._looks[-1]
+        gained = sum(max(count - before.get(job, 0), 0) for job, count in done.items())
+        return gained / (last_s - first_s) if last_s > first_s else 0.0

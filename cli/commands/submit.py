@@ -1,0 +1,397 @@
+"""`grid submit`: runs a script on the grid, on this machine's peer or on a throwaway grid."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import re
+import select
+import shutil
+import stat
+import sys
+import tempfile
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Annotated, Any
+
+import typer
+
+from cli.commands.results import tell_end
+from cli.display.console import console, is_terminal
+from cli.display.text import format_duration, format_size, listed, short
+from cli.display.verify import checked_mode
+from cli.errors import DETACHED, GRID_FAILED, WRONG_USE, Failure, UsageError, status_of_outcome
+from cli.follow import Detached, Follower
+from cli.interrupts import termination_raises
+from cli.options import Debug, Json, Overwrite
+from grid.ipc.control_client import Client, ControlError, NoPeer, Stream
+from grid.peer.home import Home, parse_duration, parse_size
+
+ENVIRONMENT, LIMITS, PLACE, OUTPUT = "What it needs", "Limits and retries", "Where and how it runs", "Output"
+WAKE_S = 0.2
+"""A Ctrl-C that comes just before a read that waits is only seen after it: so long at most."""
+SEED_MAX = (1 << 63) - 1
+READS_STDIN = re.compile(r"\bsys\.stdin\b|\bimport\b.*\bstdin\b|(?<![\w.])input\(|\bfileinput\b|/dev/stdin")
+"""In a script's text."""
+READS_DASH = re.compile(r"\bFileType\b|\bclick\.File\b")
+"""Where the argument "-" is stdin."""
+ON_CTRL_C = {False: "Ctrl-C stops watching; the job keeps running.", True: "Ctrl-C cancels it."}
+"""By whether the grid ends with the command."""
+HEADER_STDIN = re.compile(r"^#\s*stdin\s*=", re.MULTILINE)
+MANY_FILES = "Send this file, folder or pattern along; open it with grid.files(). Repeatable."
+
+
+def submit(
+    context: typer.Context,
+    script: Annotated[Path, typer.Argument(metavar="JOB.py", help="The script.", show_default=False)],
+    arguments: Annotated[list[str] | None, typer.Argument(metavar="ARGS", help="The script's own arguments.")] = None,
+    file: Annotated[list[str] | None, typer.Option(metavar="PATH", help=MANY_FILES, rich_help_panel=ENVIRONMENT)] = None,
+    requirement: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--with", metavar="REQUIREMENT", help="A package the script imports. Repeatable.", rich_help_panel=ENVIRONMENT
+        ),
+    ] = None,
+    env: Annotated[
+        list[str] | None,
+        typer.Option(metavar="NAME[=VALUE]", help="Set an environment variable. Repeatable.", rich_help_panel=ENVIRONMENT),
+    ] = None,
+    stdin: Annotated[
+        str | None, typer.Option(metavar="FILE|-", help="What the script reads as stdin.", rich_help_panel=ENVIRONMENT)
+    ] = None,
+    network: Annotated[
+        bool, typer.Option("--network", help="Use the network, on machines that allow it.", rich_help_panel=ENVIRONMENT)
+    ] = False,
+    timeout: Annotated[
+        str | None, typer.Option(metavar="TIME", help="Stop the job after this long, e.g. 2h.", rich_help_panel=LIMITS)
+    ] = None,
+    task_timeout: Annotated[
+        str | None, typer.Option(metavar="TIME", help="Stop a task after this long, e.g. 90s.", rich_help_panel=LIMITS)
+    ] = None,
+    retries: Annotated[
+        int | None,
+        typer.Option(
+            metavar="N", min=0, max=1000, help="Run a task that raised up to this many times more.", rich_help_panel=LIMITS
+        ),
+    ] = None,
+    cpus: Annotated[
+        int | None, typer.Option(metavar="N", min=1, max=4096, help="CPU cores per task (default 1).", rich_help_panel=LIMITS)
+    ] = None,
+    memory: Annotated[str | None, typer.Option(metavar="SIZE", help="Memory per task, e.g. 4G.", rich_help_panel=LIMITS)] = None,
+    tag: Annotated[
+        list[str] | None,
+        typer.Option(metavar="T", help="Use only machines that joined with this tag. Repeatable.", rich_help_panel=PLACE),
+    ] = None,
+    replicas: Annotated[
+        int | None,
+        typer.Option(metavar="N", min=1, max=99, help="Machines that keep a copy of the job (default 5).", rich_help_panel=PLACE),
+    ] = None,
+    strict: Annotated[
+        bool, typer.Option("--strict", help="Pause if most of the machines keeping the job are gone.", rich_help_panel=PLACE)
+    ] = False,
+    alone_after: Annotated[
+        str | None,
+        typer.Option(metavar="TIME", help="If most of them are gone, show output after this long (2m).", rich_help_panel=PLACE),
+    ] = None,
+    verify: Annotated[
+        str | None,
+        typer.Option(metavar="MODE", help="Have other owners check results: none, spot:P% or quorum:N.", rich_help_panel=PLACE),
+    ] = None,
+    seed: Annotated[int | None, typer.Option(metavar="N", help="Fix the random seeds.", rich_help_panel=PLACE)] = None,
+    local: Annotated[
+        int | None,
+        typer.Option(metavar="N", min=1, max=64, help="Use a throwaway grid of N peers on this machine.", rich_help_panel=PLACE),
+    ] = None,
+    detach: Annotated[
+        bool, typer.Option("--detach", "-d", help="Return as soon as this machine can be switched off.", rich_help_panel=PLACE)
+    ] = False,
+    name: Annotated[
+        str | None, typer.Option(metavar="NAME", help="The job's name (default: the script's).", rich_help_panel=PLACE)
+    ] = None,
+    output: Annotated[
+        Path | None,
+        typer.Option(metavar="DIR", help="Put the job's files there, not where the script leaves them.", rich_help_panel=OUTPUT),
+    ] = None,
+    overwrite: Overwrite = False,
+    json: Json = False,
+    debug: Debug = False,
+) -> None:
+    """Run a script on the grid.
+
+    Options go before the script; everything after it is the script's. Ctrl-C stops watching; the job keeps running.
+    """
+    if seed is not None and not 0 <= seed <= SEED_MAX:
+        raise UsageError(f"--seed {seed} is not between 0 and {SEED_MAX}")
+    if json and not detach:
+        raise UsageError("--json needs --detach: otherwise stdout is the script's", "follow with: grid logs -f --json")
+    if local is not None and detach:
+        raise UsageError("a throwaway grid ends with this command, so --local can't be detached", "leave out -d or --local")
+    options: dict[str, Any] = {
+        "files": file or None,
+        "with": requirement or None,
+        "env": _environment(env or []),
+        "network": network or None,
+        "timeout": parse_duration(timeout) if timeout else None,
+        "task-timeout": parse_duration(task_timeout) if task_timeout else None,
+        "retries": retries,
+        "cpus": cpus,
+        "memory": parse_size(memory) if memory else None,
+        "tags": tag or None,
+        "replicas": replicas,
+        "strict": strict or None,
+        "alone-after": parse_duration(alone_after) if alone_after else None,
+        "seed": seed,
+        "verify": checked_mode(verify),
+        "name": name,
+    }
+    given = {key: value for key, value in options.items() if value is not None}
+    names = [word for parameter in context.command.params for word in parameter.opts if word.startswith("-")]
+    job = Job(script, arguments or [], given, stdin, detach, output, option_names=names)
+    try:
+        with termination_raises():
+            status = _submit(job, local)
+    except KeyboardInterrupt:
+        console.say("Interrupted before the job was accepted: nothing runs")
+        status = DETACHED
+    raise typer.Exit(status)
+
+
+@dataclass(frozen=True, slots=True)
+class Job:
+    """What was typed."""
+
+    script: Path
+    arguments: list[str]
+    options: dict[str, Any]
+    stdin: str | None
+    detach: bool
+    output: Path | None
+    notes: list[str] = field(default_factory=list)  # for stderr, below the job's id, which comes first
+    option_names: Sequence[str] = ()
+
+    @property
+    def called(self) -> str:
+        """The job's name, for people."""
+        return str(self.options.get("name") or self.script.name)
+
+    def tell_notes(self) -> None:
+        """Say what there is to say."""
+        for note in self.notes:
+            console.say(note, "yellow" if note.startswith("warning:") else "dim")
+
+
+def _submit(job: Job, local: int | None) -> int:
+    home = Home.open()
+    if local is None:
+        try:
+            client = Client.open(home.path)
+        except NoPeer:
+            if home.joined or job.detach:
+                raise
+            job.notes.append("this machine isn't on a grid: the job runs on a throwaway grid here")
+            local = 1
+        else:
+            with client, staging_folder(home.staging) as staging:
+                return _run(job, home, client, staging)
+    from cli.peer_process.local import LocalGrid
+
+    with LocalGrid(local) as grid, staging_folder(grid.staging) as staging:
+        submission = pack_job(job, staging)  # while the peers start
+        console.busy("Starting a throwaway grid")
+        grid.ready()
+        with Client.open(grid.home) as client:
+            return _follow(job, grid.home, client, submission, throwaway=True)
+
+
+def _run(job: Job, home: Home, client: Client, staging: Path) -> int:
+    submission = pack_job(job, staging)
+    console.busy(f"Handing {job.called} to the grid")
+    if job.detach:
+        return _detached(job, home, client.stream("submit", submission=submission, detach=True))
+    return _follow(job, home.path, client, submission, home=home)
+
+
+def _detached(job: Job, home: Home, stream: Stream) -> int:
+    """Return once the machine may be switched off: the job's id goes to stdout, what there is to say to stderr."""
+    submitted = warning = ""
+    looks: list[tuple[float, int]] = []  # the first and the last one: when, and how many bytes were missing
+    try:
+        for name, data, _body in stream:
+            if name == "submitted":
+                console.busy(f"Copying {job.called} to other machines")
+                submitted = str(data["job"])
+                home.remember_job(submitted)
+            elif name == "copying":
+                looks = [*looks[:1], (time.monotonic(), int(data["missing"]))]
+                console.busy(f"Copying {job.called} to other machines: {_left(looks)}")
+            elif name == "preparing":
+                console.busy(f"Waiting until another machine has prepared the Python and packages of {job.called}")
+            elif name == "note":
+                warning = str(data.get("text", ""))
+            elif name == "accepted":
+                home.remember_job(str(data["job"]))
+                job.notes.extend(data.get("notes", ()))
+                _tell_detached(job, data, warning)
+                return 0
+    except KeyboardInterrupt:
+        if not submitted:
+            raise
+        id_ = short(submitted)
+        console.say(f"Interrupted: {job.called} ({id_}) is running, but leave this machine on: no other one is ready for it")
+        console.say(f"Follow: grid logs -f {id_}. To cancel it: grid cancel {id_}")
+        return DETACHED
+    raise ControlError("internal", "the peer ended the stream without accepting the job", "see: grid jobs")
+
+
+def _left(looks: Sequence[tuple[float, int]]) -> str:
+    """Say how much is to be copied yet, and how long that will take once that can be said."""
+    (began_s, before), (now_s, missing) = looks[0], looks[-1]
+    size = f"{format_size(missing)} to go"
+    if missing >= before:
+        return size
+    return f"{size}, about {format_duration(max(1, round(missing * (now_s - began_s) / (before - missing))))}"
+
+
+def _tell_detached(job: Job, accepted: Mapping[str, Any], warning: str) -> None:
+    id_, copies = str(accepted["job"]), [str(name) for name in accepted.get("copies", ())]
+    if console.json:  # A peer of an earlier release doesn't say whether this machine can be closed.
+        console.record({key: accepted[key] for key in ("job", "can_close") if key in accepted})
+        if warning:
+            console.say(f"warning: {warning}", "yellow")
+        return
+    for_people = is_terminal(sys.stderr)
+    if not (for_people and is_terminal(sys.stdout)):  # on a terminal the sentence below has it
+        console.data(id_)
+    close = f" {warning[:1].upper()}{warning[1:]}." if warning else ""
+    if copies:
+        close = f" {'Copies are' if len(copies) > 1 else 'A copy is'} on {listed(copies)}: you can close this machine."
+    if failure := accepted.get("failure"):
+        console.say(f"{job.called} has failed ({short(id_)}): {failure}", "red")
+    elif for_people or close:
+        state = "is running" if close else "is done"  # what is running has copies, or a warning says that it has none
+        console.say_line([(f"{job.called} {state} ({short(id_)}).", "green"), (close, "yellow" if warning else "")])
+    job.tell_notes()
+    if for_people:
+        console.say(f"  follow it    grid logs -f {short(id_)}\n  get results  grid result {short(id_)} -o .")
+
+
+def _follow(
+    job: Job,
+    path: Path,
+    client: Client,
+    submission: Any,
+    *,
+    throwaway: bool = False,
+    home: Home | None = None,
+) -> int:
+    def accepted(id_: str) -> None:
+        if is_terminal(sys.stderr):
+            console.say_line([(f"{job.called} is running ({short(id_)}).", "green"), (f" {ON_CTRL_C[throwaway]}", "dim")])
+        else:
+            console.say(f"job {id_}")
+        job.tell_notes()
+        if home is not None:
+            home.remember_job(id_)
+
+    follower = Follower(path, client, throwaway=throwaway)
+    try:
+        outcome = follower.run(client.stream("submit", submission=submission, detach=False), accepted)
+        status = status_of_outcome(outcome)
+        tell_end(follower.client, follower.job, outcome)
+        output = job.output or submission["options"].get("output")
+        _bring_files(follower, job, Path(output) if output else None, status)
+    except Detached:
+        return DETACHED
+    finally:
+        follower.client.close()
+    return status
+
+
+def _bring_files(follower: Follower, job: Job, output: Path | None, status: int) -> None:
+    """Fetch the files that the job left. A failure counts only if the job had none."""
+    from cli.download import OUTPUT_PREFIX, bring_home, fetch
+
+    try:
+        files = follower.client.call("result", job=follower.job, stdout=False).get("files") or []
+        if output is None:
+            bring_home(follower.client, follower.job, files, job.script, job.arguments)
+        else:
+            fetch(follower.client, follower.job, files, output, OUTPUT_PREFIX)
+    except ControlError as error:
+        if status == 0:
+            raise
+        console.fail(error)
+
+
+def pack_job(job: Job, staging: Path) -> Any:
+    """Return the submission as plain data. Raises Failure: what is wrong with the script or its options."""
+    console.busy(f"Preparing {job.called}: its files and packages")
+    from grid.packing import locale
+    from grid.packing.pack import PackError, pack
+
+    options = dict(job.options)
+    stdin = "-" if job.stdin is None and _is_given_input(job) else job.stdin
+    if stdin is not None:
+        options["stdin"] = str(_stdin_file(stdin, staging))
+    try:
+        submission = pack(job.script, job.arguments, options, staging, option_names=job.option_names)
+    except PackError as error:
+        raise Failure(error.code, error.message, error.hint, status=WRONG_USE) from None
+    job.notes.extend(submission.notes)
+    import msgspec
+
+    return msgspec.to_builtins(submission, builtin_types=(bytes,)) | {"locale": locale.variables()}
+
+
+def _is_given_input(job: Job) -> bool:
+    """Whether this command's stdin is a file or a pipe that the script reads, as in `sort names | grid submit job.py`."""
+    try:
+        mode = os.fstat(sys.stdin.fileno()).st_mode
+        text = job.script.read_text("utf-8", "replace")
+    except (OSError, ValueError):  # it is closed, or no file at all
+        return False
+    reads = READS_STDIN.search(text) or ("-" in job.arguments and READS_DASH.search(text))
+    return (stat.S_ISREG(mode) or stat.S_ISFIFO(mode)) and bool(reads) and not HEADER_STDIN.search(text)
+
+
+def _stdin_file(text: str, staging: Path) -> Path:
+    if text != "-":
+        if not Path(text).is_file():
+            raise UsageError(f"no such file for --stdin: {text}", "")
+        return Path(text).absolute()  # the peer runs in another folder
+    path = staging / "stdin"
+    stdin = sys.stdin.fileno()
+    with path.open("wb") as file:
+        while True:
+            while not select.select([stdin], [], [], WAKE_S)[0]:
+                pass
+            if not (data := os.read(stdin, 1 << 20)):
+                return path
+            file.write(data)
+
+
+def _environment(words: list[str]) -> dict[str, str] | None:
+    found = {}
+    for word in words:
+        name, equals, value = word.partition("=")
+        if not name or not name.isprintable() or " " in name:
+            raise UsageError(f"{word!r} is no environment variable", "write --env NAME or --env NAME=VALUE")
+        if not equals and name not in os.environ:
+            raise UsageError(f"the environment variable {name} is not set here", f"write --env {name}=VALUE")
+        found[name] = value if equals else os.environ[name]
+    return found or None
+
+
+@contextlib.contextmanager
+def staging_folder(parent: Path) -> Iterator[Path]:
+    """A folder on the peer's disk for what is submitted; the peer has adopted its files once it accepted the job."""
+    try:
+        path = Path(tempfile.mkdtemp(prefix="submit-", dir=parent))
+    except OSError as error:
+        raise Failure("disk", f"can't write to {parent}: {error.strerror}", "", status=GRID_FAILED) from None
+    try:
+        yield path
+    finally:
+        shutil.rmtree(path, ignore_errors=True)

@@ -1,0 +1,38 @@
+"""`grid trust`: whose jobs may run here without a sandbox, and read this machine's secrets."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import typer
+
+from cli.display.console import console
+from cli.errors import UsageError
+from cli.options import Debug, Json, open_client
+
+PEERS = "A machine's name or id, all, or owner (machines joined with --same-owner). Without it, list who is trusted."
+
+
+def trust(
+    peers: Annotated[list[str] | None, typer.Argument(metavar="[PEER]...", help=PEERS, show_default=False)] = None,
+    drop: Annotated[bool, typer.Option("--drop", help="Stop trusting; with all: trust nobody.")] = False,
+    json: Json = False,
+    debug: Debug = False,
+) -> None:
+    """Let another machine's jobs run here without a sandbox, if there is none.
+
+    They may also read this machine's secrets. Trust only people you'd give a shell to.
+    """
+    if drop and not peers:
+        raise UsageError("--drop needs a machine", "grid trust --drop PEER")
+    _home, client = open_client()
+    with client:
+        found = client.call("trust", peers=peers or [], drop=drop)
+    if json:
+        console.record(found)
+        return
+    whose = "its own jobs and those of:" if found["trusted"] else "its own jobs"
+    what = "runs all jobs in a sandbox. It shows its secrets only to" if found["sandbox"] else "has no sandbox. It runs only"
+    console.say(f"This machine {what} {whose}")
+    if found["trusted"]:
+        console.lines([[(f"{each['id']}  {each['name']}", "")] for each in found["trusted"]])

@@ -1,0 +1,1 @@
+"""Formats and prints the command line's output."""

@@ -1,0 +1,238 @@
+"""The one place that prints.
+
+Data goes to stdout, words for people to stderr. Colour and live lines only on a terminal that wants them. Words are cleaned of
+control characters here, whoever chose them; a job's output passes byte for byte, except to a terminal (`cli.display.terminal`).
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import shutil
+import sys
+import threading
+import time
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import Any, BinaryIO, TextIO
+
+from cli.display.terminal import Filter, Screen
+from cli.display.text import EMPTY, Line, clean, fit_line, format_duration, one_line, wrap_line
+from grid.ipc.control_client import ControlError
+
+SCHEMA = 1
+_STYLES = {"title": "2", "bold": "1", "dim": "2", "red": "31", "green": "32", "yellow": "33", "cyan": "36"}
+_EMPTY_STYLE = "90"  # of the empty part of a bar
+_PROGRAMS = ("grid ", "pip ", "uv ")
+
+
+class StdoutClosed(Exception):
+    """Who read our stdout is gone."""
+
+
+class Console:
+    """stdout and stderr of one command."""
+
+    def __init__(self) -> None:
+        self.json = False
+        self.debug = False
+        self._live: list[Line] = []
+        self._drawn = 0
+        self._busy_with = ""
+        self._busy_over = threading.Event()
+        self._busy: threading.Thread | None = None
+        self._at_line_start = True  # where the cursor of stdout is
+        self._at_error_line_start = True
+        self._screen = Screen()
+        self._stdout, self._stderr = Filter(self._screen), Filter(self._screen)
+
+    # -- data
+
+    def data(self, text: str) -> None:
+        """Print a line of data."""
+        self.raw(text.encode("utf-8", "surrogateescape") + b"\n", plain=True)
+
+    def raw(self, data: bytes, *, plain: bool = False) -> None:
+        """Pass bytes to stdout, to a terminal only harmless ones. plain: not even colours. Raises StdoutClosed."""
+        self._write(self._stdout.feed(data, plain=plain) if _is_tty(sys.stdout) else data)
+
+    def restore(self) -> None:
+        """Undo what a job's output has set on the terminal, such as black on black."""
+        if undo := self._screen.restore():
+            with contextlib.suppress(OSError, ValueError):
+                print(undo, end="", file=sys.stderr if _is_tty(sys.stderr) else sys.stdout, flush=True)
+
+    def _write(self, data: bytes) -> None:
+        if not data:
+            return
+        self._erase()
+        try:
+            stream: BinaryIO = sys.stdout.buffer
+            stream.write(data)
+            stream.flush()
+        except (BrokenPipeError, ValueError):
+            self._swallow_stdout()
+            raise StdoutClosed from None
+        self._at_line_start = data.endswith(b"\n")
+        self._draw()
+
+    def record(self, value: Mapping[str, Any]) -> None:
+        """Print one JSON object on a line of its own."""
+        self.data(json.dumps({"schema": SCHEMA, **value}, separators=(",", ":"), default=_plain))
+
+    def lines(self, lines: Iterable[Line]) -> None:
+        """Print lines of data for people."""
+        self._write("\n".join(render(line, sys.stdout) for line in lines).encode() + b"\n")
+
+    # -- words
+
+    def say(self, text: str = "", style: str = "") -> None:
+        """Print lines for a person."""
+        self.say_line(*[[(line, style)] for line in text.splitlines() or [""]])
+
+    def say_line(self, *lines: Line) -> None:
+        """Print lines for a person in several styles."""
+        self._erase()
+        self.restore()
+        self._fresh_line()
+        if is_terminal(sys.stderr):
+            width, _ = size()
+            lines = tuple(part for line in lines for part in wrap_line([(clean(text), style) for text, style in line], width))
+        self._error_text("".join(f"{render(line, sys.stderr)}\n" for line in lines))
+        self._draw()
+
+    def raw_stderr(self, data: bytes) -> None:
+        """Pass bytes to stderr, to a terminal only harmless ones."""
+        data = self._stderr.feed(data) if _is_tty(sys.stderr) else data
+        if data:
+            self._erase()
+            with contextlib.suppress(OSError, ValueError):
+                sys.stderr.buffer.write(data)
+                sys.stderr.flush()
+            self._at_error_line_start = data.endswith(b"\n")
+            self._draw()
+
+    def fail(self, error: ControlError) -> None:
+        """Print an error: one line, or one JSON object on stdout."""
+        self.live([])
+        message, hint = one_line(error.message), one_line(error.hint)
+        if self.json:
+            with contextlib.suppress(StdoutClosed):
+                self.record({"error": {"code": error.code, "message": message, "hint": hint}})
+            return
+        if hint:
+            advice = f"Try: {hint}" if hint.startswith(_PROGRAMS) else hint[:1].upper() + hint[1:]
+            message = f"{message.rstrip('.')}{'' if message.endswith('?') else '.'} {advice}"
+        self.say_line([("error:", "red"), (f" {message}", "")])
+
+    # -- live lines: redrawn in place below what was printed
+
+    def live(self, lines: Sequence[Line]) -> None:
+        """Show these lines at the bottom of the terminal until told otherwise; nothing where stderr is no terminal."""
+        if is_terminal(sys.stderr):
+            self._erase()
+            self._live = [[(clean(text), style) for text, style in line] for line in lines]
+            self._draw()
+
+    def busy(self, text: str) -> None:
+        """Until something else is printed, say what takes so long once it has taken a second."""
+        self._busy_with = text
+        if self._busy is None and is_terminal(sys.stderr):
+            self._busy_over.clear()
+            self._busy = threading.Thread(target=self._tick, daemon=True)
+            self._busy.start()
+
+    def _tick(self) -> None:
+        began_s = time.monotonic()
+        while not self._busy_over.wait(1.0):
+            self.live([[(f"{self._busy_with} … {format_duration(round(time.monotonic() - began_s))}", "dim")]])
+
+    @contextlib.contextmanager
+    def whole_screen(self) -> Iterator[Console]:
+        """Give `frame` the whole terminal; what was on it comes back at the end."""
+        self._write(b"\x1b[?1049h\x1b[?25l")
+        try:
+            yield self
+        finally:
+            self._write(b"\x1b[?25h\x1b[?1049l")
+
+    def frame(self, lines: Sequence[Line]) -> None:
+        """Show these lines instead of those before."""
+        width, height = size()
+        shown = [render(fit_line(line, width), sys.stdout) for line in lines[:height]]
+        self._write(("\x1b[H" + "\x1b[K\n".join(shown) + "\x1b[J").encode("utf-8", "replace"))
+
+    def _erase(self) -> None:
+        if self._busy is not None and self._busy is not threading.current_thread():
+            self._busy_over.set()
+            self._busy.join()
+            self._busy, self._live = None, []
+        if self._drawn:
+            self._error_text(f"\x1b[{self._drawn}A\r\x1b[J")
+            self._drawn = 0
+
+    def _mid_line(self) -> bool:
+        """Whether the cursor of the terminal stands behind unfinished output."""
+        return (not self._at_line_start and is_terminal(sys.stdout)) or not self._at_error_line_start
+
+    def _fresh_line(self) -> None:
+        if not self._at_error_line_start or (is_terminal(sys.stderr) and self._mid_line()):
+            self._error_text("\n")
+            self._at_line_start = self._at_error_line_start = True
+
+    def _draw(self) -> None:
+        if self._live and not self._mid_line():
+            width, height = size()
+            lines = self._live[: height - 1]
+            self._error_text("".join(f"{render(fit_line(line, width - 1), sys.stderr)}\n" for line in lines))
+            self._drawn = len(lines)
+
+    def _error_text(self, text: str) -> None:
+        with contextlib.suppress(OSError, ValueError):
+            sys.stderr.write(text)  # which writes what its encoding lacks as a backslash and digits
+            sys.stderr.flush()
+
+    @staticmethod
+    def _swallow_stdout() -> None:
+        """Point stdout at nothing, or Python complains about it once more when it exits."""
+        with contextlib.suppress(OSError, ValueError):
+            null = os.open(os.devnull, os.O_WRONLY)
+            os.dup2(null, sys.stdout.fileno())
+            os.close(null)
+
+
+console = Console()
+
+
+def size() -> tuple[int, int]:
+    """The terminal's columns and lines."""
+    return shutil.get_terminal_size()
+
+
+def is_terminal(stream: TextIO) -> bool:
+    """Whether a stream is a terminal that can move its cursor."""
+    return _is_tty(stream) and os.environ.get("TERM") != "dumb"
+
+
+def _is_tty(stream: TextIO) -> bool:
+    try:
+        return stream.isatty()
+    except (ValueError, AttributeError):
+        return False
+
+
+def render(line: Line, stream: TextIO) -> str:
+    """Return a line in colour where this stream shows it; elsewhere titles are capitals."""
+    if not is_terminal(stream) or os.environ.get("NO_COLOR"):
+        return "".join(clean(text.upper() if style == "title" else text) for text, style in line).rstrip()
+    return "".join(_painted(clean(text), _STYLES.get(style, "")) for text, style in line)
+
+
+def _painted(text: str, code: str) -> str:
+    if (at := text.find(EMPTY)) >= 0:
+        return _painted(text[:at], code) + f"\x1b[{_EMPTY_STYLE}m{text[at:]}\x1b[0m"
+    return f"\x1b[{code}m{text}\x1b[0m" if code and text else text
+
+
+def _plain(value: object) -> Any:
+    return value.hex() if isinstance(value, bytes) else str(value)

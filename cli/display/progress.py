@@ -1,0 +1,155 @@
+"""How far a followed job is, on stderr: a bar for each `map` that is running, why nothing happens, and the tasks' prints.
+
+On a terminal the lines stay at the bottom and move; elsewhere there is one now and then. Prints are limited to a rate: a
+million tasks that print must not drown the terminal.
+"""
+
+from __future__ import annotations
+
+import sys
+import time
+from collections.abc import Callable, Mapping
+from typing import Any
+
+from cli.display.console import Console, is_terminal
+from cli.display.text import Line, bar, format_duration, format_rate, one_line, plural
+
+REDRAW_INTERVAL_S = 0.1
+LINE_INTERVAL_S = 10.0
+"""Where stderr is a file: how often a running stage says how far it is."""
+STAGES_SHOWN = 4
+LONG_S = 1.0
+"""A stage that took less needs no line of its own at its end: a script may have thousands."""
+PRINT_LINES_PER_S = 50
+"""More than this can't be read as it passes; `grid logs JOB --task S:I` has all."""
+PRINT_LINES_BURST = 200
+PRINT_LINE_CHARS_MAX = 2000
+BAR_CHARS = 24
+USUAL = ("driver", "installing", "starting")
+"""Codes of reasons to wait that pass by themselves."""
+
+
+class Progress:
+    """The stages of a job."""
+
+    def __init__(self, console: Console, now: Callable[[], float] = time.monotonic, *, lasting: bool = True) -> None:
+        """lasting: False: nothing stays on the screen, and nothing is said where stderr is no terminal."""
+        self._console = console
+        self._now = now
+        self._lasting = lasting
+        self._began: dict[int, tuple[float, int]] = {}
+        """When each stage was first seen, and how many of its tasks were done then."""
+        self._ended: set[int] = set()
+        self._next_s = 0.0
+        self._next_line_s = now() + LINE_INTERVAL_S
+        self._stages: list[Mapping[str, Any]] = []
+        self._machines = 0
+
+    def take(self, name: str, data: Mapping[str, Any]) -> None:
+        """Take in an event; those that are not about progress are nothing to it."""
+        if name == "progress":
+            self._update(list(data.get("stages", ())), int(data.get("peers") or 0))
+        elif name == "waiting":
+            self._wait(str(data.get("text", "")), float(data.get("for_s") or 0), "dim" if data.get("code") in USUAL else "yellow")
+
+    def close(self) -> None:
+        """Take the moving lines away."""
+        self._console.live([])
+
+    def _update(self, stages: list[Mapping[str, Any]], machines: int) -> None:
+        now_s = self._now()
+        self._stages, self._machines = stages, machines
+        if len(self._began) > 2 * len(stages) + STAGES_SHOWN:  # a job with checkpoints makes stages without end
+            listed = {int(stage["index"]) for stage in stages}
+            self._began = {index: began for index, began in self._began.items() if index in listed}
+            self._ended &= listed
+        for stage in stages:
+            index = int(stage["index"])
+            started_s, _ = self._began.setdefault(index, (now_s, int(stage.get("done") or 0)))
+            if _complete(stage) and index not in self._ended:
+                self._ended.add(index)
+                if self._lasting and now_s - started_s >= LONG_S:
+                    self._console.say_line(self._line(stage, now_s))
+        if is_terminal(sys.stderr):
+            if now_s >= self._next_s:
+                self._next_s = now_s + REDRAW_INTERVAL_S
+                self._console.live([self._line(stage, now_s) for stage in self._running()])
+        elif self._time_for_a_line(now_s):
+            self._console.say_line(*[self._line(stage, now_s) for stage in self._running()])
+
+    def _wait(self, text: str, for_s: float, style: str) -> None:
+        lines = [self._line(stage, self._now()) for stage in self._running()]
+        if text:
+            text = one_line(text)
+            lines.append([(f"{text[:1].upper()}{text[1:]} … {format_duration(max(round(for_s), 1))}", style)])
+        self._console.live(lines)
+        if text and not is_terminal(sys.stderr) and self._time_for_a_line(self._now()):
+            self._console.say_line(lines[-1])
+
+    def _time_for_a_line(self, now_s: float) -> bool:
+        if not self._lasting or now_s < self._next_line_s:
+            return False
+        self._next_line_s = now_s + LINE_INTERVAL_S
+        return True
+
+    def _running(self) -> list[Mapping[str, Any]]:
+        return [stage for stage in self._stages if int(stage["index"]) not in self._ended][-STAGES_SHOWN:]
+
+    def _line(self, stage: Mapping[str, Any], now_s: float) -> Line:
+        done, total, failed = int(stage.get("done") or 0), stage.get("total"), int(stage.get("failed") or 0)
+        started_s, before = self._began[int(stage["index"])]
+        elapsed_s = now_s - started_s
+        where = [f"on {plural(self._machines, 'machine')}"] * bool(self._machines)
+        name = f"{stage.get('name') or 'tasks'}"
+        if len(self._began) > 1:
+            name = f"{stage['index']} {name}"
+        failures = [(f"  {failed:,} failed", "red")] if failed else []
+        if _complete(stage):
+            words = [name, plural(done, "task"), f"in {format_duration(elapsed_s)}", *where]
+            return [("  ".join(words), "dim"), *failures]
+        rate = (done - before) / elapsed_s if elapsed_s > 0.2 else 0.0
+        words = [f"{done:,}/{total:,}" if total is not None else f"{done:,}"]
+        if rate:
+            words.append(f"{format_rate(rate)}/s")
+            if total and not stage.get("open"):
+                words.append(f"{format_duration((total - done) / rate)} left")
+        return [(f"{name}  ", ""), (bar(done, total or 0, BAR_CHARS), "cyan"), ("  ".join(["", *words, *where]), ""), *failures]
+
+
+class Prints:
+    """The tasks' prints, prefixed and rate-limited (a token bucket)."""
+
+    def __init__(self, console: Console, job: str, now: Callable[[], float] = time.monotonic) -> None:
+        self._console = console
+        self._job = job
+        self._now = now
+        self._tokens = float(PRINT_LINES_BURST)
+        self._at_s = now()
+        self._left_out = 0
+
+    def show(self, stage: int, index: int, body: bytes) -> None:
+        """Show what a task printed, or count it."""
+        now_s = self._now()
+        self._tokens = min(PRINT_LINES_BURST, self._tokens + (now_s - self._at_s) * PRINT_LINES_PER_S)
+        self._at_s = now_s
+        for line in body.decode("utf-8", "backslashreplace").splitlines():
+            if self._tokens < 1:
+                self._left_out += 1
+                continue
+            self.close()
+            self._tokens -= 1
+            self._console.say_line([(f"[{stage}:{index}] ", "dim"), (line[:PRINT_LINE_CHARS_MAX], "")])
+
+    def close(self) -> None:
+        """Say what was left out."""
+        if self._left_out:
+            left_out = plural(self._left_out, "printed line")
+            self._console.say(f"… {left_out} left out. One task's: grid logs {self._job[:8]} --task STAGE:INDEX", "dim")
+            self._left_out = 0
+
+
+def _complete(stage: Mapping[str, Any]) -> bool:
+    total = stage.get("total")
+    if total is None or stage.get("open"):
+        return False
+    return int(stage.get("done") or 0) + int(stage.get("failed") or 0) >= int(total)

@@ -1,0 +1,178 @@
+"""Words, figures and tables for people. Nothing here prints.
+
+Rules: what comes from elsewhere (names, tags, messages) is cleaned of control characters here, and nothing in it is markup.
+A line is made of cells, each a text and its style; `cli.display.console` paints them where colour is wanted.
+"""
+
+from __future__ import annotations
+
+import re
+import time
+from collections.abc import Iterable, Sequence
+from itertools import pairwise
+from typing import TypeAlias
+
+from rich.cells import cell_len, set_cell_size
+
+Cell: TypeAlias = tuple[str, str]
+Line: TypeAlias = list[Cell]
+
+SHORT_ID_CHARS = 8
+GAP = 2
+COLUMN_LEAST = 12
+"""A first or last column that has to give way keeps this many."""
+CELL_CHARS_MAX = 2_000
+"""More than a path has. Each row is as wide as the widest, and other members choose names."""
+FULL, EMPTY = "█", "░"
+_WORDS = re.compile(r"( *)((?:^|(?<=[: ] ))grid .*|[^ ]+)")
+_ESCAPES = re.compile(r"\x1b(?:\[[0-?]*[ -/]*[@-~]|\][^\x07\x1b]*(?:\x07|\x1b\\)|[@-Z\\-_])")
+
+
+def clean(text: str) -> str:
+    """Return text without escape sequences and control characters (tabs become spaces)."""
+    plain = _ESCAPES.sub("", text)
+    if plain.isprintable():
+        return plain
+    return "".join(char if char.isprintable() else " " if char == "\t" else "�" for char in plain)
+
+
+def one_line(text: str) -> str:
+    """Return clean text with each run of white space as one space."""
+    return clean(" ".join(text.split()))
+
+
+def fit(text: str, width: int) -> str:
+    """Return the text, or its beginning and "…" where it is wider."""
+    if cell_len(text) <= width:
+        return text
+    return set_cell_size(text, width - 1).rstrip() + "…" if width > 0 else ""
+
+
+def fit_line(line: Line, width: int) -> Line:
+    """Return as much of a line as fits."""
+    fitted: Line = []
+    for text, style in line:
+        if width <= 0:
+            break
+        fitted.append((fit(text, width), style))
+        width -= cell_len(text)
+    return fitted
+
+
+def wrap_line(line: Line, width: int) -> list[Line]:
+    """Break a line at spaces where it is wider. A command at its end stays whole: it is there to be copied."""
+    text = "".join(part for part, _ in line)
+    starts, room = [0], width
+    for word in _WORDS.finditer(text):
+        if cell_len(word[0]) > room and word[1] and word.start():
+            starts.append(word.start(2))
+            room = width - cell_len(word[2])
+        else:
+            room -= cell_len(word[0])
+    return [_cut(line, start, end) for start, end in pairwise([*starts, len(text)])]
+
+
+def _cut(line: Line, start: int, end: int) -> Line:
+    """Return the cells of the characters [start, end) of a line."""
+    cells, at = [], 0
+    for text, style in line:
+        cells.append((text[max(start - at, 0) : max(end - at, 0)], style))
+        at += len(text)
+    return cells
+
+
+def table(titles: Sequence[str], rows: Iterable[Sequence[str | Cell]], width: int = 0) -> list[Line]:
+    """Lay rows out under their titles. Where the width (0: any) doesn't do, the first and the last column give way."""
+    cells = [[(clean(cell), "") if isinstance(cell, str) else (clean(cell[0]), cell[1]) for cell in row] for row in rows]
+    cells.insert(0, [(title, "title") for title in titles])
+    widths = [min(max(_width(row[index][0]) for row in cells), CELL_CHARS_MAX) for index in range(len(titles))]
+    if width:
+        for index, least in ((0, 2 * COLUMN_LEAST), (-1, COLUMN_LEAST), (0, COLUMN_LEAST)):
+            over = sum(widths) + GAP * (len(widths) - 1) - width
+            widths[index] -= min(max(over, 0), max(widths[index] - least, 0))
+    lines = []
+    for row in cells:
+        line = [(_padded(text, room), style) for (text, style), room in zip(row, widths, strict=True)]
+        line[-1] = (line[-1][0].rstrip(), line[-1][1])
+        lines.append(fit_line(line, width) if width else line)
+    return lines
+
+
+def _width(text: str) -> int:
+    """Return the width of clean text. Most is ASCII, and a table may have 10,000 rows."""
+    return len(text) if text.isascii() else cell_len(text)
+
+
+def _padded(text: str, room: int) -> str:
+    """Return clean text, cut to fit a column and filled up to the next one."""
+    return text.ljust(room + GAP) if text.isascii() and len(text) <= room else set_cell_size(fit(text, room), room + GAP)
+
+
+def bar(part: float, whole: float, width: int) -> str:
+    """Return a bar that is filled as far as `part` of `whole`; it looks neither empty nor full before it is."""
+    filled = round(part / whole * width) if whole > 0 else 0
+    if 0 < part < whole:
+        filled = min(max(filled, 1), width - 1)
+    filled = min(max(filled, 0), width)
+    return FULL * filled + EMPTY * (width - filled)
+
+
+def short(id_: str) -> str:
+    """Return an id as people see it."""
+    return clean(id_[:SHORT_ID_CHARS])
+
+
+def listed(words: Sequence[str], most: int = 3) -> str:
+    """Return "desk", "desk and old", "desk, old and 7 more"."""
+    if len(words) > most:
+        return f"{', '.join(words[: most - 1])} and {len(words) - most + 1} more"
+    return " and ".join([", ".join(words[:-1]), words[-1]] if len(words) > 1 else words)
+
+
+def plural(count: int, word: str) -> str:
+    """Return "1 task", "4,000 tasks"."""
+    return f"{count:,} {word}{'s' * (count != 1)}"
+
+
+def format_duration(duration_s: float) -> str:
+    """Return "0.4s" (of whole seconds "4s"), "12s", "3m 05s", "2h 07m", "4d 3h"."""
+    if duration_s < 10 and not isinstance(duration_s, int):
+        return f"{max(duration_s, 0):.1f}s"
+    whole = int(duration_s)
+    if whole < 60:
+        return f"{whole}s"
+    if whole < 3600:
+        return f"{whole // 60}m {whole % 60:02}s"
+    if whole < 86400:
+        return f"{whole // 3600}h {whole % 3600 // 60:02}m"
+    return f"{whole // 86400}d {whole % 86400 // 3600}h"
+
+
+def format_age(unix_s: float | None) -> str:
+    """Return roughly how long ago a wall-clock time was: "8s ago", "5m ago", "3h ago", "2d ago"; "" if there is none."""
+    if not unix_s:
+        return ""
+    age_s = max(int(time.time() - unix_s), 0)
+    for size, unit in ((86400, "d"), (3600, "h"), (60, "m")):
+        if age_s >= size:
+            return f"{age_s // size}{unit} ago"
+    return f"{age_s}s ago"
+
+
+def format_size(size: float) -> str:
+    """Return "512 B", "4.0 KiB", "1.5 GiB"."""
+    for unit in ("B", "KiB", "MiB", "GiB"):
+        if size < 1024:
+            return f"{size:.0f} {unit}" if unit == "B" else f"{size:.1f} {unit}"
+        size /= 1024
+    return f"{size:.1f} TiB"
+
+
+def format_rate(per_s: float) -> str:
+    """Return "0.4", "12", "1,500"."""
+    return f"{per_s:.1f}" if per_s < 10 else f"{per_s:,.0f}"
+
+
+def files_line(names: Sequence[str], size: int, where: str = "", hint: str = "") -> Line:
+    """Describe the files that a job made: "2 files in this folder: a.png and b.csv (1.2 MiB)"."""
+    return [(plural(len(names), "file"), "green"), (f"{where}: {listed(names)} ({format_size(size)}){hint}", "")]

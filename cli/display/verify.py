@@ -1,0 +1,37 @@
+"""`--verify`: the option's value, and the words for what was checked."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from cli.display.text import short
+from cli.errors import UsageError
+from grid.ipc.verification import parse_mode
+
+_COUNTS = {
+    "trusted": "taken on trust",
+    "own": "unchecked from your machines or the script's",
+    "varying": "not verified as they vary",
+    "outvoted": "disputed",
+}
+
+
+def checked_mode(text: str | None) -> str | None:
+    """Return the option's value. Raises UsageError."""
+    try:
+        parse_mode(text or "")
+    except ValueError as error:
+        raise UsageError(f"--verify {error}", "for example: --verify spot:10% or --verify quorum:2") from None
+    return text
+
+
+def checks_of(job: Mapping[str, Any]) -> str:
+    """Return what was checked of a job as `show` describes it; "" for one without `--verify`."""
+    found, names = job.get("verify", {}), job.get("names") or {}
+    if "checked" not in found:
+        return str(found.get("mode", ""))
+    parts = [f"{found['checked']:,} checked ({found.get('mode')})"]
+    parts += [f"{found[key]:,} {words}" for key, words in _COUNTS.items() if found.get(key)]
+    parts += [f"{names.get(peer) or short(peer)} quarantined" for peer in found.get("quarantined", ())]
+    return ", ".join(parts)

@@ -1,0 +1,133 @@
+"""Following a job that was just submitted: its output, its progress, its end; and what Ctrl-C means meanwhile.
+
+A connection that breaks is taken up again where it stopped: the offsets of stdout and stderr say what was shown.
+"""
+
+from __future__ import annotations
+
+import signal
+import sys
+import time
+from collections.abc import Callable, Iterable, Mapping
+from pathlib import Path
+from typing import Any
+
+from cli.display.console import StdoutClosed, console
+from cli.display.progress import Prints, Progress
+from cli.display.text import short
+from cli.errors import GRID_FAILED, Failure
+from cli.interrupts import handled
+from grid.ipc.control_client import Client, ConnectionLost, ControlError, NoPeer, Stream
+from grid.protocol.transcript import Transcript
+
+RECONNECT_S = 15.0
+"""A peer that is restarted answers again within seconds; a laptop that woke takes a moment."""
+RETRY_INTERVAL_S = 0.25
+
+
+class Detached(Exception):
+    """The user left (or who read our stdout did); the job goes on, unless its grid ends with this command."""
+
+
+class Follower:
+    """Shows one job until it ends. `client` is replaced when its connection breaks."""
+
+    def __init__(self, home: Path, client: Client, *, throwaway: bool = False) -> None:
+        self._home = home
+        self._throwaway = throwaway
+        self.client = client
+        self.job = ""
+        self._shown = {"stdout": Transcript(1), "stderr": Transcript(2)}
+        self._print_at: dict[str, Any] = {"from_print": 0, "by": ""}
+        self._outcome: dict[str, Any] | None = None
+        self._progress = Progress(console)
+        self._prints = Prints(console, "")
+
+    def run(self, stream: Stream, on_accepted: Callable[[str], None]) -> dict[str, Any]:
+        """Show a `submit` (or `follow`) stream to the job's end; return {state, exit_code, signal, error}.
+
+        Raises Detached, ControlError.
+        """
+        try:
+            events: Iterable[tuple[str, dict[str, Any], bytes]] = stream
+            while True:
+                try:
+                    for name, data, body in events:
+                        self._show(name, data, body, on_accepted)
+                    break
+                except ConnectionLost:
+                    events = self._reconnect()
+        except (KeyboardInterrupt, StdoutClosed):
+            with handled(signal.SIG_IGN):  # a second Ctrl-C by habit changes nothing
+                self._progress.close()
+                self._leave()
+        finally:
+            self._progress.close()
+            self._prints.close()
+        if self._outcome is None:
+            raise ControlError("internal", "the peer ended the stream without an outcome", "see: grid show last")
+        return self._outcome
+
+    def _show(self, name: str, data: Mapping[str, Any], body: bytes, on_accepted: Callable[[str], None]) -> None:
+        if name in ("stdout", "stderr"):
+            body = self._unseen(name, data, body)
+            if name == "stdout":
+                console.raw(body)
+            else:
+                console.raw_stderr(body)
+        elif name == "print":
+            if data.get("fd") != 1 or not sys.stdout.isatty():  # there it comes with the task's result
+                self._prints.show(int(data["stage"]), int(data["index"]), body)
+            self._print_at = {"from_print": int(data.get("next", 0)), "by": str(data.get("by", ""))}
+        elif name == "note":
+            console.say(str(data.get("text", "")), "dim")
+        elif name == "accepted":
+            self.job = str(data["job"])
+            self._prints = Prints(console, self.job)
+            on_accepted(self.job)
+        elif name == "final":
+            self._outcome = dict(data)
+        else:
+            self._progress.take(name, data)
+
+    def _unseen(self, name: str, data: Mapping[str, Any], body: bytes) -> bytes:
+        """Return what of an output event was not shown yet."""
+        transcript = self._shown[name]
+        new = body[max(transcript.at - int(data.get("offset", transcript.at)), 0) :]
+        transcript.add(new)
+        return new
+
+    def _reconnect(self) -> Stream:
+        self.client.close()
+        if self._throwaway or not self.job:
+            raise ConnectionLost
+        console.say("This machine's peer went away; the job continues on the other machines. Waiting for the peer …", "yellow")
+        deadline = time.monotonic() + RECONNECT_S
+        while True:
+            try:
+                self.client = Client.open(self._home)
+                offsets = {f"from_{name}": each.at for name, each in self._shown.items()}
+                shown = [span for each in self._shown.values() for span in each.spans()]
+                return self.client.stream("follow", job=self.job, prints=True, shown=shown, **offsets, **self._print_at)
+            except (NoPeer, ConnectionLost):
+                if time.monotonic() > deadline:
+                    raise self._lost() from None
+            time.sleep(RETRY_INTERVAL_S)
+
+    def _lost(self) -> Failure:
+        """This command can't go on without its peer; the job can."""
+        how = f"on another machine of the grid: grid logs -f {short(self.job)}; or here, after grid join -d"
+        text = "this machine's peer is gone; the job continues if another machine keeps it"
+        return Failure("peer-lost", text, f"follow it {how}", status=GRID_FAILED)
+
+    def _leave(self) -> None:
+        """Stop watching, and say what that means for the job. Raises Detached."""
+        self.client.close()
+        id_ = short(self.job)
+        if not self.job:
+            console.say("Interrupted before the job was accepted: nothing runs")
+        elif self._throwaway:
+            console.say("The job is cancelled: its throwaway grid ends with this command")
+        else:
+            console.say(f"The job keeps running. Follow: grid logs -f {id_}. To cancel it: grid cancel {id_}")
+        raise Detached

@@ -1,0 +1,1 @@
+"""Starts this machine's peer and prepares its home folder."""

@@ -1,0 +1,43 @@
+"""Finds the damaged data of a home for `grid doctor`, also if no peer can start in it.
+
+Nothing here writes to the home.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from grid.peer.home import ConfigError, Home
+from grid.replication import aside
+from grid.replication.aside import Unreadable
+
+
+def obstacle(home: Home) -> ConfigError | None:
+    """Return the error with which a peer would refuse to start because its keys are damaged."""
+    from grid.peer.members import membership
+
+    try:
+        if home.identity.exists():
+            membership.read(home, membership.identity_of(home))
+    except ConfigError as error:
+        return error
+    except OSError as error:
+        return ConfigError("home-unusable", f"{error.filename} can't be read: {error.strerror}", "correct its permissions")
+    return None
+
+
+def findings(home: Home) -> Iterator[Unreadable]:
+    """Yield what a peer has found unreadable, then the damaged files that no peer has moved."""
+    yield from aside.unreadable(home.path)
+    for path in home.damaged_json():
+        yield Unreadable(str(path), "it is damaged and is ignored", "repair it or restore it from a backup")
+    if (folder := home.path / "views").is_dir():
+        import msgspec
+
+        from grid.data.sql.sources.views import View
+
+        for path in sorted(folder.glob("*.json")):
+            try:
+                msgspec.json.decode(path.read_bytes(), type=View)
+            except (OSError, ValueError, RecursionError) as error:
+                yield Unreadable(str(path), f"it can't be read ({error})", f"repair it, or: grid view {path.stem} QUERY")

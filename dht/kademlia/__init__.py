@@ -1,0 +1,1 @@
+"""The Kademlia protocol, built on the `kademlia` package."""

@@ -1,0 +1,1 @@
+"""The state of one process that uses the grid, from its first call to its exit."""

@@ -1,0 +1,271 @@
+"""Tasks in the script's own process, one after the other: `GRID_IN_PROCESS=1 python job.py`, for
+debuggers, coverage and patches.
+
+Rules this file keeps: functions are called as they are, so that breakpoints and patches hold and
+errors keep their tracebacks; arguments and results are copied as they are on the grid, so that what
+can't travel, or is changed by a task, shows here, too. `submit` runs its call at once; a map runs a
+call when its result is asked for, those that nobody asks for at the script's end.
+"""
+
+from __future__ import annotations
+
+import bdb
+import contextlib
+import contextvars
+import hashlib
+import itertools
+import os
+import secrets
+import sys
+import time
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from concurrent.futures import Future
+from pathlib import Path
+from typing import Any
+
+from grid.api.channel.requests import Requests
+from grid.api.errors import GridError, UnpicklableResult, report_unread, unpicklable
+from grid.api.pickling import serialize
+from grid.api.pickling.class_table import ClassTable
+from grid.api.pickling.values import pickle_call
+from grid.api.ref_cache import cache
+from grid.api.refs import bind
+from grid.api.session.function_table import function_name
+from grid.api.session.seeds import stage_seed, task_seed
+from grid.api.session.session import Session
+from grid.ipc import script_header, segment_format, wire
+from grid.ipc.temporary import TemporaryFolder
+
+Task = tuple[int, int, int]
+_MAIN: Task = (-1, -1, 0)
+
+
+class _Answers(Requests):
+    """Requests that are answered here."""
+
+    def __init__(self, setup: wire.Setup, folder: Path) -> None:
+        super().__init__(setup, print, print)
+        self._folder = folder
+
+    def ask(self, make: Callable[[int], wire.Message], *buffers: wire.Buffer) -> wire.Reply:
+        """Answer at once. Raises GridError."""
+        match make(0):
+            case wire.Fetch(ref=name):
+                return wire.Reply(0, path=str(self._folder / name))
+            case wire.Put(path=path):
+                with open(path, "rb") as file:
+                    name = hashlib.file_digest(file, "sha256").hexdigest()
+                os.chmod(path, 0o444)
+                os.replace(path, self._folder / name)
+                return wire.Reply(0, text=name)
+            case wire.CountSlots():
+                return wire.Reply(0, text="1")
+            case message:
+                raise GridError(f"{type(message).__name__} has no answer while tasks run in the script's process")
+
+    def put(self, parts: Sequence[wire.Buffer], size: int) -> str:
+        """Store bytes; return their name."""
+        data = b"".join(parts)
+        name = hashlib.blake2b(data, digest_size=32).hexdigest()
+        (self._folder / name).write_bytes(data)
+        return name
+
+
+class InProcess(Session):
+    """A session without a grid: it makes the calls itself."""
+
+    def __init__(self) -> None:
+        script = getattr(sys.modules.get("__main__"), "__file__", None) or ""
+        options = script_header.options_of(script)
+        self._folder = TemporaryFolder()
+        self.setup = wire.Setup(
+            role="driver",
+            job=secrets.token_hex(32),
+            job_name=options.get("name") or os.path.basename(script) or "session",
+            peer=bytes(20).hex(),
+            seed=options.get("seed", secrets.randbits(63)),
+            script=os.path.abspath(script) if script else "",
+            argv=tuple(sys.argv[1:]),
+            workdir=os.getcwd(),
+            spool=str(self._folder.path),
+            name=os.uname().nodename.split(".")[0],
+        )
+        self.worker = self.nested = self.closing = False
+        self.error: GridError | None = None
+        self.requests = _Answers(self.setup, self._folder.path)
+        self.callers = None
+        self.in_process = self
+        self._running: contextvars.ContextVar[Task] = contextvars.ContextVar("task", default=_MAIN)
+        cache.running_task = self._running.get
+        self._retries: int = options.get("retries", 0)
+        self._numbers = itertools.count()
+        self._submitted: defaultdict[Any, list[int]] = defaultdict(lambda: [next(self._numbers), 0])
+        """By function and calling task: number of the stage, and how many calls it has had."""
+        self._maps: dict[InProcessMap, None] = {}
+
+    @property
+    def task(self) -> Task:
+        """(stage, index, attempt) of the task that runs."""
+        return self._running.get()
+
+    @task.setter
+    def task(self, value: Task) -> None:
+        self._running.set(value)
+
+    # ---- calls ----
+
+    def submit(self, function: Callable[..., Any], options: wire.Options, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+        """Make the call; return its future, done."""
+        table = ClassTable()
+        writer = serialize.SegmentWriter(segment_format.CALL, table)
+        writer.add_pickled(pickle_call(args, kwargs, table))
+        counted = self._submitted[function_name(function), self.task]
+        future: Future[Any] = Future()
+        future.set_running_or_notify_cancel()
+        try:
+            future.set_result(self.run(function, writer, options, counted[0], counted[1]))
+        except (KeyboardInterrupt, bdb.BdbQuit):
+            raise
+        except BaseException as error:
+            future.set_exception(error)
+        finally:
+            counted[1] += 1
+        return future
+
+    def map(self, function: Callable[..., Any], options: wire.Options, iterables: tuple[Iterable[Any], ...], safe: bool) -> Any:
+        """Return a map to be read later. safe: exceptions are results."""
+        opened = InProcessMap(self, next(self._numbers), function, options, iterables, safe)
+        self._maps[opened] = None
+        return opened
+
+    def run(
+        self, function: Callable[..., Any], writer: serialize.SegmentWriter, options: wire.Options, stage: int, index: int
+    ) -> Any:
+        """Call the function on a copy of its arguments; return a copy of the result."""
+        data = b"".join(writer.finish()[0])
+        retries = self._retries if options.retries is None else options.retries
+        for attempt in range(retries + 1):
+            segment = serialize.load_segment(data)
+            before, self.task = self.task, (stage, index, attempt)
+            try:
+                with _drawing(task_seed(stage_seed(self.setup.seed, stage), index)):
+                    value = bind(segment, function)(segment.items[0])
+                break
+            except BaseException as error:
+                if attempt == retries or isinstance(error, KeyboardInterrupt | bdb.BdbQuit):
+                    raise
+            finally:
+                self.task = before
+        try:
+            return serialize.load_results(b"".join(serialize.dump_results([value])))[0]
+        except Exception as error:
+            if isinstance(value, serialize.GENERATORS):
+                raise
+            raise UnpicklableResult(unpicklable(value, error)) from error
+
+    # ---- the end ----
+
+    def forget(self, opened: InProcessMap) -> None:
+        """A map has nothing left to do."""
+        self._maps.pop(opened, None)
+
+    def finish(self) -> None:
+        """Make the calls of maps whose results nobody has begun to read."""
+        while self._maps:
+            next(iter(self._maps)).finish()
+
+    def cancel_all(self, reason: str) -> None:
+        """Make no more calls."""
+        self._maps.clear()
+
+    def close(self) -> None:
+        """Remove what was stored."""
+        self.closing = True
+        self._folder.remove()
+
+
+class InProcessMap:
+    """One call of map, with the methods of a MapStage that its readers use."""
+
+    def __init__(
+        self,
+        session: InProcess,
+        number: int,
+        function: Callable[..., Any],
+        options: wire.Options,
+        iterables: tuple[Iterable[Any], ...],
+        safe: bool,
+    ) -> None:
+        self._session = session
+        self._number = number
+        self._function = function
+        self._options = options
+        self._kind = segment_format.ONE if len(iterables) == 1 else segment_format.MANY
+        self._items: Iterator[Any] = iter(iterables[0]) if len(iterables) == 1 else zip(*iterables, strict=False)
+        self._safe = safe
+        self._values = self._run()
+        self._begun = False
+
+    def results(self, deadline: float | None = None) -> Iterator[Any]:
+        """Make each call as its result is asked for."""
+        self._begun = True
+        try:
+            for value in self._values:
+                if deadline is not None and time.monotonic() > deadline:
+                    raise TimeoutError(f"no result of {function_name(self._function)} in time")
+                yield value
+        finally:
+            self._session.forget(self)
+
+    def _run(self) -> Iterator[Any]:
+        for index, item in enumerate(self._items):
+            writer = serialize.SegmentWriter(self._kind)
+            writer.add(item)
+            try:
+                value = self._session.run(self._function, writer, self._options, self._number, index)
+            except Exception as error:
+                if not self._safe or isinstance(error, bdb.BdbQuit):
+                    raise
+                value = error
+            yield value
+
+    def absorb(self) -> None:
+        """Make all calls now, for a later reader."""
+        if not self._begun:
+            self._begun = True
+            self._values = iter(list(self._values))
+
+    def cancel(self, reason: str) -> None:
+        """Make no more calls."""
+        self._items = iter(())
+
+    def finish(self) -> None:
+        """Make the calls if nobody has begun to read the results, and report what failed."""
+        self._session.forget(self)
+        if self._begun:
+            return
+        self._safe = True
+        errors = []
+        try:
+            errors += [value for value in self._values if isinstance(value, BaseException)]
+        except Exception as error:  # of the iterable
+            errors.append(error)
+        if errors:
+            report_unread(len(errors), function_name(self._function), errors[0])
+
+
+@contextlib.contextmanager
+def _drawing(seed: int) -> Iterator[None]:
+    """Seed the global random generators as in a task; afterwards they are as before."""
+    generators = []
+    for name, get, set_ in (("random", "getstate", "setstate"), ("numpy.random", "get_state", "set_state")):
+        module = sys.modules.get(name)
+        if hasattr(module, get):
+            generators.append((getattr(module, set_), getattr(module, get)()))
+            module.seed(seed if name == "random" else seed & 0xFFFFFFFF)  # type: ignore[union-attr]
+    try:
+        yield
+    finally:
+        for restore, state in generators:
+            restore(state)

@@ -1,0 +1,1 @@
+"""Sets DataFusion up inside one task."""

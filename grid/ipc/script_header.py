@@ -1,0 +1,149 @@
+"""A script's PEP 723 header: requires-python, dependencies, and the submit options of [tool.grid].
+
+Option names are the submit command's, with "-" or "_", singular or plural where both are natural.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import sys
+import warnings
+from pathlib import Path
+from typing import Annotated, Any
+
+import msgspec
+
+from grid.ipc.errors import PackError
+from grid.ipc.units import parse_duration, parse_size
+
+BLOCK = re.compile(r"(?m)^# /// (?P<type>[a-zA-Z0-9-]+)$\s(?P<content>(^#(| .*)$\s)+)^# ///$")
+"""The reference expression of PEP 723."""
+ALIASES = {"file": "files", "tag": "tags"}
+
+UNSEEDED = (
+    "tasks draw random numbers of their own, whatever the script seeds: for the same ones in each run, write seed = 1 under "
+    "[tool.grid] in its header"
+)
+
+
+_TEXTS: Any = str | list[str]
+_SECONDS: Any = Annotated[float, msgspec.Meta(gt=0)] | str
+OPTIONS: dict[str, Any] = {
+    "files": _TEXTS,
+    "with": _TEXTS,
+    "env": dict[str, str] | str | list[str],
+    "stdin": str,
+    "network": bool,
+    "name": str,
+    "replicas": Annotated[int, msgspec.Meta(ge=1, le=99)],
+    "strict": bool,
+    "verify": str,
+    "alone-after": _SECONDS,
+    "timeout": _SECONDS,
+    "task-timeout": _SECONDS,
+    "retries": Annotated[int, msgspec.Meta(ge=0, le=1000)],
+    "seed": Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)],
+    "cpus": Annotated[int, msgspec.Meta(ge=1, le=4096)],
+    "memory": Annotated[int, msgspec.Meta(gt=0)] | str,
+    "tags": _TEXTS,
+    "output": str,
+}
+"""The options that a header may hold → the types of their values there."""
+
+
+class _Tools(msgspec.Struct):
+    grid: dict[str, Any] = {}
+
+
+class Header(msgspec.Struct, rename={"requires_python": "requires-python"}):
+    """The header's values."""
+
+    requires_python: str = ""
+    dependencies: list[str] = []
+    tool: _Tools = msgspec.field(default_factory=_Tools)
+
+    @property
+    def options(self) -> dict[str, Any]:
+        """Options in the command line's form."""
+        return self.tool.grid
+
+
+def read(path: Path, text: str) -> Header:
+    """Return the header in a script's text. Raises PackError when it is malformed."""
+    blocks = [match for match in BLOCK.finditer(text.replace("\r\n", "\n")) if match["type"] == "script"]
+    if not blocks:
+        return Header()
+    if len(blocks) > 1:
+        raise PackError(f"{path} has {len(blocks)} headers ('# /// script')", "keep one")
+    lines = blocks[0]["content"].splitlines(keepends=True)
+    try:
+        header = msgspec.toml.decode("".join(line[2:] if line.startswith("# ") else line[1:] for line in lines), type=Header)
+    except msgspec.ValidationError:
+        kinds = "requires-python is a string, dependencies a list of strings and [tool.grid] a table"
+        raise PackError(f"in the header of {path}, {kinds}") from None
+    except msgspec.DecodeError as error:
+        raise PackError(f"the header of {path} is not TOML: {error}") from None
+    header.tool.grid = dict(_option(path, name, value) for name, value in header.options.items())
+    return header
+
+
+def options_of(script: str) -> dict[str, Any]:
+    """Return the options of the script at this path, for a grid without a peer. Raises PackError.
+
+    Says on stderr if the script seeds a generator to no effect.
+    """
+    try:
+        with open(script, "rb") as file:
+            data = file.read()
+    except OSError:  # python -, a notebook's cell, a file that is gone
+        return {}
+    text = data.decode("utf-8", "replace")
+    options = read(Path(os.path.basename(script)), text).options if "[tool.grid]" in text else {}
+    if "seed" not in options and seeds_generator(text):
+        print(f"grid: {UNSEEDED}", file=sys.stderr)
+    return options
+
+
+def seeds_generator(text: str) -> bool:
+    """Return whether a statement at the script's top level calls `random.seed` or `numpy.random.seed`."""
+    if "seed" not in text:  # most scripts need not be parsed
+        return False
+    import ast
+
+    try:
+        with warnings.catch_warnings(action="ignore"):  # Python shows them when it runs the script
+            statements = ast.parse(text.removeprefix("\ufeff")).body
+    except (SyntaxError, ValueError, RecursionError):
+        return False
+    calls = (each.value for each in statements if isinstance(each, ast.Expr))
+    return any(isinstance(call, ast.Call) and f".{ast.unparse(call.func)}".endswith(".random.seed") for call in calls)
+
+
+def _option(path: Path, name: str, value: Any) -> tuple[str, Any]:
+    """Return an option's name and value in the command line's form. Raises PackError."""
+    key = name.replace("_", "-")
+    key = ALIASES.get(key, key)
+    if key not in OPTIONS:
+        known = ", ".join(sorted(OPTIONS))
+        raise PackError(f"in the header of {path}, [tool.grid] has no option {name!r}", f"it knows {known}")
+    try:
+        value = msgspec.convert(value, OPTIONS[key])
+        if key == "verify":
+            from grid.ipc.verification import parse_mode
+
+            parse_mode(value)
+        if OPTIONS[key] is _TEXTS or key == "env":
+            value = [value] if isinstance(value, str) else value
+        elif OPTIONS[key] is not str and isinstance(value, str):
+            value = parse_size(value) if key == "memory" else parse_duration(value)
+        return key, dict(map(_variable, value)) if key == "env" and isinstance(value, list) else value
+    except ValueError as error:
+        raise PackError(f"in the header of {path}, {name}: {error}") from None
+
+
+def _variable(word: str) -> tuple[str, str]:
+    name, equals, text = word.partition("=")
+    if not equals and name not in os.environ:
+        raise ValueError(f"{name} is not set here; write '{name}=VALUE'")
+    return name, text if equals else os.environ[name]

@@ -1,0 +1,63 @@
+"""Packages that a script needs because of what it uses of `grid`, though it never imports them."""
+
+from __future__ import annotations
+
+import ast
+import contextlib
+import re
+from collections.abc import Iterable
+from pathlib import Path
+
+from packaging.requirements import Requirement
+
+from grid.data import sql
+from grid.ipc.errors import PackError
+
+_ALIAS = re.compile(r"\bgrid\s+as\s+(\w+)")
+_IMPORTS_SQL = re.compile(r"\bfrom\s+grid\s+import\s+(\([^)]*|[^\n]*)\bsql\b")
+_SCHEMES = {"postgres": "postgresql", "postgresql": "postgresql", "sqlite": "sqlite"}
+_CONVERTS = re.compile(r"\.to_(pandas|polars)\(")
+
+
+def requirements(modules: Iterable[Path]) -> list[Requirement]:
+    """Return what these files of a job need for `grid.sql` and its results. Raises PackError for a table's password."""
+    sources = {path: path.read_text("utf-8", "replace") for path in modules if path.suffix in (".py", "")}
+    code = "\n".join(sources.values())
+    names = "|".join(["grid", *_ALIAS.findall(code)])
+    if not (re.search(rf"\b({names})\.sql\b", code) or _IMPORTS_SQL.search(code)):
+        return []
+    return [Requirement(text) for text in (*sql.REQUIREMENTS, *sorted({*_CONVERTS.findall(code)}), *_readers(sources))]
+
+
+def _readers(sources: dict[Path, str]) -> list[str]:
+    """Return the packages for the databases and lake tables that any string may name, also through views."""
+    from grid.data.sql import text
+    from grid.data.sql.errors import SqlError
+    from grid.data.sql.sources import places, views
+    from grid.ipc.control_client import ControlError
+
+    kinds: set[str] = set()
+    for path, code in sources.items():
+        for string in _strings(code):
+            is_query = bool(re.match(r"(?is)\W*(select|with|from|describe)\s|\s*--", string))
+            for place in text.paths(string) if is_query else [string]:
+                if re.match(r"postgres(ql)?://.*/.+/.", place):
+                    try:
+                        places.refuse_password(place)
+                    except SqlError as error:
+                        raise PackError(f"{path.name}: {error}") from None
+                if scheme := _SCHEMES.get(place.partition("://")[0]):  # also of f"postgresql://{host}/…"
+                    kinds.add(scheme)
+                for each in (place, str(path.parent / place)):
+                    with contextlib.suppress(SqlError, OSError, ValueError, ControlError):  # if it is a table, the query says so
+                        kinds.add(places.parse(each.partition("?")[0]).kind)
+            with contextlib.suppress(SqlError, OSError, ControlError):
+                kinds |= views.kinds(string, ()) if is_query else set()
+    return places.requirements(kinds)
+
+
+def _strings(code: str) -> set[str]:
+    with contextlib.suppress(SyntaxError, ValueError):
+        nodes = ast.walk(ast.parse(code))
+        return {node.value for node in nodes if isinstance(node, ast.Constant) and isinstance(node.value, str)}
+    return set()

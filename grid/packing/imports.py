@@ -1,0 +1,412 @@
+"""What a script imports: its local modules, which are packed with it, and the packages that it must
+declare.
+
+Nothing is executed. An import that may fail (in a `try` that catches ImportError, or for type
+checkers only) is no error. Where a declared package may provide a module under another name, the
+script is believed: an error reported here must really be one.
+"""
+
+from __future__ import annotations
+
+import ast
+import contextlib
+import functools
+import importlib.metadata
+import os
+import re
+import sys
+import tokenize
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from packaging.requirements import Requirement
+from packaging.utils import canonicalize_name
+
+from grid.ipc.errors import PackError
+from grid.packing import path_literals
+from grid.packing.auto_files import FileCollector
+
+FILES_MAX = 20_000
+"""Files in a local package: more means that a folder of data has the name of a module."""
+FOLLOWED_MAX = 300
+"""Modules of one package that are read although no import statement names them: mostly plugins."""
+MODULE = re.compile(r"([A-Za-z_]\w*)(?:([.:\0])|\Z)")
+"""A string that may name a module, alone or followed by more."""
+DISTRIBUTIONS = {
+    "attr": "attrs",
+    "Bio": "biopython",
+    "bs4": "beautifulsoup4",
+    "community": "python-louvain",
+    "Crypto": "pycryptodome pycrypto",
+    "cv2": "opencv-python opencv-python-headless opencv-contrib-python opencv-contrib-python-headless",
+    "dateutil": "python-dateutil",
+    "docx": "python-docx",
+    "dotenv": "python-dotenv",
+    "faiss": "faiss-cpu faiss-gpu",
+    "fitz": "pymupdf",
+    "git": "gitpython",
+    "igraph": "python-igraph igraph",
+    "jose": "python-jose",
+    "jwt": "pyjwt",
+    "Levenshtein": "levenshtein",
+    "magic": "python-magic python-magic-bin file-magic",
+    "mpl_toolkits": "matplotlib",
+    "MySQLdb": "mysqlclient",
+    "nacl": "pynacl",
+    "OpenSSL": "pyopenssl",
+    "osgeo": "gdal",
+    "PIL": "pillow",
+    "pkg_resources": "setuptools",
+    "pptx": "python-pptx",
+    "psycopg2": "psycopg2-binary psycopg2",
+    "pylab": "matplotlib",
+    "pywt": "pywavelets",
+    "rapidjson": "python-rapidjson",
+    "ruamel": "ruamel-yaml",
+    "scikits": "scikit-learn",
+    "serial": "pyserial",
+    "skimage": "scikit-image",
+    "sklearn": "scikit-learn",
+    "slugify": "python-slugify",
+    "snappy": "python-snappy",
+    "socks": "pysocks",
+    "sqlalchemy": "sqlalchemy",
+    "umap": "umap-learn",
+    "usb": "pyusb",
+    "yaml": "pyyaml",
+    "zmq": "pyzmq",
+}
+"""Common modules whose packages have other names, the usual one first."""
+
+
+@dataclass
+class Imports:
+    """The local files that a script imports, and where it first needs each foreign module."""
+
+    files: set[Path] = field(default_factory=set)
+    foreign: dict[str, str] = field(default_factory=dict)
+    """Dotted name of a module → "file:line"."""
+    search: list[Path] = field(default_factory=list)
+    """Folders in which modules are looked up: the script's, and additions to sys.path."""
+
+
+def walk(script: Path, tree: ast.Module, collector: FileCollector) -> Imports:
+    """Return what the script and its local modules import; `collector` is told of the paths that
+    they mention.
+
+    Raises PackError for a syntax error, and for a local module named grid.
+    """
+    search = [collector.script.parent]
+    while True:
+        found = _Walk(collector, search).run(tree)
+        if len(found.search) == len(search):
+            return found
+        search = found.search  # the source adds folders to sys.path: modules that seemed foreign may be there
+
+
+def local_modules(script: Path, tree: ast.Module) -> list[Path]:
+    """Return the files of the modules beside the script that it imports itself."""
+    return [
+        file
+        for name, _ in _imports(tree, "")
+        if name.partition(".")[0] != "grid"
+        for file, _ in _local(script.parent, name) or ()
+    ]
+
+
+class _Walk:
+    """One pass through all modules."""
+
+    def __init__(self, collector: FileCollector, search: list[Path]) -> None:
+        self._collector = collector
+        self._found = Imports(search=[*search])
+        self._folders = search
+        self._beside = {name.partition(".")[0] for folder in search for name in os.listdir(folder)}
+        self._seen = {collector.script}
+        self._taken: set[str] = set()
+        self._queue: list[tuple[Path, ast.Module, str]] = []
+        self._later: list[Path] = []  # modules that may be imported, but need not be valid
+        self._groups = 0  # how many of the collector's were looked through for such modules
+
+    def run(self, tree: ast.Module) -> Imports:
+        """Return what is reachable from the script."""
+        self._queue = [(self._collector.script, tree, "")]
+        self._follow(strict=True)
+        while self._later:
+            path = self._later.pop()
+            if path in self._seen:
+                continue
+            self._seen.add(path)
+            with contextlib.suppress(PackError):  # a template, for example
+                self._queue = [(path, parse(path)[1], self._package(path))]
+                self._follow(strict=False)
+        self._found.files.discard(self._collector.script)
+        return self._found
+
+    def _follow(self, strict: bool) -> None:
+        while self._queue:
+            path, tree, package = self._queue.pop()
+            for name, line in _imports(tree, package):
+                self._import(name, f"{os.path.relpath(path, self._collector.script.parent)}:{line}", strict)
+            self._names(path, tree)
+
+    def _import(self, name: str, where: str, strict: bool) -> None:
+        top = name.partition(".")[0]
+        if top == "grid":
+            _check_grid(self._folders[0])
+            return
+        if top in sys.builtin_module_names or top == "__future__":
+            return
+        local = self._local(name)
+        if local is None:
+            if strict and top not in sys.stdlib_module_names and top != "__main__":
+                self._found.foreign.setdefault(name, where)
+            return
+        for file, inside in local:
+            if file not in self._seen and file.suffix == ".py":
+                self._seen.add(file)
+                self._queue.append((file, parse(file)[1], inside))
+
+    def _local(self, name: str) -> list[tuple[Path, str]] | None:
+        """The files that importing a local module runs. Its whole package is packed."""
+        top = name.partition(".")[0]
+        for folder in self._folders:
+            local = _local(folder, name)
+            if local is None:
+                continue
+            if top not in self._taken:
+                self._taken.add(top)
+                files = module_files(folder, top)
+                self._found.files.update(files)
+                self._later += [file for file in files if file.suffix == ".py"][:FOLLOWED_MAX]
+            return local
+        return None
+
+    def _names(self, path: Path, tree: ast.Module) -> None:
+        """Follow what a module mentions in strings."""
+        named = path_literals.read(tree, path, self._collector)
+        for text in named.search:
+            folder = Path(os.path.normpath(self._collector.cwd / text.lstrip(path_literals.ROOTED)))
+            if folder.is_dir() and folder not in self._found.search:
+                self._found.search.append(folder)
+        for text in named.modules:
+            match = MODULE.match(text)
+            if match and (match[2] or named.imports_by_name) and match[1] in self._beside - sys.stdlib_module_names:
+                with contextlib.suppress(PackError):
+                    self._local(match[1])
+        for group in [*self._collector.groups.values()][self._groups :]:
+            self._groups += 1
+            self._later += [Path(file) for file in group.files or () if file.endswith(".py")][:FOLLOWED_MAX]
+
+    def _package(self, path: Path) -> str:
+        for folder in self._folders:
+            if path.is_relative_to(folder):
+                return ".".join(path.parent.relative_to(folder).parts)
+        return ""
+
+
+def parse(path: Path) -> tuple[str, ast.Module]:
+    """Return a Python file's text and syntax tree. Raises PackError."""
+    try:
+        with tokenize.open(path) as file:
+            text = file.read()
+        return text, ast.parse(text, str(path))
+    except SyntaxError as error:
+        raise PackError(f"{path}:{error.lineno or 1}: syntax error: {error.msg}") from None
+    except (ValueError, RecursionError) as error:  # UnicodeDecodeError, null bytes
+        raise PackError(f"{path} is not Python source: {error}") from None
+    except OSError as error:
+        raise PackError(f"{path} can't be read: {error.strerror}") from None
+
+
+def _check_grid(folder: Path) -> None:
+    for path in (folder / "grid.py", folder / "grid" / "__init__.py"):
+        if path.exists() and not path.samefile(Path(__file__).parents[1] / "__init__.py"):
+            shown = path if path.name == "grid.py" else path.parent
+            raise PackError(f"{shown} is in the way of the grid package that the script imports", "rename it")
+
+
+# ---- reading imports -------------------------------------------------------------------------------------------------
+
+
+def _imports(tree: ast.Module, package: str) -> Iterator[tuple[str, int]]:
+    """Yield name and line of imports that must succeed. package: where relative ones start."""
+    queue: list[tuple[ast.AST, bool]] = [(tree, False)]
+    while queue:
+        node, guarded = queue.pop()
+        if isinstance(node, ast.Import):
+            if not guarded:
+                yield from ((alias.name, node.lineno) for alias in node.names)
+        elif isinstance(node, ast.ImportFrom):
+            yield from _from(node, package, guarded)
+        elif isinstance(node, ast.Try | ast.TryStar):
+            catches = any(_catches_import_error(handler.type) for handler in node.handlers)
+            queue += ((child, guarded or catches) for child in node.body)
+            queue += ((child, guarded or catches) for handler in node.handlers for child in handler.body)
+            queue += ((child, guarded) for child in (*node.orelse, *node.finalbody))
+        elif isinstance(node, ast.If) and _is_type_checking(node.test):
+            queue += ((child, guarded) for child in node.orelse)
+        elif isinstance(node, ast.With) and any(_suppresses(item.context_expr) for item in node.items):
+            queue += ((child, True) for child in node.body)
+        else:
+            queue += ((child, guarded) for child in ast.iter_child_nodes(node))
+
+
+def _from(node: ast.ImportFrom, package: str, guarded: bool) -> Iterator[tuple[str, int]]:
+    if not node.level:
+        base = node.module or ""
+    else:
+        parts = package.split(".") if package else []
+        parts = parts[: len(parts) - (node.level - 1)]
+        base = ".".join([*parts, *([node.module] if node.module else [])])
+        if not base:
+            return
+    if guarded and not node.level:
+        return
+    yield base, node.lineno
+    yield from ((f"{base}.{alias.name}", node.lineno) for alias in node.names if alias.name != "*")
+
+
+def _catches_import_error(handler: ast.expr | None) -> bool:
+    if handler is None:
+        return True
+    if isinstance(handler, ast.Tuple):
+        return any(map(_catches_import_error, handler.elts))
+    return _last_name(handler) in ("ImportError", "ModuleNotFoundError", "Exception", "BaseException")
+
+
+def _suppresses(expression: ast.expr) -> bool:
+    return (
+        isinstance(expression, ast.Call)
+        and _last_name(expression.func) == "suppress"
+        and any(map(_catches_import_error, expression.args))
+    )
+
+
+def _is_type_checking(test: ast.expr) -> bool:
+    return _last_name(test) == "TYPE_CHECKING"
+
+
+def _last_name(node: ast.expr) -> str:
+    return node.id if isinstance(node, ast.Name) else node.attr if isinstance(node, ast.Attribute) else ""
+
+
+# ---- local modules ---------------------------------------------------------------------------------------------------
+
+
+def _local(folder: Path, name: str) -> list[tuple[Path, str]] | None:
+    """The files that importing the dotted name runs, each with the package it is in; None: not a
+    local module.
+
+    The last part may be an attribute rather than a module.
+    """
+    files: list[tuple[Path, str]] = []
+    here = folder
+    parts = name.split(".")
+    for position, part in enumerate(parts):
+        if (here / part / "__init__.py").is_file():
+            here = here / part
+            files.append((here / "__init__.py", ".".join(parts[: position + 1])))
+        elif (file := here / f"{part}.py").is_file():
+            files.append((file, ".".join(parts[:position])))
+            break
+        elif _extensions(here, part):
+            break
+        elif (here / part).is_dir() and _has_python(here / part) and (files or part not in sys.stdlib_module_names):
+            here = here / part
+        elif position == 0:
+            return None
+        else:
+            break
+    return files
+
+
+def _has_python(folder: Path) -> bool:
+    """Return whether a folder without __init__.py is a namespace package rather than data."""
+    return any(folder.glob("*.py")) or any(folder.glob("*/*.py"))
+
+
+def _extensions(folder: Path, name: str) -> list[Path]:
+    return [path for path in (*folder.glob(f"{name}.*.so"), folder / f"{name}.so") if path.is_file()]
+
+
+def module_files(folder: Path, top: str) -> list[Path]:
+    """Return all files of a local module, its data included. Raises PackError if too many."""
+    if not (folder / top).is_dir():
+        return [path for path in (folder / f"{top}.py", *_extensions(folder, top)) if path.is_file()]
+    if (folder / f"{top}.py").is_file() and not (folder / top / "__init__.py").is_file():
+        return [folder / f"{top}.py"]
+    files = []
+    for path in (folder / top).rglob("*"):
+        relative = path.relative_to(folder)
+        if "__pycache__" in relative.parts or any(part.startswith(".") for part in relative.parts):
+            continue
+        if path.is_file():
+            files.append(path)
+        if len(files) > FILES_MAX:
+            raise PackError(
+                f"the local package {top} holds more than {FILES_MAX} files", "move data out of it and send it with --file"
+            )
+    return files
+
+
+# ---- foreign modules -------------------------------------------------------------------------------------------------
+
+
+def candidates(name: str) -> set[str]:
+    """Return the canonical names of distributions that may provide a module."""
+    parts = name.split(".")
+    top = parts[0]
+    names: set[str] = {canonicalize_name("-".join(parts[: count + 1])) for count in range(len(parts))}
+    plain = canonicalize_name(top)
+    names |= {f"python-{plain}", f"py-{plain}", f"py{plain}", f"{plain}-python", f"{plain}-py", f"{plain}-binary"}
+    names.update(DISTRIBUTIONS.get(top, "").split())
+    names.update(map(canonicalize_name, _installed().get(top, ())))
+    return names
+
+
+@functools.cache
+def _installed() -> Mapping[str, list[str]]:
+    """Modules of this environment → the distributions that provide them."""
+    return importlib.metadata.packages_distributions()
+
+
+def suggestion(name: str) -> str:
+    """Return the distribution to declare for a module."""
+    top = name.partition(".")[0]
+    if top in DISTRIBUTIONS:
+        return DISTRIBUTIONS[top].split()[0]
+    owners = _installed().get(top)
+    return owners[0] if owners else canonicalize_name(top)
+
+
+def check_before(script: Path, found: Imports, requirements: Collection[Requirement]) -> None:
+    """Raise PackError if the script needs packages but declares none."""
+    if not requirements:
+        _complain(script, found.foreign)
+
+
+def check_after(script: Path, found: Imports, requirements: Iterable[Requirement], lock: str) -> None:
+    """Raise PackError if no declared package or dependency of one provides a module."""
+    declared = {canonicalize_name(requirement.name) for requirement in requirements}
+    locked = declared | {canonicalize_name(name) for name in re.findall(r"(?m)^([A-Za-z0-9][\w.-]*)\s*(?:==|@)", lock)}
+    missing = {name: where for name, where in found.foreign.items() if not candidates(name) & locked}
+    provided = {name.partition(".")[0] for name in found.foreign if name not in missing}
+    missing = {name: where for name, where in missing.items() if name.partition(".")[0] not in provided}
+    used = set().union(*(candidates(name) for name in found.foreign if name not in missing), set())
+    if missing and declared <= used:  # else one of the declared may provide it under a name we don't know
+        _complain(script, missing)
+
+
+def _complain(script: Path, missing: dict[str, str]) -> None:
+    """missing: dotted name of a module → "file:line"."""
+    if not missing:
+        return
+    listed = list(dict.fromkeys(name.partition(".")[0] for name in missing))
+    shown = listed[0] if len(listed) == 1 else ", ".join(listed[:-1]) + " and " + listed[-1]
+    with_ = " ".join(f"--with {suggestion(top)}" for top in listed)
+    raise PackError(
+        f"{next(iter(missing.values()))} imports {shown}, which the job doesn't declare",
+        f"grid submit {with_} {script}",
+    )

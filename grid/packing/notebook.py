@@ -1,0 +1,149 @@
+"""Packs the packages and modules of a process that drives a job itself (`grid.connect`).
+
+Workers on its own machine import them where they lie. Other peers install its distributions by name
+and version, from a lock made of their metadata, and get the rest as files: modules beside a
+notebook, packages installed in place or from this disk.
+"""
+
+from __future__ import annotations
+
+import ast
+import re
+import tarfile
+from collections.abc import Sequence
+from importlib import metadata
+from pathlib import Path
+
+from packaging.requirements import Requirement
+from packaging.utils import canonicalize_name
+
+from grid.ipc.errors import PackError
+from grid.packing import archive as pack_archive
+from grid.packing import imports
+from grid.packing import lock as pack_lock
+from grid.worker.processes.environment import REFUSED
+
+FOLDER = "session"
+"""The folder of the modules in the archive."""
+UNKNOWN_MAX = 8
+"""Distributions missing from the index: each costs another attempt to resolve the others."""
+_INSTALLED = re.compile(r"(site|dist)-packages$")
+_STANDARD = re.compile(r"(/python\d(\.\d+|\d+\.zip)|/lib-dynload)$")
+
+
+def pack(path: Sequence[str], python: str, archive: Path, *, alone: bool) -> tuple[str, list[str]]:
+    """Write the archive of a process's modules and lock its packages.
+
+    path: its sys.path. python: its minor version. alone: no other peer is there to install them.
+    Returns the lock and lines for the user.
+    """
+    notes: list[str] = []
+    sites = [entry for entry in path if _INSTALLED.search(entry)]
+    wanted, own = _distributions(sites)
+    if alone:  # noqa: SIM108
+        lock = f"{REFUSED}the session began before this peer joined\n"
+    else:
+        lock = _lock(wanted, own, python, notes)
+    modules: dict[str, Path] = {}
+    for entry in path:
+        if entry not in sites and not _STANDARD.search(entry):
+            _add_folder(modules, Path(entry), notes)
+    for distribution in own:
+        _add_distribution(modules, distribution)
+    _write(modules, archive, notes)
+    return lock, notes
+
+
+def _distributions(sites: Sequence[str]) -> tuple[dict[str, metadata.Distribution], list[metadata.Distribution]]:
+    """Return the distributions that an index should have, and those that came from elsewhere."""
+    wanted: dict[str, metadata.Distribution] = {}
+    own = []
+    for distribution in metadata.distributions(path=list(sites)):
+        name = canonicalize_name(distribution.metadata["Name"] or "")
+        if not name or name == pack_lock.OWN_NAME or name in wanted:
+            continue
+        if distribution.read_text("direct_url.json"):
+            own.append(distribution)
+        else:
+            wanted[name] = distribution
+    return wanted, own
+
+
+def _lock(
+    wanted: dict[str, metadata.Distribution], own: list[metadata.Distribution], python: str, notes: list[str]
+) -> str:
+    """Return the lock. Distributions that no index has are moved from `wanted` to `own`."""
+    for _ in range(UNKNOWN_MAX):
+        requirements = [Requirement(f"{name}=={distribution.version}") for name, distribution in wanted.items()]
+        if not requirements:
+            return ""
+        try:
+            return pack_lock.resolve(requirements, python, complete=True)
+        except PackError as error:
+            why = error.message
+        said = why.rpartition("can't be resolved:")[2]
+        unknown = [name for name in wanted if re.search(rf"(?<![\w.-]){re.escape(name)}(?![\w.-]*\w)", said)]
+        if not unknown:
+            break
+        own += [wanted.pop(name) for name in unknown]
+    notes.append(f"other peers can't take part, this session's packages are not to be had there: {why}")
+    return f"{REFUSED}the session's packages could not be locked\n"
+
+
+def _add_folder(modules: dict[str, Path], folder: Path, notes: list[str]) -> None:
+    """Add the modules in a folder of sys.path; earlier folders win."""
+    if not folder.is_dir() or (folder / "grid" / "peer" / "peer.py").exists():
+        return
+    known = {name.partition("/")[0] for name in modules}
+    for entry in sorted(folder.iterdir()):
+        top = entry.name.partition(".")[0]
+        is_module = entry.suffix in (".py", ".so") or (entry.is_dir() and (entry / "__init__.py").exists())
+        if not top.isidentifier() or not is_module or entry.name in known:
+            continue
+        try:
+            files = imports.module_files(folder, top) if entry.is_dir() else [entry]
+        except PackError as error:
+            notes.append(error.message)
+            continue
+        modules.update({file.relative_to(folder).as_posix(): file for file in files})
+
+
+def _add_distribution(modules: dict[str, Path], distribution: metadata.Distribution) -> None:
+    """Add the files of a distribution installed from this disk, or in place."""
+    for file in distribution.files or ():
+        path = Path(str(distribution.locate_file(file)))
+        if ".." in file.parts or "__pycache__" in file.parts or not path.is_file():
+            continue
+        if file.name.startswith("__editable__") and file.suffix == ".py":
+            _add_mapped(modules, path)
+        elif file.suffix != ".pth":
+            modules.setdefault(file.as_posix(), path)
+
+
+def _add_mapped(modules: dict[str, Path], finder: Path) -> None:
+    """Add the packages that an editable install's finder (setuptools') maps to."""
+    found = re.search(r"^MAPPING[^=]*= (\{.*\})$", finder.read_text(encoding="utf-8", errors="replace"), re.MULTILINE)
+    for name, place in ast.literal_eval(found[1]).items() if found else ():
+        path = Path(place) if Path(place).exists() else Path(f"{place}.py")
+        if path.exists():
+            top = name.replace(".", "/")
+            files = imports.module_files(path.parent, path.stem)
+            modules.update({f"{top}{file.as_posix()[len(str(path.with_suffix(''))):]}": file for file in files})
+
+
+def _write(modules: dict[str, Path], archive: Path, notes: list[str]) -> None:
+    """Write the archive. If there is not enough room, the largest files are left out."""
+    room = pack_archive.BYTES_MAX
+    taken = []
+    for name, path in sorted(modules.items(), key=lambda item: (item[1].stat().st_size, item[0])):
+        room -= path.stat().st_size
+        if room < 0:
+            notes.append(f"{path} and larger files of this session's modules are not sent to other peers")
+            break
+        taken.append((name, path))
+    with tarfile.open(archive, "w", format=tarfile.PAX_FORMAT) as tar:
+        folder = tarfile.TarInfo(FOLDER)
+        folder.type, folder.mode = tarfile.DIRTYPE, 0o755
+        tar.addfile(folder)
+        for name, path in sorted(taken):
+            pack_archive.add(tar, f"{FOLDER}/{name}", path)

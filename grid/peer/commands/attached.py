@@ -1,0 +1,115 @@
+"""`grid.connect`: another process of this user drives a job on this peer.
+
+The job is signed and shared with other peers like any other, but its driver can't be started again:
+the job ends when the connection to the driver does.
+"""
+
+from __future__ import annotations
+
+import os
+import secrets
+import socket
+import tempfile
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+import trio
+
+from dht.core.identity import PeerId
+from grid.ipc import wire
+from grid.packing import notebook
+from grid.peer.control import Call
+from grid.protocol.job import CANCELLED, FAILED, FINISHED, Outcome, job_id
+from grid.scheduler.checkpoints import Checkpoints
+from grid.scheduler.driver import serve_driver
+from grid.scheduler.job_run import JobRun
+from grid.scheduler.scheduler import Scheduler
+from grid.worker.processes.channel import ChildGone
+from grid.worker.processes.environment import Environment
+from grid.worker.processes.process import Child
+from grid.worker.slots import Slots
+from grid.worker.workspace import Caller, Services, Workspace
+
+if TYPE_CHECKING:
+    from grid.peer.jobs.led_jobs import LedJobs
+    from grid.peer.jobs.submission import Submissions
+
+
+class AttachedJob(JobRun):
+    """A job whose driver is at the other end of a control connection."""
+
+    stream: trio.SocketStream
+    _shown: Child | None = None
+
+    async def _drive(self, place: Workspace, scheduler: Scheduler, nursery: trio.Nursery) -> Outcome:
+        assert self.caller is not None
+        for _ in range(min(2, self._services.slots.free)):
+            place.runner.start_worker()
+        driver = self._shown = Child("driver", socket_of(self.stream.socket), None)
+        nursery.start_soon(driver.write)
+        name = place.setup.workdir.removeprefix(place.setup.code).strip("/")
+        driver.post(msgspec.structs.replace(place.setup, role="driver", workdir=self.caller.workdir, picture=name))
+        broken = await serve_driver(driver, scheduler, place, nursery, Checkpoints(scheduler, place, self.copies))
+        if broken:
+            return Outcome(FAILED, None, broken)
+        cancelled = any(stage.cancelled for stage in scheduler.ledger.stages if not stage.parent)
+        return Outcome(CANCELLED if cancelled else FINISHED, None if cancelled else 0)
+
+    def _printed(self, peer: PeerId, stage: int, index: int, fd: int, data: bytes) -> None:
+        super()._printed(peer, stage, index, fd, data)
+        assert self.scheduler is not None
+        if self._shown is not None:
+            with suppress(ChildGone):
+                self._shown.post(wire.Printed(stage, index, self.scheduler.made_by(stage)), data)
+
+
+def socket_of(connection: trio.socket.SocketType) -> Any:
+    """Return a plain socket for the same connection: the frame reader polls it itself."""
+    return socket.socket(fileno=connection.detach())
+
+
+async def run_attached(call: Call, submissions: Submissions, led: LedJobs, services: Services, *, alone: bool) -> Any:
+    """Run a process's job until the process goes. Raises ControlError, OSError.
+
+    alone: there is no other peer, so no packages have to be locked for one.
+    """
+    submissions.check_allowed()
+    params = call.params
+    name, path, cwd = str(params.get("name") or "session"), [str(entry) for entry in params["path"]], str(params["cwd"])
+    minor = ".".join(str(params["python"]).split(".")[:2])
+    pins = f"attached:{secrets.token_hex(8)}"
+    with tempfile.TemporaryDirectory(dir=services.jobs) as staging:
+        archive = Path(staging, "code.tar")
+        lock, notes = await trio.to_thread.run_sync(partial(notebook.pack, path, minor, archive, alone=alone))
+        submission = {
+            "name": name,
+            "script": f"{notebook.FOLDER}/session",
+            "argv": [],
+            "code": str(archive),
+            "python": minor,
+            "lock": lock,
+            "cwd": notebook.FOLDER,
+            "options": {"network": params.get("network")},
+        }
+        spec, signed, _, _ = await submissions.accept(submission, pins)
+    if services.refusal(spec):  # the caller is its user's own process; the tasks run elsewhere
+        services = replace(services, slots=Slots(services.slots.pool, 0))
+    stream = await call.takeover({"notes": [*notes, *submissions.notes(spec)]})
+    try:
+        run = AttachedJob(job_id(signed.payload), spec, services, led.connect)
+        run.stream = stream
+        environment = Environment.caller(str(params["executable"]), path, str(params["prefix"]))
+        wanted = filter(os.path.isabs, str(params.get("library_path", "")).split(os.pathsep))
+        environment = replace(environment, library_path=(*wanted, *environment.library_path))
+        run.caller = Caller(environment, os.path.join(cwd, "session"), cwd)
+        led.start_alone(run, signed, pins)
+    except OSError:
+        services.store.unpin(pins)
+        raise
+    while run.output.outcome is None:
+        await run.output.updated.park()
+    return {}

@@ -1,0 +1,71 @@
+"""Connects the file system (`grid.filesystem`) to a peer: its messages and its command."""
+
+from __future__ import annotations
+
+import random
+from typing import TYPE_CHECKING, Any
+
+from dht.core.identity import PeerId
+from dht.core.membership import Membership
+from dht.supervision import Overseer
+from grid.filesystem.group import CATALOGUE
+from grid.filesystem.node import FileNode
+from grid.filesystem.peers import Peers
+from grid.filesystem.service import FileService
+from grid.peer.members.presence import NAME_CHARS_MAX
+from grid.protocol import messages
+from grid.storage.exchange import Exchange
+
+if TYPE_CHECKING:
+    from dht.node import Node
+    from grid.peer.control import Call, Handler
+    from grid.peer.home import Home, JoinOptions
+    from grid.peer.machine import Machine
+    from grid.peer.policy.access import Access
+    from grid.peer.router import MessageRouter
+    from grid.storage.blobs.fetch import Fetcher
+    from grid.transport.mesh import Mesh
+
+
+async def open_files(
+    home: Home,
+    options: JoinOptions,
+    membership: Membership,
+    dht: Node,
+    mesh: Mesh,
+    fetcher: Fetcher,
+    access: Access,
+    machine: Machine,
+    rng: random.Random,
+    overseer: Overseer,
+) -> FileService:
+    """Return this peer's part of the file system, as its disk has it."""
+
+    def name(peer: PeerId) -> str:
+        hello = mesh.hello(peer)
+        return (options.name if peer == mesh.id else hello.name[:NAME_CHARS_MAX] if hello is not None else "") or peer.hex()[:8]
+
+    for path in home.staging.glob("file-*"):  # their writers have lost their peer
+        path.unlink(missing_ok=True)
+    peers = Peers(mesh, lambda: (contact.id for contact in dht.contacts()), access.may_submit)
+    folder = home.files / membership.grid.hex()[:16]
+    disk = machine.journal_disk()
+    node = FileNode(folder, peers, fetcher, options.storage_bytes, access.works_for, disk, rng, machine.entropy, overseer)
+    await node.start()
+    return FileService(node, membership, name)
+
+
+def route_files(files: FileService, router: MessageRouter, home: Home) -> dict[str, Handler]:
+    """Add its messages to the router's tables; return its methods for the control socket."""
+    jobs_mail = router.messages[messages.Mail]
+    staging = Exchange(home.staging, home.staging)
+
+    def mail(peer: PeerId, message: messages.Mail) -> Any:
+        return (files.node.group.mail if message.job == CATALOGUE else jobs_mail)(peer, message)
+
+    async def command(call: Call) -> str:
+        return await files.answer(b"", staging, call.params["request"])
+
+    router.messages = {**router.messages, messages.Mail: mail}
+    router.requests = {**router.requests, messages.Files: files.node.request}
+    return {"files": command}

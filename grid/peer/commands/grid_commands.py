@@ -1,0 +1,176 @@
+"""The other commands that this machine's user can give the peer: status, leave, doctor."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, Final, TypeAlias
+
+import trio
+
+from dht.core.identity import PeerId
+from dht.node import Unanswered
+from grid.ipc.control_client import ControlError
+from grid.peer.archive.archive import REMOVED
+from grid.peer.control import Call, Handler
+from grid.peer.home import format_address
+from grid.peer.members.profile import read_info, row
+from grid.peer.members.releases import Releases, read_any_info, update_checks
+from grid.peer.policy import refusals
+from grid.peer.policy.shares import shares_in_environment
+from grid.protocol.codec import CodecError
+from grid.protocol.job import FINAL
+
+if TYPE_CHECKING:
+    from dht.node import Node
+    from grid.peer.job_registry import JobRegistry
+    from grid.peer.jobs.job_list import JobList
+    from grid.peer.members.members import Members
+    from grid.peer.members.presence import Presence
+    from grid.peer.members.profile import Profile
+    from grid.peer.policy.quarantine import Quarantine
+    from grid.transport.mesh import Mesh
+
+STATUS_PEERS_MAX: Final = 1_000
+STATUS_S: Final = 2.0
+"""For all peers' answers: a peer that has not answered by then is shown as silent."""
+STATUS_JOBS_MAX: Final = 100
+Note: TypeAlias = Callable[[str], Awaitable[None]]
+
+
+@dataclass
+class GridCommands:
+    """The commands about the grid and this machine."""
+
+    grid: bytes
+    node: Node
+    mesh: Mesh
+    profile: Profile
+    presence: Presence
+    jobs: JobRegistry
+    quarantine: Quarantine
+    job_list: JobList
+    members: Members
+    wall_s: Callable[[], float]
+    hand_over_files: Callable[[Note, bool], Awaitable[None]]
+    """True: raises ControlError if files would be lost."""
+    hand_over: Callable[[Note, bool], Awaitable[None]]
+    """Hands over what is running here; True: forgets the membership, too."""
+    stop: Callable[[], None]
+    refused: Callable[[], dict[str, dict[str, int]]]
+    releases: Releases
+
+    def table(self) -> dict[str, Handler]:
+        """Return the methods by the names that `grid.ipc.control_client` uses."""
+        return {method.__name__: method for method in (self.status, self.trust, self.leave, self.doctor)}
+
+    async def status(self, call: Call | None = None) -> Any:
+        """Return all peers, the latest jobs, and what has become of them lately."""
+        me, presence = self.jobs.me, self.presence
+        contacts = [contact for contact in await self.node.crawl() if contact.id != me][:STATUS_PEERS_MAX]
+        rows = {
+            contact.id: _unanswered(contact.id, "silent", presence) | {"address": format_address(contact.address)}
+            for contact in contacts
+        }
+        jobs: list[dict[str, Any]] = []
+
+        async def ask_jobs() -> None:
+            jobs.extend(await self.job_list.rows({row["leader"] for row in self.jobs.known().values()}))
+
+        async def ask(contact: Any) -> None:
+            try:
+                rows[contact.id] |= read_any_info(await self.node.ask_info(contact, STATUS_S))
+                presence.met(contact.id, rows[contact.id]["name"])
+            except (OSError, Unanswered, CodecError):
+                pass
+
+        with trio.move_on_after(STATUS_S):
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(ask_jobs)
+                for contact in contacts:
+                    nursery.start_soon(ask, contact)
+        names = {row["name"] for row in rows.values()}
+        for peer, gone_s in presence.gone().items():
+            if rows[peer]["state"] == "silent" if peer in rows else presence.name(peer) not in names:  # it may be back as another
+                rows[peer] = _unanswered(peer, "gone", presence) | {"gone_s": gone_s, "left": self.node.has_left(peer)}
+        rows = {peer: found for peer, found in rows.items() if peer not in self.members.out or found["state"] == "alive"}
+        own = {"id": me.hex(), "address": self.profile.address} | read_info(self.profile.info())
+        updates = self.releases.annotate(own, rows)
+        roles = self.members.directory.roles()
+        for peer, found in (*rows.items(), (me, own)):
+            found["role"] = roles.get(peer, "")
+        for peer, address in presence.copies().items():
+            (own if peer == me else rows.get(peer, {}))["copy"] = address
+        for peer, owner, job, until_s in self.quarantine.findings():
+            finding = {"owner": owner.hex(), "job": job.hex(), "until_s": until_s}
+            (own if peer == me else rows.get(peer, {})).setdefault("quarantined", []).append(finding)
+        # Removed jobs are left out: only their leaders were asked, and another machine may still have them.
+        known = [row for row in jobs or self.jobs.known().values() if row["state"] != REMOVED]
+        now_s, wall_s = trio.current_time(), self.wall_s()
+        return {
+            "grid": self.grid.hex(),
+            "self": me.hex(),
+            "peers": [own, *sorted(rows.values(), key=lambda row: (row["name"], row["id"]))],
+            "jobs": sorted(known, key=lambda row: row["state"] in FINAL)[:STATUS_JOBS_MAX],  # those that run, then the newest
+            "jobs_known": self.jobs.archived.count_listed({row["id"] for row in known}),
+            "refused": self.refused(),
+            "updates": updates,
+            "news": [{"at_s": wall_s - (now_s - at_s), "text": text} for at_s, text in presence.news],
+        }
+
+    async def trust(self, call: Call) -> Any:
+        """Trust "peers", or with "drop" no longer; return who is trusted."""
+        words = [str(word) for word in call.params["peers"]]
+        if call.params.get("drop"):
+            self.profile.trust.remove(words)
+        else:
+            await self.profile.trust.add(words, self.names)
+        return self.profile.trust.describe()
+
+    async def names(self) -> dict[str, str]:
+        """Return the names of the grid's machines by their ids."""
+        return {peer["id"]: peer["name"] for peer in (await self.status())["peers"]}
+
+    async def leave(self, call: Call) -> Any:
+        """Hand over what is running, answer, stop. Raises ControlError if jobs would be lost."""
+
+        async def note(text: str) -> None:
+            await call.event("note", {"text": text})
+
+        forget = bool(call.params.get("forget", False))
+        alone, bound = self.jobs.stranded()
+        if (alone or bound) and forget and not call.params.get("force"):
+            names = ", ".join(run.spec.name for run in (*alone, *bound))
+            hint = "wait until that has ended, have another machine join, or lose it with: grid leave --forget --force"
+            raise ControlError("jobs-here", f"no other machine keeps a copy of {names}", hint)
+        await self.hand_over_files(note, forget and not call.params.get("force"))
+        for run in alone:
+            end = "is lost with this home's membership" if forget else "goes on here when this machine joins again"
+            await note(f"{run.spec.name} is on this machine alone: it {end}")
+        for run in bound:
+            await note(f"{run.spec.name} is driven by a process of this machine: it ends")
+        await self.hand_over(note, forget)
+        await call.reply({})
+        self.stop()
+        return {}
+
+    async def doctor(self, call: Call) -> Any:
+        """Return the checks that only a running peer can make."""
+        others = len([contact for contact in self.node.contacts() if contact.id != self.jobs.me])
+        connected = len(self.mesh.connected())
+        text, hint = f"other machines: {others} known, {connected} connected", ""
+        if not others:
+            text, hint = "no other member found", "start them; if they run, paste one's invite here: grid join - <<<INVITE"
+        outdated = await self.releases.outdated()
+        # Machines of another protocol version can't be connected to, which is no fault of the network.
+        incompatible = {PeerId(bytes.fromhex(each["id"])) for each in outdated if not each["can_talk"]}
+        reachable = {contact.id for contact in self.node.contacts()} - {self.jobs.me, *incompatible, *self.mesh.incompatible()}
+        ok = connected > 0 if reachable or connected else None
+        reach = {"name": "reach", "ok": ok if others else None, "text": text, "hint": hint}
+        shares = [*(self.profile.options.shares or ()), *shares_in_environment()]
+        return {"checks": [reach, *self.profile.trust.checks(shares), refusals.check(self.refused()), *update_checks(outdated)]}
+
+
+def _unanswered(peer: PeerId, state: str, presence: Presence) -> dict[str, Any]:
+    """Return the row of a machine that has not answered."""
+    return {"id": peer.hex(), "address": ""} | row(presence.name(peer), state=state)

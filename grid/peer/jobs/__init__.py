@@ -1,0 +1,1 @@
+"""Accepts, hosts, leads and reports the jobs on this peer."""

@@ -1,0 +1,270 @@
+"""Answers questions about the jobs that this peer leads, keeps a replica of, or has archived.
+
+An answer is JSON with an optional raw body; `grid.protocol.answers` describes the shapes. A replica
+answers for a running job only if the question asks for that ("replica": true), because the leader
+knows more.
+"""
+
+from __future__ import annotations
+
+import json
+import time
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+from typing import Any, Final, TypeAlias
+
+import msgspec
+import trio
+
+from dht.core.identity import PeerId
+from grid.ipc.control_client import ControlError
+from grid.peer.archive.archive import REMOVED, Archive
+from grid.peer.job_registry import HostedJob, JobRegistry, KnownJob
+from grid.peer.takeover.replicated_run import ReplicatedRun
+from grid.protocol import codec, limits, listing
+from grid.protocol.errors import RefusedError
+from grid.protocol.job import CANCELLED, FINAL, JobId, JobSpec, Outcome
+from grid.protocol.messages import Answer, Ask, Question
+from grid.protocol.transcript import digest as digest_of
+from grid.scheduler.job_run import JobRun
+from grid.scheduler.summary import STAGES_TOLD_MAX, outcome_of
+from grid.scheduler.waiting import explain, leaderless, why_held
+from grid.storage.job_output import JobOutput
+
+CANCEL_S: Final = 8.0
+"""For a cancelled job's outcome to become final; less than another peer waits for the answer."""
+FILES_BYTES_MAX: Final = 512 << 10
+"""One part of a list of files. A message has room for twice as much."""
+LIST_BYTES_MAX: Final = 1 << 20
+LISTED_MAX: Final = 2_000
+"""The size of a list of jobs for another peer, which must fit a message, and the jobs considered for it."""
+MATCHES_MAX: Final = 8
+"""Archived jobs that are listed because they fit a name or the beginning of an id."""
+REMOVED_HINT: Final = "for its output and files, submit it again"
+Reply: TypeAlias = tuple[Any, bytes]
+
+
+class ListQuestion(msgspec.Struct, frozen=True):
+    """The parameters of the method "jobs". Peers that keep only recent jobs ignore them."""
+
+    older: bool = False
+    """List as many jobs as fit the answer, and not only the recent ones."""
+    match: str = ""
+    """Also list the jobs with this name, or with this beginning of an id, however old they are."""
+
+
+@dataclass
+class JobAnswers:
+    """Answers for one peer."""
+
+    jobs: JobRegistry
+    check_cancel: Callable[[JobRun, PeerId, bool], None]
+    """Raises ControlError unless the member may cancel the run; True: it insists."""
+    refusing: Callable[[JobSpec], list[dict[str, Any]]] = lambda spec: []
+    """Returns which machines refuse a job, and why."""
+    for_owner: Callable[[JobId, str, PeerId], Awaitable[None]] | None = None
+    """Carries out "forget" and "fetched": see `grid.peer.jobs.owner_requests`."""
+
+    async def answer(self, job: JobId, method: str, params: dict[str, Any], asker: PeerId) -> Reply:
+        """Return the answer to a member's question about a job. Raises ControlError."""
+        run, source = self.jobs.running(job), self.jobs.get(job)
+        if source is None and self.jobs.archived.was_removed(job):
+            error = removed_error(self.jobs.archived, job, self.jobs.names([self.jobs.me]))
+            # A peer that doesn't know this code gives up when a leader answers with it, but not when
+            # one of several replicas does. It must go on to the replicas, which may have the job.
+            if not params.get("replica") and method not in ("cancel", "credentials", "forget"):
+                raise ControlError("unknown-job", error.message, error.hint)
+            raise error
+        if source is None:
+            raise ControlError("unknown-job", f"no job {job.hex()[:12]} is kept here", "list jobs with: grid jobs")
+        if method == "credentials":
+            return None, self.jobs.credentials(job)
+        if method in ("forget", "fetched") and self.for_owner is not None:
+            await self.for_owner(job, method, asker)
+            return {}, b""
+        if isinstance(source, HostedJob) and source.output.outcome is None:
+            if not params.get("replica"):
+                raise ControlError("not-leader", f"this peer does not run job {job.hex()[:12]}")
+            return await self._answer_following(source, method, params)
+        output = source.output
+        match method:
+            case "poll":
+                return await self._poll(run, source, params)
+            case "show":
+                return self.jobs.describe(job), b""
+            case "files":
+                return _files(output.outcome, int(params.get("index", -1)))
+            case "task_log":
+                return self._task_log(source, int(params["stage"]), int(params["index"]))
+            case "cancel":
+                if run is not None:
+                    self.check_cancel(run, asker, bool(params.get("force")))
+                    await self._cancel(run)
+                return {"state": output.state}, b""
+            case "explain":
+                return {"reasons": self._explain(run) if run is not None else []}, b""
+            case "outcome" if output.outcome is not None:  # for a replica that missed the end
+                return source.describe(), codec.encode(output.outcome)
+        raise ControlError("unknown-method", f"a job has no {method!r}")
+
+    def _explain(self, run: JobRun) -> list[dict[str, Any]]:
+        if isinstance(run, ReplicatedRun) and (reasons := run.why_waiting()):
+            return reasons + self.refusing(run.spec)
+        return explain(run, self.jobs.names([self.jobs.me]), self.jobs.names) + self.refusing(run.spec)
+
+    async def reply(self, peer: PeerId, message: Ask) -> Answer:
+        """Return the answer to another peer's message. Raises ControlError, RefusedError."""
+        try:
+            if message.method == "jobs":
+                return Answer(self._list(msgspec.json.decode(message.params, type=ListQuestion)))
+            question = msgspec.json.decode(message.params, type=Question)
+            job = JobId(bytes.fromhex(question.job))
+        except (msgspec.MsgspecError, ValueError, RecursionError) as error:
+            raise RefusedError(f"not a question: {error}") from None
+        result, body = await self.answer(job, message.method, msgspec.structs.asdict(question), peer)
+        return Answer(json.dumps(result).encode(), body)
+
+    def _list(self, question: ListQuestion) -> bytes:
+        """Return as many rows of `grid jobs` as fit a message: running jobs, then the newest."""
+        archive = self.jobs.archived
+        wanted = dict.fromkeys(archive.matching(question.match, MATCHES_MAX) if question.match else ())
+        known = self.jobs.known([*wanted, *(archive.newest(LISTED_MAX) if question.older else ())])
+        rows, room = [], LIST_BYTES_MAX
+        for job in sorted(known, key=lambda job: job not in wanted and known[job]["state"] in (*FINAL, REMOVED)):
+            row = json.dumps(known[job], separators=(",", ":"))
+            if (room := room - len(row) - 1) < 0:
+                break
+            rows.append(row)
+        return f"[{','.join(rows)}]".encode()
+
+    async def _answer_following(self, hosted: HostedJob, method: str, params: dict[str, Any]) -> Reply:
+        match method:
+            case "poll":
+                if hosted.replica is not None and hosted.replica.empty:
+                    raise ControlError("not-here", "nothing of the job's log has reached this peer")
+                history = hosted.history.hex()
+                params = await _following(hosted.output, history, params)
+                answer, body = await hosted.output.poll({**params, "print": -1, "seen": hosted.output.version})
+                answer["history"] = params.get("history", history)
+                answer |= {"state": hosted.state, "print_next": params.get("print", -1), "leader": "", "by": ""}
+                answer["final"] = answer["final"] and hosted.output.outcome is not None and "history" not in params
+                return _with_outcome(answer, hosted.output), body
+            case "show":
+                return self.jobs.describe(hosted.job), b""
+            case "explain":
+                log = hosted.replica.job_state if hosted.replica is not None else None
+                return {"reasons": leaderless(self.jobs.why_leaderless(hosted.job), log)}, b""
+            case "files":
+                return [], b""
+        raise ControlError("not-leader", f"only the leader of job {hosted.job.hex()[:12]} can do that")
+
+    async def _poll(self, run: JobRun | None, source: KnownJob, params: dict[str, Any]) -> Reply:
+        """Return what is new of a job that is led here, or over."""
+        # Followers ask many times a second, so the cost must not grow with the number of stages.
+        describe = run.describe if run is not None and run is source else lambda _stages_max: source.describe()
+        history = describe(0).get("branch", "")
+        params = await _following(source.output, history, params)
+        answer, body = await source.output.poll(params)
+        answer["history"] = params.get("history", history)
+        answer["final"] = answer["final"] and "history" not in params  # else it has yet to get the output
+        if source.output.held_from is not None and run is not None:
+            answer["held"] = why_held(run, self.jobs.names)
+        shown = describe(STAGES_TOLD_MAX)
+        if run is None or run.scheduler is not None:
+            answer["stages"] = shown["stages"][-STAGES_TOLD_MAX:]
+            answer["peers"] = sum(1 for tally in shown["peers"].values() if tally.get("executed", tally["done"]))
+        answer["leader"] = shown["leader"]
+        answer["by"] = f"{shown['leader']}:{shown['epoch']}" if shown["leader"] == self.jobs.me.hex() else ""
+        return _with_outcome(answer, source.output), body
+
+    def _task_log(self, source: KnownJob, stage: int, index: int) -> Reply:
+        """Return what a task printed, and its error. Raises ControlError unless the job has this task."""
+        shown, task = source.describe(), f"{stage}:{index}"
+        prints, error = source.output.prints, self.jobs.error_of(source.job, stage, index)
+        if printed := prints.of_task(stage, index):
+            return {"error": error}, printed
+        if shown["leader"] != self.jobs.me.hex():
+            text = "what tasks printed was kept only by the machine that ran the script, which can't be reached"
+            raise ControlError("not-here", text, f"task {task} failed: {error.splitlines()[-1]}" if error else "")
+        found = next((each for each in shown["stages"] if each["index"] == stage), None)
+        if found is None or index >= found["total"]:
+            what = f"no stage {stage}" if found is None else f"no task {task}, the stage has {found['total']}"
+            raise ControlError("unknown-task", f"the job has {what}", "list its stages with: grid show JOB")
+        whole = prints.whole and shown["epoch"] == 1
+        return {"error": error, "note": f"task {task} has printed nothing" if whole else f"no output of task {task} is kept"}, b""
+
+    async def _cancel(self, run: JobRun) -> None:
+        """Return once the job is over: a later leader might not know what is not final yet."""
+        run.end(CANCELLED, None, "")
+        with trio.move_on_after(CANCEL_S):
+            while run.output.outcome is None:
+                if run.abandoned:
+                    raise ControlError("not-leader", "the job got another leader")
+                with trio.move_on_after(limits.HEARTBEAT_S):
+                    await run.output.updated.park()
+        if run.output.outcome is None:
+            held = why_held(run, self.jobs.names, "it counts as cancelled")
+            text = f"the job was stopped here, but isn't cancelled for good yet{held and ': '}{held}"
+            raise ControlError("not-final", text, "to see whether it is: grid show JOB")
+
+
+def removed_error(archive: Archive, job: JobId, machine: str) -> ControlError:
+    """Return the error for a job that this peer, which people call `machine`, has removed."""
+    tombstone, text = archive.tombstone(job), f"job {job.hex()[:8]} was removed from {machine}"
+    if row := tombstone.get("row"):
+        when = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(row["removed_s"]))
+        text = f"job {job.hex()[:8]} ({row['name']}, {row['ended_as']}) was removed from {machine} at {when}: {tombstone['why']}"
+    return ControlError(REMOVED, text, REMOVED_HINT)
+
+
+def _with_outcome(answer: dict[str, Any], output: JobOutput) -> dict[str, Any]:
+    if answer["state"] in FINAL:
+        answer["outcome"] = outcome_of(output.outcome)
+    return answer
+
+
+async def _following(output: JobOutput, history: str, params: dict[str, Any]) -> dict[str, Any]:
+    """Return the question of a follower, checked: what it has shown is in this history of the job.
+
+    While there is less output here than it has shown, it gets none, and keeps the history that it
+    names. Raises ControlError.
+    """
+    _check_here(output, params)
+    if params.get("history", history) == history:
+        return {key: value for key, value in params.items() if key != "history"}
+    for fd, lo, hi, digest in params.get("shown", ()):
+        if hi > output.end(fd, {}) and output.outcome is None:
+            return {**params, "stdout": -1, "stderr": -1}
+        data = await trio.to_thread.run_sync(output.log(fd).read, lo, hi - lo)
+        if len(data) < hi - lo and hi <= output.log(fd).length:
+            raise ControlError("not-here", "this peer lacks a part of the job's output")
+        if digest_of(data) != digest:
+            text = "the output so far is not the job's: this machine had lost the others, and they went on without it"
+            raise ControlError("other-output", text, "for the whole output, type: grid result JOB")
+    return {key: value for key, value in params.items() if key != "history"}
+
+
+def _check_here(output: JobOutput, params: dict[str, Any]) -> None:
+    """Raise ControlError if this peer lacks the output at one of the positions."""
+    logs = ((output.stdout, params.get("stdout", -1)), (output.stderr, params.get("stderr", -1)))
+    if any(0 <= at < each.length and not each.readable(at) for each, at in logs):
+        raise ControlError("not-here", "no peer that answers has that part of the job's output")
+
+
+def _files(outcome: Outcome | None, first: int) -> Reply:
+    """Return the outcome's entries from `first` on, as many as fit into a message.
+
+    The body is b"more" or b"end". Peers that don't know of parts ask with -1, and get the whole
+    list without a body. They also answer in that way, whatever they are asked.
+    """
+    files = outcome.files if outcome else ()
+    if first < 0:
+        return [listing.entry_of(file) for file in files], b""
+    part: list[dict[str, Any]] = []
+    size = 0
+    for file in files[first:]:
+        if size > FILES_BYTES_MAX:
+            return part, b"more"
+        part.append(listing.entry_of(file))
+        size += len(json.dumps(part[-1]))
+    return part, b"end"

@@ -1,0 +1,159 @@
+"""The jobs that this peer leads: connects their runs to other peers and announces them."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+import trio
+from msgspec.structs import replace
+
+from dht.core.identity import Identity, PeerId
+from dht.supervision import Nursery
+from grid.peer.home import parse_address
+from grid.peer.jobs.need_gate import NeedGate
+from grid.peer.takeover.replicated_run import ReplicatedRun
+from grid.protocol.gossip.announcements import sign_announcement
+from grid.protocol.job import JobId, SignedSpec, first_leader, job_id
+from grid.protocol.messages import Announcement, Message, decode, encode
+from grid.scheduler.helpers.helpers import Helpers
+from grid.scheduler.job_run import JobRun
+from grid.scheduler.recorder import recorded_leaders
+from grid.storage.copies import CopyHolder, CopyManager
+
+if TYPE_CHECKING:
+    from grid.peer.job_registry import JobRegistry
+    from grid.peer.jobs.gossip import Gossip
+    from grid.peer.jobs.verification import Verification
+    from grid.peer.members.profile import Profile
+    from grid.peer.policy.access import Access
+    from grid.peer.takeover.readiness import Readiness
+    from grid.peer.takeover.successors import Candidates
+    from grid.replication.replica import Replica
+    from grid.storage.job_output import JobOutput
+    from grid.transport.mesh import Mesh
+    from grid.transport.outgoing import OutgoingQueue
+    from grid.worker.workspace import Services, Workspace
+
+
+@dataclass
+class LedJobs:
+    """Starts runs of jobs. `JobRegistry.led` lists them."""
+
+    identity: Identity
+    profile: Profile
+    services: Services
+    jobs: JobRegistry
+    gossip: Gossip
+    mesh: Mesh
+    outgoing: OutgoingQueue
+    verification: Verification
+    copy_holder: CopyHolder
+    nursery: Nursery
+    access: Access
+    readiness: Readiness
+    candidates: Candidates
+
+    def new_run(self, replica: Replica, term: int, output: JobOutput) -> JobRun:
+        """Return a run of the job whose log this peer leads in `term`."""
+        run = ReplicatedRun(replica.job, replica.spec, self.services, self.connect, term, replica, output)
+        run.readiness, run.candidates = self.readiness, self.candidates
+        wanted = run.spec.options.replicas
+        run.copies = self._copies(run.job, replica.voters, max(1, min(wanted, len(replica.voters))), wanted)
+        run.announce = lambda: self.announce(run, replica.info.signed)
+        return run
+
+    def policy_changed(self) -> None:
+        """Stop the scripts that may run here no longer: they go on elsewhere."""
+        for run in self.jobs.led.values():
+            if isinstance(run, ReplicatedRun) and run.search is None and self.access.refusal(run.spec):
+                run.abandon()
+                run.replica.resign(self.access.runners(run.replica.voters, run.spec))
+
+    def _copies(self, job: JobId, replicas: Sequence[PeerId], copies: int, result_copies: int) -> CopyManager:
+        post, mesh, holder = self.outgoing.post, self.mesh, self.copy_holder
+        peers = mesh.connected()
+        return CopyManager(job, self.identity.id, holder, post, peers, replicas, mesh.read_blob, copies, result_copies)
+
+    def start_alone(self, run: JobRun, signed: SignedSpec, pins: str) -> None:
+        """Begin a job whose driver is a process of this machine. Raises OSError.
+
+        pins: the owner of the job's blobs in the store; they are released when the job is over.
+        """
+        self.jobs.begin(run.job, run, signed)
+        run.copies = self._copies(run.job, (), 1, run.spec.options.replicas)  # of what tasks store on other peers
+        run.announce = lambda: self.announce(run, signed)
+        run.announce()
+        self.nursery.start_soon(self._run_alone, run, pins)
+
+    async def _run_alone(self, run: JobRun, pins: str) -> None:
+        assert run.copies is not None
+        try:
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(run.copies.run)
+                await run.run()
+                nursery.cancel_scope.cancel()
+        finally:
+            self.services.store.unpin(pins)
+            self.copy_holder.release(run.job)
+            if run.output.outcome is not None:
+                self.jobs.ended(run)
+
+    def connect(self, run: JobRun, workspace: Workspace, nursery: trio.Nursery) -> Helpers:
+        """Return the run's helpers: other peers that take tasks of it."""
+        assert run.scheduler is not None
+
+        async def request(peer: PeerId, message: Message, timeout_s: float) -> Message:
+            return decode(await self.mesh.request(peer, encode(message), timeout_s))
+
+        may_lead = run.replica.leads if run.replica is not None else (lambda: True)
+        helpers = Helpers(run.scheduler, workspace.data, self.identity, run.epoch, self.outgoing, nursery, request, may_lead)
+        gate = NeedGate(run, helpers, self.access, self.outgoing, nursery)
+        run.scheduler.need, helpers.lacks_feature = gate.ask, gate.lacks
+        self.verification.attach(run, helpers)
+        return helpers
+
+    # ---- announcements ----
+
+    def announce(self, run: JobRun, signed: SignedSpec) -> None:
+        """Announce the state of a run, unless another peer leads the job by now."""
+        if not run.abandoned:
+            work = run.place is not None and bool(run.place.runner.queue)
+            self.announce_state(signed, run.epoch, run.output.state, run.replica, work=work)
+
+    def announce_state(
+        self, signed: SignedSpec, epoch: int, state: str, replica: Replica | None, *, work: bool = False
+    ) -> None:
+        """Announce that this peer leads a job in `epoch`. work: other peers could take tasks."""
+        job = job_id(signed.payload)
+        news = Announcement(
+            signed, epoch, self.identity.id, parse_address(self.profile.address), self._version(job, epoch), state, work
+        )
+        if replica is not None:
+            news = replace(news, branch=replica.standing_branch, proof=replica.proof, lineage=replica.info.lineage)
+            news = replace(news, leaders=tuple(recorded_leaders(replica, first_leader(replica.spec))))
+        self.gossip.tell(sign_announcement(news, self.identity))
+
+    def _version(self, job: JobId, epoch: int) -> int:
+        """Return the next version of this peer's announcements of a job in an epoch."""
+        entry = self.jobs.board.get(job)
+        if entry is None or (entry.leader, entry.announcement.epoch) != (self.identity.id, epoch):
+            return 1
+        return entry.announcement.version + 1
+
+    # ---- connections ----
+
+    def up(self, peer: PeerId) -> None:
+        """A connection to a peer was made."""
+        for run in self.jobs.led.values():
+            if run.copies is not None:
+                run.copies.up(peer)
+
+    def down(self, peer: PeerId) -> None:
+        """A peer can't be reached: its connection ended, or it does not take its messages."""
+        for run in self.jobs.led.values():
+            if run.helpers is not None:
+                run.helpers.lost(peer)
+            if run.copies is not None:
+                run.copies.down(peer)

@@ -1,0 +1,171 @@
+"""An owner's requests about ended jobs, which go to every machine that keeps them.
+
+"forget" removes a job, and "fetched" says that its results have been received, so that it may be
+evicted before others. Both are methods of `Ask` that only peers with the feature `FORGET` get. Each
+machine checks for itself that the sender's certificate names the job's owner.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any, Final
+
+import trio
+
+from dht.core.identity import PeerId
+from dht.core.membership import Membership, Role
+from grid.ipc.control_client import ControlError
+from grid.peer.archive.archive import REMOVED
+from grid.protocol import features
+from grid.protocol.job import FINAL, JobId
+
+if TYPE_CHECKING:
+    from dht.supervision import Nursery
+    from grid.peer.job_registry import JobRegistry
+    from grid.peer.jobs.queries import JobQueries
+
+CLOSING_S: Final = 8.0
+"""The wait for the replicas of a job that has just ended to close its log. The asker waits longer."""
+MACHINES_ASKED_MAX: Final = 64
+"""Machines that are asked to forget a job: its replicas, and then others that are connected."""
+DOWNLOADS_MAX: Final = 32
+"""Jobs whose files are being downloaded at once, as far as this peer keeps track of them."""
+FORGOTTEN: Final = "its owner asked for that (grid forget)"
+
+
+@dataclass
+class OwnerRequests:
+    """Both sides of these requests on one peer."""
+
+    jobs: JobRegistry
+    queries: JobQueries
+    membership: Membership
+    nursery: Nursery
+    _missing: dict[JobId, set[str]] = field(default_factory=dict, init=False)
+    """The blobs of each result that a command has been told of, but has not downloaded yet."""
+
+    # ---- asking ----
+
+    async def forget(self, job: JobId) -> dict[str, Any]:
+        """Remove a job wherever possible, and return where it was removed and where it is still kept.
+
+        Raises ControlError if the job is unknown, has not ended, or is another owner's.
+        """
+        replicas: list[str] = self.jobs.archived.tombstone(job).get("holders", [])
+        try:
+            shown = (await self.queries.ask(job, "show", {}))[0]
+        except ControlError as error:
+            if error.code != REMOVED:  # else a machine that was off may still have it
+                raise
+        else:
+            self._check_owner(self.jobs.me, job, str(shown.get("owner")), str(shown.get("owner_name") or ""))
+            if shown.get("state") not in FINAL:
+                raise _running(job)
+            replicas = shown.get("replicas", [])
+        known = [*(PeerId(bytes.fromhex(peer)) for peer in replicas), *self.queries.replicas(job)]
+        peers = list(dict.fromkeys((self.jobs.me, *known, *self.queries.holders(job))))[:MACHINES_ASKED_MAX]
+        removed: list[PeerId] = []
+        kept: dict[PeerId, str] = {}
+
+        async def ask(peer: PeerId) -> None:
+            try:
+                await self._forget_on(peer, job)
+                removed.append(peer)
+            except ControlError as error:
+                if error.code == "leader-unreachable":
+                    if peer in known:
+                        kept[peer] = "it can't be reached"
+                elif error.code not in (REMOVED, "unknown-job"):
+                    kept[peer] = error.message
+
+        async with trio.open_nursery() as nursery:
+            for peer in peers:
+                nursery.start_soon(ask, peer)
+        return {
+            "job": job.hex(),
+            "removed_from": [self._machine(peer) for peer in peers if peer in removed],
+            "kept_on": [self._machine(peer) | {"reason": kept[peer]} for peer in peers if peer in kept],
+        }
+
+    async def _forget_on(self, peer: PeerId, job: JobId) -> None:
+        if peer == self.jobs.me:
+            await self.queries.local.answer(job, "forget", {}, peer)
+            return
+        # Every release answers this if it has the job. It also connects, so that the hello is known.
+        await self.queries.request_unproved(peer, job, "credentials", {})
+        if not self._understands(peer):
+            raise ControlError("too-old", "it runs an older release, which can't forget jobs")
+        await self.queries.request_unproved(peer, job, "forget", {})
+
+    def _machine(self, peer: PeerId) -> dict[str, str]:
+        return {"id": peer.hex(), "name": self.jobs.names([peer])}
+
+    def _understands(self, peer: PeerId) -> bool:
+        hello = self.queries.mesh.hello(peer)
+        return hello is not None and features.FORGET in hello.features
+
+    def result_sent(self, job: JobId, files: Iterable[dict[str, Any]]) -> None:
+        """Note that a command has a job's outcome. The job is fetched once it has these files, too."""
+        self._missing[job] = {file["blob"] for file in files if file["whole"]}
+        if len(self._missing) > DOWNLOADS_MAX:
+            del self._missing[next(iter(self._missing))]
+        self.blob_sent(job, "")
+
+    def blob_sent(self, job: JobId, blob: str) -> None:
+        """Note that a command has downloaded a blob of a job's files."""
+        missing = self._missing.get(job)
+        if missing is None:
+            return
+        missing.discard(blob)
+        if not missing:
+            del self._missing[job]
+            for peer in (self.jobs.me, *filter(self._understands, self.queries.replicas(job))):
+                self.nursery.start_soon(self._tell_fetched, peer, job)
+
+    async def _tell_fetched(self, peer: PeerId, job: JobId) -> None:
+        with contextlib.suppress(ControlError):  # a machine that misses this only keeps the job for longer
+            if peer == self.jobs.me:
+                await self.queries.local.answer(job, "fetched", {}, peer)
+            else:
+                await self.queries.request_unproved(peer, job, "fetched", {})
+
+    # ---- answering ----
+
+    async def answer(self, job: JobId, method: str, asker: PeerId) -> None:
+        """Carry out a request about a job that this peer has. Raises ControlError."""
+        source, entry = self.jobs.get(job), self.jobs.board.get(job)
+        assert source is not None
+        self._check_owner(asker, job, source.spec.owner.hex(), source.spec.owner_name)
+        if method == "fetched":
+            self.jobs.archived.mark_fetched(job)
+            return
+        with trio.move_on_after(CLOSING_S):
+            while self.jobs.is_open(job):
+                await self.jobs.closed.park()
+        if self.jobs.is_open(job):
+            if source.output.outcome is None and (entry is None or entry.live):
+                raise _running(job)
+            raise ControlError("busy", "the job has only just ended, and its log is still open there")
+        self.jobs.archived.remove([job], FORGOTTEN)
+        if job in self.jobs.archived:
+            raise ControlError("disk", "the job's folder can't be removed there: see that peer's log")
+
+    def _check_owner(self, asker: PeerId, job: JobId, owner: str, owner_name: str) -> None:
+        """Raise ControlError unless the asker is a machine of this owner, and may submit jobs."""
+        certificate = self.membership.certificate
+        if asker != self.jobs.me:
+            if (hello := self.queries.mesh.hello(asker)) is None:
+                raise ControlError("refused", "the peer that asks is not connected")
+            certificate = hello.chain[-1]
+        if certificate.owner.hex() != owner:
+            text = f"job {job.hex()[:8]} is {owner_name or owner[:8]}'s, and only its owner can forget it"
+            raise ControlError("not-owner", text, "type this on the machine where it was submitted")
+        if not certificate.roles & Role.SUBMIT:
+            text = "this machine's membership doesn't let it forget jobs"
+            raise ControlError("role", text, "type this on the machine where the job was submitted")
+
+
+def _running(job: JobId) -> ControlError:
+    return ControlError("not-ended", f"job {job.hex()[:8]} is still running", f"end it first: grid cancel {job.hex()[:8]}")

@@ -1,0 +1,202 @@
+"""Makes a signed job of what a command has staged.
+
+Files become durable blobs, pinned under one name until the job has taken them over. A submission
+that is wrong leaves nothing behind but a one-line error.
+"""
+
+from __future__ import annotations
+
+import os
+import random
+import secrets
+import time
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+import trio
+from msgspec.structs import replace
+
+from dht.core.identity import PeerId
+from dht.core.membership import Membership, Role
+from grid.ipc.control_client import ControlError
+from grid.peer.members.profile import user
+from grid.peer.params import bad_request
+from grid.protocol import features, limits, sealing
+from grid.protocol.gossip.needs import in_words
+from grid.protocol.job import BlobRef, JobOptions, JobSpec, SignedSpec, sign_spec
+from grid.protocol.policy import ALLOW_NETWORK, Refusal
+from grid.storage.blobs.blob import StoreFull
+from grid.storage.blobs.store import BlobStore
+from grid.transport.errors import TransportError
+
+if TYPE_CHECKING:
+    from dht.kademlia.contact import Contact
+    from dht.node import Node
+    from grid.peer.policy.access import Access
+    from grid.transport.mesh import Mesh
+
+CANDIDATES_ASKED: Final = 2
+"""Peers to choose a job's replicas from, for each that is wanted: the oldest of so many."""
+CANDIDATES_S: Final = 0.5
+"""For connections to them, when a job is submitted before there are enough."""
+SEARCHED_MAX: Final = 256
+SEARCH_S: Final = 3.0
+"""So many more peers are tried, for so long, when no connected one may or can run a job."""
+
+
+@dataclass
+class Submissions:
+    """Accepts submissions of this machine's user."""
+
+    membership: Membership
+    store: BlobStore
+    node: Node
+    mesh: Mesh
+    choose: Callable[[JobSpec], list[PeerId]]
+    """Returns the peers to keep a job's log, this one first."""
+    rng: random.Random
+    access: Access
+    check_owners: Callable[[JobSpec, Access], None] = lambda spec, access: None
+
+    def check_allowed(self) -> None:
+        """Raise ControlError unless this member may submit jobs."""
+        if not self.membership.roles & Role.SUBMIT:
+            hint = "to change its role, type grid leave --forget, then join with an invite from: grid invite --role member"
+            raise ControlError("role", "this machine's membership doesn't let it submit jobs", hint)
+
+    async def accept(self, submission: dict[str, Any], pins: str) -> tuple[JobSpec, SignedSpec, list[BlobRef], bytes]:
+        """Return the job's spec, plain and signed, its pinned blobs and its key. Raises ControlError."""
+        self.check_allowed()
+        key = secrets.token_bytes(sealing.KEY_BYTES) if submission.get("env") else b""
+        try:
+            spec, blobs = await self._make(submission, pins, key)
+            spec = await self._place(spec, bool((submission.get("options") or {}).get("here")))
+            self.check_owners(spec, self.access)
+        except (ControlError, trio.Cancelled):
+            self.store.unpin(pins)
+            raise
+        except OSError as error:
+            self.store.unpin(pins)
+            raise ControlError("staging", f"the submission can't be read: {error.strerror or error}") from None
+        except (KeyError, TypeError, msgspec.ValidationError) as error:
+            self.store.unpin(pins)
+            raise bad_request(f"its submission is malformed ({error!r})") from None
+        except StoreFull as error:
+            self.store.unpin(pins)
+            raise ControlError("disk-full", str(error), "free space, or give the peer a home on a larger disk") from None
+        return spec, sign_spec(spec, self.membership.identity, self.membership.chain), blobs, key
+
+    def notes(self, spec: JobSpec) -> list[str]:
+        """Return what a job's submitter should know about where it runs."""
+        notes = [reason["text"] for reason in self.access.explain(spec)]
+        if not self.access.own().sandbox and not self.access.refusal(spec):
+            notes.append("this machine has no sandbox: here the job has all your user's rights. See: grid doctor")
+        return notes
+
+    async def _place(self, spec: JobSpec, here: bool) -> JobSpec:
+        """Return the spec with its replicas. Raises ControlError if no peer may run it, or (here) not this one."""
+        if spec.needs and (lacking := self.access.missing(self.membership.identity.id, spec)):
+            text = f"the job needs {in_words(lacking)}, which this machine's running peer lacks"
+            raise ControlError(Refusal.FEATURE.value, text, "update peergrid here, then type: grid leave; grid join -d")
+        missing = CANDIDATES_ASKED * spec.options.replicas - len(self.access.runners(self.mesh.connected(), spec))
+        await self._connect(self.node.contacts(), missing, CANDIDATES_S)
+        if self.access.refusal(spec):  # of a peer's own job, that can only be for the network
+            if here:
+                text = "the database is asked from this machine, which doesn't allow jobs to use the network"
+                raise ControlError(Refusal.NETWORK.value, text, ALLOW_NETWORK)
+            if not self.access.runners(self.mesh.connected(), spec):
+                await self.connect_widely()
+            if not self.access.runners(self.mesh.connected(), spec):
+                text = "the job asks for the network, which no machine that would run it allows"
+                wary = [each["text"] for each in self.access.explain(spec) if each["code"] == Refusal.TRUST.value]
+                hint = ". ".join([f"on this machine or another one, type: {ALLOW_NETWORK}", *wary])
+                raise ControlError(Refusal.NETWORK.value, text, hint)
+            spec = replace(spec, options=replace(spec.options, replicas=max(2, spec.options.replicas)))  # one to lead it
+        return replace(spec, replicas=tuple(self.choose(spec)))
+
+    async def connect_widely(self) -> None:
+        """Connect to more members of the grid, because no connected one can run a job."""
+        await self._connect(await self.node.crawl(), SEARCHED_MAX, SEARCH_S)
+
+    async def _connect(self, contacts: Iterable[Contact], count: int, timeout_s: float) -> None:
+        """Connect to so many more of these peers."""
+        connected = {self.membership.identity.id, *self.mesh.connected()}
+        others = [contact for contact in contacts if contact.id not in connected]
+
+        async def connect(contact: Contact) -> None:
+            with suppress(TransportError):
+                await self.mesh.connect(contact.id, [contact.address])
+
+        if others and count > 0:
+            with trio.move_on_after(timeout_s):
+                async with trio.open_nursery() as nursery:
+                    for contact in self.rng.sample(others, min(count, len(others))):
+                        nursery.start_soon(connect, contact)
+
+    async def _make(self, submission: dict[str, Any], pins: str, key: bytes) -> tuple[JobSpec, list[BlobRef]]:
+        store = self.store
+        store.leave_free(limits.FREE_BYTES_MIN)
+        options = submission.get("options") or {}
+        blobs: list[BlobRef] = []
+
+        def needed(ref: BlobRef) -> BlobRef:
+            blobs.append(ref)
+            return ref
+
+        async def adopt(path: str) -> BlobRef:
+            size = os.stat(path).st_size
+            return needed(BlobRef(bytes(await store.adopt(Path(path), owner=pins, durable=True)), size))
+
+        async def put(data: bytes) -> BlobRef:
+            return needed(BlobRef(bytes(await store.put(data, owner=pins, durable=True)), len(data)))
+
+        for pack in submission.get("pack_paths") or ():
+            await adopt(str(pack))
+        stdin, lock = options.get("stdin"), submission.get("lock")
+        spec = JobSpec(
+            nonce=secrets.token_bytes(16),
+            grid=self.membership.grid,
+            submitter=self.membership.identity.public,
+            owner=bytes(self.membership.owner),
+            name=str(submission["name"]),
+            script=str(submission["script"]),
+            argv=tuple(submission["argv"]),
+            code=await adopt(str(submission["code"])),
+            python=str(submission["python"]),
+            seed=int(options["seed"]) if options.get("seed") is not None else secrets.randbits(63),
+            created_s=time.time(),
+            options=job_options(options),
+            lock=await put(lock.encode()) if lock else None,
+            inputs=await adopt(str(submission["manifest"])) if submission.get("manifest") else None,
+            stdin=await put(await trio.Path(str(stdin)).read_bytes()) if stdin else None,
+            env=tuple(sorted((submission.get("locale") or {}).items())),
+            sealed_env=sealing.seal(submission.get("env") or {}, key),
+            owner_name=user(),
+            cwd=str(submission.get("cwd") or ""),
+            left=tuple(submission.get("left") or ()),
+            lay_out=bool(submission.get("lay_out")),
+            unsent=await adopt(str(submission["unsent"])) if submission.get("unsent") else None,
+            needs=tuple(sorted(set(msgspec.convert(submission.get("needs") or (), features.Names)))),
+        )
+        return spec, blobs
+
+
+def job_options(options: dict[str, Any]) -> JobOptions:
+    """Return the options of a job from those of `grid submit`, with defaults for the rest."""
+    return JobOptions(
+        retries=int(options.get("retries") or 0),
+        task_timeout_s=float(options.get("task-timeout") or 0.0),
+        timeout_s=float(options.get("timeout") or 0.0),
+        cpus=int(options.get("cpus") or 1),
+        memory_bytes=int(options.get("memory") or 0),
+        tags=tuple(options.get("tags") or ()),
+        replicas=int(options.get("replicas") or 5),
+        verify=str(options.get("verify") or "").removeprefix("none"),
+        strict=bool(options.get("strict")),
+        alone_after_s=float(options.get("alone-after", JobOptions().alone_after_s)),
+        network=bool(options.get("network")),
+    )

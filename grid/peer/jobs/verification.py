@@ -1,0 +1,80 @@
+"""Sets up `--verify` for the jobs that this peer takes in or leads."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+from dht.core.identity import PeerId
+from dht.core.membership import Chain, Membership
+from grid.ipc.control_client import ControlError
+from grid.ipc.verification import parse_mode
+from grid.protocol.job import FAILED, JobSpec
+from grid.scheduler.recorder import EventRecorder
+from grid.scheduler.verify.account import Account
+from grid.scheduler.verify.owners import Owners
+from grid.scheduler.verify.verifier import Members, Verifier
+
+if TYPE_CHECKING:
+    from dht.node import Node
+    from grid.peer.policy.access import Access
+    from grid.peer.policy.quarantine import Quarantine
+    from grid.scheduler.helpers.helpers import Helpers
+    from grid.scheduler.job_run import JobRun
+    from grid.transport.mesh import Mesh
+
+MORE_OWNERS: Final = (
+    "all who joined by one invite, and those they invited, count as one; "
+    "add a machine with: grid invite, or submit with --verify none"
+)
+
+
+@dataclass
+class Verification:
+    """names: returns what people call machines. origin: see `Roster.origin`."""
+
+    membership: Membership
+    mesh: Mesh
+    node: Node
+    quarantine: Quarantine
+    names: Callable[[Iterable[PeerId]], str]
+    origin: Callable[[Chain], Chain]
+
+    def check_owners(self, spec: JobSpec, access: Access) -> None:
+        """Raise ControlError if the job's mode doesn't exist, or surely too few owners will run it."""
+        verify = spec.options.verify
+        try:
+            mode = parse_mode(verify)
+        except ValueError as error:
+            raise ControlError("usage", f"--verify {error}") from None
+        if mode is None:
+            return
+        peers = [self.membership.identity.id, *self.mesh.connected(), *(contact.id for contact in self.node.contacts())]
+        owners, chains = Owners({self.membership.owner}), {peer: self._chain_of(peer) for peer in peers}
+        barred = [peer for peer in chains if self.quarantine.bars(spec.owner, peer)]
+        count = len({owners.of(chains[peer]) for peer in access.runners(chains, spec) if chains[peer] and peer not in barred})
+        if all(chains.values()) and count < mode.quorum:
+            text = f"too few owners: --verify {verify} needs machines of {mode.quorum}, and this grid has {count} for this job"
+            text += f"; in quarantine: {self.names(barred)}" if barred else ""
+            refusals = [reason["text"] for reason in access.explain(spec)]
+            raise ControlError("too-few-owners", "; ".join([text, *refusals]), "" if refusals else MORE_OWNERS)
+
+    def attach(self, run: JobRun, helpers: Helpers) -> None:
+        """Keep quarantined peers from a job, and have its results checked if it asks for that."""
+        options = run.spec.options
+        helpers.is_barred = partial(self.quarantine.bars, run.spec.owner)
+        if mode := parse_mode(options.verify):
+            recorder = helpers.scheduler.recorder
+            assert run.replica is not None
+            assert isinstance(recorder, EventRecorder)
+            account = Account(run.replica.job_state.notes, recorder, self.names, partial(run.end, FAILED, None, code="verify"))
+            members = Members(self.membership.identity, run.spec.owner, self._chain_of, helpers.is_barred, self.quarantine.accuse)
+            helpers.verify(Verifier(mode, helpers.scheduler, members, account, helpers.able), options.alone_after_s)
+            account.save()  # an earlier leader may have died between catching a liar and ending the job
+
+    def _chain_of(self, peer: PeerId) -> Chain:
+        if peer == self.membership.identity.id:
+            return self.origin(self.membership.chain) or self.membership.chain
+        return self.origin(hello.chain) if (hello := self.mesh.hello(peer)) else ()

@@ -1,0 +1,1 @@
+"""Decides whom this peer trusts and what each member may do here."""

@@ -1,0 +1,1 @@
+"""Makes sure that another machine can take a job over."""

@@ -1,0 +1,235 @@
+"""The run of a submitted job, which passes the job on if this machine can't start it.
+
+Raft elects whichever replica has the longest log, and knows nothing of Pythons, packages or
+policies. Barring a replica from elections would block a group in which it has the longest log. So
+any replica may come to lead, and the one that can't start the job, or may not, *waits*: it leads
+the log, answers questions, obeys `grid cancel` and `--timeout`, and searches for a successor
+(`grid.peer.takeover.successors`). It resigns only in favour of a machine that has shown that it is ready, so
+waiting takes no elections. If this machine becomes able itself, it starts the job after all.
+
+Waiting makes sense only for a job that some machine has been able to start. A job whose packages
+can be installed nowhere would otherwise wait for ever. The log therefore has a note that the job is
+startable. Without that note the job fails as soon as all the machines at hand have failed.
+"""
+
+from __future__ import annotations
+
+import time
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, Final
+
+import trio
+
+from dht.core.identity import PeerId
+from grid.peer.takeover.detach_wait import DURABLE_S
+from grid.peer.takeover.readiness import PREPARING, READY, REASON_CHARS_MAX, Readiness, unable
+from grid.peer.takeover.successors import Candidates, Search
+from grid.protocol.errors import GridError, NotLeadingError, cause_of
+from grid.protocol.job import FAILED, RUNNING, Outcome
+from grid.protocol.messages import Claims, Completed, Message, Prepared
+from grid.replication.state.events import Noted
+from grid.scheduler.job_run import JobRun, reason_for
+from grid.scheduler.summary import peers_of, stages_of
+from grid.scheduler.waiting import leaderless
+from grid.worker.processes.fork_server import WorkerStartError
+
+if TYPE_CHECKING:
+    from grid.replication.replica import Replica
+    from grid.scheduler.scheduler import Scheduler
+    from grid.worker.workspace import Workspace
+
+STARTABLE: Final = "startable"
+"""The key of a note in the log. It is YES once a machine has been able to start the job."""
+YES: Final = b"yes"
+NO: Final = b""
+INTERRUPTIONS_MAX: Final = 3
+"""A job fails when its workers have stopped starting under its running script this often on one
+machine. Trials succeeded there in between, so the job itself is the likely cause."""
+
+
+def note_startable(replica: Replica) -> None:
+    """Record in the log, if this peer leads it, that some machine can start the job."""
+    if replica.job_state.notes.get(STARTABLE) != YES:
+        with suppress(NotLeadingError):
+            replica.propose([Noted(STARTABLE, YES)], patient=True)
+
+
+def observed(replica: Replica, peer: PeerId) -> Prepared | None:
+    """Judge a peer that can't be asked by what the log says of its work as a helper."""
+    if peer in replica.job_state.tallies:
+        return READY
+    reason = replica.job_state.notes.get(_complaint_key(peer))
+    return unable(reason.decode(errors="replace")) if reason else None
+
+
+def _complaint_key(peer: PeerId) -> str:
+    return f"unable:{peer.hex()}"
+
+
+class ReplicatedRun(JobRun):
+    """A job whose log this peer leads. `LedJobs` sets `readiness` and `candidates`."""
+
+    replica: Replica
+    readiness: Readiness
+    candidates: Candidates
+    search: Search | None = None
+    """The search for a successor while the job waits, and None otherwise."""
+    _own: Prepared | None = None
+    """This machine's own answer while the job waits, or None if its policy refuses the job."""
+    _was_running = False
+    """True if an earlier leader had announced the job as running when this run began."""
+    _has_timer = False
+    _has_opened = False
+    """True if an attempt in this epoch got as far as writing to the log and serving helpers."""
+
+    async def _run(self) -> Outcome:
+        self._was_running = self.output.state == RUNNING
+        async with trio.open_nursery() as nursery:
+            outcome = None
+            while outcome is None:
+                must_wait = self._services.refusal(self.spec) or self.readiness.is_in_doubt(self.job)
+                if must_wait or self.epoch > 1:
+                    self._start_timer(nursery)
+                if must_wait:
+                    outcome = await self._wait()
+                outcome = outcome or await self._attempt()
+            nursery.cancel_scope.cancel()
+        return outcome
+
+    def _start_timer(self, nursery: trio.Nursery) -> None:
+        """Enforce `--timeout` before the script has started, which is when `JobRun` begins to."""
+        if (timeout_s := self.spec.options.timeout_s) and not self._has_timer:
+            self._has_timer = True
+            nursery.start_soon(self._time_out, max(0.0, self.spec.created_s + timeout_s - time.time()))
+
+    @property
+    def _is_startable(self) -> bool:
+        state = self.replica.job_state
+        # A leader of an earlier release writes no note, but it announces that the job is running.
+        return bool(state.tallies) or state.notes.get(STARTABLE, YES if self._was_running else NO) == YES
+
+    # ---- starting ----
+
+    async def _attempt(self) -> Outcome | None:
+        """Run the job. Return None if it could not be started, which is this machine's failure."""
+        was_startable = self._is_startable
+        try:
+            return await super()._run()
+        except Exception as error:
+            if self.is_ending or self.output.outcome is not None or not self._is_machines_fault(error):
+                raise
+            self.readiness.failed(self.job, reason_for(self.job, error))
+        if self.place is not None:
+            await self._take_back(was_startable)
+        self.scheduler = None
+        return None
+
+    def _is_machines_fault(self, error: Exception) -> bool:
+        if self._driver is None:
+            return True
+        return isinstance(cause_of(error), WorkerStartError) and self.readiness.count_interruption(self.job) < INTERRUPTIONS_MAX
+
+    async def _take_back(self, was_startable: bool) -> None:
+        """Undo a start that failed late, when the workspace was open and the log was being written."""
+        if self._recorder is not None:
+            self._recorder.lose()
+        self._has_opened = True
+        self.place = self.scheduler = self.helpers = self.lost_blobs = self._driver = None
+        # Waiting for this note also waits for all earlier events. An outcome that is written later
+        # takes the length of the output from the log's state, which must be complete by then.
+        with suppress(NotLeadingError):
+            await self.replica.committed(self.replica.propose([Noted(STARTABLE, YES if was_startable else NO)]))
+
+    async def _drive(self, place: Workspace, scheduler: Scheduler, nursery: trio.Nursery) -> Outcome:
+        note_startable(self.replica)
+        return await super()._drive(place, scheduler, nursery)
+
+    def _exceeded(self, error: GridError) -> None:
+        if self._driver is None and self.place is not None:
+            self.place.runner.fail(error)  # This machine's limits are too tight even for a start.
+        else:
+            super()._exceeded(error)
+
+    # ---- waiting ----
+
+    async def _wait(self) -> Outcome | None:
+        """Wait until this machine can start the job, and return None, or until the job has failed.
+
+        When another machine takes over, the run is abandoned, which cancels this call.
+        """
+        replica = self.replica
+        search = self.search = Search(self.candidates, replica, lambda peer: observed(replica, peer))
+        while True:
+            own = self.readiness.check(self.job, self.spec, self.key)
+            self._own = None if self._services.refusal(self.spec) else own
+            if own == READY and not self._has_opened:
+                self.search = replica.recruit = None
+                return None
+            await search.ask()
+            if search.ready_voters:
+                await self._hand_over(search.ready_voters)
+            elif own == READY:
+                # Helpers and the log know an epoch as one run of the script, so a second run needs
+                # a new epoch. Whoever wins that election starts the job or passes it back.
+                replica.resign([self._services.me])
+            elif own != PREPARING and search.is_exhausted:
+                if search.untested_voters:
+                    # Such a voter fails the job if it can't start it, so it is the last resort.
+                    await self._hand_over(search.untested_voters)
+                elif not self._is_startable and (reasons := search.explain(self._own)):
+                    return Outcome(FAILED, None, self._failure(search, reasons))
+                else:
+                    await search.widen()
+            await search.pause()
+
+    async def _hand_over(self, voters: list[PeerId]) -> None:
+        """Resign in favour of one of these voters, unless none has enough of the log to win yet."""
+        replica, raft = self.replica, self.replica.raft
+        if self.epoch == 1 and not replica.branch.name:
+            # `grid submit -d` waits for these copies, and only the leader learns of them.
+            assert self.copies is not None
+            await self.copies.durable(dict(replica.info.blobs), replica.voters, DURABLE_S)
+        current = {node.peer for node, progress in raft.progress.items() if progress.match == raft.log.last_index}
+        if successors := [peer for peer in voters if peer in current]:
+            replica.resign(successors)
+
+    def _failure(self, search: Search, reasons: list[dict[str, Any]]) -> str:
+        """Return the error of a job that no machine could start. A common reason is told once."""
+        if self._own is not None and all(answer in (None, self._own) for answer in search.answers.values()):
+            return self._own.reason
+        return "; ".join(reason["text"] for reason in reasons)
+
+    # ---- helpers ----
+
+    def hold(self, peer: PeerId, message: Message) -> None:
+        """Keep a message until the workspace is ready, unless it would pile up during a long wait."""
+        if isinstance(message, Claims) and message.blocked:
+            self._note_complaint(peer, message.blocked)
+        if self.search is None or not isinstance(message, Claims | Completed):  # Helpers repeat these.
+            super().hold(peer, message)
+
+    def _tell_blocked(self, peer: PeerId, reason: str) -> None:
+        self._note_complaint(peer, reason)
+        super()._tell_blocked(peer, reason)
+
+    def _note_complaint(self, peer: PeerId, reason: str) -> None:
+        """Remember that a helper can't run the job, if later leaders won't be able to ask it."""
+        key = _complaint_key(peer)
+        if not self.candidates.can_be_asked(peer) and key not in self.replica.job_state.notes:
+            with suppress(NotLeadingError):
+                self.replica.propose([Noted(key, reason[:REASON_CHARS_MAX].encode(errors="replace"))], patient=True)
+
+    # ---- what it tells ----
+
+    def why_waiting(self) -> list[dict[str, Any]]:
+        """Return the reasons of `grid explain` while the job waits for a machine, and [] otherwise."""
+        if self.search is None or self.is_ending:
+            return []
+        return leaderless("the job waits for a machine that can run it", self.replica.job_state) + self.search.explain(self._own)
+
+    def describe(self, stages_max: int | None = None) -> dict[str, Any]:
+        """Return the object of `grid show --json`. A waiting job has the progress that is in its log."""
+        shown = super().describe(stages_max)
+        if self.search is not None:
+            shown |= {"stages": stages_of(self.replica.job_state), "peers": peers_of(self.replica.job_state)}
+        return shown

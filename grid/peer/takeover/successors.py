@@ -1,0 +1,188 @@
+"""Searches for another machine that can take a job over.
+
+A leader that can't start its job searches, and so does `grid submit -d` before it lets the user
+close the laptop. Both ask other peers to prepare the job (`grid.peer.takeover.readiness`), and go on asking
+until one is ready. The job's voters are asked first, because only a voter can lead. If none of them
+can run the job, the other connected peers are asked, and one that is ready is made a voter.
+
+A peer of a release without the feature `PREPARE` can't be asked. It is judged by what it has done
+as a helper, and it stays untested if it has done nothing.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, Final
+
+import trio
+
+from dht.core.identity import PeerId
+from grid.peer.takeover.readiness import PREPARING, READY, REASON_CHARS_MAX
+from grid.protocol import features, limits
+from grid.protocol.codec import CodecError
+from grid.protocol.job import JobSpec
+from grid.protocol.messages import Prepare, Prepared, decode, encode
+from grid.scheduler.waiting import some
+from grid.transport.errors import TransportError
+
+if TYPE_CHECKING:
+    from grid.peer.job_registry import JobRegistry
+    from grid.replication.replica import Replica
+    from grid.transport.mesh import Mesh
+
+PAUSE_S_MIN: Final = 0.02
+PAUSE_S_MAX: Final = 1.0
+"""The pause between two rounds of questions is a quarter of the search's age, within these bounds.
+A job without packages is prepared in a tenth of a second, and `grid submit -d` waits for that."""
+ANSWER_S: Final = 2.0
+"""A peer has this long to answer one question. It answers from memory."""
+SILENT_S: Final = 10.0
+"""A connected peer that doesn't answer counts as preparing for this long. It may be busy, or news
+of the job may not have reached it yet."""
+OBSERVE_S: Final = limits.LEASE_S
+"""A peer that can't be asked is judged only after this time. By then it has told the leader if it
+can't run the job, and if it has handed the job over because it is leaving, it has left."""
+VOTERS_FIRST_S: Final = 10.0
+"""While a voter is still preparing, other peers are left alone for this long."""
+OUTSIDERS_MAX: Final = 8
+"""At most this many peers that are not voters are asked in one round, so that a large grid doesn't
+install a job's packages everywhere at once."""
+RECRUIT_S: Final = 15.0
+"""If a ready peer has not become a voter in this time, the next ready one gets its turn."""
+WIDEN_S: Final = 30.0
+"""A search that has run out of peers connects to more members of the grid this often."""
+REASONS_MAX: Final = 5
+"""People are shown this many different reasons why machines can't start a job."""
+
+
+@dataclass(frozen=True)
+class Candidates:
+    """The parts of a peer that a search uses."""
+
+    jobs: JobRegistry
+    mesh: Mesh
+    may_run: Callable[[PeerId, JobSpec], bool]
+    """Returns True if a peer is connected, and its role and policy let it run a job."""
+    connect_widely: Callable[[], Awaitable[None]]
+    """Connects to members of the grid that this peer has no connection to."""
+
+    def can_be_asked(self, peer: PeerId) -> bool:
+        """Return True if a connected peer understands `Prepare`."""
+        hello = self.mesh.hello(peer)
+        return hello is not None and features.PREPARE in hello.features
+
+
+class Search:
+    """One search for one job. Its owner calls `ask`, looks at the answers, and calls `pause`, in a loop."""
+
+    def __init__(self, candidates: Candidates, replica: Replica, observed: Callable[[PeerId], Prepared | None]) -> None:
+        """`observed` judges a peer that can't be asked, and returns None if nothing is known."""
+        self.answers: dict[PeerId, Prepared | None] = {}
+        """The latest answer of each connected peer that was asked. None means that it has none."""
+        self._candidates = candidates
+        self._replica = replica
+        self._observed = observed
+        self._began_s = trio.current_time()
+        self._widened_s = -math.inf
+        self._asked_s: dict[PeerId, float] = {}
+        self._heard_s: dict[PeerId, float] = {}
+
+    @property
+    def ready_voters(self) -> list[PeerId]:
+        """The other voters that have shown that they can run the job."""
+        return [peer for peer in self._ready() if peer in self._replica.voters]
+
+    @property
+    def untested_voters(self) -> list[PeerId]:
+        """The other voters that can't be asked, and of which nothing is known."""
+        unknown = [peer for peer, answer in self.answers.items() if answer is None]
+        return [peer for peer in unknown if peer in self._replica.voters and not self._candidates.can_be_asked(peer)]
+
+    @property
+    def is_exhausted(self) -> bool:
+        """True if every connected peer that could take over was asked, and none is or is getting ready."""
+        return all(self.answers.get(peer, PREPARING) not in (PREPARING, READY) for peer in self._eligible())
+
+    async def ask(self) -> None:
+        """Ask one round of peers, and have a ready one made a voter if no voter is ready."""
+        eligible = self._eligible()
+        for peer in [peer for peer in self._asked_s if peer not in eligible]:
+            del self._asked_s[peer], self._heard_s[peer], self.answers[peer]
+        voters = [peer for peer in eligible if peer in self._replica.voters]
+        outsiders = [peer for peer in eligible if peer not in voters]
+        if self._age_s < VOTERS_FIRST_S and any(self.answers.get(peer, PREPARING) == PREPARING for peer in voters):
+            outsiders = []
+        outsiders.sort(key=self._turn)
+        async with trio.open_nursery() as nursery:
+            for peer in (*voters, *outsiders[:OUTSIDERS_MAX]):
+                nursery.start_soon(self._ask, peer)
+        if self._replica.leads() and (ready := self._ready()) and not self.ready_voters:
+            self._replica.recruit = ready[int(self._age_s / RECRUIT_S) % len(ready)]
+
+    async def pause(self) -> None:
+        """Wait until the next round is due."""
+        await trio.sleep(min(max(self._age_s / 4, PAUSE_S_MIN), PAUSE_S_MAX))
+
+    async def widen(self) -> None:
+        """Connect to more members of the grid, unless that was done recently."""
+        if self._may_recruit and trio.current_time() >= self._widened_s + WIDEN_S:
+            await self._candidates.connect_widely()
+            self._widened_s = trio.current_time()
+
+    def explain(self, own: Prepared | None = None) -> list[dict[str, Any]]:
+        """Return the state of each machine as reasons of `grid explain`. `own` is this machine's."""
+        jobs = self._candidates.jobs
+        by_answer: dict[Prepared, list[PeerId]] = {}
+        for peer, answer in {jobs.me: own, **self.answers}.items():
+            if answer is not None and answer != READY:
+                by_answer.setdefault(answer, []).append(peer)
+        reasons = []
+        for answer, peers in list(by_answer.items())[:REASONS_MAX]:
+            who, why = some(peers, jobs.names), " ".join(answer.reason[:REASON_CHARS_MAX].split())
+            if answer.state == "unable":
+                reasons.append({"code": "cannot-start", "text": f"{who} can't start the job: {why}", "tasks": 0})
+            else:
+                text = f"the job's Python and packages are being prepared on {who}"
+                reasons.append({"code": "preparing", "text": text, "tasks": 0})
+        return reasons
+
+    @property
+    def _age_s(self) -> float:
+        return trio.current_time() - self._began_s
+
+    @property
+    def _may_recruit(self) -> bool:
+        # `--replicas 1` promises that no other machine ever runs the script.
+        return self._replica.spec.options.replicas > 1
+
+    def _ready(self) -> list[PeerId]:
+        return sorted(peer for peer, answer in self.answers.items() if answer == READY)
+
+    def _eligible(self) -> list[PeerId]:
+        candidates, replica = self._candidates, self._replica
+        peers = [peer for peer in candidates.mesh.connected() if self._may_recruit or peer in replica.voters]
+        return sorted(peer for peer in peers if candidates.may_run(peer, replica.spec))
+
+    def _turn(self, peer: PeerId) -> tuple[bool, float, bool]:
+        """Order outsiders: those at work on the question, then the longest unasked, helpers first."""
+        is_busy = self.answers.get(peer) in (PREPARING, READY)
+        return not is_busy, self._asked_s.get(peer, -math.inf), peer not in self._replica.job_state.tallies
+
+    async def _ask(self, peer: PeerId) -> None:
+        self._asked_s[peer] = trio.current_time()
+        self._heard_s.setdefault(peer, trio.current_time())
+        self.answers.setdefault(peer, PREPARING)
+        if not self._candidates.can_be_asked(peer):
+            if trio.current_time() >= self._heard_s[peer] + OBSERVE_S:
+                self.answers[peer] = self._observed(peer)
+            return
+        request, answer = encode(Prepare(self._replica.job, self._replica.key)), None
+        with suppress(TransportError, CodecError, trio.TooSlowError):
+            answer = decode(await self._candidates.mesh.request(peer, request, ANSWER_S))
+        if isinstance(answer, Prepared):
+            self._heard_s[peer], self.answers[peer] = trio.current_time(), answer
+        else:
+            self.answers[peer] = PREPARING if trio.current_time() < self._heard_s[peer] + SILENT_S else None

@@ -1,0 +1,1 @@
+"""Gives a job's tasks to other peers and takes in their results."""

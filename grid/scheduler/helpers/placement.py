@@ -1,0 +1,169 @@
+"""Work goes where its data is: has `locality.py` choose for the leader's own slots and for peers that
+ask, and wakes those whose wait is over. Stages whose tasks read no large blob never come here.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import OrderedDict
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING
+
+import trio
+
+from dht.core.identity import PeerId
+from grid.protocol import limits
+from grid.protocol.errors import RefusedError
+from grid.protocol.ranges import Range, RangeSet, TaskRange
+from grid.scheduler.helpers.locality import Choice, Locality, Read
+from grid.storage.blobs.blob import BlobId
+from grid.storage.copy_plan import COPY_BYTES_PER_S
+
+if TYPE_CHECKING:
+    from grid.ipc import wire
+    from grid.protocol.messages import Steal
+    from grid.scheduler.tasks.dispatcher import Dispatcher
+    from grid.storage.job_blobs import JobData
+
+BLOBS_WATCHED_MAX = 1 << 16
+"""Blobs whose holders are remembered: about 20 MB."""
+LOST_MAX = 1024
+"""Peers remembered as lost. To ask an earlier one for a blob only costs time."""
+
+
+class Placement:
+    """Where one job's blobs are, and where its tasks go. poke: has waiting peers ask again."""
+
+    def __init__(self, scheduler: Dispatcher, data: JobData, poke: Callable[[], None]) -> None:
+        self.locality = Locality(self._all_holders, lambda: data.bytes_per_s or COPY_BYTES_PER_S)
+        self.asked: dict[PeerId, Steal] = {}
+        """The last request of each connected peer that can run the job."""
+        self._scheduler = scheduler
+        self._runner = scheduler.runner
+        self._data = data
+        self._poke = poke
+        self._holders: OrderedDict[bytes, list[PeerId]] = OrderedDict()
+        self._lost: OrderedDict[PeerId, None] = OrderedDict()
+        self._timer = trio.CancelScope()
+
+    # ---- blobs ----
+
+    def holds(self, peer: PeerId, blob: bytes) -> None:
+        """The peer has this blob."""
+        holders = self._holders.setdefault(blob, [])
+        if peer not in holders and len(holders) < limits.HOLDERS_MAX:
+            holders.append(peer)
+        self._holders.move_to_end(blob)
+        while len(self._holders) > BLOBS_WATCHED_MAX:
+            self._holders.popitem(last=False)
+
+    def holders(self, blob: bytes) -> list[PeerId]:
+        """Return the peers that are said to have the blob. Lost ones are named only if there is no
+        other, since asking them may take a timeout.
+        """
+        said = self._holders.get(blob, [])
+        left = [peer for peer in said if peer not in self._lost]
+        return left if left or not said or self._data.store.has(BlobId(blob)) else list(said)
+
+    def heard(self, peer: PeerId, steal: Steal) -> None:
+        """The peer asks for tasks."""
+        self.asked[peer] = steal
+        self._lost.pop(peer, None)
+
+    def lose(self, peer: PeerId) -> None:
+        """The connection to the peer has ended."""
+        self.asked.pop(peer, None)
+        self._lost[peer] = None
+        if len(self._lost) > LOST_MAX:
+            self._lost.popitem(last=False)
+
+    def discard(self, blob: bytes) -> list[PeerId]:
+        """Forget a blob. Return who had it."""
+        return self._holders.pop(blob, [])
+
+    def _all_holders(self, blob: bytes) -> list[PeerId]:
+        me = self._scheduler.me
+        others = [peer for peer in self.holders(blob) if peer != me]
+        return [me, *others] if self._data.store.has(BlobId(blob)) else others
+
+    # ---- tasks ----
+
+    def declare(self, stage: int, reads: Sequence[wire.Read]) -> None:
+        """Tasks that are about to be queued will read this. Raises RefusedError."""
+        found: list[Read] = []
+        try:
+            for task, blob, size, whole, holders in reads:
+                if not 0 <= task < limits.TASKS_MAX:
+                    raise ValueError(f"there is no task {task}")
+                found.append(Read(task, bytes.fromhex(blob), size, whole))
+                for peer in filter(None, holders):
+                    self.holds(PeerId(bytes.fromhex(peer)), found[-1].blob)
+        except ValueError as error:
+            raise RefusedError(f"a page doesn't say what its tasks read: {error}") from None
+        self.locality.declare(stage, found, trio.current_time())
+        if stage in self.locality:
+            self._runner.queue.placed[stage] = self._choose_here
+
+    def _choose_here(self, stage: int, queued: RangeSet, count: int) -> Range | None:
+        choice = self._choose(self._scheduler.me, stage, queued, count)
+        return choice and (choice.lo, choice.hi)
+
+    def take(self, thief: PeerId, steal: Steal) -> tuple[list[TaskRange], float]:
+        """See `Granter.choose`. A peer gets only what it needs until it asks again."""
+        queue = self._runner.queue
+        works: list[TaskRange] = []
+        stay_s = 0.0
+        for stage in filter(queue.count, self.locality.stages()):
+            known = self._runner.store.stages[stage]
+            if works or not known.options.fits(frozenset(steal.tags), steal.memory_bytes):
+                continue
+            each = limits.STEAL_LOW_WATER_S / (self._task_s(stage) or math.inf)
+            count = max(1, int(min(steal.slots * max(1.0, each), queue.count(stage) / 2)))
+            while count > 0 and stage in self.locality and queue.count(stage):
+                choice = self._choose(thief, stage, queue.of(stage), count)
+                if choice is None:
+                    break
+                works.append(TaskRange(stage, choice.lo, choice.hi))
+                queue.remove(*works[-1])
+                count -= works[-1].size
+                stay_s = max(stay_s, choice.move_s)
+        return sorted(works), stay_s
+
+    def _choose(self, peer: PeerId, stage: int, queued: RangeSet, count: int) -> Choice | None:
+        known, own = self._runner.store.stages[stage], self._runner.slots
+        fits = known.options.fits
+        able = {each: steal.slots for each, steal in self.asked.items() if fits(frozenset(steal.tags), steal.memory_bytes)}
+        if own.total and not own.draining and fits(own.tags, own.memory_bytes):
+            able[self._scheduler.me] = own.total
+        rounds = (queued.count - 1) // max(1, sum(able.values()) - able.get(peer, 0))
+        wait_s = rounds * self._task_s(stage)
+        choice = self.locality.choose(peer, stage, queued, count, able, wait_s, trio.current_time())
+        self._timer.deadline = self.locality.retry_s
+        self._release(stage)
+        return choice
+
+    def _task_s(self, stage: int) -> float:
+        speculator = self._scheduler.speculator
+        return (speculator and speculator.typical_s(stage)) or self._runner.store.stages[stage].pace.per_task_s or 0.0
+
+    def _release(self, stage: int) -> None:
+        if stage not in self.locality:
+            self._runner.queue.placed.pop(stage, None)
+
+    def sweep(self) -> None:
+        """Called once per heartbeat: forget tasks that were cancelled, or found in the record."""
+        ledger = self._scheduler.ledger
+        for stage in self.locality.stages():
+            for part in ledger.stage(stage).settled if stage in ledger else [(0, limits.TASKS_MAX)]:
+                self.locality.forget(stage, *part)
+            self._release(stage)
+
+    async def run(self) -> None:
+        """Offer tasks again when a slot has waited long enough, until cancelled."""
+        while True:
+            with trio.CancelScope(deadline=self.locality.retry_s) as self._timer:
+                await trio.sleep_forever()
+            self.locality.retry_s = math.inf
+            self._runner.slots.fill()
+            if self._runner.queue:
+                self._poke()

@@ -1,0 +1,103 @@
+"""The leader's own idle slots take queued tasks back from the helpers that hold most.
+
+Otherwise the leader would idle at a stage's end while helpers work off their queues. What it gets
+is signed, checked and acknowledged like any grant. It still has every segment, so only ranges are
+sent.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Awaitable, Callable, Sequence
+from typing import TYPE_CHECKING
+
+import trio
+
+from dht.core.identity import BadSignature, PeerId
+from grid.protocol import limits
+from grid.protocol.codec import CodecError
+from grid.protocol.errors import GridError
+from grid.protocol.messages import Give, GrantTaken, Message, Steal
+from grid.protocol.ranges import TaskRange
+from grid.protocol.signed import check_grant
+from grid.scheduler.tasks.dispatcher import Dispatcher
+from grid.transport.errors import TransportError
+
+if TYPE_CHECKING:
+    from grid.transport.outgoing import OutgoingQueue
+
+Request = Callable[[PeerId, Message, float], Awaitable[Message]]
+log = logging.getLogger(__name__)
+
+
+class Reclaimer:
+    """One job's."""
+
+    def __init__(
+        self,
+        scheduler: Dispatcher,
+        busiest: Callable[[PeerId], Sequence[PeerId]],
+        epoch: int,
+        outgoing: OutgoingQueue,
+        request: Request,
+    ) -> None:
+        """busiest: who holds more than it runs, for the peer that asks; most first."""
+        self._scheduler = scheduler
+        self._busiest = busiest
+        self._epoch = epoch
+        self._outgoing = outgoing
+        self._request = request
+        self._wake = trio.lowlevel.ParkingLot()
+
+    def look(self) -> None:
+        """Slots may have become free."""
+        if self._wanting():
+            self._wake.unpark_all()
+
+    def _wanting(self) -> bool:
+        runner = self._scheduler.runner
+        slots = runner.slots
+        if self._scheduler.unsettled <= runner.in_hand:  # all that is left runs here already
+            return False
+        return not slots.draining and runner.quiet and slots.free > 0
+
+    async def run(self) -> None:
+        """Ask while there is room, until cancelled."""
+        backoff_s = limits.STEAL_BACKOFF_S
+        while True:
+            if not self._wanting():
+                await self._wake.park()
+                backoff_s = limits.STEAL_BACKOFF_S
+                continue
+            if await self._ask_one():
+                backoff_s = limits.STEAL_BACKOFF_S
+                continue
+            with trio.move_on_after(backoff_s):
+                await self._wake.park()
+            backoff_s = min(2 * backoff_s, limits.STEAL_BACKOFF_S_MAX)
+
+    async def _ask_one(self) -> bool:
+        """Ask whoever claims most. Return whether that brought tasks."""
+        me = self._scheduler.me
+        for victim in self._busiest(me)[:1]:
+            stages = ((0, self._scheduler.ledger.next_stage),)
+            slots = self._scheduler.runner.slots
+            tags, memory_bytes = tuple(sorted(slots.tags)), slots.memory_bytes
+            steal = Steal(self._scheduler.job, self._epoch, slots.free, tags, stages, bare=True, memory_bytes=memory_bytes)
+            try:
+                answer = await self._request(victim, steal, limits.STEAL_TIMEOUT_S)
+                return isinstance(answer, Give) and self._take(victim, answer)
+            except (TransportError, GridError, BadSignature, CodecError, trio.TooSlowError) as error:
+                log.debug("nothing to take back from %s: %s", victim.hex()[:8], error)
+        return False
+
+    def _take(self, victim: PeerId, give: Give) -> bool:
+        scheduler = self._scheduler
+        grant, works = check_grant(give.grant, victim, scheduler.me, scheduler.job, self._epoch)
+        taken = 0
+        for work in works:
+            for part in scheduler.granted.parts(victim, *work):
+                taken += scheduler.take_back(TaskRange(work.stage, *part))
+        scheduler.tallies[scheduler.me].stolen += taken
+        self._outgoing.post(victim, GrantTaken(scheduler.job, grant.number))
+        return taken > 0

@@ -1,0 +1,1 @@
+"""Tracks each task of a job from its declaration to its result."""

@@ -1,0 +1,400 @@
+"""The tasks of one job on the peer that leads it, from their declaration to their results.
+
+Rules:
+- a task is settled once (the ledger decides), and its result reaches the owner of its stage once,
+  in the stage's order;
+- all here is synchronous: a frame from a worker has reached the script's channel when the call
+  returns;
+- argument bytes over the memory bound are on disk.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, NamedTuple, Protocol
+
+import msgspec
+import trio
+
+from dht.core.identity import PeerId
+from grid.ipc import wire
+from grid.protocol import limits
+from grid.protocol.errors import RefusedError
+from grid.protocol.job import JobId
+from grid.protocol.ranges import RangeSet, TaskRange, size_of
+from grid.protocol.signed import StageOptions, segment_name
+from grid.scheduler.ledger import Ledger, StageState
+from grid.scheduler.recorder import Recorder
+from grid.scheduler.tasks.claims import ClaimTable
+from grid.scheduler.tasks.granted import Granted
+from grid.storage import payload as payloads
+from grid.storage.payload import FileSlice, Payload
+from grid.worker.runner import TaskRunner
+from grid.worker.segments import Segment
+
+if TYPE_CHECKING:
+    from grid.protocol.job import Stored
+    from grid.scheduler.tasks.speculation import Speculator
+
+Declare = Callable[[StageState, int, list[tuple[int, int, bytes]], bytes | None], list[TaskRange]]
+
+
+@dataclass(slots=True)
+class PeerTally:
+    """How many tasks a peer settled, how many it executed in all, and how many it was granted."""
+
+    done: int = 0
+    executed: int = 0
+    stolen: int = 0
+
+
+class Item(msgspec.Struct):
+    """A settled range: its result without the first `skip` values, a failure, or neither."""
+
+    body: Payload | None = None
+    skip: int = 0
+    failure: wire.Failed | None = None
+    exception: bytes = b""
+
+
+class Function(NamedTuple):
+    """What a stage's tasks call."""
+
+    same: bytes
+    """Its name for every leader: its bytes may depend on when the script was started."""
+    digest: bytes
+    body: Payload
+    name: str
+
+
+class StageOwner(Protocol):
+    """Whoever made a stage and gets its results: the script, or a task."""
+
+    def number(self, index: int) -> int:
+        """Return its own number for the stage."""
+
+    def settle(self, stage: StageState, lo: int, hi: int, item: Item) -> None:
+        """Tasks [lo, hi) are settled."""
+
+    def deliver(self, index: int, lo: int, hi: int, item: Item) -> None:
+        """Tasks [lo, hi) are settled, and it is their turn."""
+
+    def compare(self, number: int, index: int, first: int, count: int, old: bytes, new: bytes) -> bool:
+        """Have it compare two segments. Return whether it can."""
+
+    def relax(self) -> None:
+        """Tasks were settled: it may send more."""
+
+    def owes(self, index: int) -> bool:
+        """Return whether results of the stage wait to be delivered."""
+
+    def remove(self, index: int) -> None:
+        """Forget the stage."""
+
+
+class Dispatcher:
+    """The tasks of one job. Whoever opens the job's workspace sets `runner`."""
+
+    runner: TaskRunner
+
+    def __init__(
+        self,
+        job: JobId,
+        me: PeerId,
+        defaults: StageOptions,
+        spool: payloads.Spool,
+        worked: Callable[[], None],
+        next_stage: int,
+    ) -> None:
+        self.recorder = Recorder()
+        self.speculator: Speculator | None = None
+        self.job = job
+        self.me = me
+        self.defaults = defaults
+        self.spool = spool
+        self.ledger = Ledger(next_stage)
+        self.claims = ClaimTable()
+        self.granted = Granted(job, me, next_stage)
+        self.tallies = defaultdict(PeerTally, {me: PeerTally()})
+        self.argument_bytes = 0
+        self.progress = trio.lowlevel.ParkingLot()
+        self._argument_memory = 0
+        self._owners: dict[int, StageOwner] = {}
+        self._worked = worked
+        self.throttled: dict[StageOwner, None] = {}
+        self.pending: list[Callable[[], list[TaskRange]]] = []
+        """Each returns ranges that are not lost, though neither queued nor claimed."""
+        self.will_read: Callable[[int, tuple[wire.Read, ...]], None] = lambda stage, reads: None
+        self.need: Callable[[wire.Need, Callable[[wire.ToChild, Payload], None], bool], None]
+        self.need = lambda request, post, nested: post(wire.Reply(request.id), b"")
+        """Answers a process that needs a feature. Without other peers there is nothing to wait for."""
+        self.declared_listeners: list[Callable[[int], None]] = []
+
+    def changed(self) -> None:
+        """Wake whoever watches the job's progress."""
+        if self.progress:  # called several times per task, and waking nobody costs two microseconds
+            self.progress.unpark_all()
+
+    # ---- stages ----
+
+    def open_stage(
+        self,
+        owner: StageOwner,
+        function: Function,
+        name: str,
+        ordered: bool,
+        options: StageOptions,
+        parent: tuple[int, int] | None,
+        index: int | None = None,
+        submitted: bool = False,
+    ) -> StageState:
+        """Return a new stage, or the recorded one of this index, which goes on. submitted: it is no map."""
+        size = payloads.size_of(function.body)
+        stage = self.ledger.open_stage(name, ordered, options, function.same, size, parent, index)
+        if index is None:
+            self.recorder.stage(stage, submitted)
+        self._owners[stage.index] = owner
+        self.runner.store.add_stage(stage.index, options, self.runner.store.add_function(function.digest, function.body))
+        self.changed()
+        return stage
+
+    def made_by(self, index: int) -> int:
+        """Return the driver's number for a stage, or for the one from which it descends; or -1."""
+        while index in self.ledger and (parent := self.ledger.stage(index).parent) is not None:
+            index = parent[0]
+        return self._owners[index].number(index) if index in self.ledger else -1
+
+    def add_page(
+        self,
+        stage: StageState,
+        first: int,
+        pieces: list[tuple[int, int, tuple[bytes, ...]]],
+        body: Payload,
+        digests: list[bytes],
+        declare: Declare | None = None,
+    ) -> None:
+        """Declare a page's tasks and queue them.
+
+        digests: BLAKE3 of each segment, or none. declare: finds the page in the record of an
+        earlier leader and returns what of it must run.
+        """
+        lo, hi = self.ledger.add_segments(stage.index, first, pieces)
+        if lo == hi or stage.cancelled:
+            payloads.release(body)
+            return
+        total = payloads.size_of(body)
+        data = body if isinstance(body, bytes) else None
+        if isinstance(body, bytes) and self._argument_memory + total > limits.ARGUMENT_MEMORY_BYTES_MAX:
+            body = FileSlice(self.spool.write("page", body), 0, total)
+        offset = 0
+        if isinstance(body, FileSlice):
+            body.file.owners = len(pieces)
+        at = lo
+        for number, (count, length, refs) in enumerate(pieces):
+            piece: Payload
+            if isinstance(body, FileSlice):
+                piece = FileSlice(body.file, body.offset + offset, length)
+            else:
+                piece = body if length == total else body[offset : offset + length]
+                self._argument_memory += length
+            self.argument_bytes += length
+            digest = digests[number] if digests else b""
+            blob = digest if length <= limits.SEGMENT_INLINE_BYTES else b""
+            self.runner.store.hold(stage.index, Segment(at, count, length, refs), piece, blob, digest=digest)
+            at += count
+            offset += length
+        if digests and declare is not None:
+            works = declare(stage, lo, _table(pieces, digests), data)
+            for listener in self.declared_listeners:
+                listener(stage.index)  # results that came too soon settle some of them
+            parts = [TaskRange(stage.index, *part) for work in works for part in stage.settled.gaps(work.lo, work.hi)]
+            self.runner.push(parts, head=stage.parent is not None)
+        else:
+            self.runner.push([TaskRange(stage.index, lo, hi)], head=stage.parent is not None)
+            if digests:  # a worker has begun meanwhile; what it says is heard after this call
+                self.recorder.segments(stage.index, lo, _table(pieces, digests), data)
+            elif self.recorder.keeps and isinstance(body, FileSlice):
+                self.recorder.large_segment(stage.index, self.runner.store.stages[stage.index].held[lo])
+        if self.runner.queue or self.runner.fetches:  # Else this peer's workers have taken all, and helpers would ask in vain.
+            self._worked()
+        self.changed()
+
+    def close_stage(self, stage: StageState, total: int, recorded: bool = False) -> None:
+        """No task follows. recorded: the log says so already. Raises RefusedError."""
+        known = stage.total
+        self.ledger.close_stage(stage.index, total)
+        if known is None and not recorded:
+            self.recorder.closed(stage.index, total)
+        self.changed()
+
+    def take_back(self, work: TaskRange) -> int:
+        """A helper hands queued tasks back. Return how many of them are still to be done."""
+        stage = self.ledger.stage(work.stage)
+        if not 0 <= work.lo < work.hi <= stage.declared:
+            raise RefusedError(f"stage {work.stage} has {stage.declared} tasks, not [{work.lo}, {work.hi})")
+        parts = [TaskRange(work.stage, *part) for part in stage.settled.gaps(work.lo, work.hi)]
+        self.runner.push(parts, head=True)
+        return sum(part.size for part in parts)
+
+    # ---- results ----
+
+    def check_segment(self, index: int, task: int, name: bytes) -> None:
+        """Raise RefusedError if the task's arguments are not the segment of this name."""
+        known = self.runner.store.stages[self.ledger.stage(index).index]
+        segment = known.segments.at(task)
+        held = known.held[segment.first] if segment is not None else None
+        if segment is None or held is None or not (held.digest or self.recorder.keeps):
+            return
+        if not held.digest and held.body is not None:  # it is being hashed
+            held.digest = payloads.hash_of(held.body)
+        if segment_name(segment.first, held.digest) != name:
+            raise RefusedError(f"task {task} of stage {index} has other arguments in this epoch")
+
+    def complete(
+        self,
+        peer: PeerId,
+        index: int,
+        function: bytes,
+        lo: int,
+        hi: int,
+        first: int,
+        body: Payload,
+        elapsed_us: int = 0,
+        stored: Stored | None = None,
+    ) -> int:
+        """A peer finished tasks [lo, hi). Return how many are new. Raises RefusedError."""
+        stage = self.ledger.stage(index)
+        new = self.ledger.complete(index, function, lo, hi)
+        tally = self.tallies[peer]
+        tally.executed += hi - lo
+        if self.speculator is not None:
+            self.speculator.finished(peer, index, hi - lo, elapsed_us)
+        if not new:
+            payloads.release(body)
+            return 0
+        if isinstance(body, FileSlice):
+            body.file.owners += len(new) - 1
+        deliver_first = isinstance(body, bytes)  # a file would be the driver's then
+        if deliver_first:
+            self._deliver(stage, new, first, body)
+        for a, b in new:
+            share_us = elapsed_us * (b - a) // (hi - lo)
+            self.recorder.done(stage, a, b, first, body, peer, share_us, stored)
+        if not deliver_first:
+            self._deliver(stage, new, first, body)
+        for a, b in new:
+            self._settled(stage, a, b, peer)
+        count = size_of(new)
+        tally.done += count
+        self.changed()
+        return count
+
+    def _deliver(self, stage: StageState, new: list[tuple[int, int]], first: int, body: Payload) -> None:
+        """Give results to the owner. What it does next enters the log after them."""
+        for a, b in new:
+            self._owners[stage.index].settle(stage, a, b, Item(body, a - first))
+
+    def recorded(self, stage: StageState, lo: int, hi: int, skip: int, body: Payload, peer: bytes) -> None:
+        """Tasks [lo, hi) were done in an earlier epoch. Their results follow the first `skip`."""
+        new = self.ledger.complete(stage.index, stage.function, lo, hi)
+        if not new:
+            payloads.release(body)
+            return
+        if isinstance(body, FileSlice):
+            body.file.owners += len(new) - 1
+        for a, b in new:
+            self.tallies[PeerId(peer)].done += b - a
+            self._owners[stage.index].settle(stage, a, b, Item(body, skip + a - lo))
+            self._settled(stage, a, b)
+        self.changed()
+
+    def recorded_failure(self, stage: StageState, failure: wire.Failed, exception: bytes) -> None:
+        """The task failed for good in an earlier epoch."""
+        index = failure.index
+        if index in stage.settled:
+            return
+        stage.settled.add(index, index + 1)
+        stage.failed += 1
+        self._owners[stage.index].settle(stage, index, index + 1, Item(None, 0, failure, exception))
+        self._settled(stage, index, index + 1)
+        self.changed()
+
+    def compare(self, number: int, stage: StageState, first: int, count: int, old: bytes, new: bytes) -> bool:
+        """Have the stage's owner compare two segments. Return whether it can."""
+        return self._owners[stage.index].compare(number, stage.index, first, count, old, new)
+
+    def deliver(self, index: int, lo: int, hi: int, item: Item) -> None:
+        """Give the owner what has waited for its turn."""
+        self._owners[index].deliver(index, lo, hi, item)
+
+    def run_again(self, work: TaskRange, first: bool = True) -> None:
+        """Queue what is not settled of a range. first: before everything else."""
+        parts = self.ledger.stage(work.stage).settled.gaps(work.lo, work.hi)
+        self.runner.push([TaskRange(work.stage, *part) for part in parts], head=first)
+        self._worked()
+
+    def fail(self, peer: PeerId, index: int, function: bytes, failure: wire.Failed, exception: bytes) -> None:
+        """A task failed on a peer: run it again, or tell the stage's owner. Raises RefusedError."""
+        stage = self.ledger.stage(index)
+        self.tallies[peer].executed += 1
+        again = self.ledger.fail(index, function, failure.index, failure.kind)
+        if again is None:
+            return
+        if again:
+            self.runner.store.stages[index].attempts[failure.index] = self.ledger.attempt(index, failure.index)
+            self.runner.push([TaskRange(index, failure.index, failure.index + 1)], head=True)
+            return
+        self.recorder.failed(index, failure, exception, peer)
+        self._owners[index].settle(stage, failure.index, failure.index + 1, Item(None, 0, failure, exception))
+        self._settled(stage, failure.index, failure.index + 1, peer)
+        self.changed()
+
+    def cancel(self, index: int, lo: int, hi: int, record: bool = False) -> None:
+        """Tasks [lo, hi) (hi = -1: all) are no longer wanted. record: tell the log."""
+        stage = self.ledger.stage(index)
+        if record:
+            self.recorder.cancelled(index, lo, hi)
+        for a, b in self.ledger.cancel(index, lo, hi):
+            self._owners[index].settle(stage, a, b, Item())
+            self._settled(stage, a, b)
+        self.changed()
+
+    def _settled(self, stage: StageState, lo: int, hi: int, by: PeerId | None = None) -> None:
+        """Tasks are settled: forget what was kept for them. by: who ran them, if anybody did."""
+        if by != self.me:
+            self.runner.drop(stage.index, lo, hi)
+        self.claims.settle(stage.index, lo, hi)
+        known = self.runner.store.stages[stage.index]
+        for segment in known.segments.overlapping(lo, hi):
+            if stage.settled.covers(segment.first, segment.end):
+                self.argument_bytes -= segment.size
+                self._argument_memory -= payloads.memory_of(known.held[segment.first].body or b"")
+                self.runner.store.forget(stage.index, segment.first, segment.end)
+        for owner in list(self.throttled):
+            owner.relax()
+
+    # ---- housekeeping ----
+
+    def sweep(self, now_s: float) -> list[TaskRange]:
+        """Called once per heartbeat: queue what nobody claims any more, and return it."""
+        missing = {stage.index: self.ledger.missing(stage.index) for stage in self.ledger.live}
+        own = self.runner.held()
+        for work in (work for pending in self.pending for work in pending()):
+            own.setdefault(work.stage, RangeSet()).add(work.lo, work.hi)
+        requeued = [TaskRange(*lost) for lost in self.claims.sweep(missing, own, now_s)]
+        if requeued:
+            self.runner.push(requeued, head=True)
+            self._worked()
+        return requeued
+
+    @property
+    def unsettled(self) -> int:
+        """Tasks declared and not settled."""
+        return self.ledger.unsettled
+
+
+def _table(pieces: list[tuple[int, int, tuple[bytes, ...]]], digests: list[bytes]) -> list[tuple[int, int, bytes]]:
+    """Return (count, size, BLAKE3) for each segment."""
+    return [(count, size, digest) for (count, size, _), digest in zip(pieces, digests, strict=True)]

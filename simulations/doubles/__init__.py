@@ -1,0 +1,1 @@
+"""Test doubles for a machine's clock, disk, network and processes."""

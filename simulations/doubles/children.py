@@ -1,0 +1,288 @@
+"""Simulated children: workers that take virtual time, drivers that run a program."""
+
+from __future__ import annotations
+
+import json
+import pickle
+from collections import deque
+from collections.abc import AsyncIterator, Callable, Iterable
+from pathlib import Path
+from typing import Any, NoReturn
+
+import trio
+from blake3 import blake3
+
+from grid.api.pickling import serialize
+from grid.ipc import segment_format, wire
+from grid.ipc.verification import PROBED
+from grid.worker import result_hashes
+from simulations.doubles.processes import SimChild
+from simulations.doubles.session import Session, SimStage, TaskFailedError, segment
+from simulations.programs import FILE_BYTES, PART_OFFSET, PROGRAMS, ROUND, Function, file_of, value_of
+
+FLUSH_S = 0.01
+"""A worker reports results once they are this old, as the real one does."""
+GIVE_BACK_S = 0.25
+"""Then it gives back what it has not begun of a Run, as the real one does."""
+SEGMENT_ITEMS = 8
+"""Items of a map in one segment: small, so that small jobs have many."""
+PAGE_SEGMENTS = 4
+BURST_MAX = 5
+"""Submitted calls in one page at most."""
+
+
+# ---- workers ----
+
+Spoil = Callable[[wire.Setup, int, int], int]
+"""Takes a task's number and value, and returns the value that its worker reports."""
+
+
+class _Worker:
+    def __init__(self, child: SimChild, setup: wire.Setup, spoil: Spoil) -> None:
+        self.setup = setup
+        self.spoil = spoil
+        self.spool = setup.spool
+        self.child = child
+        self.session = Session(child)
+        self.functions: dict[int, Function] = {}
+        self.runs: deque[tuple[wire.Run, bytes]] = deque()
+        self.news = trio.Event()
+
+    def take(self, message: Any, body: bytes) -> None:
+        """A frame of the peer."""
+        match message:
+            case wire.Function(fn):
+                self.functions[fn] = Function.load(body)
+            case wire.Forget(fn):
+                del self.functions[fn]
+            case wire.Run():
+                self.runs.append((message, body))
+                self.news.set()
+            case wire.Revoke(bundle):
+                for entry in self.runs:
+                    if entry[0].bundle == bundle:
+                        self.runs.remove(entry)
+                        self.child.say(wire.Returned(bundle))
+                        break
+            case _:
+                self.session.take(message, body)
+
+    async def serve(self) -> NoReturn:
+        while True:
+            if self.runs:
+                await self._run(*self.runs.popleft())
+            else:
+                self.news = trio.Event()
+                await self.news.wait()
+
+    async def _run(self, run: wire.Run, body: bytes) -> None:
+        child = self.child
+        data = _read(run.path) if run.path else body
+        loaded = serialize.load_segment(data)
+        items = loaded.items[run.lo - run.first : run.hi - run.first]
+        assert len(items) == run.hi - run.lo, "a bundle with another's arguments"
+        function = self.functions[run.fn]
+        done: list[Any] = []
+        lo, since_s, spent_s = run.lo, trio.current_time(), 0.0
+        late_s = since_s + GIVE_BACK_S
+        for index, item in enumerate(items, run.lo):
+            if index > run.lo and trio.current_time() > late_s:
+                if done:
+                    child.say(wire.Done(run.bundle, lo, index, int(spent_s * 1e6), False), self._pack(run, done))
+                child.say(wire.Returned(run.bundle, index))
+                break
+            argument = item[0][0] if loaded.kind == segment_format.CALL else item
+            child.task = (run.stage, index, run.attempt)
+            child.cell = (index, int(trio.current_time() * 1e9))
+            began_s = trio.current_time()
+            try:
+                value = await self._task(function, argument)
+            except TaskFailedError as error:
+                if done:
+                    child.say(wire.Done(run.bundle, lo, index, int(spent_s * 1e6), False), self._pack(run, done))
+                    done, spent_s = [], 0.0
+                final = index + 1 == run.hi
+                elapsed_us = int((trio.current_time() - began_s) * 1e6)
+                child.say(wire.Failed(run.bundle, index, "raised", "ValueError", str(error), "", elapsed_us, final))
+                lo, since_s = index + 1, trio.current_time()
+                continue
+            done.append(self.spoil(self.setup, index, value))
+            spent_s += trio.current_time() - began_s
+            if trio.current_time() - since_s >= FLUSH_S or index + 1 == run.hi:
+                child.say(wire.Done(run.bundle, lo, index + 1, int(spent_s * 1e6), index + 1 == run.hi), self._pack(run, done))
+                done, lo, since_s, spent_s = [], index + 1, trio.current_time(), 0.0
+        child.cell = (-1, 0)
+
+    def _pack(self, run: wire.Run, values: list[Any]) -> bytes:
+        if self.setup.verify:
+            return result_hashes.join([pickle.dumps(value, 5) for value in values], PROBED * run.probe)
+        return b"".join(bytes(part) for part in serialize.dump_results(values))
+
+    async def _task(self, function: Function, argument: int) -> int:
+        child = self.child
+        await child.work(function.seconds(argument))
+        if function.fails(argument):
+            raise TaskFailedError(f"argument {argument} is odd")
+        data = function.stored(argument)
+        if function.name == "store":
+            await self.session.ask(wire.Put, data)
+        elif function.name == "load":
+            path = await self.session.ask(lambda number: wire.Fetch(number, blake3(data).hexdigest(), len(data)))
+            assert _read(path) == data
+        elif function.name == "pass":
+            if argument >= ROUND:
+                await self._read_part(argument - ROUND)
+            await self.session.ask(wire.Put, file_of(argument))
+        children = function.children(argument)
+        if not children:
+            return function.value(argument)
+        stage = self.session.open(function.child.dump(), function.child.name, True)
+        stage.page([segment(children)], final=True)
+        child.say(wire.Waiting(True))
+        total = 0
+        async for _, value in stage.values():
+            if isinstance(value, TaskFailedError):
+                raise value
+            total += value
+        child.say(wire.Waiting(False))
+        return total
+
+    async def _read_part(self, argument: int) -> None:
+        into = f"{self.spool}/part-{self.child.rng.getrandbits(64)}"
+        part = PART_OFFSET, FILE_BYTES - PART_OFFSET
+        path = await self.session.ask(lambda number: wire.Fetch(number, _blob_of(argument), FILE_BYTES, (), *part, into))
+        try:
+            assert _read(path) == file_of(argument)[PART_OFFSET if path == into else 0 :]
+        except FileNotFoundError:  # another copy of this task has finished
+            raise TaskFailedError("the file was discarded") from None
+
+
+def _blob_of(argument: int) -> str:
+    return blake3(file_of(argument)).hexdigest()
+
+
+async def worker(child: SimChild, setup: wire.Setup, spoil: Spoil = lambda setup, task, value: value) -> int:
+    """A worker process."""
+    this = _Worker(child, setup, spoil)
+    child.take_in(this.take)
+    return await this.serve()
+
+
+# ---- the driver ----
+
+
+class _Driver:
+    """A `Script` on the grid."""
+
+    def __init__(self, child: SimChild, setup: wire.Setup, nursery: trio.Nursery, tasks: int, mean_s: float) -> None:
+        self.got: Callable[[bool], None] | None = None
+        self.tasks = tasks
+        self.mean_s = mean_s
+        self._nursery = nursery
+        self._child = child
+        self._folder = Path(setup.workdir)
+        self.session = Session(child)
+
+    async def map(self, function: Function, arguments: Iterable[int], ordered: bool = True) -> AsyncIterator[int | None]:
+        stage = self.session.open(function.dump(), function.name, ordered)
+        listed = list(arguments)
+        self._nursery.start_soon(self._feed, stage, function, listed)
+        async for index, value in stage.values():
+            yield self._checked(stage, index, function, listed[index], value)
+
+    def _checked(self, stage: SimStage, index: int, function: Function, argument: int, value: Any) -> int | None:
+        """A result as the script gets it: it must be the task's."""
+        found = None if isinstance(value, TaskFailedError) else value
+        wanted = value_of(function, argument)
+        if self.got is not None:
+            self.got(found == wanted)
+        elif found != wanted:
+            why = AssertionError(f"{function.name}({argument}), task {index} of stage {stage.number}, is {wanted}, not {value!r}")
+            self._child.broken(why)
+        return found
+
+    async def _feed(self, stage: SimStage, function: Function, arguments: list[int]) -> None:
+        segments = [segment(arguments[at : at + SEGMENT_ITEMS]) for at in range(0, len(arguments), SEGMENT_ITEMS)]
+        for at in range(0, len(segments), PAGE_SEGMENTS):
+            await self._child.work(0.002)
+            reads = tuple(
+                (task, _blob_of(argument - ROUND), FILE_BYTES - PART_OFFSET, False, ())
+                for task, argument in enumerate(arguments[stage.sent : stage.sent + PAGE_SEGMENTS * SEGMENT_ITEMS], stage.sent)
+                if function.name == "pass" and argument >= ROUND
+            )
+            stage.page(segments[at : at + PAGE_SEGMENTS], final=at + PAGE_SEGMENTS >= len(segments), reads=reads)
+        if not segments:
+            stage.close()
+
+    async def submit_all(self, function: Function, bursts: list[list[int]]) -> list[int | None]:
+        stage = self.session.open(function.dump(), function.name, False)
+        where: dict[int, int] = {}
+
+        async def thread(arguments: list[int]) -> None:
+            rng = self._child.rng
+            at = 0
+            while at < len(arguments):
+                await self._child.work(rng.random() * 0.01)
+                burst = arguments[at : at + rng.randint(1, BURST_MAX)]
+                for offset, argument in enumerate(burst):
+                    where[argument] = stage.sent + offset
+                stage.page([segment(burst, segment_format.CALL)])
+                at += len(burst)
+
+        async with trio.open_nursery() as nursery:
+            for arguments in bursts:
+                nursery.start_soon(thread, arguments)
+        stage.close()
+        return [
+            self._checked(stage, where[argument], function, argument, await stage.one(where[argument]))
+            for burst in bursts
+            for argument in burst
+        ]
+
+    def discard(self, arguments: Iterable[int]) -> None:
+        self._child.say(wire.Discard(tuple(map(_blob_of, arguments))))
+
+    def say(self, text: str, fd: int = 1) -> None:
+        self._child.write(fd, f"{text}\n".encode())
+
+    def leave(self, name: str, data: bytes) -> None:
+        (self._folder / name).write_bytes(data)
+
+    async def think(self, seconds: float) -> None:
+        await self._child.work(seconds)
+
+    async def resume(self, state: list[int]) -> list[int]:
+        path = await self.session.ask(wire.Resume)
+        return json.loads(_read(path)) if path else state
+
+    async def checkpoint(self, state: list[int], stored: Iterable[int] = ()) -> None:
+        blobs = tuple(blake3(Function("store", 0).stored(argument)).digest() for argument in stored)
+        self.session.functions.clear()
+        await self.session.ask(lambda number: wire.Checkpoint(number, blobs), json.dumps(state).encode())
+
+
+async def driver(child: SimChild, setup: wire.Setup, got: Callable[[bool], None] | None = None) -> int:
+    """The driver process: the "script" names a program and its size.
+
+    got: told whether each result is right. Without it, a wrong one is a violation.
+    """
+    program, tasks, mean_s = json.loads(_read(setup.script))
+    async with trio.open_nursery() as nursery:
+        script = _Driver(child, setup, nursery, tasks, mean_s)
+        script.got = got
+
+        def take(message: Any, body: bytes) -> None:
+            script.session.take(message, body)
+
+        child.take_in(take)
+        await child.work(0.02)
+        await PROGRAMS[program](script)
+        await script.session.finish()
+    return 0
+
+
+def _read(path: str) -> bytes:
+    return Path(path).read_bytes()
+
+
+MAINS = {"worker": worker, "driver": driver}

@@ -1,0 +1,198 @@
+"""What tasks leave in their folder: how it is taken out, and what several tasks' changes make together."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import sys
+import threading
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from grid.api.errors import GridError
+from grid.api.folders import changes, watcher
+from grid.api.folders.changes import EDIT, GONE, PART, WHOLE, Arrivals, Change
+from grid.api.folders.folder import Folder
+from grid.api.folders.layers import written
+from grid.api.pickling import serialize
+from grid.ipc import wire
+from grid.platform.features import HAS_PROC
+from grid.worker.child.results import Reporter
+
+
+@pytest.fixture
+def folder(tmp_path: Path) -> Folder:
+    """A worker's copy of a folder with a program, a table and a subfolder."""
+    picture = tmp_path / "picture"
+    (picture / "data").mkdir(parents=True)
+    (picture / "data/table.csv").write_text("a,b\n")
+    (picture / "run.sh").write_text("#!/bin/sh\n")
+    (picture / "run.sh").chmod(0o755)
+    return Folder(str(tmp_path / "copy"), str(picture), worker=True)
+
+
+def shorten(root: Path) -> None:
+    (root / "data/table.csv").write_text((root / "data/table.csv").read_text()[1:])
+
+
+def rename(root: Path) -> None:
+    os.rename(root / "data", root / "moved")
+
+
+def replace(root: Path) -> None:
+    shutil.rmtree(root / "data")
+    (root / "data").write_text("a file now")
+
+
+@pytest.mark.parametrize(
+    ("act", "left"),
+    [
+        (lambda root: (root / "data/table.csv").read_text(), []),
+        (lambda root: (root / "new").write_text("x"), [("new", WHOLE)]),
+        (lambda root: (root / "data/table.csv").write_text("c\n"), [("data/table.csv", WHOLE)]),
+        pytest.param(shorten, [("data/table.csv", EDIT)], marks=pytest.mark.skipif(not HAS_PROC, reason="needs inotify")),
+        (lambda root: os.system(f"echo 1,2 >> {root}/data/table.csv"), [("data/table.csv", PART)]),
+        (lambda root: (root / "run.sh").unlink(), [("run.sh", GONE)]),
+        (lambda root: (root / "base").write_bytes(b"SQLite format 3\0..."), [("base", EDIT)]),
+        (replace, [("data/table.csv", GONE), ("data", GONE), ("data", WHOLE)]),
+        (rename, [("data/table.csv", GONE), ("data", GONE), ("moved", changes.FOLDER), ("moved/table.csv", WHOLE)]),
+    ],
+)
+def test_changes_are_taken_out_and_the_next_task_finds_the_folder_as_it_was(
+    folder: Folder, act: Callable[[Path], object], left: list[tuple[str, int]]
+) -> None:
+    root = Path(folder.copy.root)
+    assert folder.touched() != HAS_PROC  # without inotify, anything may have changed at any time
+    act(root)
+    assert folder.touched()
+    assert [(change.name, change.kind) for change in folder.take()] == left
+    assert folder.touched() != HAS_PROC
+    assert {path.relative_to(root).as_posix() for path in root.rglob("*")} == {"data", "data/table.csv", "run.sh"}
+    assert (root / "data/table.csv").read_text() == "a,b\n"
+    assert (root / "run.sh").stat().st_mode & 0o777 == 0o755
+
+
+def test_what_goes_to_a_file_that_stays_open_is_taken_piece_by_piece(folder: Folder) -> None:
+    with open(os.path.join(folder.copy.root, "log"), "a") as log:
+        pieces = []
+        for line in ("one\n", "two\n"):
+            log.write(line)
+            log.flush()
+            pieces.append([(change.kind, bytes(change.data)) for change in folder.take()])
+    assert pieces == [[(PART, b"one\n")], [(PART, b"two\n")]]
+
+
+def test_no_result_is_reported_while_its_files_are_being_taken(folder: Folder, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The worker's clock reports what is due; it may look at any time."""
+    sent: list[bytes] = []
+    channel = SimpleNamespace(send=lambda message, *parts: sent.append(b"".join(parts)))
+    prints = SimpleNamespace(flush=lambda: None, noted=True)
+    reporter = Reporter(SimpleNamespace(channel=channel), prints, folder)  # type: ignore[arg-type]
+    reporter.begin(wire.Run(0, 0, 0, 0, 0, 1))
+    reporter.take(1)
+    (Path(folder.copy.root) / "new").write_text("x")
+    reporter.tiny.append(None)
+    reporter.flush_at_ns = 0
+    clock = threading.Thread(target=reporter.flush_stale)
+    take = folder.take
+
+    def take_slowly() -> list[Change]:
+        found = take()
+        clock.start()
+        clock.join(0.1)  # it waits, or has reported too early
+        return found
+
+    monkeypatch.setattr(folder, "take", take_slowly)
+    assert reporter.take_files(0)
+    clock.join()
+    reporter.flush()
+    assert [change.name for data in sent for change in serialize.files_in(data)[0]] == ["new"]
+
+
+def test_calls_are_known_by_what_their_caller_wrote_not_by_results_that_came_before(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Threads get their results in another order each time; a successor finds their calls all the same."""
+    monkeypatch.setattr("grid.api.folders.layers._store", lambda layer: (repr(layer), 1))
+    (tmp_path / "picture").mkdir()
+
+    def names(run: str, acts: str) -> list[object]:
+        caller = Folder(str(tmp_path / run), str(tmp_path / "picture"), worker=False)
+        found = []
+        for act in acts:
+            if act == "r":
+                caller.copy.arrivals.make([Change("made/result", WHOLE, 0o644, b"1")], (0, 0))
+            else:
+                (Path(caller.copy.root) / "own").write_text("2")
+            found.append(written(caller.sent.capture()))
+        return found
+
+    nothing, own = names("first", "rw")
+    assert nothing != own
+    assert names("again", "wr") == [own, own]
+
+
+def test_without_a_watch_of_the_kernel_everything_is_looked_at(folder: Folder) -> None:
+    folder.copy.watch._events.close()
+    Path(folder.copy.root, "new").write_text("x")
+    assert folder.touched()
+    assert [change.name for change in folder.take()] == ["new"]
+    assert folder.take() == []
+
+
+def test_results_that_arrive_in_any_order_leave_what_the_order_of_the_calls_does(tmp_path: Path) -> None:
+    arrivals = Arrivals(str(tmp_path))
+    for index in (2, 0, 3, 1):
+        arrivals.make([Change("log", PART, 0o100644, b"%d" % index), Change("last", WHOLE, 0o100600, b"%d" % index)], (0, index))
+    arrivals.make([Change("log", PART, 0o100644, b"next")], (1, 0))
+    assert (tmp_path / "log").read_text() == "0123next"
+    assert (tmp_path / "last").read_text() == "3"
+    assert (tmp_path / "last").stat().st_mode & 0o777 == 0o600
+    arrivals.make([Change("log", WHOLE, 0o100644, b"anew,")], (0, 4))  # late: what the next call added stays behind it
+    assert (tmp_path / "log").read_text() == "anew,next"
+
+
+def test_two_tasks_that_change_a_file_in_place_are_an_error(tmp_path: Path) -> None:
+    arrivals = Arrivals(str(tmp_path))
+    arrivals.make([Change("base", EDIT, 0o100644, b"row 1")], (0, 0))
+    with pytest.raises(GridError, match="base' in place"):
+        arrivals.make([Change("base", EDIT, 0o100644, b"row 2")], (0, 1))
+    known = changes.digest(str(tmp_path / "base"))
+    arrivals.make([Change("base", EDIT, 0o100644, b"rows 1, 2", known)], (1, 0))
+    assert (tmp_path / "base").read_text() == "rows 1, 2"
+
+
+def test_no_name_leads_out_of_the_folder(tmp_path: Path) -> None:
+    root = tmp_path / "root"
+    root.mkdir()
+    (root / "link").symlink_to(tmp_path)
+    for name in ("../out", "/tmp/out", "link/out", "a/../../out", ""):
+        with pytest.raises(GridError, match="leads out"):
+            Arrivals(str(root)).make([Change(name, WHOLE, 0o100644, b"")], (0, 0))
+    assert os.listdir(tmp_path) == ["root"]
+
+
+def test_two_threads_may_ask_whether_files_changed(tmp_path: Path) -> None:
+    watched = watcher.Watch(str(tmp_path))
+    watched.follow([""])
+    before = sys.getswitchinterval()
+    sys.setswitchinterval(1e-6)
+    try:
+        with ThreadPoolExecutor(4) as threads:
+            for asked in [threads.submit(lambda: [watched.quiet() for _ in range(5000)]) for _ in range(4)]:
+                asked.result()
+    finally:
+        sys.setswitchinterval(before)
+    assert watched.quiet() == HAS_PROC
+
+
+def test_worker_starts_before_its_peer_has_fetched_the_inputs(tmp_path: Path) -> None:
+    (tmp_path / "picture").mkdir()
+    (tmp_path / "picture/large").symlink_to(tmp_path / "fetched")
+    changes.copy_all(str(tmp_path / "picture"), str(tmp_path / "copy"))
+    (tmp_path / "fetched").write_text("later")
+    assert (tmp_path / "copy/large").read_text() == "later"

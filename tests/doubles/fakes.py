@@ -1,0 +1,294 @@
+"""Stand-ins for processes, blobs and the mesh, for tests of one job's runner and leader."""
+
+from __future__ import annotations
+
+import json
+from collections import deque
+from collections.abc import AsyncIterator, Callable
+from pathlib import Path
+from typing import Any, cast
+
+import trio
+from blake3 import blake3
+
+from dht.core.identity import PeerId
+from grid.ipc import wire
+from grid.protocol.job import JobId
+from grid.protocol.signed import StageOptions
+from grid.storage import payload as payloads
+from grid.storage.payload import Payload
+from grid.storage.stored_blobs import StoredBlobs
+from grid.worker.processes.channel import ChildGone
+from grid.worker.runner import TaskRunner
+from grid.worker.scheduler_link import SchedulerLink
+from grid.worker.segment_store import HeldSegment
+from grid.worker.segments import Segment
+from grid.worker.slots import Slots
+from grid.worker.worker_handle import WorkerHandle
+
+JOB = JobId(b"j" * 32)
+FUNCTION = b"the function"
+DIGEST = blake3(FUNCTION).digest()
+
+
+def segment_bytes(lo: int, hi: int) -> bytes:
+    """Arguments of tasks [lo, hi): their own numbers."""
+    return json.dumps(list(range(lo, hi))).encode()
+
+
+def result_bytes(lo: int, hi: int) -> bytes:
+    """Results of tasks [lo, hi)."""
+    return json.dumps([index * 10 for index in range(lo, hi)]).encode()
+
+
+class FakeChild:
+    """A worker as the runner sees it. The test reads `posted` and says what it answers."""
+
+    def __init__(self) -> None:
+        self.posted: list[tuple[Any, bytes]] = []
+        self.exited = trio.Event()
+        self.status: int | None = None
+        self.why = ""
+        self.cell = (-1, 0)
+        self.lingers = False
+        self._said: deque[tuple[Any, bytes]] = deque()
+        self._news = trio.Event()
+        self._ended = False
+
+    @property
+    def frames(self) -> AsyncIterator[tuple[Any, bytes]]:
+        return self._frames()
+
+    async def _frames(self) -> AsyncIterator[tuple[Any, bytes]]:
+        while True:
+            while self._said:
+                yield self._said.popleft()
+            if self._ended:
+                return
+            self._news = trio.Event()
+            await self._news.wait()
+
+    def limit_memory(self, size: int) -> None:
+        self.memory_bytes_max = size
+
+    def post(self, message: Any, body: bytes = b"") -> None:
+        if self.exited.is_set():
+            raise ChildGone
+        self.posted.append((message, body))
+
+    def progress(self) -> tuple[int, int]:
+        return self.cell
+
+    def kill(self, why: str = "killed") -> None:
+        if not self.exited.is_set():
+            self.why = self.why or why
+            self.die(-9)
+
+    def die(self, status: int) -> None:
+        """It ended."""
+        self.status = status
+        self.exited.set()
+        self.close_channel()
+
+    def close_channel(self) -> None:
+        """It closed its descriptors and goes on."""
+        self._ended = True
+        self._news.set()
+
+    # ---- what it says ----
+
+    def say(self, message: wire.Message, body: bytes = b"") -> None:
+        assert not self._ended
+        self._said.append((message, body))
+        self._news.set()
+
+    @property
+    def runs(self) -> list[wire.Run]:
+        """Bundles it was given."""
+        return [message for message, _ in self.posted if isinstance(message, wire.Run)]
+
+    def body_of(self, run: wire.Run) -> bytes:
+        body = next(body for message, body in self.posted if message is run)
+        return Path(run.path).read_bytes() if run.path else body
+
+    def finish(self, run: wire.Run, hi: int | None = None, lo: int | None = None, elapsed_us: int = 1) -> None:
+        """Report tasks of a bundle."""
+        lo, hi = run.lo if lo is None else lo, run.hi if hi is None else hi
+        arguments = json.loads(self.body_of(run))[lo - run.first : hi - run.first]
+        assert arguments == list(range(lo, hi)), "a bundle with another's arguments"
+        self.say(wire.Done(run.bundle, lo, hi, elapsed_us, hi == run.hi), result_bytes(lo, hi))
+
+    def fail(self, run: wire.Run, index: int, kind: str = "raised") -> None:
+        self.say(wire.Failed(run.bundle, index, kind, "ValueError", "no", "trace", 1, index + 1 == run.hi), b"pickle")
+
+
+class FakeProcesses:
+    """Starts FakeChilds. `errors`: what the next starts raise."""
+
+    def __init__(self) -> None:
+        self.children: list[FakeChild] = []
+        self.errors: list[Exception] = []
+        self.gate: trio.Event | None = None
+
+    async def start_worker(self) -> Any:
+        await trio.lowlevel.checkpoint()
+        if self.gate is not None:
+            await self.gate.wait()
+        if self.errors:
+            raise self.errors.pop(0)
+        child = FakeChild()
+        self.children.append(child)
+        return child
+
+
+class FakeScheduler:
+    """Keeps what it was told."""
+
+    def __init__(self) -> None:
+        self.results: list[tuple[int, int, int, bytes]] = []
+        self.failures: list[tuple[int, wire.Failed]] = []
+        self.prints: list[bytes] = []
+        self.relayed: list[wire.Message] = []
+        self.closed: list[WorkerHandle] = []
+
+    def result(self, stage: int, lo: int, hi: int, body: Payload, elapsed_us: int) -> None:
+        self.results.append((stage, lo, hi, payloads.read(body)))
+
+    def failure(self, stage: int, failure: wire.Failed, exception: bytes) -> None:
+        self.failures.append((stage, failure))
+
+    def printed(self, message: wire.Print, data: bytes) -> None:
+        self.prints.append(data)
+
+    def relay(self, worker: WorkerHandle, message: wire.Message, body: Payload) -> None:
+        self.relayed.append(message)
+
+    def relay_closed(self, worker: WorkerHandle) -> None:
+        self.closed.append(worker)
+
+
+class Fetches:
+    """Segments of which a runner has only the names: each fetch waits for its gate if there is one."""
+
+    def __init__(self) -> None:
+        self.began: list[int] = []
+        self.gate = trio.Event()
+        self.gate.set()
+        self.fails = False
+
+    async def __call__(self, held: HeldSegment) -> None:
+        self.began.append(held.segment.first)
+        await self.gate.wait()
+        if not self.fails:
+            held.body = segment_bytes(held.segment.first, held.segment.end)
+
+
+async def no_requests(post: Callable[[wire.ToChild], None], message: wire.Message, data: bytes) -> None:
+    raise AssertionError("no child asked for anything")
+
+
+class Place:
+    """A runner of fakes, with one stage 0 whose function is here."""
+
+    def __init__(
+        self,
+        nursery: trio.Nursery,
+        folder: Path,
+        scheduler: SchedulerLink,
+        slots: int | Slots = 1,
+        options: StageOptions | None = None,
+    ) -> None:
+        self.slots = slots if isinstance(slots, Slots) else Slots(cast(Any, None), slots)
+        self.processes = FakeProcesses()
+        self.fetches = Fetches()
+        self.spool = payloads.Spool(folder)
+        processes = cast(Any, self.processes)
+        self.runner = TaskRunner(self.slots, processes, self.spool, scheduler, nursery, self.fetches, no_requests)
+        self.slots.runners.append(self.runner)
+        if options is not None:
+            self.runner.store.add_stage(0, options, self.runner.store.add_function(DIGEST, FUNCTION))
+
+    @property
+    def children(self) -> list[FakeChild]:
+        return self.processes.children
+
+    def hold(self, first: int, count: int, here: bool = True, stage: int = 0) -> None:
+        """A segment of a stage."""
+        data = segment_bytes(first, first + count)
+        self.runner.store.hold(stage, Segment(first, count, len(data)), data if here else None, blake3(data).digest())
+
+
+async def settle() -> None:
+    """Let everything that can run now run (under a MockClock: without a step in time)."""
+    await trio.testing.wait_all_tasks_blocked()
+
+
+class FakeQueue:
+    """Every peer's outgoing messages, in order; delivered by the test."""
+
+    def __init__(self) -> None:
+        self.sent: list[tuple[PeerId, Any]] = []
+
+    def post(self, peer: PeerId, item: Any) -> None:
+        self.sent.append((peer, item))
+
+    def take(self, kind: type[Any]) -> list[Any]:
+        """Remove and return the messages of this kind."""
+        found = [item for _, item in self.sent if isinstance(item, kind)]
+        self.sent = [(peer, item) for peer, item in self.sent if not isinstance(item, kind)]
+        return found
+
+
+class FakeStore:
+    """Pins are counted, nothing else."""
+
+    def __init__(self) -> None:
+        self.unpinned: list[bytes] = []
+
+    def unpin(self, owner: str, blob: bytes | None = None) -> None:
+        if blob is not None:
+            self.unpinned.append(blob)
+
+    def has(self, blob: bytes) -> bool:
+        return False
+
+
+class FakeData:
+    """Blobs of all peers in one dictionary, as files."""
+
+    bytes_per_s: float | None = None
+
+    def __init__(self, folder: Path, blobs: dict[bytes, bytes] | None = None) -> None:
+        self.job = JOB
+        self.owner = JOB.hex()
+        self.store = FakeStore()
+        self.inputs = None
+        self.counts = StoredBlobs()
+        self.fetched: list[bytes] = []
+        self.blobs: dict[bytes, bytes] = {} if blobs is None else blobs
+        self.lost = False
+        self.gate: trio.Event | None = None
+        self._folder = folder
+        folder.mkdir(parents=True, exist_ok=True)
+
+    async def path(self, blob: bytes, size: int, holders: Any = ()) -> Path:
+        await trio.lowlevel.checkpoint()
+        if self.lost or blob not in self.blobs:
+            raise FileNotFoundError("no peer holds it")
+        path = self._folder / blob.hex()
+        path.write_bytes(self.blobs[blob])
+        return path
+
+    def relay(self, token: int, frame: wire.Message, payload: Payload) -> tuple[int, wire.Message, Payload]:
+        return token, frame, payload
+
+    async def put(self, path: str, data: bytes, durable: bool = False) -> bytes:
+        await trio.lowlevel.checkpoint()
+        if self.gate is not None:
+            await self.gate.wait()
+        if path:
+            data = await trio.Path(path).read_bytes()
+            await trio.Path(path).unlink()
+        name = blake3(data).digest()
+        self.blobs[name] = data
+        return name

@@ -1,0 +1,43 @@
+"""A machine whose disk was copied from another one: two with one identity."""
+
+from __future__ import annotations
+
+import shutil
+from pathlib import Path
+
+import pytest
+
+from tests import PATIENCE_S
+from tests.e2e.grids import Grid, Peer, until
+from tests.e2e.survival.jobs import PART, ask, grow, printed, steady, submit
+
+pytestmark = [pytest.mark.real]
+
+COUNT = 3 * PART
+
+
+def copied(peer: Peer) -> set[str]:
+    """The machines that this peer says have a copy."""
+    return {row["id"] for row in peer.status()["peers"] if row.get("copy")}
+
+
+@pytest.mark.long
+def test_copy_of_a_machine_leaves_its_jobs_alone_and_becomes_another(grid: Grid, tmp_path: Path) -> None:
+    peers = grow(grid, 3)
+    first, original, _ = peers
+    job = submit(original, peers, steady(COUNT))
+    job.goes_on()
+    copy = grid.home("copy")
+    shutil.copytree(original.home, copy.home, ignore=shutil.ignore_patterns("*.sock", "control*"))
+    command = copy.begin("join", "--listen", "127.0.0.1:0", "--slots", "1", "--name", "copy")
+    assert command.wait(PATIENCE_S) == 3
+    assert "grid join --new-identity" in command.read("stderr")
+    assert "grid join --new-identity" in copy("status").err
+    for peer in (first, original):
+        until(lambda peer=peer: original.id in copied(peer), "the copy is told of")  # type: ignore[misc]
+        assert any("a copy of peer1" in news["text"] for news in peer.status()["news"])
+    assert job.leader() is original
+    copy.start("--new-identity")
+    assert copy.id != original.id
+    until(lambda: len([row for row in ask(first, "status")["peers"] if row["state"] == "alive"]) == 4, "it is a member")
+    job.ends(printed(COUNT), COUNT)

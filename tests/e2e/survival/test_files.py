@@ -1,0 +1,51 @@
+"""The leader dies when some of a job's files are there: in the end each is, with all that was added to it, once."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.e2e.grids import Grid, until
+from tests.e2e.survival.jobs import NOTE, ask, grow, submit
+
+pytestmark = pytest.mark.real
+
+SCRIPT = (
+    NOTE
+    + """
+from pathlib import Path
+
+def work(i):
+    note("+", i)
+    with open("log.txt", "a") as file:
+        print(i, file=file)
+    Path(f"own/{i}.txt").write_text(Path("base.txt").read_text() + str(i))
+    if i == 25 and not os.path.exists(os.environ["GATE"] + ".died"):
+        open(os.environ["GATE"] + ".died", "w").close()
+        os._exit(1)
+    note("-", i)
+
+os.mkdir("own")
+Path("base.txt").write_text("made by ")
+list(grid.options(retries=2).map(work, range(20)))
+print("half", flush=True)
+gate()
+list(grid.options(retries=2).map(work, range(20, 40)))
+print(open("log.txt").read().split() == [str(i) for i in range(40)], len(os.listdir("own")))
+"""
+)
+
+
+def test_files_outlive_leader_and_worker(grid: Grid) -> None:
+    peers = grow(grid, 3)
+    job = submit(peers[0], peers, SCRIPT)
+    until(lambda: "half" in job.stdout(), "half of the tasks are done")
+    job.kill(job.leader())
+    job.gate.open()
+    stays = job.witnesses[0]
+    assert until(lambda: ask(stays, "wait", job=job.id, timeout_s=None), "the job ends")["exit_code"] == 0, job.output()
+    assert job.stdout() == "half\nTrue 40\n"
+    done = stays("result", job.id, "-o", "all")
+    assert done.status == 0, done.err
+    folder = stays.folder / "all"
+    assert (folder / "log.txt").read_text().split() == [str(i) for i in range(40)]
+    assert {path.name: path.read_text() for path in (folder / "own").iterdir()} == {f"{i}.txt": f"made by {i}" for i in range(40)}

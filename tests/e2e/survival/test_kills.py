@@ -1,0 +1,113 @@
+"""Peers of a running job are killed: whoever led it, however many, all of them. Its result is exact; what had ended stays done.
+
+The scenarios share five peers; each finds them all running.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Iterator
+
+import pytest
+
+from tests.e2e.grids import Grid, Peer
+from tests.e2e.survival.jobs import can_come_back, grow, printed, revive, steady, submit
+
+pytestmark = [pytest.mark.real, pytest.mark.long]
+
+COUNT = 200
+OUT = printed(COUNT)
+SOON = ("--alone-after", "1s")
+"""Those that are left show their output soon: the dead stay dead."""
+
+
+@pytest.fixture(scope="module")
+def grown(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Peer]]:
+    """Five peers."""
+    with Grid(tmp_path_factory.mktemp("five")) as grid:
+        peers = grow(grid, 5)
+        can_come_back(peers)
+        yield peers
+        assert not any("Traceback" in peer.log.read_text() for peer in peers), "\n".join(p.log.read_text() for p in peers)
+
+
+@pytest.fixture
+def five(grown: list[Peer]) -> list[Peer]:
+    """Five peers, all of them running."""
+    revive(grown)
+    return grown
+
+
+def test_submitter_dies_as_soon_as_submit_returned(five: list[Peer]) -> None:
+    job = submit(five[0], five, steady(100))
+    job.kill(five[0])
+    shown = job.ends(printed(100), 100)
+    assert shown["epoch"] > 1
+    assert shown["leader"] != five[0].id
+    assert not shown["recovered"]  # four of five are a majority
+
+
+def test_submitter_dies_at_any_moment(five: list[Peer]) -> None:
+    job = submit(five[1], five, steady(COUNT))
+    job.goes_on(2)
+    job.is_amid()
+    job.kill(five[1])
+    job.ends(OUT, COUNT)
+    job.spares_finished_work()
+
+
+def test_leader_dies_three_times_in_a_row(five: list[Peer]) -> None:
+    job = submit(five[2], five, steady(COUNT), *SOON)
+    leaders = [five[2]]
+    for _ in range(3):
+        job.goes_on()
+        job.is_amid()
+        job.kill(leaders[-1])
+        leaders.append(job.leader())
+        assert not job.over
+    job.ends(OUT, COUNT)
+    assert len(set(leaders)) == 4
+    job.spares_finished_work()
+
+
+def test_all_but_one_die_one_after_another(five: list[Peer]) -> None:
+    job = submit(five[0], five, steady(COUNT), *SOON)
+    for victim in random.sample(five, 4):
+        job.goes_on()
+        job.is_amid()
+        job.kill(victim)
+    assert len(job.witnesses) == 1
+    shown = job.ends(OUT, COUNT)
+    assert shown["leader"] == job.witnesses[0].id
+    job.spares_finished_work()
+
+
+def test_power_fails_everywhere_and_the_submitter_does_not_come_back(five: list[Peer]) -> None:
+    job = submit(five[3], five, steady(COUNT))
+    job.goes_on(4)
+    job.is_amid()
+    released = job.stdout(five[0])
+    job.kill(*five)
+    returning = [peer for peer in five if peer is not five[3]]
+    random.shuffle(returning)
+    for peer in returning:
+        peer.start()
+    shown = job.ends(OUT, COUNT)
+    assert OUT.startswith(released)
+    assert not shown["recovered"]
+    job.spares_finished_work()
+
+
+def test_leader_leaves(five: list[Peer]) -> None:
+    job = submit(five[4], five, steady(COUNT))
+    job.goes_on(4)
+    job.is_amid()
+    job.lose()
+    five[4].end(lambda process: five[4]("leave"))
+    job.lose()
+    assert five[4].process is not None
+    assert five[4].process.returncode == 0
+    shown = job.ends(OUT, COUNT)
+    assert shown["epoch"] > 1
+    assert shown["leader"] != five[4].id
+    job.spares_finished_work()

@@ -1,0 +1,138 @@
+"""Ordinary scripts go on where they were when their leader died: nothing that had ended runs again, nothing shown changes.
+
+A few scripts run at once, submitted from one peer that does no task and dies when each is at half time: it has shown "half", and
+waits for a gate that only opens after the death. So what must not run again is exactly known: all that had ended.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import subprocess
+from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from grid.ipc.control_client import ControlError
+from tests.e2e.gates import Gate
+from tests.e2e.grids import Done, Grid, Peer, until
+from tests.e2e.survival.jobs import Watched, ask, see_each_other, start, submit
+from tests.e2e.survival.ordinary import DIVERGENT, HALF, ORDINARY
+
+pytestmark = [pytest.mark.real, pytest.mark.long]
+
+TOLD = "grid: "
+"""How a line of the grid's own begins among the driver's stderr."""
+ALL = ORDINARY | DIVERGENT
+TOGETHER = 4
+"""Scripts that run at once: all of them would keep a small machine from getting any to half time."""
+
+
+@dataclass
+class Ended:
+    """What became of a script whose leader died at half time."""
+
+    job: Watched
+    released: str = ""
+    done: Done = field(default_factory=lambda: Done(-1, "", "it never ended"))
+    stderr: str = ""
+    files: dict[str, str] = field(default_factory=dict)
+    shown: dict[str, Any] = field(default_factory=dict)  # by a peer that outlived the leader
+
+    @property
+    def told(self) -> list[str]:
+        """What the grid said of its replay."""
+        return [line for line in self.stderr.splitlines() if line.startswith(TOLD)]
+
+
+class Halves(dict[str, Ended]):
+    """What became of each script; those that run together do so when the first of them is asked for."""
+
+    def __init__(self, folders: pytest.TempPathFactory) -> None:
+        self._folders = folders
+
+    def __missing__(self, name: str) -> Ended:
+        names = list(ALL)
+        first = names.index(name) // TOGETHER * TOGETHER
+        self.update(run(names[first : first + TOGETHER], self._folders.mktemp("halves")))
+        return self[name]
+
+
+@pytest.fixture(scope="module")
+def ended(tmp_path_factory: pytest.TempPathFactory) -> Halves:
+    """Each script, from its submission to its end."""
+    return Halves(tmp_path_factory)
+
+
+def run(names: Sequence[str], root: Path) -> dict[str, Ended]:
+    """Run these scripts at once, through the death of their leader."""
+    gate = Gate(root / "gate")
+    with Grid(root) as grid, ThreadPoolExecutor(4) as pool:
+        submitter = grid.home().start("--no-work")
+        others = [grid.home() for _ in range(3)]
+        start(others, str(submitter("invite", "--json", "--uses", "3").json["invite"]), slots=2)
+        peers = [submitter, *others]
+        see_each_other(peers)
+
+        def send(name: str) -> Ended:
+            script = ALL[name]
+            file = f"script{list(ALL).index(name)}.py"
+            return Ended(submit(submitter, peers, HALF + script.text, gate=gate, file=file, arguments=script.arguments))
+
+        jobs = dict(zip(names, pool.map(send, names), strict=True))
+        with contextlib.suppress(AssertionError):  # those that are not there fail their own tests
+            until(lambda: all(at_half(each, others[0]) for each in jobs.values()), "all scripts are at half time")
+        jobs[names[0]].job.kill(submitter)
+        loss = jobs[names[0]].job.losses[0]
+        gate.open()
+
+        def fetch(name: str) -> None:
+            each = jobs[name]
+            each.job.losses[:] = [loss]
+            with contextlib.suppress(subprocess.TimeoutExpired):
+                folder = others[0].folder / each.job.id
+                each.done = others[0]("result", each.job.id, "-o", str(folder))
+                each.files = {str(path.relative_to(folder)): path.read_text() for path in folder.rglob("*") if path.is_file()}
+            each.shown = ask(others[0], "show", job=each.job.id) or {}
+            with contextlib.suppress(ControlError):
+                each.stderr = each.job.output(others[0])[1]
+
+        for _ in pool.map(fetch, names):
+            pass
+        assert not any("Traceback" in peer.log.read_text() for peer in peers), "\n".join(p.log.read_text() for p in peers)
+        return jobs
+
+
+def at_half(each: Ended, witness: Peer) -> bool:
+    """It has shown that it waits, and all tasks that it declared are settled."""
+    each.released = each.job.stdout(witness)
+    stages = (ask(witness, "show", job=each.job.id) or {"stages": []})["stages"]
+    return each.released.endswith("half\n") and all(stage["done"] + stage["failed"] == stage["total"] for stage in stages)
+
+
+@pytest.mark.parametrize("name", ALL)
+def test_replay_runs_nothing_twice_that_had_ended(ended: dict[str, Ended], name: str) -> None:
+    script, each = ALL[name], ended[name]
+    assert each.released.endswith("half\n")
+    assert (each.done.status, each.done.out) == (0, each.released + script.out), (each.done, each.stderr)
+    wasted = each.job.wasted()
+    why = [note for note in each.job.diary.notes() if note.task in wasted]
+    assert wasted == script.again, (each.job.losses, why, each.job.logs())
+    assert script.stderr in each.stderr
+    assert each.files.items() >= script.files.items()
+    assert each.shown["epoch"] > 1
+    assert each.shown["leader"] != each.job.peers[0].id
+
+
+@pytest.mark.parametrize("name", ORDINARY)
+def test_replay_of_an_ordinary_script_is_not_told(ended: dict[str, Ended], name: str) -> None:
+    assert ended[name].done.status == 0
+    assert ended[name].told == []
+
+
+@pytest.mark.parametrize("name", DIVERGENT)
+def test_replay_that_differs_is_told_once(ended: dict[str, Ended], name: str) -> None:
+    assert len(ended[name].told) == 1, ended[name].stderr

@@ -1,0 +1,86 @@
+"""Whoever follows a job sees all it writes, once and in order, whoever leads it; and hears of a change in a line or two."""
+
+from __future__ import annotations
+
+import re
+
+import pytest
+
+from tests.e2e.gates import Gate
+from tests.e2e.grids import Done, Grid
+from tests.e2e.survival.jobs import Diary, Watched, grow, printed, steady, submit
+
+pytestmark = pytest.mark.real
+
+COUNT = 120
+OUT = printed(COUNT)
+USUAL = re.compile(r"job [0-9a-f]{64}|(\d+ )?\w+ +(\d+ tasks +in |[█░]).*")
+"""What an attached submit says of a job that nothing happens to. A slow stage gets a line of its own."""
+LINES_MAX = 3
+"""Where the job went, that it ended, and how to get its output."""
+AT = 10
+SUM = sum(i * i for i in range(AT))
+
+
+def heard(done: Done) -> list[str]:
+    """What is on stderr because something happened."""
+    return [line for line in done.err.splitlines() if not USUAL.fullmatch(line)]
+
+
+def quiet(done: Done, out: str) -> None:
+    """It ended well with this output, and said next to nothing else."""
+    assert (done.status, done.out) == (0, out), done.err
+    assert len(heard(done)) <= LINES_MAX, done.err
+
+
+@pytest.mark.long
+def test_members_follow_a_job_whose_leader_dies(grid: Grid) -> None:
+    peers = grow(grid, 3)
+    job = submit(peers[0], peers, steady(COUNT))
+    following, waiting, fetching = (peers[2].begin(*words, job.id) for words in (("logs", "-f"), ("wait",), ("result",)))
+    job.goes_on()
+    following.lines_until("stdout", f"{AT} {SUM}")
+    job.goes_on()
+    job.kill(peers[0])
+    job.ends(OUT, COUNT)
+    quiet(following.finish(), OUT.partition(f"{AT} {SUM}\n")[2])
+    quiet(waiting.finish(), "")
+    quiet(fetching.finish(), OUT)
+
+
+@pytest.mark.long
+def test_submit_goes_on_after_its_own_peer_slept_and_the_next_leader_died(grid: Grid) -> None:
+    peers = grow(grid, 4)
+    diary, gate = Diary(grid.root / "diary"), Gate(grid.root / "gate")
+    attached = peers[0].begin("submit", *diary.options, *gate.options, peers[0].script(steady(COUNT)))
+    job = Watched(attached.lines_until("stderr", "job ").split()[1], peers, diary, gate)
+    job.goes_on()
+    with job.frozen(peers[0]):
+        job.leader()
+        job.goes_on()
+    leader = job.leader()
+    assert leader is not peers[0]
+    job.goes_on()
+    job.kill(leader)
+    job.ends(OUT, COUNT)
+    quiet(attached.finish(), OUT)
+
+
+@pytest.mark.long
+def test_what_was_shown_before_a_death_is_shown_after_it(grid: Grid) -> None:
+    """From its first byte, by a peer that came when the first leader was dead."""
+    peers = grow(grid, 3)
+    job = submit(peers[0], peers, steady(COUNT))
+    job.goes_on(2)
+    before = job.stdout(peers[1])
+    assert before
+    assert before
+    job.kill(peers[0])
+    job.leader()
+    newcomer = grid.join(peers[1])
+    following, fetching = newcomer.begin("logs", "-f", job.id), newcomer.begin("result", job.id)
+    job.gate.open()
+    for watcher in (following, fetching):
+        done = watcher.finish()
+        quiet(done, OUT)
+        assert done.out.startswith(before)

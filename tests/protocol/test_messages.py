@@ -1,0 +1,179 @@
+"""The one codec of messages between peers."""
+
+from __future__ import annotations
+
+from typing import Any, get_args
+
+import msgspec
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from dht.core.statements import Claim
+from grid.protocol import messages
+from grid.protocol.branches import Branch, Endorsement, LeaderProof
+from grid.protocol.codec import CodecError
+from grid.protocol.messages import (
+    Accepted,
+    Answer,
+    AnyMessage,
+    Ask,
+    Beat,
+    Chunks,
+    Claims,
+    Completed,
+    Discard,
+    Dismissed,
+    Drop,
+    Endorse,
+    Endorsed,
+    Enlist,
+    Enlisted,
+    Evidence,
+    Fetching,
+    FindBlob,
+    Give,
+    GrantChain,
+    GrantTaken,
+    Have,
+    Holders,
+    JobsWanted,
+    Keep,
+    Mail,
+    Message,
+    Needs,
+    Nothing,
+    Poke,
+    PolicyChanged,
+    Prepare,
+    Prepared,
+    Printed,
+    Relay,
+    RelayClosed,
+    Release,
+    Renew,
+    Renewed,
+    RosterDigest,
+    RosterPage,
+    RosterWanted,
+    Steal,
+    Survey,
+    Surveyed,
+    decode,
+    encode,
+)
+from grid.protocol.policy import Policy
+from grid.protocol.signed import Signed
+from tests.doubles.material import announcement, signed_spec
+
+J = b"j" * 32
+SIGNED = Signed(b"payload", b"k" * 32, b"s" * 64)
+BRANCH = Branch(b"branch", (b"", b"older"), 2, 7)
+EXAMPLES: list[Message] = [
+    announcement(),
+    JobsWanted(),
+    Steal(J, 1, 4, ("gpu",), ((0, 3),), (b"h",)),
+    Give(SIGNED, (SIGNED,), ((b"f", b"code"),), (b"", b"x"), ((b"b", (b"p",)),)),
+    Nothing((b"p",), True, "running", 2, 500),
+    Needs(J, ("actors",), Give(SIGNED, (), (), ())),
+    GrantTaken(J, 7),
+    GrantChain(J, (SIGNED,)),
+    Evidence(SIGNED, ()),
+    Poke(J),
+    Claims(J, 1, ((0, ((0, 5), (7, 9))),), 4, 2, (b"b",), "no tag"),
+    Completed(SIGNED),
+    Accepted(J, 5, 99),
+    Drop(J, 1, ((0, ((0, 5),)),)),
+    Printed(J, ((0, 1, 2, b"text"),), 3),
+    Have(J, (b"b",)),
+    Have(J, (b"b",), (), (9,), ((0, 1),)),
+    Relay(J, 1, b"header", b"body", b"blob", 9),
+    RelayClosed(J, 1, "why"),
+    Ask("show", b"{}"),
+    Answer(b"{}", b"body"),
+    Renew((), Claim(bytes(32), "desk", b"terms", b"")),
+    RosterDigest(bytes(16)),
+    RosterWanted((bytes(16),)),
+    RosterPage(b"page"),
+    Renewed(b"chain"),
+    Discard(bytes(32), (bytes(32),)),
+    FindBlob(J, b"b", (0, 1)),
+    Holders((b"p",), again=True),
+    PolicyChanged(Policy(trusted=(b"p" * 20,))),
+    Enlist(signed_spec(), BRANCH, ((b"b", 9),)),
+    Enlisted(3),
+    Prepare(J, b"key"),
+    Prepared("unable", "no room"),
+    Mail(J, b"branch", 1, 2, b"data"),
+    Dismissed(J, b"branch", 3),
+    Survey(J, b"branch"),
+    Surveyed(3, 4, 4, 99, True, True),
+    Endorse(J, b"branch", 4),
+    Endorsed(Endorsement(b"k" * 32, b"s" * 64)),
+    Keep(J, ((b"b", 9),), (b"p",)),
+    Release(J, 3, b"needed"),
+    Fetching(b"b" * 32),
+    Chunks(9 << 20, b"\xff\x00", b"\x00\x01", (b"p" * 20,)),
+    Beat(J, 1_000),
+    messages.Files(b"request"),
+]
+
+
+@pytest.mark.parametrize("message", EXAMPLES, ids=lambda message: type(message).__name__)
+def test_every_message_survives_the_wire(message: Message) -> None:
+    assert decode(encode(message)) == message
+
+
+def test_no_kind_is_without_an_example() -> None:
+    assert {type(message) for message in EXAMPLES} == set(get_args(AnyMessage))
+
+
+def test_news_of_a_later_leader_carries_its_leader_proof() -> None:
+    proof = LeaderProof((b"a", b"b", b"c"), (Endorsement(b"k" * 32, b"s" * 64),))
+    told = msgspec.structs.replace(announcement(epoch=4), branch=BRANCH, proof=proof)
+    assert decode(encode(told)) == told
+
+
+def test_tags_are_unique() -> None:
+    tags = [kind.__struct_config__.tag for kind in get_args(AnyMessage)]
+    assert len(tags) == len(set(tags))
+
+
+def test_fields_added_later_have_defaults() -> None:
+    """A message of the first version, without them, is still read."""
+    for message, known in ((Accepted(J, 5), 2), (RelayClosed(J, 1), 2), (announcement(), 8)):
+        raw = msgspec.msgpack.decode(encode(message))
+        assert decode(msgspec.msgpack.encode(raw[: 1 + known])) == message
+
+
+def test_fields_of_a_later_version_are_ignored() -> None:
+    raw = msgspec.msgpack.decode(encode(Poke(J)))
+    assert decode(msgspec.msgpack.encode([*raw, "new", 5])) == Poke(J)
+
+
+@pytest.mark.parametrize("raw", [[], [999], [10, J], ["x", J], {"a": 1}, None, [14, "no bytes"], [11, [], [], [], []]])
+def test_what_is_no_message(raw: Any) -> None:
+    with pytest.raises(CodecError):
+        decode(msgspec.msgpack.encode(raw))
+
+
+@given(st.binary(max_size=200))
+def test_garbage_raises_nothing_but_codec_error(data: bytes) -> None:
+    with pytest.raises(CodecError):
+        decode(b"\xc1" + data)
+    try:
+        decode(data)
+    except CodecError:
+        return
+
+
+@given(st.sampled_from(EXAMPLES), st.data())
+def test_damaged_message_raises_nothing_but_codec_error(message: Message, data: st.DataObject) -> None:
+    raw = bytearray(encode(message))
+    for _ in range(data.draw(st.integers(1, 3))):
+        raw[data.draw(st.integers(0, len(raw) - 1))] = data.draw(st.integers(0, 255))
+    try:
+        again = decode(bytes(raw))
+    except CodecError:
+        return
+    assert isinstance(again, messages.Message)

@@ -1,0 +1,324 @@
+"""A peer that helps comes to lead, or another one leads: the helper's place goes over, or is handed over."""
+
+from __future__ import annotations
+
+import errno
+import random
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any, cast
+
+import msgspec
+import pytest
+import trio
+import trio.testing
+
+from dht.core.identity import PeerId
+from grid.protocol import limits
+from grid.protocol.gossip.job_board import JobBoard
+from grid.protocol.job import RUNNING, JobId
+from grid.protocol.messages import Claims, GrantTaken, Nothing, decode, encode
+from grid.protocol.signed import COMPLETION_DOMAIN, Completion, open_signed
+from grid.scheduler.waiting import explain
+from grid.storage.blobs.store import BlobStore
+from grid.worker import helper as helping_module
+from grid.worker.helper import Helper, Unfit
+from grid.worker.processes.environment import python_minor
+from grid.worker.slots import Slots
+from tests.doubles.fakes import JOB, FakeQueue, Place, result_bytes, settle
+from tests.doubles.material import LEADER, OTHER, THIEF, announcement, signed_spec, spec
+from tests.doubles.team import Team
+
+SPEC, SIGNED = msgspec.structs.replace(spec(), python=python_minor()), signed_spec()
+Clock = trio.testing.MockClock
+
+
+class World:
+    """One helper, and a leader in the same process that it steals from."""
+
+    def __init__(self, nursery: trio.Nursery, folder: Path) -> None:
+        self.team = Team(nursery, folder / "leader", thieves=0)
+        self.team.open()
+        self.team.page(5, 5)
+        self.board = JobBoard()
+        self.outgoing = FakeQueue()
+        self.places: list[Place] = []
+        self.closed = 0
+        self.leads = False
+        self.asked: list[PeerId] = []
+        self.store = BlobStore(folder / "blobs", 1 << 30)
+        self.slots = Slots(cast(Any, None), 0)
+        services = SimpleNamespace(
+            me=THIEF.id, name="", store=self.store, fetcher=None, slots=self.slots, installing={}, refusal=lambda spec: None
+        )
+        self.folder = folder
+        self.nursery = nursery
+        self.helper = Helper(
+            cast(Any, services),
+            THIEF,
+            self.board,
+            cast(Any, self),
+            cast(Any, self.outgoing),
+            nursery,
+            random.Random(1),
+            lambda job: self.leads,
+        )
+
+    async def request(self, peer: PeerId, message: bytes, timeout_s: float) -> bytes:
+        """The mesh."""
+        self.asked.append(peer)
+        await trio.lowlevel.checkpoint()
+        if peer != LEADER.id:
+            return encode(Nothing())
+        return encode(await self.team.helpers.steal(THIEF.id, cast(Any, decode(message))))
+
+    @asynccontextmanager
+    async def open_workspace(
+        self, job: JobId, known: Any, services: Any, scheduler: Any, data: Any, epoch: int, nursery: trio.Nursery, key: bytes
+    ) -> AsyncIterator[Any]:
+        place = Place(nursery, self.folder / f"place{len(self.places)}", scheduler, slots=self.slots)
+        self.places.append(place)
+        try:
+            yield place
+        finally:
+            self.slots.runners.remove(place.runner)
+            data.close()
+            self.closed += 1
+
+    def hear(self, leader: PeerId = LEADER.id, epoch: int = 1, version: int = 1, state: str = RUNNING) -> None:
+        told = msgspec.structs.replace(announcement(epoch=epoch, version=version, state=state, signed=SIGNED), leader=leader)
+        self.board.hear(JOB, SPEC, told, trio.current_time())
+        entry = self.board.get(JOB)
+        assert entry is not None
+        self.helper.heard(JOB, entry)
+
+    async def begin(self) -> None:
+        """The helper asks for work, and opens a place for what it gets."""
+        self.nursery.start_soon(self.helper.run)
+        self.hear()
+        self.slots.total = 1
+        self.helper._slots_free()
+        while JOB not in self.helper.jobs:
+            await settle()
+
+    async def help(self) -> None:
+        """The helper has tasks [5, 10)."""
+        await self.begin()
+        while not self.helper.jobs[JOB].remote or not self.runner.queue:
+            await settle()
+        self.slots.total = 0
+
+    @property
+    def runner(self) -> Any:
+        return self.places[-1].runner
+
+    def report(self, lo: int, hi: int, filler: int = 0) -> bytes:
+        self.runner.queue.remove(0, lo, hi)
+        remote = self.helper.jobs[JOB].remote
+        assert remote is not None
+        body = result_bytes(lo, hi) + b" " * filler
+        remote.result(0, lo, hi, body, 1)
+        return body
+
+
+@pytest.fixture
+async def world(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[World]:
+    (tmp_path / "leader").mkdir()
+    async with trio.open_nursery() as nursery:
+        made = World(nursery, tmp_path)
+        monkeypatch.setattr(helping_module, "open_workspace", made.open_workspace)
+        yield made
+        nursery.cancel_scope.cancel()
+
+
+async def test_place_goes_over_to_the_new_leader_as_it_is(autojump_clock: Clock, world: World) -> None:
+    await world.help()
+    world.hear(OTHER.id, 2)
+    (claims,) = [message for to, message in world.outgoing.sent if to == OTHER.id and isinstance(message, Claims)]
+    assert (claims.epoch, claims.held) == (2, ((0, ((5, 10),)),))
+    assert world.closed == 0
+    assert list(world.runner.queue.ranges())
+
+
+async def test_helper_that_still_fetches_the_jobs_files_gives_its_tasks_back(
+    autojump_clock: Clock, world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    fetched = trio.Event()
+
+    @asynccontextmanager
+    async def open_slowly(*arguments: Any, key: bytes) -> AsyncIterator[Any]:
+        await fetched.wait()
+        async with world.open_workspace(*arguments, key=key) as place:
+            yield place
+
+    monkeypatch.setattr(helping_module, "open_workspace", open_slowly)
+    await world.begin()
+    assert world.team.runner.queue.total == 5
+    await trio.sleep(1.1)
+    (answer,) = world.outgoing.take(GrantTaken)
+    world.team.helpers.handle(OTHER.id, answer)
+    assert world.team.runner.queue.total == 5, "only the thief may decline"
+    world.team.helpers.handle(THIEF.id, answer)
+    await trio.sleep(3.0)
+    assert (world.team.runner.queue.total, world.team.scheduler.claims.total(THIEF.id)) == (10, 0)
+    fetched.set()
+    await trio.sleep(1.0)
+    assert world.runner.held()
+
+
+async def test_job_is_kept_while_any_leader_of_it_is_heard(autojump_clock: Clock, world: World) -> None:
+    await world.help()
+    await trio.sleep(limits.JOB_FORGET_S - 5)
+    world.hear(OTHER.id, 2)
+    await trio.sleep(limits.JOB_FORGET_S - 5)
+    world.hear(THIEF.id, 3)  # news of ourselves: an earlier life
+    world.hear(OTHER.id, 4)
+    assert world.closed == 0
+    await trio.sleep(limits.JOB_FORGET_S + 1)
+    assert world.closed == 1
+    assert JOB not in world.helper.jobs
+
+
+async def test_leadership_gets_what_no_leader_acknowledged(autojump_clock: Clock, world: World) -> None:
+    await world.help()
+    world.report(5, 6)
+    await trio.sleep(1.0)  # it was sent
+    large = world.report(6, 8, filler=limits.RESULT_INLINE_BYTES)
+    world.report(8, 9)
+    offers = await world.helper.hand_over(JOB)
+    assert world.closed == 1
+    completions = [open_signed(offer.signed, COMPLETION_DOMAIN, Completion) for offer in offers]
+    assert {signer for signer, _ in completions} == {THIEF.id}
+    results = [result for _, completion in completions for result in completion.results]
+    assert [(result.lo, result.hi) for result in results] == [(5, 6), (6, 8), (8, 9)]
+    blob = next(result.blob for result in results if result.blob)
+    assert await world.store.read(blob, 0, len(large)) == large  # type: ignore[arg-type]
+
+
+async def test_peer_that_leads_helps_no_more_until_it_resumes(autojump_clock: Clock, world: World) -> None:
+    await world.help()
+    await world.helper.hand_over(JOB)
+    world.slots.total = 1
+    world.hear(OTHER.id, 2)
+    world.asked.clear()
+    await trio.sleep(3.0)
+    assert world.asked == []
+    world.helper.resume(JOB)
+    await trio.sleep(3.0)
+    assert set(world.asked) == {OTHER.id}
+
+
+async def test_handing_over_what_was_never_helped(autojump_clock: Clock, world: World) -> None:
+    assert await world.helper.hand_over(JOB) == []
+
+
+async def test_handing_over_while_the_place_is_being_opened(
+    autojump_clock: Clock, world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    @asynccontextmanager
+    async def slow(*arguments: Any, key: bytes) -> AsyncIterator[Any]:
+        await trio.sleep(5.0)
+        yield None
+
+    monkeypatch.setattr(helping_module, "open_workspace", slow)
+    await world.begin()
+    with trio.fail_after(1.0):
+        assert await world.helper.hand_over(JOB) == []
+    assert JOB not in world.helper.jobs
+
+
+async def test_leader_knows_who_installs_its_packages(
+    autojump_clock: Clock, world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    @asynccontextmanager
+    async def installing(*arguments: Any, key: bytes) -> AsyncIterator[Any]:
+        world.helper._services.installing[JOB] = "job"
+        await trio.sleep(60.0)
+        del world.helper._services.installing[JOB]
+        async with world.open_workspace(*arguments, key=key) as place:
+            yield place
+
+    def reasons() -> dict[str, str]:
+        lead = SimpleNamespace(
+            scheduler=team.scheduler, place=team.place, helpers=team.helpers, replica=None, is_ending=False
+        )
+        return {reason["code"]: reason["text"] for reason in explain(cast(Any, lead), "desk", lambda peers: "lap")}
+
+    async def deliver() -> None:
+        for message in world.outgoing.take(Claims):
+            team.helpers.handle(THIEF.id, message)
+
+    team = world.team
+    monkeypatch.setattr(helping_module, "open_workspace", installing)
+    await world.begin()
+    await trio.sleep(limits.LEASE_S + 1)
+    await deliver()
+    told = reasons()
+    assert told["installing"] == "installing the job's packages on lap, once per machine"
+    assert told["moving"] == "5 tasks are on their way to a machine"
+    assert "elsewhere" not in told
+    await trio.sleep(60.0)
+    await deliver()
+    assert "installing" not in reasons()
+
+
+async def test_new_leader_is_asked_though_the_old_one_has_not_answered(autojump_clock: Clock, world: World) -> None:
+    never = trio.Event()
+    real = world.request
+
+    async def request(peer: PeerId, message: bytes, timeout_s: float) -> bytes:
+        if peer == LEADER.id:
+            world.asked.append(peer)
+            with trio.fail_after(timeout_s):
+                await never.wait()
+        return await real(peer, message, timeout_s)
+
+    world.request = request  # type: ignore[method-assign]
+    world.slots.total = 1
+    world.nursery.start_soon(world.helper.run)
+    world.hear()
+    await trio.sleep(1.0)
+    world.hear(OTHER.id, 2)
+    await settle()
+    assert world.asked == [LEADER.id, OTHER.id]
+    before = len(world.asked)
+    await trio.sleep(limits.STEAL_TIMEOUT_S + 3)
+    assert world.asked[before:].count(OTHER.id) >= 5
+
+
+async def test_each_leader_is_told_once_that_the_job_can_not_run_here(autojump_clock: Clock, world: World) -> None:
+    world.hear()
+    world.helper.unfit[JOB] = Unfit("no such package", 30.0, trio.current_time() + 30.0)
+    world.hear(LEADER.id, 1, 2)
+    world.hear(LEADER.id, 1, 3)
+    world.hear(OTHER.id, 2)
+    told = [(to, message.blocked) for to, message in world.outgoing.sent if isinstance(message, Claims)]
+    assert told == [(LEADER.id, "no such package"), (OTHER.id, "no such package")]
+
+
+async def test_job_that_could_not_run_here_is_tried_again(
+    autojump_clock: Clock, world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    tries: list[float] = []
+
+    @asynccontextmanager
+    async def failing(*arguments: Any, key: bytes) -> AsyncIterator[Any]:
+        tries.append(trio.current_time())
+        if len(tries) < 3:
+            raise OSError(errno.ENOSPC, "No space left on device")
+        async with world.open_workspace(*arguments, key=key) as place:
+            yield place
+
+    monkeypatch.setattr(helping_module, "open_workspace", failing)
+    world.nursery.start_soon(world.helper.run)
+    world.slots.total = 1
+    version = 1
+    while not world.places:
+        assert bool(tries) == ("No space left" in world.helper.idle_because())
+        world.hear(version=(version := version + 1))
+        await trio.sleep(5.0)
+    first, second, third = tries
+    assert third - second > second - first > 20.0
+    assert world.helper.idle_because() == ""
