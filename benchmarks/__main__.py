@@ -1,4 +1,6 @@
-"""`python -m benchmarks rivals|limits|scale|shapes|networks|sandbox|data`; others have modules of their own (README.md)."""
+"""`python -m benchmarks rivals|limits|scale|shapes|networks|sandbox|data`; others have modules of
+their own (README.md).
+"""
 
 from __future__ import annotations
 

@@ -3,16 +3,18 @@
     python -m benchmarks.failover                   # 30 deaths of leaders, a power failure, a leader asleep for 60 s
     python -m benchmarks.failover --only deaths --kills 6 --tasks 500
 
-Jobs of 2,000 tasks of 50 ms are submitted detached to five peers on this machine. *Deaths*: at a random moment the submitter's
-peer is killed, then the next leader, then the one after it; the dead are started again for the next job. *Power*: all peers are
-killed at half time, all but the submitter's come back. *Sleep*: the leader is stopped, all its processes with it, and woken while
+Jobs of 2,000 tasks of 50 ms are submitted detached to five peers on this machine. *Deaths*: at a
+random moment the submitter's peer is killed, then the next leader, then the one after it; the dead
+are started again for the next job. *Power*: all peers are killed at half time, all but the
+submitter's come back. *Sleep*: the leader is stopped, all its processes with it, and woken while
 the job runs.
 
-Printed for each death: the *takeover* (until a living peer is named as leader by all), when the new leader *counts* a task that
-ended after the death (the script has been run again up to here), the *pause* (the longest time from the death to the next one in
-which no task began anywhere: peers go on with what they hold while nobody leads), the tasks that had *finished* (an execution
-had ended, whether or not anybody had heard of it), and those of them that ran *again*. Every job's result is checked. The last
-line is all of it as JSON.
+Printed for each death: the *takeover* (until a living peer is named as leader by all), when the new
+leader *counts* a task that ended after the death (the script has been run again up to here), the
+*pause* (the longest time from the death to the next one in which no task began anywhere: peers go
+on with what they hold while nobody leads), the tasks that had *finished* (an execution had ended,
+whether or not anybody had heard of it), and those of them that ran *again*. Every job's result is
+checked. The last line is all of it as JSON.
 
 The harness is the tests' own (tests/e2e/survival/jobs.py).
 """
@@ -31,7 +33,16 @@ from pathlib import Path
 from typing import Any
 
 from tests.e2e.grids import Grid, Peer, until
-from tests.e2e.survival.jobs import Watched, ask, can_come_back, grow, printed, revive, steady, submit
+from tests.e2e.survival.jobs import (
+    Watched,
+    ask,
+    can_come_back,
+    grow,
+    printed,
+    revive,
+    steady,
+    submit,
+)
 
 IN_A_ROW = 3
 AWAKE_S = 10.0
@@ -61,7 +72,10 @@ class Row:
 
 def begun(job: Watched, executions: int) -> None:
     """Wait until so many executions began in all, or the job is over."""
-    until(lambda: job.diary.begun() >= executions or job.over, f"{executions} executions of job {job.id[:8]}")
+    until(
+        lambda: job.diary.begun() >= executions or job.over,
+        f"{executions} executions of job {job.id[:8]}",
+    )
 
 
 class Program:
@@ -102,7 +116,11 @@ class Program:
 
         def counts() -> dict[str, Any] | None:
             shown: dict[str, Any] = ask(leader, "show", job=job.id) or {"stages": []}
-            return shown if sum(stage["done"] for stage in shown["stages"]) > finished or job.over else None
+            return (
+                shown
+                if sum(stage["done"] for stage in shown["stages"]) > finished or job.over
+                else None
+            )
 
         shown = until(counts, "the new leader counts")
         return Row(scenario, job.id, shown["epoch"], took_s, time.monotonic() - at_s)
@@ -135,7 +153,9 @@ class Program:
     def sleep(self, asleep_s: float) -> None:
         """The leader stands still, and wakes."""
         submitter = self.rng.choice(self.peers)
-        tasks = self.tasks // 2 + int((asleep_s + AWAKE_S) * len(self.peers) * 1000 / self.options.task_ms)
+        tasks = self.tasks // 2 + int(
+            (asleep_s + AWAKE_S) * len(self.peers) * 1000 / self.options.task_ms
+        )
         job = self.job(submitter, tasks)
         begun(job, self.rng.randint(20, self.tasks // 2))
         with job.frozen(submitter) as at_s:
@@ -150,7 +170,8 @@ def summary(rows: list[Row]) -> dict[str, object]:
     if not deaths:
         return {}
     pauses = [row.pause_s for row in deaths]
-    last = {row.job: row.finished for row in deaths}  # of a job's deaths the last one: each finished task counts once
+    # of a job's deaths the last one: each finished task counts once
+    last = {row.job: row.finished for row in deaths}
     finished, again = sum(last.values()), sum(row.again for row in deaths)
     return {
         "deaths": len(deaths),
@@ -161,19 +182,28 @@ def summary(rows: list[Row]) -> dict[str, object]:
         "takeover_median_s": round(statistics.median(row.takeover_s for row in deaths), 3),
         "takeover_worst_s": round(max(row.takeover_s for row in deaths), 3),
         "again_percent": round(100 * again / max(finished, 1), 3),
-        "again_percent_worst": round(max(100 * row.again / max(row.finished, 1) for row in deaths), 3),  # of one death
+        # of one death
+        "again_percent_worst": round(
+            max(100 * row.again / max(row.finished, 1) for row in deaths), 3
+        ),
     }
 
 
 def main() -> None:
     """Entry point."""
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     parser.add_argument("--kills", type=int, default=30, help="deaths of leaders in all")
     parser.add_argument("--peers", type=int, default=5)
     parser.add_argument("--tasks", type=int, default=2000, help="of a job")
     parser.add_argument("--task-ms", type=float, default=50)
     parser.add_argument("--asleep-s", type=float, default=60)
-    parser.add_argument("--unplug", action="store_true", help="deaths by which no connection ends: SIGSTOP, SIGKILL only later")
+    parser.add_argument(
+        "--unplug",
+        action="store_true",
+        help="deaths by which no connection ends: SIGSTOP, SIGKILL only later",
+    )
     parser.add_argument("--seed", type=int, default=random.SystemRandom().randrange(1 << 32))
     parser.add_argument("--only", choices=SCENARIOS, action="append", help="a scenario; repeatable")
     options = parser.parse_args()
@@ -192,7 +222,16 @@ def main() -> None:
         found = summary(program.rows)
         for name, value in found.items():
             print(f"{name:24} {value}")
-        print(json.dumps({"schema": 1, "seed": options.seed, **found, "rows": [asdict(row) for row in program.rows]}))
+        print(
+            json.dumps(
+                {
+                    "schema": 1,
+                    "seed": options.seed,
+                    **found,
+                    "rows": [asdict(row) for row in program.rows],
+                }
+            )
+        )
 
 
 if __name__ == "__main__":

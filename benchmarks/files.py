@@ -1,5 +1,6 @@
-"""grid:// on real peers of this machine: Parquet files are put, listed, read by five libraries, renamed
-under a reader, corrupted, and two of their three holders are killed. Ends with status 1 if anything is wrong.
+"""grid:// on real peers of this machine: Parquet files are put, listed, read by five libraries,
+renamed under a reader, corrupted, and two of their three holders are killed. Ends with status 1 if
+anything is wrong.
 
 The default takes about 50 GB of disk. `--peers 3` leaves a single survivor.
 """
@@ -44,7 +45,9 @@ def timed(what: str, size: int = 0) -> Iterator[None]:
     began_s = time.monotonic()
     yield
     took_s = time.monotonic() - began_s
-    print(f"{what:58} {took_s:7.1f} s", f"{size / took_s / 1e6:6.0f} MB/s" if size else "", flush=True)
+    print(
+        f"{what:58} {took_s:7.1f} s", f"{size / took_s / 1e6:6.0f} MB/s" if size else "", flush=True
+    )
 
 
 def repaired(holds: Callable[[], object], what: str) -> None:
@@ -57,11 +60,15 @@ def repaired(holds: Callable[[], object], what: str) -> None:
 
 
 def grid(*words: str) -> Any:
-    return json.loads(subprocess.run([*GRID, *words, "--json"], stdout=subprocess.PIPE, check=True).stdout)
+    return json.loads(
+        subprocess.run([*GRID, *words, "--json"], stdout=subprocess.PIPE, check=True).stdout
+    )
 
 
 def make(folder: Path, files: int, size: int) -> tuple[dict[str, str], int]:
-    """Write files, one in a thousand a hundred times as large as the others. Return their hashes and the sum of column x."""
+    """Write files, one in a thousand a hundred times as large as the others. Return their hashes
+    and the sum of column x.
+    """
     import numpy as np
     import pyarrow as pa
     import pyarrow.parquet as pq
@@ -73,7 +80,10 @@ def make(folder: Path, files: int, size: int) -> tuple[dict[str, str], int]:
     for number, weight in enumerate(weights):
         x, path = rng.integers(0, 1 << 30, rows * weight), folder / f"{number:06}.parquet"
         pq.write_table(pa.table({"x": x}), path, compression="none", use_dictionary=False)
-        hashes[f"data/{path.name}"], total = blake3(path.read_bytes()).hexdigest(), total + int(x.sum())
+        hashes[f"data/{path.name}"], total = (
+            blake3(path.read_bytes()).hexdigest(),
+            total + int(x.sum()),
+        )
     return hashes, total
 
 
@@ -92,8 +102,13 @@ def readers() -> dict[str, Callable[[], Any]]:
     lots = [names[at : at + FRAME_FILES] for at in range(0, len(names), FRAME_FILES)]
     return {
         "pandas": lambda: sum(pd.read_parquet(lot, filesystem=system).x.sum() for lot in lots),
-        "pyarrow": lambda: sum(batch["x"].to_numpy().sum() for batch in ds.dataset("data", filesystem=system).to_batches()),
-        "polars": lambda: sum(pl.read_parquet(system.cat_file(name))["x"].sum() for name in system.find("data")),
+        "pyarrow": lambda: sum(
+            batch["x"].to_numpy().sum()
+            for batch in ds.dataset("data", filesystem=system).to_batches()
+        ),
+        "polars": lambda: sum(
+            pl.read_parquet(system.cat_file(name))["x"].sum() for name in system.find("data")
+        ),
         "DuckDB": lambda: duckdb.sql("SELECT sum(x) FROM 'grid://data/*.parquet'").fetchall()[0][0],
         "Dask": lambda: dd.read_parquet("grid://data").x.sum().compute(),
     }
@@ -105,7 +120,9 @@ def verify(hashes: dict[str, str]) -> None:
             return info.path, blake3(file.read()).hexdigest()
 
     with ThreadPoolExecutor(4) as pool:
-        require(dict(pool.map(digest, fs.ls("data"))) == hashes, "other files or bytes than were put")
+        require(
+            dict(pool.map(digest, fs.ls("data"))) == hashes, "other files or bytes than were put"
+        )
 
 
 def rename_under_a_reader(times: int) -> None:
@@ -120,12 +137,21 @@ def rename_under_a_reader(times: int) -> None:
         while not writer.done():
             seen.append(int(fs.read_bytes("live")))
         writer.result()
-    require(seen == sorted(seen) and len(set(seen)) > 1, "a reader went back in time, or saw no change")
+    require(
+        seen == sorted(seen) and len(set(seen)) > 1, "a reader went back in time, or saw no change"
+    )
 
 
 def corrupt(homes: list[Path], hashes: set[str]) -> list[Path]:
-    """Overwrite bytes in one chunk of a hundred on all peers, keeping the times; but never all three copies of a chunk."""
-    copies = [path for home in homes for path in sorted(home.glob("files/*/held/*")) if path.name in hashes]
+    """Overwrite bytes in one chunk of a hundred on all peers, keeping the times; but never all
+    three copies of a chunk.
+    """
+    copies = [
+        path
+        for home in homes
+        for path in sorted(home.glob("files/*/held/*"))
+        if path.name in hashes
+    ]
     chunks = [(path, at) for path in copies for at in range(0, path.stat().st_size, CHUNK_BYTES)]
     hit: dict[tuple[str, int], list[Path]] = {}
     for path, at in random.Random(0).sample(chunks, -(-len(chunks) // 100)):
@@ -140,10 +166,16 @@ def corrupt(homes: list[Path], hashes: set[str]) -> list[Path]:
 
 
 def whole(damaged: list[Path]) -> bool:
-    """Return whether these copies are right again or gone, and each file has as many as it should."""
+    """Return whether these copies are right again or gone, and each file has as many as it
+    should.
+    """
     with contextlib.suppress(FileNotFoundError):
-        # Up to the first that is still wrong: hashing all at each look would take the cores from the peers.
-        while damaged and (not damaged[-1].exists() or blake3(damaged[-1].read_bytes()).hexdigest() == damaged[-1].name):
+        # Up to the first that is still wrong: hashing all at each look would take the cores from
+        # the peers.
+        while damaged and (
+            not damaged[-1].exists()
+            or blake3(damaged[-1].read_bytes()).hexdigest() == damaged[-1].name
+        ):
             damaged.pop()
     report = fs_link.ask(file_requests.Check())
     return not (damaged or report["under_replicated"] or report["unavailable"])
@@ -154,14 +186,26 @@ def run(root: Path, options: argparse.Namespace, stack: contextlib.ExitStack) ->
     size, invite = int(parse_size(options.size)), []
     for number in range(options.peers):
         os.environ["GRID_HOME"] = str(home := root / f"peer{number}")
-        command = [*GRID, "join", "--json", "--listen", "127.0.0.1:0", "--no-work", "--storage", str(2 * size + 10**9), *invite]
+        command = [
+            *GRID,
+            "join",
+            "--json",
+            "--listen",
+            "127.0.0.1:0",
+            "--no-work",
+            "--storage",
+            str(2 * size + 10**9),
+            *invite,
+        ]
         process = stack.enter_context(subprocess.Popen(command, stdout=subprocess.PIPE))
         stack.callback(process.kill)
         ready = json.loads(process.stdout.readline())
         peers[ready["peer"]], invite = (home, process), [ready["invite"]]
     hashes, total = make(root / "data", options.files, size)
     with timed(f"put {options.files:,} files, {options.size}, on {options.peers} peers", size):
-        require(grid("put", str(root / "data"), "grid://")["copies"] == 3, "fewer than three copies")
+        require(
+            grid("put", str(root / "data"), "grid://")["copies"] == 3, "fewer than three copies"
+        )
     shutil.rmtree(root / "data")
     with timed("list them"):
         require(len(grid("ls", "grid://data")["files"]) == options.files, "the listing")
@@ -180,7 +224,11 @@ def run(root: Path, options: argparse.Namespace, stack: contextlib.ExitStack) ->
         process.wait()
     os.environ["GRID_HOME"] = str(list(peers.values())[-1][0])
     with timed("two of three holders killed: read their file"):
-        require(blake3(fs.read_bytes("data/000000.parquet")).hexdigest() == hashes["data/000000.parquet"], "its bytes")
+        require(
+            blake3(fs.read_bytes("data/000000.parquet")).hexdigest()
+            == hashes["data/000000.parquet"],
+            "its bytes",
+        )
     repaired(lambda: whole([]), f"all files have {min(3, len(peers))} of 3 copies again")
     longest_s = max(killed_s - corrupted_s, time.monotonic() - killed_s)
     with timed("read and compare every byte", size):

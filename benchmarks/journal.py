@@ -2,9 +2,9 @@
 
     python benchmarks/journal.py [--folder DIR] [--seconds 2]
 
-Each line is a number of jobs, each of which writes a record and waits for it before the next, and a record's size: writes per
-second, how long one took, and the processor time it cost. Next to it the same disk's plain `write` and `fsync`, one after the
-other, as ratios travel better than figures.
+Each line is a number of jobs, each of which writes a record and waits for it before the next, and a
+record's size: writes per second, how long one took, and the processor time it cost. Next to it the
+same disk's plain `write` and `fsync`, one after the other, as ratios travel better than figures.
 """
 
 from __future__ import annotations
@@ -58,7 +58,9 @@ async def measure(folder: Path, jobs: int, size: int, seconds: float) -> tuple[l
         index = 0
         while (begun := time.perf_counter()) < end:
             index += 1
-            await journal.write([Persist(Point.PERSIST_LEADER_ENTRIES, (Appended((Entry(index, 1, data=data),)),))])
+            await journal.write(
+                [Persist(Point.PERSIST_LEADER_ENTRIES, (Appended((Entry(index, 1, data=data),)),))]
+            )
             times_s.append(time.perf_counter() - begun)
 
     cpu_s, end = time.process_time(), time.perf_counter() + seconds
@@ -81,8 +83,12 @@ async def reopen(place: Path) -> tuple[int, float]:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--folder", type=Path, default=Path.cwd(), help="where to write (its disk is measured)")
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument(
+        "--folder", type=Path, default=Path.cwd(), help="where to write (its disk is measured)"
+    )
     parser.add_argument("--seconds", type=float, default=2.0, help="for each line")
     options = parser.parse_args()
     print("jobs  record B  writes/s  ms p50    p99  CPU us  plain/s  ratio")
@@ -92,13 +98,18 @@ def main() -> None:
             before = plain(Path(name), size, options.seconds / 2)
             times_s, cpu_s = trio.run(measure, folder, jobs, size, options.seconds)
             base = (before + plain(Path(name), size, options.seconds / 2)) / 2
-            rate, percentiles = len(times_s) / options.seconds, statistics.quantiles(times_s, n=100, method="inclusive")
+            rate, percentiles = (
+                len(times_s) / options.seconds,
+                statistics.quantiles(times_s, n=100, method="inclusive"),
+            )
             print(
                 f"{jobs:4}  {size:8}  {rate:8.0f}  {percentiles[49] * 1000:6.2f}  {percentiles[98] * 1000:5.1f}"
                 f"  {cpu_s / len(times_s) * 1e6:6.0f}  {base:7.0f}  {rate / base:5.2f}"
             )
         size_bytes, took_s = trio.run(reopen, folder / "0")
-        print(f"open: {size_bytes / 1e6:.1f} MB read, verified and rewritten in {took_s * 1000:.0f} ms")
+        print(
+            f"open: {size_bytes / 1e6:.1f} MB read, verified and rewritten in {took_s * 1000:.0f} ms"
+        )
 
 
 if __name__ == "__main__":

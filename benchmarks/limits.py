@@ -1,9 +1,11 @@
-"""What bounds any engine on this machine: wake-ups, copies, sockets, signatures, encryption, hashing, pickling.
+"""What bounds any engine on this machine: wake-ups, copies, sockets, signatures, encryption,
+hashing, pickling.
 
     python -m benchmarks limits [--only WORD…] [--seconds S] [--json FILE]
 
-Each line is the median of several repeats, with the least and the largest. Rates are of one thread of Python calling the
-libraries that the grid uses, unless it says otherwise. Linux; nothing leaves the machine.
+Each line is the median of several repeats, with the least and the largest. Rates are of one thread
+of Python calling the libraries that the grid uses, unless it says otherwise. Linux; nothing leaves
+the machine.
 """
 
 from __future__ import annotations
@@ -71,7 +73,14 @@ def calls_s(function: Callable[[], object], seconds: float) -> Samples:
     return found
 
 
-def rate(name: str, unit: str, each: float, function: Callable[[], object], seconds: float, digits: int = 0) -> Limit:
+def rate(
+    name: str,
+    unit: str,
+    each: float,
+    function: Callable[[], object],
+    seconds: float,
+    digits: int = 0,
+) -> Limit:
     """`each` units a call."""
     return Limit(name, unit, [each / s for s in calls_s(function, seconds)], digits)
 
@@ -162,10 +171,18 @@ def hashing(seconds: float) -> Iterator[Limit]:
     small = data[:MIB]
     yield rate("BLAKE3, 1 MiB", "MB/s", MIB / 1e6, lambda: blake3(small).digest(), seconds)
     cores = blake3.AUTO
-    yield rate("BLAKE3, 16 MiB, all cores", "MB/s", 16 * MIB / 1e6, lambda: blake3(data, max_threads=cores).digest(), seconds)
+    yield rate(
+        "BLAKE3, 16 MiB, all cores",
+        "MB/s",
+        16 * MIB / 1e6,
+        lambda: blake3(data, max_threads=cores).digest(),
+        seconds,
+    )
     yield rate("BLAKE3, 256 B", "hashes/s", 1, lambda: blake3(small[:256]).digest(), seconds)
     yield rate("SHA-256, 1 MiB", "MB/s", MIB / 1e6, lambda: hashlib.sha256(small).digest(), seconds)
-    yield rate("BLAKE2b, 1 MiB", "MB/s", MIB / 1e6, lambda: hashlib.blake2b(small).digest(), seconds)
+    yield rate(
+        "BLAKE2b, 1 MiB", "MB/s", MIB / 1e6, lambda: hashlib.blake2b(small).digest(), seconds
+    )
 
 
 def signatures(seconds: float) -> Iterator[Limit]:
@@ -182,14 +199,23 @@ def signatures(seconds: float) -> Iterator[Limit]:
     other = Ed25519PrivateKey.generate()
     public, mark = other.public_key(), other.sign(message)
     yield rate("Ed25519 signatures, cryptography", "/s", 1, lambda: other.sign(message), seconds)
-    yield rate("Ed25519 verifications, cryptography", "/s", 1, lambda: public.verify(mark, message), seconds)
+    yield rate(
+        "Ed25519 verifications, cryptography",
+        "/s",
+        1,
+        lambda: public.verify(mark, message),
+        seconds,
+    )
 
 
 def encryption(seconds: float) -> Iterator[Limit]:
     """Seals of small and large frames."""
     from cryptography.hazmat.primitives.ciphers.aead import AESGCM, ChaCha20Poly1305
 
-    ciphers: dict[str, Any] = {"AES-256-GCM": AESGCM(os.urandom(32)), "ChaCha20-Poly1305": ChaCha20Poly1305(os.urandom(32))}
+    ciphers: dict[str, Any] = {
+        "AES-256-GCM": AESGCM(os.urandom(32)),
+        "ChaCha20-Poly1305": ChaCha20Poly1305(os.urandom(32)),
+    }
     nonce = bytes(12)
     for name, cipher in ciphers.items():
         for size, label in ((256, "256 B"), (64 << 10, "64 KiB"), (MIB, "1 MiB")):
@@ -199,7 +225,9 @@ def encryption(seconds: float) -> Iterator[Limit]:
                 cipher.encrypt(nonce, data, None)
 
             if size == 256:
-                yield Limit(f"{name}, seal of {label}", "µs", [1e6 * s for s in calls_s(seal, seconds)], 2)
+                yield Limit(
+                    f"{name}, seal of {label}", "µs", [1e6 * s for s in calls_s(seal, seconds)], 2
+                )
             else:
                 yield rate(f"{name}, seal of {label}", "MB/s", size / 1e6, seal, seconds)
 
@@ -219,11 +247,21 @@ def pickling(seconds: float) -> Iterator[Limit]:
     yield rate("pickle of ints, out", "M ints/s", 0.1, lambda: pickle.dumps(numbers, 5), seconds, 1)
     yield rate("pickle of ints, in", "M ints/s", 0.1, lambda: pickle.loads(dumped), seconds, 1)
     call = (increment, 1)
-    yield rate("a call (function by name, one int) out and in", "/s", 1, lambda: pickle.loads(pickle.dumps(call, 5)), seconds)
-    yield rate("cloudpickle of a lambda, out", "/s", 1, lambda: cloudpickle.dumps(lambda x: x + 1), seconds)
+    yield rate(
+        "a call (function by name, one int) out and in",
+        "/s",
+        1,
+        lambda: pickle.loads(pickle.dumps(call, 5)),
+        seconds,
+    )
+    yield rate(
+        "cloudpickle of a lambda, out", "/s", 1, lambda: cloudpickle.dumps(lambda x: x + 1), seconds
+    )
     message = (7, b"x" * 32, [1, 2, 3], "text")
     encode, decode = msgspec.msgpack.Encoder().encode, msgspec.msgpack.Decoder().decode
-    yield rate("msgpack of a small message, out and in", "/s", 1, lambda: decode(encode(message)), seconds)
+    yield rate(
+        "msgpack of a small message, out and in", "/s", 1, lambda: decode(encode(message)), seconds
+    )
 
 
 def processes(seconds: float) -> Iterator[Limit]:
@@ -239,8 +277,18 @@ def processes(seconds: float) -> Iterator[Limit]:
         return lambda: subprocess.run([sys.executable, *words], check=True)
 
     yield Limit("fork and exit", "ms", [1e3 * s for s in calls_s(fork, seconds)], 2)
-    yield Limit("start of Python, no site", "ms", [1e3 * s for s in calls_s(run("-I", "-S", "-c", ""), seconds)], 1)
-    yield Limit("start of Python, import trio", "ms", [1e3 * s for s in calls_s(run("-c", "import trio"), seconds)], 1)
+    yield Limit(
+        "start of Python, no site",
+        "ms",
+        [1e3 * s for s in calls_s(run("-I", "-S", "-c", ""), seconds)],
+        1,
+    )
+    yield Limit(
+        "start of Python, import trio",
+        "ms",
+        [1e3 * s for s in calls_s(run("-c", "import trio"), seconds)],
+        1,
+    )
     ours, theirs = threading.Event(), threading.Event()
     stop = False
 
@@ -259,7 +307,9 @@ def processes(seconds: float) -> Iterator[Limit]:
 
     thread = threading.Thread(target=answer)
     thread.start()
-    yield Limit("round trip between two threads", "µs", [1e6 * s for s in calls_s(wake, seconds)], 1)
+    yield Limit(
+        "round trip between two threads", "µs", [1e6 * s for s in calls_s(wake, seconds)], 1
+    )
     stop = True
     ours.set()
     thread.join()
@@ -284,19 +334,24 @@ def disk(seconds: float) -> Iterator[Limit]:
             os.write(fd, b"x" * 200)
             os.fsync(fd)
 
-        yield Limit("append of 200 B and fsync", "ms", [1e3 * s for s in calls_s(append, seconds)], 3)
+        yield Limit(
+            "append of 200 B and fsync", "ms", [1e3 * s for s in calls_s(append, seconds)], 3
+        )
         os.close(fd)
 
 
 GROUPS: dict[str, Callable[[float], Iterator[Limit]]] = {
-    each.__name__: each for each in (sockets, memory, hashing, signatures, encryption, pickling, processes, disk)
+    each.__name__: each
+    for each in (sockets, memory, hashing, signatures, encryption, pickling, processes, disk)
 }
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
     """Entry point."""
     form = argparse.RawDescriptionHelpFormatter
-    parser = argparse.ArgumentParser("python -m benchmarks limits", description=__doc__, formatter_class=form)
+    parser = argparse.ArgumentParser(
+        "python -m benchmarks limits", description=__doc__, formatter_class=form
+    )
     parser.add_argument("--only", nargs="+", choices=list(GROUPS), default=list(GROUPS))
     parser.add_argument("--seconds", type=float, default=1.0, help="for each line (default 1)")
     parser.add_argument("--json", type=Path, metavar="FILE")
@@ -309,7 +364,14 @@ def main(arguments: Sequence[str] | None = None) -> None:
             print(f"{limit.name}: {limit.shown} {limit.unit}", file=sys.stderr, flush=True)
     where = machine()
     print(f"{where['date']}, {where['cores']} cores, {where['cpu']}, Python {where['python']}")
-    print(aligned([("limit", "median [spread]", "unit"), *((each.name, each.shown, each.unit) for each in found)]))
+    print(
+        aligned(
+            [
+                ("limit", "median [spread]", "unit"),
+                *((each.name, each.shown, each.unit) for each in found),
+            ]
+        )
+    )
     if options.json is not None:
         told = {"schema": 1, "machine": where, "limits": [asdict(each) for each in found]}
         options.json.write_text(json.dumps(told, indent=1) + "\n")

@@ -1,4 +1,5 @@
-"""The jobs of `python -m benchmarks networks`, submitted as `grid submit network_jobs.py ROW BYTES`.
+"""The jobs of `python -m benchmarks networks`, submitted as `grid submit network_jobs.py ROW
+BYTES`.
 
 Tasks sleep, so that the machine's cores aren't the limit, and their data doesn't compress.
 """

@@ -1,7 +1,9 @@
-"""The jobs of `python -m benchmarks networks` on Dask and Ray: `python -m benchmarks.network_rivals ENGINE HOST ROW BYTES`.
+"""The jobs of `python -m benchmarks networks` on Dask and Ray: `python -m benchmarks.network_rivals
+ENGINE HOST ROW BYTES`.
 
-Their clusters run already, as the grid's peers do, with the head on the submitter's machine. The input file gets to the
-workers as each engine's documentation says: `Client.upload_file`, and a runtime environment's `working_dir`.
+Their clusters run already, as the grid's peers do, with the head on the submitter's machine. The
+input file gets to the workers as each engine's documentation says: `Client.upload_file`, and a
+runtime environment's `working_dir`.
 """
 
 from __future__ import annotations
@@ -25,11 +27,36 @@ def daemons(engine: str, head: str, address: str, folder: Path) -> list[list[str
     program = str(Path(sys.executable).with_name(engine))
     if engine == "ray":
         role = ["--head", f"--port={PORT}", "--include-dashboard=false", "--disable-usage-stats"]
-        common = [program, "start", "--block", f"--num-cpus={SLOTS}", f"--node-ip-address={address}"]
-        return [[*common, f"--object-store-memory={1 << 30}", *(role if address == head else [f"--address={head}:{PORT}"])]]
+        common = [
+            program,
+            "start",
+            "--block",
+            f"--num-cpus={SLOTS}",
+            f"--node-ip-address={address}",
+        ]
+        return [
+            [
+                *common,
+                f"--object-store-memory={1 << 30}",
+                *(role if address == head else [f"--address={head}:{PORT}"]),
+            ]
+        ]
     common = ["--host", address, "--no-dashboard"]
-    worker = [program, "worker", f"{head}:{PORT}", *common, "--nthreads", str(SLOTS), "--local-directory", str(folder)]
-    return [[program, "scheduler", *common, "--port", str(PORT)], worker] if address == head else [worker]
+    worker = [
+        program,
+        "worker",
+        f"{head}:{PORT}",
+        *common,
+        "--nthreads",
+        str(SLOTS),
+        "--local-directory",
+        str(folder),
+    ]
+    return (
+        [[program, "scheduler", *common, "--port", str(PORT)], worker]
+        if address == head
+        else [worker]
+    )
 
 
 def dask(head: str, with_file: bool) -> Map:
@@ -41,14 +68,20 @@ def dask(head: str, with_file: bool) -> Map:
     if with_file:
         client.upload_file("input.bin", load=False)
         client.run(lambda dask_worker: os.chdir(dask_worker.local_directory))
-    return lambda function, items: (future.result() for future in client.map(function, list(items), pure=False))
+    return lambda function, items: (
+        future.result() for future in client.map(function, list(items), pure=False)
+    )
 
 
 def ray(head: str, with_file: bool) -> Map:
     """Connect to Ray and return its map."""
     import ray
 
-    ray.init(f"{head}:{PORT}", runtime_env={"working_dir": "."} if with_file else None, _node_ip_address=head)
+    ray.init(
+        f"{head}:{PORT}",
+        runtime_env={"working_dir": "."} if with_file else None,
+        _node_ip_address=head,
+    )
     while len(ray.nodes()) < PEERS:
         time.sleep(0.1)
 

@@ -1,13 +1,16 @@
-"""Jobs on the networks that people have: four peers of four slots behind emulated links, beside the submitter's machine alone.
+"""Jobs on the networks that people have: four peers of four slots behind emulated links, beside the
+submitter's machine alone.
 
     python -m benchmarks networks [--only ROW …] [--links lan wifi home] [--rivals dask ray] [--runs N] [--json FILE]
 
-Needs root, `ip` and `tc` (Debian: iproute2), and `vde_switch` and `wirefilter` (vde2, vde-wirefilter), which delay and lose
-packets also where the kernel can't. Each peer has a network namespace of its own; nothing outside them is sent anything.
+Needs root, `ip` and `tc` (Debian: iproute2), and `vde_switch` and `wirefilter` (vde2,
+vde-wirefilter), which delay and lose packets also where the kernel can't. Each peer has a network
+namespace of its own; nothing outside them is sent anything.
 
-What is shown is the time that `grid submit network_jobs.py` takes, and its ratio to the same command on a machine that knows no
-others. At most 1.1 is wanted. Dask and Ray, where they are installed (`uv sync --extra bench`), run the same jobs on the LAN;
-their time is that of the whole script, too.
+What is shown is the time that `grid submit network_jobs.py` takes, and its ratio to the same
+command on a machine that knows no others. At most 1.1 is wanted. Dask and Ray, where they are
+installed (`uv sync --extra bench`), run the same jobs on the LAN; their time is that of the whole
+script, too.
 """
 
 from __future__ import annotations
@@ -39,11 +42,14 @@ MB = 1_000_000
 BYTES = {"both_ways": MB, "file": 100 * MB, "results": 10 * MB}
 
 
-# ---- the links ---------------------------------------------------------------------------------------------------------
+# ---- the links
+# ---------------------------------------------------------------------------------------------------------
 
 
 class Line(NamedTuple):
-    """What lies between a machine and the others. Round trips between two machines take four times `delay_ms`."""
+    """What lies between a machine and the others. Round trips between two machines take four times
+    `delay_ms`.
+    """
 
     delay_ms: float = 0.0
     jitter_ms: float = 0.0
@@ -66,7 +72,9 @@ def shell(*words: str) -> None:
 
 
 class Network:
-    """Machines behind lines of one kind, joined by a switch. Each has a namespace and the address of its number."""
+    """Machines behind lines of one kind, joined by a switch. Each has a namespace and the address
+    of its number.
+    """
 
     def __init__(self, line: Line, machines: int, folder: Path) -> None:
         self._tag = f"grid-{os.getpid()}"
@@ -101,7 +109,14 @@ class Network:
 
     def received(self, i: int) -> int:
         """Return the bytes that a machine has received."""
-        words = ["ip", "netns", "exec", self.name(i), "cat", "/sys/class/net/eth0/statistics/rx_bytes"]
+        words = [
+            "ip",
+            "netns",
+            "exec",
+            self.name(i),
+            "cat",
+            "/sys/class/net/eth0/statistics/rx_bytes",
+        ]
         return int(subprocess.run(words, check=True, capture_output=True, text=True).stdout)
 
     @contextlib.contextmanager
@@ -111,9 +126,11 @@ class Network:
 
         def roam() -> None:
             while not over.wait(BETWEEN_DROPS_S):
-                self._in_hub("link", "set", f"port{i}", "type", "bridge_slave", "state", "0")  # disabled
+                # disabled
+                self._in_hub("link", "set", f"port{i}", "type", "bridge_slave", "state", "0")
                 time.sleep(DROP_S)
-                self._in_hub("link", "set", f"port{i}", "type", "bridge_slave", "state", "3")  # forwarding
+                # forwarding
+                self._in_hub("link", "set", f"port{i}", "type", "bridge_slave", "state", "3")
 
         thread = threading.Thread(target=roam)
         thread.start()
@@ -129,7 +146,21 @@ class Network:
     def _lay(self, i: int) -> None:
         name, line = self.name(i), self._line
         shell("ip", "netns", "add", name)
-        shell("ip", "-n", name, "link", "add", "eth0", "type", "veth", "peer", "name", f"port{i}", "netns", self._hub)
+        shell(
+            "ip",
+            "-n",
+            name,
+            "link",
+            "add",
+            "eth0",
+            "type",
+            "veth",
+            "peer",
+            "name",
+            f"port{i}",
+            "netns",
+            self._hub,
+        )
         shell("ip", "-n", name, "addr", "add", f"{self.address(i)}/24", "dev", "eth0")
         for interface in ("lo", "eth0"):
             shell("ip", "-n", name, "link", "set", interface, "up")
@@ -138,12 +169,24 @@ class Network:
             self._delay(i)
         else:
             self._in_hub("link", "set", f"port{i}", "master", "hub")
-        for where, interface, rate in ((name, "eth0", line.up_mbit), (self._hub, f"port{i}", line.down_mbit)):
-            bucket = ("rate", f"{rate}mbit", "burst", "128kb" if rate > 100 else "32kb", "latency", "60ms")
+        for where, interface, rate in (
+            (name, "eth0", line.up_mbit),
+            (self._hub, f"port{i}", line.down_mbit),
+        ):
+            bucket = (
+                "rate",
+                f"{rate}mbit",
+                "burst",
+                "128kb" if rate > 100 else "32kb",
+                "latency",
+                "60ms",
+            )
             shell("tc", "-n", where, "qdisc", "add", "dev", interface, "root", "tbf", *bucket)
 
     def _delay(self, i: int) -> None:
-        """Put a cable between the machine's port and the hub that passes packets on late, and loses some."""
+        """Put a cable between the machine's port and the hub that passes packets on late, and loses
+        some.
+        """
         ends = (f"near{i}", f"far{i}")
         for end, bridge in zip(ends, (f"cable{i}", "hub"), strict=True):
             if bridge != "hub":
@@ -157,23 +200,35 @@ class Network:
         self._start([*inside, "vde_switch", "--hub", "--tap", ends[0], "--sock", str(switch)])
         while not (switch / "ctl").exists():
             time.sleep(0.05)
-        words = ["wirefilter", "-v", f"{switch}:tap://{ends[1]}", "-d", f"{line.delay_ms}+{line.jitter_ms}"]
-        self._start([*inside, *words, *(["-l", str(line.lost_percent)] if line.lost_percent else [])])
+        words = [
+            "wirefilter",
+            "-v",
+            f"{switch}:tap://{ends[1]}",
+            "-d",
+            f"{line.delay_ms}+{line.jitter_ms}",
+        ]
+        self._start(
+            [*inside, *words, *(["-l", str(line.lost_percent)] if line.lost_percent else [])]
+        )
 
     def _start(self, words: list[str]) -> None:
         """Run a program that ends when its stdin does."""
         quiet = subprocess.DEVNULL
-        self._processes.append(subprocess.Popen(words, stdin=subprocess.PIPE, stdout=quiet, stderr=quiet))
+        self._processes.append(
+            subprocess.Popen(words, stdin=subprocess.PIPE, stdout=quiet, stderr=quiet)
+        )
 
 
-# ---- the program -------------------------------------------------------------------------------------------------------
+# ---- the program
+# -------------------------------------------------------------------------------------------------------
 
 
 def seconds(row: str, size: int, first: Any) -> float:
     """Submit one row's job and return what it took."""
     options = []
     if row == "file":
-        (first.folder / "input.bin").write_bytes(os.urandom(size))  # new each time, or the peers would have it
+        # new each time, or the peers would have it
+        (first.folder / "input.bin").write_bytes(os.urandom(size))
         options = ["--file", "input.bin"]
     script = shutil.copy(network_jobs.__file__, first.folder)
     began_s = time.time()
@@ -187,9 +242,14 @@ def seconds(row: str, size: int, first: Any) -> float:
     return took_s
 
 
-def measured(link: str, machines: int, rows: Sequence[str], runs: int) -> Iterator[tuple[str, int, float, str]]:
-    """Yield each row's size, seconds (the median of its runs), and who did how many of the last run's tasks."""
-    grids: Any = importlib.import_module("tests.e2e.grids")  # not by its name: that module is none of the job's
+def measured(
+    link: str, machines: int, rows: Sequence[str], runs: int
+) -> Iterator[tuple[str, int, float, str]]:
+    """Yield each row's size, seconds (the median of its runs), and who did how many of the last
+    run's tasks.
+    """
+    # not by its name: that module is none of the job's
+    grids: Any = importlib.import_module("tests.e2e.grids")
     with (
         tempfile.TemporaryDirectory() as folder,
         Network(LINKS[link], machines, Path(folder)) as network,
@@ -200,7 +260,10 @@ def measured(link: str, machines: int, rows: Sequence[str], runs: int) -> Iterat
             grid.wrapper = ["ip", "netns", "exec", network.name(i)]
             invite = [peers[0].invite] if peers else []
             peers.append(grid.home().start(*invite, slots=SLOTS, listen=f"{network.address(i)}:0"))
-        grids.until(lambda: all(len(peer.status()["peers"]) == machines for peer in peers), "all peers know each other")
+        grids.until(
+            lambda: all(len(peer.status()["peers"]) == machines for peer in peers),
+            "all peers know each other",
+        )
         for row in rows:
             size = HOME_FILE_BYTES if (link, row) == ("home", "file") else BYTES.get(row, 0)
             with network.roaming(0) if row == "roaming" else contextlib.nullcontext():
@@ -220,23 +283,39 @@ def of_rival(engine: str, rows: Sequence[str], runs: int) -> Iterator[tuple[str,
     ):
         head, work = network.address(0), folder / "work"
         work.mkdir()
-        variables = os.environ | {"PYTHONPATH": str(Path(__file__).parents[1]), "RAY_ENABLE_UV_RUN_RUNTIME_ENV": "0"}
+        variables = os.environ | {
+            "PYTHONPATH": str(Path(__file__).parents[1]),
+            "RAY_ENABLE_UV_RUN_RUNTIME_ENV": "0",
+        }
         for i in range(PEERS):
-            # Ray keeps what it has fetched at the same path on all machines, so each needs its own folder there.
+            # Ray keeps what it has fetched at the same path on all machines, so each needs its own
+            # folder there.
             (own := folder / f"disk{i}").mkdir()
             mount = ["sh", "-c", f'mount --bind {own} {folder / "disk0"} && exec "$@"', "sh"]
             variables["RAY_TMPDIR"] = str(folder / "disk0")
             for words in network_rivals.daemons(engine, head, network.address(i), own):
                 command = ["ip", "netns", "exec", network.name(i), *mount, *words]
-                keeper.processes.append(grids.Command(command, variables, folder, "", folder / f"{i}.log"))
+                keeper.processes.append(
+                    grids.Command(command, variables, folder, "", folder / f"{i}.log")
+                )
 
         def once(row: str) -> float:
             if row == "file":
                 (work / "input.bin").write_bytes(os.urandom(BYTES[row]))
-            words = ["ip", "netns", "exec", network.name(0), sys.executable, "-m", network_rivals.__name__]
+            words = [
+                "ip",
+                "netns",
+                "exec",
+                network.name(0),
+                sys.executable,
+                "-m",
+                network_rivals.__name__,
+            ]
             words += [engine, head, row, str(BYTES.get(row, 0))]
             began_s = time.time()
-            subprocess.run(words, check=True, capture_output=True, cwd=work, env=variables, timeout=JOB_S)
+            subprocess.run(
+                words, check=True, capture_output=True, cwd=work, env=variables, timeout=JOB_S
+            )
             return time.time() - began_s
 
         once("reach")  # waits until the cluster stands
@@ -247,10 +326,16 @@ def of_rival(engine: str, rows: Sequence[str], runs: int) -> Iterator[tuple[str,
 def main(arguments: Sequence[str] | None = None) -> None:
     """Entry point."""
     form = argparse.RawDescriptionHelpFormatter
-    parser = argparse.ArgumentParser("python -m benchmarks networks", description=__doc__, formatter_class=form)
+    parser = argparse.ArgumentParser(
+        "python -m benchmarks networks", description=__doc__, formatter_class=form
+    )
     parser.add_argument("--only", nargs="+", choices=list(ROWS), default=list(ROWS))
     parser.add_argument("--links", nargs="+", choices=list(LINKS), default=list(LINKS))
-    installed = [engine for engine, module in network_rivals.ENGINES.items() if importlib.util.find_spec(module)]
+    installed = [
+        engine
+        for engine, module in network_rivals.ENGINES.items()
+        if importlib.util.find_spec(module)
+    ]
     parser.add_argument("--rivals", nargs="*", choices=installed, default=installed)
     parser.add_argument("--runs", type=int, default=1)
     parser.add_argument("--json", type=Path, metavar="FILE")
@@ -259,23 +344,40 @@ def main(arguments: Sequence[str] | None = None) -> None:
         raise SystemExit("error: this needs Linux and root, since it makes network namespaces")
     needed = ("ip", "tc", *(("vde_switch", "wirefilter") if options.links != ["lan"] else ()))
     if missing := [program for program in needed if shutil.which(program) is None]:
-        raise SystemExit(f"error: this needs {', '.join(missing)}: apt install iproute2 vde2 vde-wirefilter")
-    print(f"{'row':12}{'links':8}{'seconds':>9}{'alone':>9}{'ratio':>8}   tasks by peer", flush=True)
+        raise SystemExit(
+            f"error: this needs {', '.join(missing)}: apt install iproute2 vde2 vde-wirefilter"
+        )
+    print(
+        f"{'row':12}{'links':8}{'seconds':>9}{'alone':>9}{'ratio':>8}   tasks by peer", flush=True
+    )
     found = []
     lone = [row for row in options.only if row not in ("reach", "roaming")]
     alone = {row: took_s for row, _, took_s, _ in measured("lan", 1, lone, options.runs)}
     for link in options.links:
         own = [row for row in lone if (link, row) == ("home", "file")]  # its file is smaller
-        here = alone | {row: took_s for row, _, took_s, _ in (measured(link, 1, own, options.runs) if own else ())}
+        here = alone | {
+            row: took_s
+            for row, _, took_s, _ in (measured(link, 1, own, options.runs) if own else ())
+        }
         for row, size, took_s, tasks in measured(link, PEERS, options.only, options.runs):
             alone_s = here.get(row, math.nan)
-            print(f"{row:12}{link:8}{took_s:9.1f}{alone_s:9.1f}{took_s / alone_s:8.2f}   {tasks}", flush=True)
-            found.append({"row": row, "links": link, "bytes": size, "seconds": took_s, "alone_s": alone_s})
+            print(
+                f"{row:12}{link:8}{took_s:9.1f}{alone_s:9.1f}{took_s / alone_s:8.2f}   {tasks}",
+                flush=True,
+            )
+            found.append(
+                {"row": row, "links": link, "bytes": size, "seconds": took_s, "alone_s": alone_s}
+            )
     for engine in options.rivals if "lan" in options.links and lone else ():
         for row, took_s in of_rival(engine, lone, options.runs):
             ours = next(each for each in found if (each["row"], each["links"]) == (row, "lan"))
             ours[f"{engine}_s"] = took_s
             ratio = ours["seconds"] / took_s
-            print(f"{row:12}{'lan':8}{took_s:9.1f}   with {engine}: the grid takes {ratio:.2f} of that", flush=True)
+            print(
+                f"{row:12}{'lan':8}{took_s:9.1f}   with {engine}: the grid takes {ratio:.2f} of that",
+                flush=True,
+            )
     if options.json is not None:
-        options.json.write_text(json.dumps({"schema": 1, "peers": PEERS, "slots": SLOTS, "rows": found}) + "\n")
+        options.json.write_text(
+            json.dumps({"schema": 1, "peers": PEERS, "slots": SLOTS, "rows": found}) + "\n"
+        )

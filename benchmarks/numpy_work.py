@@ -1,7 +1,9 @@
-"""Measures numerical work beside joblib: a dozen SVDs on a few workers. `python -m benchmarks.numpy_work [--runs N]`.
+"""Measures numerical work beside joblib: a dozen SVDs on a few workers. `python -m
+benchmarks.numpy_work [--runs N]`.
 
-Prints worst and median of each and their ratios; nothing is asserted. Both keep their workers warm, and take turns, so that what
-else the machine does meets both. A library that starts more threads than there are free cores shows in the worst run.
+Prints worst and median of each and their ratios; nothing is asserted. Both keep their workers warm,
+and take turns, so that what else the machine does meets both. A library that starts more threads
+than there are free cores shows in the worst run.
 """
 
 from __future__ import annotations
@@ -26,7 +28,9 @@ def work(seed: int) -> float:
 
 def main() -> None:
     """Run the program."""
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     parser.add_argument("--runs", type=int, default=5)
     parser.add_argument("--workers", type=int, default=2)
     options = parser.parse_args()
@@ -49,10 +53,14 @@ def main() -> None:
             if run >= 0:
                 times[name].append(time.perf_counter() - began)
         assert results[0] == results[1]
-    print(f"{TASKS} SVDs of {SIZE} x {SIZE}, {options.workers} workers, {options.runs} runs; load {os.getloadavg()[0]:.1f}")
+    print(
+        f"{TASKS} SVDs of {SIZE} x {SIZE}, {options.workers} workers, {options.runs} runs; load {os.getloadavg()[0]:.1f}"
+    )
     for name, taken in times.items():
         print(f"{name:8} worst {max(taken):6.2f} s   median {statistics.median(taken):6.2f} s")
-    worst, middle = (pick(times["grid"]) / pick(times["joblib"]) for pick in (max, statistics.median))
+    worst, middle = (
+        pick(times["grid"]) / pick(times["joblib"]) for pick in (max, statistics.median)
+    )
     print(f"grid / joblib: worst {worst:.2f}, median {middle:.2f}")
 
 

@@ -37,7 +37,11 @@ def submit(peer: Peer, *words: str) -> tuple[float, str]:
     time.sleep(REST_S)
     began_s = time.perf_counter()
     with subprocess.Popen(
-        [*PROGRAM, "submit", *words], env=peer.environment(), cwd=peer.folder, stdout=subprocess.PIPE, stderr=subprocess.PIPE
+        [*PROGRAM, "submit", *words],
+        env=peer.environment(),
+        cwd=peer.folder,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.PIPE,
     ) as process:
         assert process.stdout is not None
         line, took_s = process.stdout.readline(), time.perf_counter() - began_s
@@ -69,8 +73,12 @@ def main(words: list[str]) -> None:
         for switch in ("off", "on"):
             grid.wrapper = ["env", f"GRID_SANDBOX={switch}"]
             measure(grid.home().start("--allow-network", slots=capacity.cpus()), 1)
-        rounds = [[measure(peer, arguments.tasks) for peer in grid.peers] for _ in range(arguments.rounds)]
+        rounds = [
+            [measure(peer, arguments.tasks) for peer in grid.peers] for _ in range(arguments.rounds)
+        ]
     print("| | without | in the sandbox | difference |\n| --- | --- | --- | --- |")
     for row in rounds[0][0]:
         off_s, on_s = (statistics.median(pair[side][row] for pair in rounds) for side in (0, 1))
-        print(f"| {row} | {off_s:.3f} s | {on_s:.3f} s | {on_s - off_s:+.3f} s, {on_s / off_s - 1:+.1%} |")
+        print(
+            f"| {row} | {off_s:.3f} s | {on_s:.3f} s | {on_s - off_s:+.3f} s, {on_s / off_s - 1:+.1%} |"
+        )

@@ -1,13 +1,17 @@
-"""Work of real shapes on several peers: how near stealing and placement come to the least time that the shape allows.
+"""Work of real shapes on several peers: how near stealing and placement come to the least time that
+the shape allows.
 
     python -m benchmarks shapes [--peers 4] [--slots 2] [--only SHAPE …] [--json FILE]
 
-Tasks sleep, so that this machine's cores aren't the limit. The *bound* of a shape is the larger of its work over all workers and
-of what can't be divided (the longest task, the pauses of its script); *efficiency* is the bound over the time it took, from the
-script's first call to its last result. `blob`: so many tasks read one blob of 100 MB that the script put; beside it, what
-crossed the loopback interface meanwhile, in blobs: one for each peer that lacked it is the least (the machine must be quiet).
+Tasks sleep, so that this machine's cores aren't the limit. The *bound* of a shape is the larger of
+its work over all workers and of what can't be divided (the longest task, the pauses of its script);
+*efficiency* is the bound over the time it took, from the script's first call to its last result.
+`blob`: so many tasks read one blob of 100 MB that the script put; beside it, what crossed the
+loopback interface meanwhile, in blobs: one for each peer that lacked it is the least (the machine
+must be quiet).
 
-Two roles, as benchmarks/rivals/work.py: a program, and the script that it submits (`grid submit shapes.py SHAPE JSON`).
+Two roles, as benchmarks/rivals/work.py: a program, and the script that it submits (`grid submit
+shapes.py SHAPE JSON`).
 """
 
 from __future__ import annotations
@@ -35,7 +39,8 @@ def nap(seconds: float) -> float:
     return seconds
 
 
-# ---- shapes: each returns the least time, in seconds, that so many workers need; it raises where a result is wrong -------
+# ---- shapes: each returns the least time, in seconds, that so many workers need; it raises where a
+# result is wrong -------
 
 
 def uniform(workers: int) -> float:
@@ -68,7 +73,13 @@ def bursty(workers: int) -> float:
 
     bound_s = 0.0
     for _ in range(10):
-        bound_s += sum(future.result() for future in [grid.submit(nap, UNIT_S) for _ in range(20 * workers)]) / workers
+        bound_s += (
+            sum(
+                future.result()
+                for future in [grid.submit(nap, UNIT_S) for _ in range(20 * workers)]
+            )
+            / workers
+        )
         bound_s += nap(0.2)
     return bound_s
 
@@ -131,7 +142,8 @@ def script(name: str, workers: int) -> None:
     print(json.dumps({"elapsed_s": time.monotonic() - began_s, "bound_s": bound_s}), flush=True)
 
 
-# ---- the program -------------------------------------------------------------------------------------------------------
+# ---- the program
+# -------------------------------------------------------------------------------------------------------
 
 
 def loopback_bytes() -> int:
@@ -152,7 +164,9 @@ def measured(peers: int, slots: int, names: Sequence[str]) -> Iterator[tuple[str
             grid.join(first, slots=slots)
         grids.until(lambda: len(first.status()["peers"]) == peers, "all peers know each other")
         # Without this part, which would take all tests along.
-        job = first.script(Path(__file__).read_text().partition("\n# ---- the program")[0] + RUN, "shapes.py")
+        job = first.script(
+            Path(__file__).read_text().partition("\n# ---- the program")[0] + RUN, "shapes.py"
+        )
         for name in names:
             before = loopback_bytes()
             done = first("submit", job, name, str(peers * slots), within_s=JOB_S)
@@ -160,25 +174,39 @@ def measured(peers: int, slots: int, names: Sequence[str]) -> Iterator[tuple[str
                 raise SystemExit(f"{name} failed: {done.err[-2000:]}")
             values: dict[str, Any] = json.loads(done.out)
             crossed = (loopback_bytes() - before) / BLOB_BYTES
-            values |= {"efficiency": values["bound_s"] / values["elapsed_s"], "blobs_crossed": crossed}
-            values["peers"] = {peer[:8]: counts["done"] for peer, counts in first.show("last")["peers"].items()}
+            values |= {
+                "efficiency": values["bound_s"] / values["elapsed_s"],
+                "blobs_crossed": crossed,
+            }
+            values["peers"] = {
+                peer[:8]: counts["done"] for peer, counts in first.show("last")["peers"].items()
+            }
             yield name, values
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
     """Entry point."""
     form = argparse.RawDescriptionHelpFormatter
-    parser = argparse.ArgumentParser("python -m benchmarks shapes", description=__doc__, formatter_class=form)
+    parser = argparse.ArgumentParser(
+        "python -m benchmarks shapes", description=__doc__, formatter_class=form
+    )
     parser.add_argument("--peers", type=int, default=4)
     parser.add_argument("--slots", type=int, default=2, help="of each peer")
     parser.add_argument("--only", nargs="+", choices=list(SHAPES), default=list(SHAPES))
     parser.add_argument("--json", type=Path, metavar="FILE")
     options = parser.parse_args(arguments)
     found = {}
-    print(f"{'shape':12}{'bound s':>9}{'took s':>9}{'efficiency':>12}{'crossed, x 100 MB':>20}   tasks by peer")
+    print(
+        f"{'shape':12}{'bound s':>9}{'took s':>9}{'efficiency':>12}{'crossed, x 100 MB':>20}   tasks by peer"
+    )
     for name, values in measured(options.peers, options.slots, options.only):
         found[name] = values
         figures = f"{values['bound_s']:9.2f}{values['elapsed_s']:9.2f}{values['efficiency']:12.3f}{values['blobs_crossed']:20.2f}"
         print(f"{name:12}{figures}   {' '.join(map(str, values['peers'].values()))}", flush=True)
     if options.json is not None:
-        options.json.write_text(json.dumps({"schema": 1, "peers": options.peers, "slots": options.slots, "shapes": found}) + "\n")
+        options.json.write_text(
+            json.dumps(
+                {"schema": 1, "peers": options.peers, "slots": options.slots, "shapes": found}
+            )
+            + "\n"
+        )

@@ -3,7 +3,8 @@
     python -m benchmarks.tasks             # 100,000 tasks through submit, 1,000,000 through map over a generator
     python -m benchmarks.tasks --peers 3   # the same on a throwaway grid of three peers
 
-Prints a table a job: seconds, tasks a second, the peak resident memory of each process that took part (VmHWM, MB).
+Prints a table a job: seconds, tasks a second, the peak resident memory of each process that took
+part (VmHWM, MB).
 """
 
 from __future__ import annotations
@@ -69,7 +70,13 @@ def peak_mb(pid: int) -> tuple[str, float] | None:
     if not line:
         return None
     text = b" ".join(words).decode(errors="replace")
-    what = "peer" if "peer.embedded" in text or " join " in text else "child" if "zygote" in text or "-c" in text else "script"
+    what = (
+        "peer"
+        if "peer.embedded" in text or " join " in text
+        else "child"
+        if "zygote" in text or "-c" in text
+        else "script"
+    )
     return what, int(line.split()[1]) / 1000
 
 
@@ -94,15 +101,23 @@ def measure(name: str, script: str, tasks: int, peers: int) -> float:
     if process.returncode != 0:
         raise SystemExit(f"{name}: exit status {process.returncode}")
     worst = max(mb for _, mb in peaks.values())
-    shown = ", ".join(f"{what} {mb:.0f}" for what, mb in sorted(peaks.values(), key=lambda peak: -peak[1])[:6])
-    print(f"{name:34} {elapsed_s:7.2f} s {tasks / elapsed_s:12,.0f} tasks/s   peak {worst:5.0f} MB   ({shown})")
+    shown = ", ".join(
+        f"{what} {mb:.0f}" for what, mb in sorted(peaks.values(), key=lambda peak: -peak[1])[:6]
+    )
+    print(
+        f"{name:34} {elapsed_s:7.2f} s {tasks / elapsed_s:12,.0f} tasks/s   peak {worst:5.0f} MB   ({shown})"
+    )
     return worst
 
 
 def main() -> None:
     """Entry point."""
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--peers", type=int, default=0, help="peers of a throwaway grid; 0: the embedded one")
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument(
+        "--peers", type=int, default=0, help="peers of a throwaway grid; 0: the embedded one"
+    )
     parser.add_argument("--scale", type=float, default=1.0, help="multiply the numbers of tasks")
     options = parser.parse_args()
     submits, maps, blocks = (int(n * options.scale) for n in (100_000, 1_000_000, 1_000))

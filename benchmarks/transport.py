@@ -1,8 +1,10 @@
-"""Measure the transport between two processes on loopback: blob throughput, round trip, messages a second.
+"""Measure the transport between two processes on loopback: blob throughput, round trip, messages a
+second.
 
     python benchmarks/transport.py [--megabytes 512]
 
-The same host's plain TCP (one process pair, trio, 1 MiB writes) is printed next to it, as ratios travel better than figures.
+The same host's plain TCP (one process pair, trio, 1 MiB writes) is printed next to it, as ratios
+travel better than figures.
 """
 
 from __future__ import annotations
@@ -60,7 +62,11 @@ def serve(connection: Connection, membership: tuple[bytes, bytes, Chain]) -> Non
 
     async def main() -> None:
         server = Server()
-        mesh = Mesh(membership=Membership(grid, Identity(seed), chain), network=RealNetwork(), handler=server)
+        mesh = Mesh(
+            membership=Membership(grid, Identity(seed), chain),
+            network=RealNetwork(),
+            handler=server,
+        )
         async with trio.open_nursery() as nursery:
             connection.send(await nursery.start(mesh.run, LOOPBACK))
             echo = await trio.open_tcp_listeners(0, host="127.0.0.1")
@@ -170,8 +176,12 @@ async def measure(mesh: Mesh, peer: PeerId, echo: tuple[str, int], megabytes: in
     p50, p99 = await round_trips(mesh, peer, 2000)
     plain50, plain99 = await plain_round_trips(echo, 2000)
     blob, tcp = statistics.median(blobs), statistics.median(plains)
-    print(f"blob, 1 MiB chunks   {blob:8.0f} MB/s   plain TCP {tcp:8.0f} MB/s   ratio {blob / tcp:.2f}   best {max(blobs):.0f}")
-    print(f"round trip 256 B p50 {p50:8.0f} µs     plain TCP {plain50:8.0f} µs     ratio {p50 / plain50:.2f}")
+    print(
+        f"blob, 1 MiB chunks   {blob:8.0f} MB/s   plain TCP {tcp:8.0f} MB/s   ratio {blob / tcp:.2f}   best {max(blobs):.0f}"
+    )
+    print(
+        f"round trip 256 B p50 {p50:8.0f} µs     plain TCP {plain50:8.0f} µs     ratio {p50 / plain50:.2f}"
+    )
     print(f"round trip 256 B p99 {p99:8.0f} µs     plain TCP {plain99:8.0f} µs")
     print(f"messages of 256 B    {await message_rate(mesh, peer, 50_000):8.0f} /s")
     print(f"requests, 64 at once {await request_rate(mesh, peer, 20_000, 64):8.0f} /s")
@@ -191,7 +201,9 @@ def main() -> None:
     address, echo = ours.recv(), ours.recv()
 
     async def run() -> None:
-        mesh = Mesh(membership=Membership(root.public, two, chain), network=RealNetwork(), handler=Server())
+        mesh = Mesh(
+            membership=Membership(root.public, two, chain), network=RealNetwork(), handler=Server()
+        )
         async with trio.open_nursery() as nursery:
             await nursery.start(mesh.run, LOOPBACK)
             await mesh.connect(one.id, [address])

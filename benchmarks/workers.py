@@ -1,6 +1,8 @@
-"""Measures one machine's worker processes: start, calls a second by bundle size, memory. `python benchmarks/workers.py`.
+"""Measures one machine's worker processes: start, calls a second by bundle size, memory. `python
+benchmarks/workers.py`.
 
-Prints a table; nothing is asserted. Figures of shared machines scatter: compare only within one run.
+Prints a table; nothing is asserted. Figures of shared machines scatter: compare only within one
+run.
 """
 
 from __future__ import annotations
@@ -32,7 +34,9 @@ DEPTH = 2
 
 def setup(folder: str) -> wire.Setup:
     """Of a job that does nothing else."""
-    return wire.Setup("worker", "00" * 16, "benchmark", "", 1, f"{folder}/job.py", (), folder, folder)
+    return wire.Setup(
+        "worker", "00" * 16, "benchmark", "", 1, f"{folder}/job.py", (), folder, folder
+    )
 
 
 def pss_kib(pid: int) -> int:
@@ -89,7 +93,9 @@ async def calls(child: Child, bundle: int, bundles: int) -> float:
     return time.perf_counter() - began
 
 
-async def throughput(job: JobProcesses, functions: dict[str, Callable[..., Any]], budget_s: float) -> None:
+async def throughput(
+    job: JobProcesses, functions: dict[str, Callable[..., Any]], budget_s: float
+) -> None:
     """Calls a second by bundle size, and the round trip of one call."""
     for name, function in functions.items():
         child = await job.start_worker()

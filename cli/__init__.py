@@ -1,5 +1,5 @@
-"""The command `grid`, with a file for each group of commands. Start with `main.py`; only `console.py`
-prints.
+"""The command `grid`, with a file for each group of commands. Start with `main.py`; only
+`console.py` prints.
 """
 
 import sys

@@ -29,7 +29,9 @@ STARTUP_NAMES = re.compile(
     r"|uv\.toml",
     re.IGNORECASE,
 )
-"""Files and folders whose content other programs run unasked. In the home folder, all hidden ones count."""
+"""Files and folders whose content other programs run unasked. In the home folder, all hidden ones
+count.
+"""
 STARTUP_MARKS = "pyvenv.cfg", "conda-meta", "control.sock"
 """A folder with one of these entries is a Python environment or a peer's home."""
 LINK_BYTES_MAX = 4096
@@ -63,7 +65,9 @@ class Destination:
         self._is_startup_folder = functools.lru_cache(FOLDERS_CACHED)(self._is_startup)
 
     def path_of(self, name: str, mode: int) -> str | None:
-        """Return where a file goes, or None if it would leave its bounds or a folder is in the way."""
+        """Return where a file goes, or None if it would leave its bounds or a folder is in the
+        way.
+        """
         if not name or name.startswith("/") or "\0" in name:
             return None
         path, bounds = os.path.normpath(os.path.join(self._into, name)), self._bounds(name)
@@ -71,7 +75,11 @@ class Destination:
             return None
         if not lies_within(self._real(os.path.dirname(path)), self._real(bounds)):
             return None
-        return None if not stat.S_ISDIR(mode) and os.path.isdir(path) and not os.path.islink(path) else path
+        return (
+            None
+            if not stat.S_ISDIR(mode) and os.path.isdir(path) and not os.path.islink(path)
+            else path
+        )
 
     def runs_unasked(self, path: str, base: str = "") -> bool:
         """Return whether a file is or lies in one of STARTUP_NAMES or a folder with STARTUP_MARKS.
@@ -84,14 +92,21 @@ class Destination:
         return any(self._is_startup(*way) for way in ways)
 
     def place(self, path: str, mode: int, time_ns: int, bodies: Iterable[bytes]) -> bool:
-        """Make a file, link or folder. Return False if the link leads out of the bounds. Raises OSError."""
+        """Make a file, link or folder. Return False if the link leads out of the bounds. Raises
+        OSError.
+        """
         if not os.path.isdir(folder := os.path.dirname(path)):
             os.makedirs(folder, exist_ok=True)
         # A new link, a replaced link or a new mark changes what is true of the folders.
-        outdates_cache = stat.S_ISLNK(mode) or os.path.islink(path) or any(mark in path.lower() for mark in STARTUP_MARKS)
+        outdates_cache = (
+            stat.S_ISLNK(mode)
+            or os.path.islink(path)
+            or any(mark in path.lower() for mark in STARTUP_MARKS)
+        )
         if stat.S_ISDIR(mode):
             if not os.path.isdir(path):
-                os.mkdir(path, mode & 0o777 | stat.S_IRWXU)  # Its owner must be able to put the files there.
+                # Its owner must be able to put the files there.
+                os.mkdir(path, mode & 0o777 | stat.S_IRWXU)
         elif stat.S_ISLNK(mode):
             if not self._link(path, bodies):
                 return False
@@ -114,9 +129,13 @@ class Destination:
         if lies_within(base, path):
             return False
         folder, name = os.path.split(path)
-        if STARTUP_NAMES.fullmatch(name) or (folder == self._home and (name.startswith(".") or name == "bin")):
+        if STARTUP_NAMES.fullmatch(name) or (
+            folder == self._home and (name.startswith(".") or name == "bin")
+        ):
             return True
-        if os.path.isdir(path) and any(os.path.lexists(os.path.join(path, mark)) for mark in STARTUP_MARKS):
+        if os.path.isdir(path) and any(
+            os.path.lexists(os.path.join(path, mark)) for mark in STARTUP_MARKS
+        ):
             return True
         return self._is_startup_folder(folder, base)
 
@@ -125,7 +144,8 @@ class Destination:
         leads = os.path.normpath(os.fsdecode(b"".join(body[:LINK_BYTES_MAX] for body in bodies)))
         folder = os.path.dirname(path)
         target = os.path.realpath(os.path.join(folder, leads))
-        # The bounds are the target's own: a link at a `../` path that the script names must not open up its neighbours.
+        # The bounds are the target's own: a link at a `../` path that the script names must not
+        # open up its neighbours.
         bounds = self._bounds(os.path.relpath(target, self._real(self._into)))
         if not lies_within(target, self._real(bounds)) or self.runs_unasked(target, folder):
             return False
@@ -137,7 +157,9 @@ class Destination:
     def _write(self, path: str, mode: int, time_ns: int, bodies: Iterable[bytes]) -> None:
         replaces = os.path.isfile(path) and not os.path.islink(path)
         temporary = os.path.join(os.path.dirname(path), self._temporary)
-        descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600 if replaces else mode)
+        descriptor = os.open(
+            temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600 if replaces else mode
+        )
         try:
             with open(descriptor, "wb") as file:
                 file.writelines(bodies)
@@ -152,14 +174,19 @@ class Destination:
             raise
 
     def _inherit(self, path: str, temporary: str, mode: int) -> None:
-        """Give a file the group, ACL and mode of the one that it replaces, as writing in place would.
+        """Give a file the group, ACL and mode of the one that it replaces, as writing in place
+        would.
 
-        A mode that the script has chosen counts, but grants only what the umask or the old mode does.
+        A mode that the script has chosen counts, but grants only what the umask or the old mode
+        does.
         """
         old = os.stat(path)
         with contextlib.suppress(OSError):  # The user may not be in that group.
             os.chown(temporary, -1, old.st_gid)
-        with contextlib.suppress(OSError):  # The ACL is an extended attribute, which not every disk has.
+        # The ACL is an extended attribute, which not every disk has.
+        with contextlib.suppress(OSError):
             shutil.copystat(path, temporary)
         os.utime(temporary)
-        os.chmod(temporary, old.st_mode & 0o777 if mode == 0o666 else mode & (~self._umask | old.st_mode))
+        os.chmod(
+            temporary, old.st_mode & 0o777 if mode == 0o666 else mode & (~self._umask | old.st_mode)
+        )

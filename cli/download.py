@@ -50,7 +50,9 @@ class FileList:
             if entry["name"] == listing.STAND_IN and entry["start"]:
                 if entry["whole"] > listing.PAGE_BYTES_MAX:
                     raise _damaged(f"one of its pages has {entry['whole']} bytes")
-                self._pages.append(b"".join(packs.bodies({**entry, "start": 0, "size": entry["whole"]})))
+                self._pages.append(
+                    b"".join(packs.bodies({**entry, "start": 0, "size": entry["whole"]}))
+                )
                 try:
                     self._count(listing.unpack_page(self._pages[-1]))
                 except ValueError as error:
@@ -61,8 +63,15 @@ class FileList:
         self.size += sum(abs(int(file.get("size") or 0)) for file in files)
         self._name_chars += sum(len(str(file["name"]).lstrip("./")) for file in files)
         if self.size > limits.OUTPUT_FILE_BYTES_MAX:
-            raise Failure("output", "not written: the job's files are larger than a job can leave", status=GRID_FAILED)
-        if len(self.names) > limits.OUTPUT_FILES_MAX or self._name_chars > limits.OUTPUT_NAME_CHARS_MAX:
+            raise Failure(
+                "output",
+                "not written: the job's files are larger than a job can leave",
+                status=GRID_FAILED,
+            )
+        if (
+            len(self.names) > limits.OUTPUT_FILES_MAX
+            or self._name_chars > limits.OUTPUT_NAME_CHARS_MAX
+        ):
             raise _damaged("it is longer than a job can leave")
 
     def __iter__(self) -> Iterator[Entry]:
@@ -72,11 +81,17 @@ class FileList:
 
 
 def _damaged(why: object) -> Failure:
-    return Failure("output", f"the job's list of files is damaged: {clean(str(why))}", status=GRID_FAILED)
+    return Failure(
+        "output", f"the job's list of files is damaged: {clean(str(why))}", status=GRID_FAILED
+    )
 
 
-def bring_home(client: Client, job: str, entries: Sequence[Entry], script: Path, arguments: Sequence[str]) -> None:
-    """Put the files where the script, started here with these arguments, would have left them. Raises Failure."""
+def bring_home(
+    client: Client, job: str, entries: Sequence[Entry], script: Path, arguments: Sequence[str]
+) -> None:
+    """Put the files where the script, started here with these arguments, would have left them.
+    Raises Failure.
+    """
     here, beside = os.getcwd(), str(script.resolve().parent)
     common = os.path.commonpath([here, beside])
     holds_home = lies_within(home_folder(), common)
@@ -85,11 +100,17 @@ def bring_home(client: Client, job: str, entries: Sequence[Entry], script: Path,
         named += script.read_text(errors="replace")
 
     def bounds(name: str) -> str:
-        """Beside these folders only what the user or the script names: other machines can't know what lies there."""
+        """Beside these folders only what the user or the script names: other machines can't know
+        what lies there.
+        """
         path = os.path.normpath(os.path.join(here, name))
         while name.startswith("../") and name not in named:
             name = posixpath.dirname(name)
-        if name.startswith("../") and not name.endswith("/..") and lies_within(path, os.path.normpath(os.path.join(here, name))):
+        if (
+            name.startswith("../")
+            and not name.endswith("/..")
+            and lies_within(path, os.path.normpath(os.path.join(here, name)))
+        ):
             return os.path.dirname(common)
         if holds_home:  # all of the user's files are no project
             return beside if lies_within(path, beside) and common != here else here
@@ -115,9 +136,18 @@ def fetch(client: Client, job: str, entries: Sequence[Entry], into: Path, prefix
 
 
 def _fetch(
-    client: Client, job: str, files: FileList, names: list[str], into: str, bounds: Callable[[str], str], *, fresh: bool
+    client: Client,
+    job: str,
+    files: FileList,
+    names: list[str],
+    into: str,
+    bounds: Callable[[str], str],
+    *,
+    fresh: bool,
 ) -> None:
-    """Fetch the files under these names, which are relative to `into`. Raises Failure after fetching all that may be."""
+    """Fetch the files under these names, which are relative to `into`. Raises Failure after
+    fetching all that may be.
+    """
     packs, destination = Packs(client, job), Destination(into, bounds)
     written: list[str] = []
     refused: list[str] = []
@@ -129,28 +159,53 @@ def _fetch(
             path = destination.path_of(name, mode)
             if path is not None and not fresh and destination.runs_unasked(path):
                 startup.append(clean(name))
-            elif path is not None and destination.place(path, mode, int(file.get("time_ns") or 0), packs.bodies(file)):
+            elif path is not None and destination.place(
+                path, mode, int(file.get("time_ns") or 0), packs.bodies(file)
+            ):
                 written.append(name)
                 size += int(file.get("size") or 0)
             else:
                 refused.append(clean(name))
             if done % FILES_BETWEEN_UPDATES == 0:
-                console.live([[(f"{bar(done, len(names), 20)} {done:,} of {plural(len(names), 'file')} fetched", "")]])
+                console.live(
+                    [
+                        [
+                            (
+                                f"{bar(done, len(names), 20)} {done:,} of {plural(len(names), 'file')} fetched",
+                                "",
+                            )
+                        ]
+                    ]
+                )
     except OSError as error:
         message = f"can't write {clean(str(error.filename or into))}: {error.strerror}"
-        raise Failure("output", message, f"fetch the files with: grid result {job[:8]} -o DIR", status=GRID_FAILED) from None
+        raise Failure(
+            "output",
+            message,
+            f"fetch the files with: grid result {job[:8]} -o DIR",
+            status=GRID_FAILED,
+        ) from None
     except (ValueError, OverflowError, RecursionError) as error:
         raise _damaged(error) from None
     finally:
         console.live([])
     if written:
-        console.say_line(files_line(written, size, " in this folder" if into == os.getcwd() else f" in {into}"))
+        console.say_line(
+            files_line(written, size, " in this folder" if into == os.getcwd() else f" in {into}")
+        )
     if startup and not refused:
         message = f"not written: {listed(startup)}, which other programs would run or obey"
-        raise Failure("output", message, f"get them with: grid result {job[:8]} -o NEW_FOLDER", status=GRID_FAILED)
+        raise Failure(
+            "output",
+            message,
+            f"get them with: grid result {job[:8]} -o NEW_FOLDER",
+            status=GRID_FAILED,
+        )
     if refused:
         message = f"not written: {listed(refused)} would lie outside of {clean(bounds(''))}, or a folder is in the way"
-        raise Failure("output", message, f"get them with: grid result {job[:8]} -o DIR", status=GRID_FAILED)
+        raise Failure(
+            "output", message, f"get them with: grid result {job[:8]} -o DIR", status=GRID_FAILED
+        )
 
 
 class Packs:
@@ -166,7 +221,12 @@ class Packs:
         """What a file holds, piece by piece."""
         if "blob" not in file:
             return self._fetch(name=file["name"])
-        blob, start, size, whole = str(file["blob"]), int(file["start"]), int(file["size"]), int(file["whole"])
+        blob, start, size, whole = (
+            str(file["blob"]),
+            int(file["start"]),
+            int(file["size"]),
+            int(file["whole"]),
+        )
         if not size:
             return []
         place = {"name": file["name"], "blob": blob, "start": 0, "whole": whole}

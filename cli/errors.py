@@ -1,7 +1,8 @@
 """What went wrong, as an exit status.
 
-`submit`, `wait` and `result` end with the driver's own status, so their failures are kept apart from it: 125 where other
-commands say 1 (failed) or 3 (no peer to talk to). 2 is wrong use everywhere.
+`submit`, `wait` and `result` end with the driver's own status, so their failures are kept apart
+from it: 125 where other commands say 1 (failed) or 3 (no peer to talk to). 2 is wrong use
+everywhere.
 """
 
 from __future__ import annotations

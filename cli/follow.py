@@ -1,6 +1,8 @@
-"""Following a job that was just submitted: its output, its progress, its end; and what Ctrl-C means meanwhile.
+"""Following a job that was just submitted: its output, its progress, its end; and what Ctrl-C means
+meanwhile.
 
-A connection that breaks is taken up again where it stopped: the offsets of stdout and stderr say what was shown.
+A connection that breaks is taken up again where it stopped: the offsets of stdout and stderr say
+what was shown.
 """
 
 from __future__ import annotations
@@ -26,7 +28,9 @@ RETRY_INTERVAL_S = 0.25
 
 
 class Detached(Exception):
-    """The user left (or who read our stdout did); the job goes on, unless its grid ends with this command."""
+    """The user left (or who read our stdout did); the job goes on, unless its grid ends with this
+    command.
+    """
 
 
 class Follower:
@@ -44,7 +48,8 @@ class Follower:
         self._prints = Prints(console, "")
 
     def run(self, stream: Stream, on_accepted: Callable[[str], None]) -> dict[str, Any]:
-        """Show a `submit` (or `follow`) stream to the job's end; return {state, exit_code, signal, error}.
+        """Show a `submit` (or `follow`) stream to the job's end; return {state, exit_code, signal,
+        error}.
 
         Raises Detached, ControlError.
         """
@@ -65,10 +70,14 @@ class Follower:
             self._progress.close()
             self._prints.close()
         if self._outcome is None:
-            raise ControlError("internal", "the peer ended the stream without an outcome", "see: grid show last")
+            raise ControlError(
+                "internal", "the peer ended the stream without an outcome", "see: grid show last"
+            )
         return self._outcome
 
-    def _show(self, name: str, data: Mapping[str, Any], body: bytes, on_accepted: Callable[[str], None]) -> None:
+    def _show(
+        self, name: str, data: Mapping[str, Any], body: bytes, on_accepted: Callable[[str], None]
+    ) -> None:
         if name in ("stdout", "stderr"):
             body = self._unseen(name, data, body)
             if name == "stdout":
@@ -76,7 +85,8 @@ class Follower:
             else:
                 console.raw_stderr(body)
         elif name == "print":
-            if data.get("fd") != 1 or not sys.stdout.isatty():  # there it comes with the task's result
+            # there it comes with the task's result
+            if data.get("fd") != 1 or not sys.stdout.isatty():
                 self._prints.show(int(data["stage"]), int(data["index"]), body)
             self._print_at = {"from_print": int(data.get("next", 0)), "by": str(data.get("by", ""))}
         elif name == "note":
@@ -101,14 +111,19 @@ class Follower:
         self.client.close()
         if self._throwaway or not self.job:
             raise ConnectionLost
-        console.say("This machine's peer went away; the job continues on the other machines. Waiting for the peer …", "yellow")
+        console.say(
+            "This machine's peer went away; the job continues on the other machines. Waiting for the peer …",
+            "yellow",
+        )
         deadline = time.monotonic() + RECONNECT_S
         while True:
             try:
                 self.client = Client.open(self._home)
                 offsets = {f"from_{name}": each.at for name, each in self._shown.items()}
                 shown = [span for each in self._shown.values() for span in each.spans()]
-                return self.client.stream("follow", job=self.job, prints=True, shown=shown, **offsets, **self._print_at)
+                return self.client.stream(
+                    "follow", job=self.job, prints=True, shown=shown, **offsets, **self._print_at
+                )
             except (NoPeer, ConnectionLost):
                 if time.monotonic() > deadline:
                     raise self._lost() from None
@@ -129,5 +144,7 @@ class Follower:
         elif self._throwaway:
             console.say("The job is cancelled: its throwaway grid ends with this command")
         else:
-            console.say(f"The job keeps running. Follow: grid logs -f {id_}. To cancel it: grid cancel {id_}")
+            console.say(
+                f"The job keeps running. Follow: grid logs -f {id_}. To cancel it: grid cancel {id_}"
+            )
         raise Detached

@@ -1,6 +1,8 @@
-"""The program `grid`: finds the command, runs it, turns what went wrong into one line and an exit status.
+"""The program `grid`: finds the command, runs it, turns what went wrong into one line and an exit
+status.
 
-Only the module of the command that was typed is imported: the time from Enter to the first result is felt.
+Only the module of the command that was typed is imported: the time from Enter to the first result
+is felt.
 """
 
 from __future__ import annotations
@@ -71,7 +73,11 @@ def main(arguments: list[str] | None = None) -> int:
     argv = (sys.argv[1:] if arguments is None else arguments) or ["--help"]
     if argv in (["--version"], ["-V"]):
         return _version()
-    name = "" if COMPLETING in os.environ else next((word for word in argv if not word.startswith("-")), "")
+    name = (
+        ""
+        if COMPLETING in os.environ
+        else next((word for word in argv if not word.startswith("-")), "")
+    )
     try:
         try:
             return _run(name, argv)
@@ -92,8 +98,11 @@ def _run(name: str, argv: list[str]) -> int:
 
     console.json, console.debug = _wants_json(name, argv), False
     usual_show = NOTICE.show
-    NOTICE.show = lambda text: None if COMPLETING in os.environ else console.say(f"warning: {text}", "yellow")
-    click_error = typer.BadParameter.__mro__[2]  # ClickException: typer carries its own copy of click
+    NOTICE.show = lambda text: (
+        None if COMPLETING in os.environ else console.say(f"warning: {text}", "yellow")
+    )
+    # ClickException: typer carries its own copy of click
+    click_error = typer.BadParameter.__mro__[2]
     try:
         command = _command(name)
         return int(command.main(argv, prog_name="grid", standalone_mode=False) or 0)
@@ -121,7 +130,9 @@ def _run(name: str, argv: list[str]) -> int:
 
 
 def _command(name: str) -> Any:
-    """Return the click command for this command line: with the one subcommand that is named, or with all."""
+    """Return the click command for this command line: with the one subcommand that is named, or
+    with all.
+    """
     import importlib
 
     import typer
@@ -137,7 +148,9 @@ def _command(name: str) -> Any:
     )
 
     @app.callback()
-    def root(version: bool = typer.Option(False, "--version", "-V", help="Print the version.")) -> None:
+    def root(
+        version: bool = typer.Option(False, "--version", "-V", help="Print the version."),
+    ) -> None:
         if version:
             raise typer.Exit(_version())
 
@@ -145,7 +158,9 @@ def _command(name: str) -> Any:
     for command, (module, function, panel, settings, epilog) in COMMANDS.items():
         if name == command or name not in COMMANDS:
             functions[command] = getattr(importlib.import_module(module), function)
-            app.command(command, rich_help_panel=panel, context_settings=settings, epilog=epilog)(functions[command])
+            app.command(command, rich_help_panel=panel, context_settings=settings, epilog=epilog)(
+                functions[command]
+            )
     group: Any = typer.main.get_command(app)
     lighten_help(group)
     for option in group.params:
@@ -159,7 +174,10 @@ def _usage(error: Any, name: str) -> ControlError:
     from cli.errors import UsageError
 
     message = str(error.format_message()).strip().rstrip(".")
-    return UsageError(message[:1].lower() + message[1:], f"see: grid {name} --help" if name in COMMANDS else "see: grid --help")
+    return UsageError(
+        message[:1].lower() + message[1:],
+        f"see: grid {name} --help" if name in COMMANDS else "see: grid --help",
+    )
 
 
 def _fault(error: Exception) -> ControlError:
@@ -168,7 +186,11 @@ def _fault(error: Exception) -> ControlError:
     if isinstance(error, OSError) and error.strerror:
         where = f"{error.filename}: " if error.filename else ""
         return ControlError("os", f"{where}{error.strerror}")
-    return ControlError("internal", f"{type(error).__name__}: {error}", "this is a fault in grid: see it with --debug")
+    return ControlError(
+        "internal",
+        f"{type(error).__name__}: {error}",
+        "this is a fault in grid: see it with --debug",
+    )
 
 
 def _wants_json(name: str, argv: list[str]) -> bool:

@@ -1,7 +1,8 @@
 """Reading option values without pydantic.
 
-typer converts every value, even an absent one, through pydantic, whose import and set-up cost more than all the rest of a
-command's start. Plain strings, paths and numbers in range need none of that; anything else, errors included, goes typer's way.
+typer converts every value, even an absent one, through pydantic, whose import and set-up cost more
+than all the rest of a command's start. Plain strings, paths and numbers in range need none of that;
+anything else, errors included, goes typer's way.
 """
 
 from __future__ import annotations
@@ -15,14 +16,18 @@ _PLAIN: dict[Any, Callable[[str], Any]] = {str: str, Path: Path, int: int}
 
 
 def lighten(command: Any, function: Callable[..., Any]) -> None:
-    """Make the parameters of a click command, built from this function, read simple values themselves."""
+    """Make the parameters of a click command, built from this function, read simple values
+    themselves.
+    """
     lighten_help(command)
     hints = typing.get_type_hints(function, include_extras=True)
     for parameter in command.params:
         if getattr(parameter, "is_flag", False):
             parameter.metavar = " "  # in its help
         if parameter.name in hints:
-            parameter.process_value = _reader(parameter, hints[parameter.name], parameter.process_value)
+            parameter.process_value = _reader(
+                parameter, hints[parameter.name], parameter.process_value
+            )
 
 
 def lighten_help(command: Any) -> None:
@@ -40,7 +45,9 @@ def lighten_help(command: Any) -> None:
     command.get_help_option = get_help_option
 
 
-def _reader(parameter: Any, hint: Any, usual: Callable[[Any, Any], Any]) -> Callable[[Any, Any], Any]:
+def _reader(
+    parameter: Any, hint: Any, usual: Callable[[Any, Any], Any]
+) -> Callable[[Any, Any], Any]:
     kind, info = typing.get_args(hint)
     plain = [_PLAIN[part] for part in (kind, *_parts(kind)) if part in _PLAIN]
     many = parameter.multiple or parameter.nargs == -1
@@ -70,4 +77,9 @@ def _is_simple(word: Any, number: bool, low: float | None, high: float | None) -
         return isinstance(word, (int, Path)) and not isinstance(word, bool)  # a default
     if not number:
         return True
-    return word.isascii() and word.isdecimal() and (low is None or int(word) >= low) and (high is None or int(word) <= high)
+    return (
+        word.isascii()
+        and word.isdecimal()
+        and (low is None or int(word) >= low)
+        and (high is None or int(word) <= high)
+    )

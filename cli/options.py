@@ -25,10 +25,21 @@ def _set_debug(value: bool) -> bool:
     return value
 
 
-Json = Annotated[bool, typer.Option("--json", help="Print JSON for programs.", callback=_set_json, is_eager=True)]
-Overwrite = Annotated[bool, typer.Option("--overwrite", help="Replace existing files, which is also the default.")]
-"""Programs written for the first release pass this flag. It doesn't lift the checks of `cli.destination`."""
-Debug = Annotated[bool, typer.Option("--debug", help="Show tracebacks.", callback=_set_debug, is_eager=True, hidden=True)]
+Json = Annotated[
+    bool, typer.Option("--json", help="Print JSON for programs.", callback=_set_json, is_eager=True)
+]
+Overwrite = Annotated[
+    bool, typer.Option("--overwrite", help="Replace existing files, which is also the default.")
+]
+"""Programs written for the first release pass this flag. It doesn't lift the checks of
+`cli.destination`.
+"""
+Debug = Annotated[
+    bool,
+    typer.Option(
+        "--debug", help="Show tracebacks.", callback=_set_debug, is_eager=True, hidden=True
+    ),
+]
 
 
 def _complete_job(incomplete: str) -> list[tuple[str, str]]:
@@ -38,7 +49,11 @@ def _complete_job(incomplete: str) -> list[tuple[str, str]]:
         with client:
             found: dict[str, str] = {"last": "the newest job submitted from this machine"}
             for job in client.call("jobs"):
-                name, id_, about = str(job.get("name", "")), short(str(job["id"])), str(job.get("state", ""))
+                name, id_, about = (
+                    str(job.get("name", "")),
+                    short(str(job["id"])),
+                    str(job.get("state", "")),
+                )
                 by_id = " " in name or name in found or (incomplete and id_.startswith(incomplete))
                 found[id_ if by_id else name] = f"{clean(name)}, {about}"
             return [(text, about) for text, about in found.items() if text.startswith(incomplete)]
@@ -46,9 +61,14 @@ def _complete_job(incomplete: str) -> list[tuple[str, str]]:
 
 
 _JOB_HELP = "A job's name, its id or the beginning of the id; 'last' is the newest submitted from this machine."
-JobArgument = Annotated[str, typer.Argument(metavar="JOB", help=_JOB_HELP, show_default=False, autocompletion=_complete_job)]
+JobArgument = Annotated[
+    str,
+    typer.Argument(metavar="JOB", help=_JOB_HELP, show_default=False, autocompletion=_complete_job),
+]
 _LAST_HELP = f"{_JOB_HELP.rstrip('.')}, or of the grid if none was."
-LastJob = Annotated[str, typer.Argument(metavar="JOB", help=_LAST_HELP, autocompletion=_complete_job)]
+LastJob = Annotated[
+    str, typer.Argument(metavar="JOB", help=_LAST_HELP, autocompletion=_complete_job)
+]
 """The same where 'last' is the default."""
 
 
@@ -61,7 +81,8 @@ def open_client() -> tuple[Home, Client]:
 def resolve_job(home: Home, client: Client, text: str, *, own: bool = False) -> str:
     """Return the full id that `text` stands for. Raises ControlError: unknown or ambiguous.
 
-    own: 'last' is only ever a job submitted from this machine. Else it may be another's, which is said.
+    own: 'last' is only ever a job submitted from this machine. Else it may be another's, which is
+    said.
     """
     if text == "last":
         return home.last_job or _job_of_grid([] if own else client.call("jobs"))
@@ -74,10 +95,14 @@ def _job_of_grid(jobs: Sequence[Mapping[str, Any]]) -> str:
     from cli.display.overview import in_order
 
     if not jobs:
-        raise ControlError("unknown-job", "you haven't submitted a job from this machine", "all jobs: grid jobs")
+        raise ControlError(
+            "unknown-job", "you haven't submitted a job from this machine", "all jobs: grid jobs"
+        )
     job = in_order(jobs)[0]
     what = f"{job.get('name')} ({short(str(job['id']))}, {job.get('state')})"
-    console.say_line([(f"No job was submitted from this machine. This is the grid's latest: {what}", "dim")])
+    console.say_line(
+        [(f"No job was submitted from this machine. This is the grid's latest: {what}", "dim")]
+    )
     return str(job["id"])
 
 
@@ -85,5 +110,7 @@ def parse_task(text: str) -> tuple[int, int]:
     """Return (stage, index) for "S:I"."""
     stage, colon, index = text.partition(":")
     if not (colon and stage.isdecimal() and index.isdecimal()):
-        raise Failure("usage", f"{text!r} names no task", "write STAGE:INDEX, such as 0:17", status=2)
+        raise Failure(
+            "usage", f"{text!r} names no task", "write STAGE:INDEX, such as 0:17", status=2
+        )
     return int(stage), int(index)

@@ -3,13 +3,14 @@ and, where that is blocked, by asking around.
 
 Rules this file keeps:
 
-- strangers learn that a peer is here and its port, not whose it is: the grid is named by a hash that
-  takes the grid's id to compute, the machine not at all;
+- strangers learn that a peer is here and its port, not whose it is: the grid is named by a hash
+  that takes the grid's id to compute, the machine not at all;
 - what is found is an address, no more: the DHT asks who is there, and believes members only;
-- anybody can announce anything, so only addresses in private networks, or the machine's own, are asked;
+- anybody can announce anything, so only addresses in private networks, or the machine's own, are
+  asked;
 - zeroconf runs in a thread of its own, with its own event loop; nothing here awaits anything of it;
-- only a peer that is alone, and once was not, asks around: one address at a time, in private networks
-  that its machine is in.
+- only a peer that is alone, and once was not, asks around: one address at a time, in private
+  networks that its machine is in.
 """
 
 from __future__ import annotations
@@ -32,11 +33,17 @@ if TYPE_CHECKING:
     from dht.node import Node
 
 SERVICE: Final = "_peergrid._udp.local."
-PRIVATE: Final = IPv4Network("10.0.0.0/8"), IPv4Network("172.16.0.0/12"), IPv4Network("192.168.0.0/16")
+PRIVATE: Final = (
+    IPv4Network("10.0.0.0/8"),
+    IPv4Network("172.16.0.0/12"),
+    IPv4Network("192.168.0.0/16"),
+)
 LOOK_S: Final = 5.0
 """Between two looks at this machine's own addresses: they change with the network it is in."""
 FOUND_MAX: Final = 256
-"""Announced peers that are remembered: the newest, so that a stranger's flood has no lasting effect."""
+"""Announced peers that are remembered: the newest, so that a stranger's flood has no lasting
+effect.
+"""
 ADDRESSES_MAX: Final = 16
 """Of one announced peer. A machine with containers has a dozen."""
 MEET_S: Final = 30.0
@@ -56,7 +63,11 @@ class Discovery:
     """One peer's. `run` it beside its node."""
 
     def __init__(
-        self, grid: bytes, listening: Address, node: Node, unknown: Callable[[Address], Awaitable[object]]
+        self,
+        grid: bytes,
+        listening: Address,
+        node: Node,
+        unknown: Callable[[Address], Awaitable[object]],
     ) -> None:
         """unknown: called with an address at which a peer of this grid was announced, and no other
         member answers: it may be a copy of this machine.
@@ -91,25 +102,42 @@ class Discovery:
 
         ips = [ip for adapter in ifaddr.get_adapters() for ip in adapter.ips if ip.is_IPv4]
         found = [IPv4Interface(f"{ip.ip}/{ip.network_prefix}") for ip in ips]
-        return [each for each in found if not each.is_loopback and self._host in ("0.0.0.0", str(each.ip))]
+        return [
+            each
+            for each in found
+            if not each.is_loopback and self._host in ("0.0.0.0", str(each.ip))
+        ]
 
     # ---- multicast DNS ----
 
     async def _announce(self, addresses: list[str]) -> Zeroconf | None:
         """Announce this peer and note others, until what is returned is closed."""
-        from zeroconf import Error, IPVersion, ServiceBrowser, ServiceInfo, ServiceStateChange, Zeroconf
+        from zeroconf import (
+            Error,
+            IPVersion,
+            ServiceBrowser,
+            ServiceInfo,
+            ServiceStateChange,
+            Zeroconf,
+        )
 
         token, own = trio.lowlevel.current_trio_token(), f"{self._tag}-{secrets.token_hex(6)}"
 
         def changed(zeroconf: Zeroconf, service_type: str, name: str, state_change: object) -> None:
-            """Called in zeroconf's thread, which an error would end and a question to the network hold up."""
+            """Called in zeroconf's thread, which an error would end and a question to the network
+            hold up.
+            """
             if name.startswith(self._tag) and not name.startswith(own):
                 with suppress(Error):  # an illegal name
                     info = ServiceInfo(service_type, name)
                     if state_change is not ServiceStateChange.Removed:
                         info.load_from_cache(zeroconf)
-                    hosts = [*filter(self._is_near, info.parsed_addresses(IPVersion.V4Only))][:ADDRESSES_MAX]
-                    token.run_sync_soon(self._note, name, [(host, info.port) for host in hosts if info.port])
+                    hosts = [*filter(self._is_near, info.parsed_addresses(IPVersion.V4Only))][
+                        :ADDRESSES_MAX
+                    ]
+                    token.run_sync_soon(
+                        self._note, name, [(host, info.port) for host in hosts if info.port]
+                    )
 
         def start() -> Zeroconf:
             """Takes a second."""
@@ -117,7 +145,11 @@ class Discovery:
             try:
                 ServiceBrowser(zeroconf, SERVICE, handlers=[changed])
                 name, server = f"{own}.{SERVICE}", f"{own}.local."
-                zeroconf.register_service(ServiceInfo(SERVICE, name, self._port, server=server, parsed_addresses=addresses))
+                zeroconf.register_service(
+                    ServiceInfo(
+                        SERVICE, name, self._port, server=server, parsed_addresses=addresses
+                    )
+                )
             except BaseException:
                 zeroconf.close()
                 raise
@@ -131,7 +163,9 @@ class Discovery:
 
     def _is_near(self, host: str) -> bool:
         address = IPv4Address(host)
-        return any(address in network for network in (*PRIVATE, *(own.network for own in self._own)))
+        return any(
+            address in network for network in (*PRIVATE, *(own.network for own in self._own))
+        )
 
     def _note(self, name: str, addresses: list[Address]) -> None:
         """Take in where an announced peer is; no addresses: it has gone."""
@@ -147,7 +181,8 @@ class Discovery:
         while True:
             self._news = trio.Event()
             asked: set[str] = set()
-            # The newest first, also if it comes meanwhile: a stranger's false ones take a second each.
+            # The newest first, also if it comes meanwhile: a stranger's false ones take a second
+            # each.
             while name := next((name for name in reversed(self._found) if name not in asked), ""):
                 asked = asked.intersection(self._found) | {name}
                 for address in (addresses := self._found[name]):
@@ -174,5 +209,12 @@ class Discovery:
     def _neighbourhood(self, ports: list[int]) -> Iterator[Address]:
         for own in self._own_addresses():
             if own.is_private and not own.is_link_local:
-                network = IPv4Network((own.ip, max(own.network.prefixlen, PREFIX_MIN)), strict=False)
-                yield from ((str(host), port) for port in ports for host in network.hosts() if host != own.ip)
+                network = IPv4Network(
+                    (own.ip, max(own.network.prefixlen, PREFIX_MIN)), strict=False
+                )
+                yield from (
+                    (str(host), port)
+                    for port in ports
+                    for host in network.hosts()
+                    if host != own.ip
+                )

@@ -1,8 +1,8 @@
 """Invites in the DHT: the grant behind each, so that any member can admit a joiner.
 
 A grant lies under the id of the invite's key. It is stored without its chain, which would not fit a
-datagram: every holder has the chain of each record's issuer and shows it to the reader, who puts the
-two together and verifies them as one. Uses are counted in the roster (`dht.core.roster`).
+datagram: every holder has the chain of each record's issuer and shows it to the reader, who puts
+the two together and verifies them as one. Uses are counted in the roster (`dht.core.roster`).
 """
 
 from __future__ import annotations
@@ -47,7 +47,9 @@ async def publish_grant(node: Node, grant: Grant) -> int:
     if grant.chain[-1].key != node.membership.identity.public:
         raise MembershipError("only the inviter can publish its grant")
     value = encode(msgspec.structs.replace(grant, chain=()))
-    return await node.publish(GRANT_KIND, invite_key(grant.key), value, grant.expires_s - node.clock())
+    return await node.publish(
+        GRANT_KIND, invite_key(grant.key), value, grant.expires_s - node.clock()
+    )
 
 
 async def find_grant(node: Node, public: bytes, terms: bytes) -> Grant | None:

@@ -3,8 +3,8 @@ trio sockets.
 
 Rules this file keeps:
 
-- nothing above this file touches a socket, so the in-memory twin (`simulations.doubles.network`) can stand in for
-  all of it;
+- nothing above this file touches a socket, so the in-memory twin (`simulations.doubles.network`)
+  can stand in for all of it;
 - one port number serves TCP and UDP: when port 0 is asked for, the number given is free for the
   other protocol too;
 - a datagram that can't be sent is a lost datagram; a stream that can't be opened is an `OSError`.
@@ -97,7 +97,8 @@ class RealDatagramSocket:
         except (OSError, ValueError, OverflowError, UnicodeError) as error:
             if isinstance(error, OSError) and error.errno == errno.EBADF:
                 raise trio.ClosedResourceError from None
-            self.send_failures += 1  # unreachable, unresolvable, or a nonsense address: as good as lost
+            # unreachable, unresolvable, or a nonsense address: as good as lost
+            self.send_failures += 1
 
     async def receive_from(self) -> tuple[bytes, Address]:
         while not self._received:
@@ -106,18 +107,23 @@ class RealDatagramSocket:
             except OSError as error:
                 if error.errno == errno.EBADF:
                     raise trio.ClosedResourceError from None
-                continue  # an ICMP error of an earlier send; says nothing that a missing reply doesn't
+                # an ICMP error of an earlier send; says nothing that a missing reply doesn't
+                continue
             with contextlib.suppress(OSError):
                 self._receive_waiting()
         data, sender = self._received.popleft()
         return data, _address(sender)
 
     def _receive_waiting(self) -> None:
-        """Read on without waiting, for which trio's sockets have no method. Raises OSError at the end."""
+        """Read on without waiting, for which trio's sockets have no method. Raises OSError at the
+        end.
+        """
         if (fd := self._socket.fileno()) >= 0:
             with stdlib_socket.fromfd(fd, self._socket.family, self._socket.type) as plain:
                 while len(self._received) < RECEIVED_AT_ONCE_MAX:
-                    self._received.append(plain.recvfrom(RECEIVE_BUFFER_BYTES, stdlib_socket.MSG_DONTWAIT))
+                    self._received.append(
+                        plain.recvfrom(RECEIVE_BUFFER_BYTES, stdlib_socket.MSG_DONTWAIT)
+                    )
 
     def close(self) -> None:
         self._socket.close()

@@ -45,7 +45,9 @@ REPUBLISHED_PER_TICK = 16
 LOOKUP_TRIES = 2
 """A lookup that nobody answered is repeated: in a grid of two, three lost datagrams do that."""
 OTHER_PLACE_S = 1.0
-"""When one place of a key has given records, a lookup waits so long for the other: it may be stalling."""
+"""When one place of a key has given records, a lookup waits so long for the other: it may be
+stalling.
+"""
 WIDER_MAX = 64
 """Contacts asked for a peer that those nearest to it don't name."""
 GOODBYES_MAX = 64
@@ -104,7 +106,10 @@ class Node:
     # life
 
     async def run(
-        self, *, bootstrap: Sequence[Address] = (), task_status: trio.TaskStatus[Address] = trio.TASK_STATUS_IGNORED
+        self,
+        *,
+        bootstrap: Sequence[Address] = (),
+        task_status: trio.TaskStatus[Address] = trio.TASK_STATUS_IGNORED,
     ) -> None:
         """Serve until cancelled; `started` gets the bound address.
 
@@ -153,7 +158,9 @@ class Node:
         if self.polite:
             with trio.move_on_after(GOODBYE_S_MAX, shield=True):
                 try:
-                    for contact in protocol.router.find_neighbors(protocol.source_node, GOODBYES_MAX):
+                    for contact in protocol.router.find_neighbors(
+                        protocol.source_node, GOODBYES_MAX
+                    ):
                         await protocol.rpc.tell(contact, Kind.BYE)
                 except trio.ClosedResourceError:
                     pass  # the host is gone, and with it whom we would tell
@@ -181,7 +188,11 @@ class Node:
 
     def contacts(self) -> list[Contact]:
         """The live contacts, by id. In grids up to some hundred peers that is everybody."""
-        return [] if self._running is None else sorted(self._running.router, key=lambda contact: contact.id)
+        return (
+            []
+            if self._running is None
+            else sorted(self._running.router, key=lambda contact: contact.id)
+        )
 
     def has_left(self, peer: PeerId) -> bool:
         """Return whether a peer that is gone has said goodbye."""
@@ -208,8 +219,11 @@ class Node:
         found = await crawl.locate()
         if found or peer in crawl.nearest.contacted or len(protocol.router) <= REPLICAS:
             return found
-        wider = min(len(protocol.router) // 3, WIDER_MAX)  # nobody named it, and its neighbours may be hiding it
-        return await ContactCrawl(protocol, target, protocol.router.find_neighbors(target, wider), wider).locate()
+        # nobody named it, and its neighbours may be hiding it
+        wider = min(len(protocol.router) // 3, WIDER_MAX)
+        return await ContactCrawl(
+            protocol, target, protocol.router.find_neighbors(target, wider), wider
+        ).locate()
 
     async def crawl(self) -> list[Contact]:
         """All members that can be reached, each asked; this peer itself is not among them."""
@@ -221,7 +235,9 @@ class Node:
             return await self._protocol.call_info(contact)
         raise Unanswered(f"no answer from {contact.ip}:{contact.port} within {timeout_s} s")
 
-    async def add(self, address: Address, key: bytes | None = None, chain: Chain = ()) -> Contact | None:
+    async def add(
+        self, address: Address, key: bytes | None = None, chain: Chain = ()
+    ) -> Contact | None:
         """Learn of a contact, seen by the transport for example: it is asked, and kept if it
         answers as a member.
 
@@ -231,14 +247,18 @@ class Node:
         try:
             if chain:
                 protocol.introductions.trust.learn(chain, self.clock())
-            contact = Contact(key, address) if key is not None else await protocol.rpc.probe(address)
+            contact = (
+                Contact(key, address) if key is not None else await protocol.rpc.probe(address)
+            )
             await protocol.call_ping(contact)
         except (Unanswered, MembershipError):
             return None
         return protocol.router.get(contact) or contact
 
     def expect(self, chain: Chain) -> None:
-        """Take in a member's certificates, so that its first datagrams don't count as a stranger's."""
+        """Take in a member's certificates, so that its first datagrams don't count as a
+        stranger's.
+        """
         with suppress(MembershipError):
             self._protocol.introductions.trust.learn(chain, self.clock())
 
@@ -263,7 +283,11 @@ class Node:
         old = self._published.get((key, record_kind))
         if old is None and len(self._published) >= PUBLISHED_MAX:
             raise RecordError(f"this peer publishes {PUBLISHED_MAX} records already")
-        held = [r for r in self._storage.records(key, record_kind) if r.issuer == self.membership.identity.public]
+        held = [
+            r
+            for r in self._storage.records(key, record_kind)
+            if r.issuer == self.membership.identity.public
+        ]
         seq = max([int(now_s * 1000), *(r.seq + 1 for r in held)])
         record = self._sign(key, record_kind, seq, value, now_s + lifetime_s)
         published = _Published(record, now_s + lifetime_s, trio.current_time() + REPUBLISH_S_MIN)
@@ -284,7 +308,14 @@ class Node:
 
         async def collect(place: Target) -> None:
             for _ in range(LOOKUP_TRIES):
-                crawl = ValueCrawl(protocol, place, protocol.router.find_neighbors(place), REPLICAS, key, kind or "")
+                crawl = ValueCrawl(
+                    protocol,
+                    place,
+                    protocol.router.find_neighbors(place),
+                    REPLICAS,
+                    key,
+                    kind or "",
+                )
                 crawls.append(crawl)
                 if await crawl.collect():
                     nursery.cancel_scope.deadline = trio.current_time() + OTHER_PLACE_S
@@ -299,19 +330,29 @@ class Node:
 
     def held(self, key: bytes, kind: str) -> list[Record]:
         """Return the records under `key` that this peer has itself."""
-        return [record for record in self._storage.records(key, kind) if self.chain_of(record.issuer) is not None]
+        return [
+            record
+            for record in self._storage.records(key, kind)
+            if self.chain_of(record.issuer) is not None
+        ]
 
     def _sign(self, key: bytes, kind: str, seq: int, value: bytes, until_s: float) -> Record:
         expires_s = int(min(until_s, self.clock() + LIFETIME_S_MAX)) + 1
-        return make_record(self.membership.grid, self.membership.identity, key, kind, seq, expires_s, value)
+        return make_record(
+            self.membership.grid, self.membership.identity, key, kind, seq, expires_s, value
+        )
 
     async def _store(self, record: Record) -> int:
-        """Store at each place, twice if nobody answers; return how many acknowledged at the better one."""
+        """Store at each place, twice if nobody answers; return how many acknowledged at the better
+        one.
+        """
         counts = []
 
         async def store(place: Target) -> None:
             count = await self._store_once(record, place)
-            counts.append(count or (await self._store_once(record, place) if self.contacts() else 0))
+            counts.append(
+                count or (await self._store_once(record, place) if self.contacts() else 0)
+            )
 
         async with trio.open_nursery() as nursery:
             for place in places(self._protocol, record.key):
@@ -355,7 +396,9 @@ class Node:
     async def _renew(self, published: _Published) -> None:
         record = published.record
         if record.expires_s < min(published.until_s, self.clock() + LIFETIME_S_MAX / 2):
-            record = self._sign(record.key, record.kind, record.seq + 1, record.value, published.until_s)
+            record = self._sign(
+                record.key, record.kind, record.seq + 1, record.value, published.until_s
+            )
             published.record = record
         published.pause_s = min(2 * published.pause_s, self._tuning.republish_s_max)
         published.due_s = trio.current_time() + self._rng.uniform(0.75, 1.25) * published.pause_s

@@ -42,13 +42,25 @@ def contained(what: str) -> Iterator[list[Exception]]:
 
 
 def log_fault(what: str, error: BaseException) -> None:
-    """Log in one line that this peer failed on something that it was sent; when debugging, with the traceback."""
+    """Log in one line that this peer failed on something that it was sent; when debugging, with the
+    traceback.
+    """
     cause = error
     while isinstance(cause, BaseExceptionGroup):
         cause = cause.exceptions[0]
-    places = [f"{frame.f_globals.get('__name__')}:{line}" for frame, line in traceback.walk_tb(cause.__traceback__)]
+    places = [
+        f"{frame.f_globals.get('__name__')}:{line}"
+        for frame, line in traceback.walk_tb(cause.__traceback__)
+    ]
     told = error if log.isEnabledFor(logging.DEBUG) else None
-    log.error("this peer failed on %s: %.200r at %s", what, cause, ", ".join(places[-3:]), exc_info=told, stacklevel=2)
+    log.error(
+        "this peer failed on %s: %.200r at %s",
+        what,
+        cause,
+        ", ".join(places[-3:]),
+        exc_info=told,
+        stacklevel=2,
+    )
 
 
 class Overseer:
@@ -65,11 +77,15 @@ class Overseer:
         """Run `function(*arguments)` in a task, and again after a fault, until the nursery ends."""
         self._nursery.start_soon(self._repeat, function, arguments)
 
-    async def _run(self, function: Callable[..., Awaitable[object]], arguments: tuple[object, ...]) -> None:
+    async def _run(
+        self, function: Callable[..., Awaitable[object]], arguments: tuple[object, ...]
+    ) -> None:
         with contained(_name(function)):
             await function(*arguments)
 
-    async def _repeat(self, function: Callable[..., Awaitable[object]], arguments: tuple[object, ...]) -> None:
+    async def _repeat(
+        self, function: Callable[..., Awaitable[object]], arguments: tuple[object, ...]
+    ) -> None:
         while True:
             with contained(_name(function)) as faults:
                 await function(*arguments)

@@ -58,7 +58,12 @@ class Terminal:
     def __init__(self, home: str, prompt: str, lines: int) -> None:
         self.screen = pyte.Screen(COLUMNS, lines)
         self._stream = pyte.ByteStream(self.screen)
-        self._environment = {**os.environ, "GRID_HOME": home, "TERM": "xterm-256color", "COLORTERM": ""}
+        self._environment = {
+            **os.environ,
+            "GRID_HOME": home,
+            "TERM": "xterm-256color",
+            "COLORTERM": "",
+        }
         self._prompt = prompt
         self._program: subprocess.Popen[bytes] | None = None
         self._ours, self._theirs = pty.openpty()
@@ -156,7 +161,9 @@ class Film:
             bottom = top + terminal.screen.lines * height + 8
             draw.rectangle((8, top, size[0] - 8, bottom), BACKGROUND if dark else PANE)
             if dark:
-                draw.text((size[0] / 2, (top + bottom) / 2), "unplugged", ALARM, self._bold, anchor="mm")
+                draw.text(
+                    (size[0] / 2, (top + bottom) / 2), "unplugged", ALARM, self._bold, anchor="mm"
+                )
             else:
                 self._draw_screen(draw, terminal.screen, top + 4)
             top = bottom + height / 2
@@ -177,17 +184,39 @@ class Film:
         """Write the GIF."""
         pictures, seconds = zip(*self._frames, strict=True)
         durations = [int(1000 * each) for each in seconds]
-        pictures[0].save(path, save_all=True, append_images=pictures[1:], duration=durations, loop=0, optimize=True)
+        pictures[0].save(
+            path,
+            save_all=True,
+            append_images=pictures[1:],
+            duration=durations,
+            loop=0,
+            optimize=True,
+        )
 
 
 def join(folder: str, name: str, invite: str = "") -> tuple[subprocess.Popen[str], str]:
     """Start a machine's peer; return it and an invite for the next one."""
     home = str(Path(folder) / name)
-    command = [str(GRID), "join", "--listen", "127.0.0.1:0", "--slots", "2", "--name", name, *filter(None, [invite])]
+    command = [
+        str(GRID),
+        "join",
+        "--listen",
+        "127.0.0.1:0",
+        "--slots",
+        "2",
+        "--name",
+        name,
+        *filter(None, [invite]),
+    ]
     command += ["--trust", "all"]  # this machine may have no sandbox
     environment = {**os.environ, "GRID_HOME": home}
     peer = subprocess.Popen(
-        command, env=environment, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True, start_new_session=True
+        command,
+        env=environment,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.DEVNULL,
+        text=True,
+        start_new_session=True,
     )
     assert peer.stdout is not None
     for line in peer.stdout:
@@ -219,7 +248,10 @@ def main() -> None:
             film.roll(4)
             film.hold(1)
             os.killpg(peers[-1].pid, signal.SIGKILL)
-            film.closed, film.caption = True, "Pull its plug: the other two carry on from what was done"
+            film.closed, film.caption = (
+                True,
+                "Pull its plug: the other two carry on from what was done",
+            )
             while "sums.py" not in finished(folder):
                 film.roll(1)
             film.roll(1)
@@ -241,7 +273,9 @@ def main() -> None:
 def finished(folder: str) -> str:
     """Return the lines of the desk's job list that say finished."""
     environment = {**os.environ, "GRID_HOME": f"{folder}/desk"}
-    found = subprocess.run([GRID, "jobs"], env=environment, capture_output=True, text=True, check=True).stdout
+    found = subprocess.run(
+        [GRID, "jobs"], env=environment, capture_output=True, text=True, check=True
+    ).stdout
     return "\n".join(line for line in found.splitlines() if "finished" in line)
 
 

@@ -2,7 +2,8 @@
 
     grid submit checkpoints.py       # run it again: it goes on with the next numbers
 
-Counts prime numbers, a block at a time. After each few blocks the count is saved in primes.json beside the script.
+Counts prime numbers, a block at a time. After each few blocks the count is saved in primes.json
+beside the script.
 """
 
 import json

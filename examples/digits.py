@@ -5,8 +5,8 @@
 
     grid submit digits.py
 
-scikit-learn's own search, with the grid as joblib's backend, gets at least 98 % right. A small neural network, whose
-gradients are computed shard by shard on the grid, gets at least 95 %.
+scikit-learn's own search, with the grid as joblib's backend, gets at least 98 % right. A small
+neural network, whose gradients are computed shard by shard on the grid, gets at least 95 %.
 """
 
 import joblib
@@ -23,8 +23,12 @@ images, digits = load_digits(return_X_y=True)
 images, unseen_images, digits, unseen_digits = train_test_split(images / 16, digits, random_state=0)
 
 with joblib.parallel_config(backend="grid"):
-    search = GridSearchCV(SVC(), {"C": [1, 10], "gamma": [0.02, 0.1, 0.3]}, cv=3).fit(images, digits)
-print(f"SVC with {search.best_params_} reads {search.score(unseen_images, unseen_digits):.1%} of unseen digits")
+    search = GridSearchCV(SVC(), {"C": [1, 10], "gamma": [0.02, 0.1, 0.3]}, cv=3).fit(
+        images, digits
+    )
+print(
+    f"SVC with {search.best_params_} reads {search.score(unseen_images, unseen_digits):.1%} of unseen digits"
+)
 
 
 def forward(weights, x):
@@ -45,7 +49,9 @@ def gradient(shard, weights):
 
 
 # A shard reaches a machine once. In each step only weights and gradients travel.
-shards = [grid.put(shard) for shard in zip(np.array_split(images, SHARDS), np.array_split(digits, SHARDS))]
+shards = [
+    grid.put(shard) for shard in zip(np.array_split(images, SHARDS), np.array_split(digits, SHARDS))
+]
 random = np.random.default_rng(0)
 weights = [random.normal(0, 0.1, shape) for shape in [(64, HIDDEN), (HIDDEN, 10)]]
 speeds = [0, 0]

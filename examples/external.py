@@ -1,4 +1,5 @@
-"""Run an external program over many inputs: here `awk`, which counts the answers in a compressed log.
+"""Run an external program over many inputs: here `awk`, which counts the answers in a compressed
+log.
 
     grid submit external.py
 
@@ -10,7 +11,9 @@ from pathlib import Path
 
 import grid
 
-PROGRAM = "{ if ($9 ~ /^[0-9]+$/) count[$9]++ } END { for (status in count) print status, count[status] }"
+PROGRAM = (
+    "{ if ($9 ~ /^[0-9]+$/) count[$9]++ } END { for (status in count) print status, count[status] }"
+)
 
 
 def count(log):

@@ -1,7 +1,8 @@
 # /// script
 # dependencies = ["scikit-learn"]
 # ///
-"""Find the best parameters of a classifier for handwritten digits, each combination cross-validated in a task of its own.
+"""Find the best parameters of a classifier for handwritten digits, each combination cross-validated
+in a task of its own.
 
     grid submit gridsearch.py
 """

@@ -5,13 +5,14 @@
 # [tool.grid]
 # files = ["{stdlib}/**/*.py"]
 # ///
-"""Build an inverted index of this machine's sources and logs with MapReduce, then report on it in SQL.
+"""Build an inverted index of this machine's sources and logs with MapReduce, then report on it in
+SQL.
 
     grid submit examples/index.py                                    # Python's own library
     grid submit --file /var/log/dpkg.log examples/index.py --logs /var/log/dpkg.log --find "python3 install"
 
-The index says how often each word stands in each file. It is Parquet, sorted by word, and stays on the
-peers that made it: only the reports come to the script.
+The index says how often each word stands in each file. It is Parquet, sorted by word, and stays on
+the peers that made it: only the reports come to the script.
 """
 
 import argparse
@@ -27,13 +28,17 @@ import pyarrow.parquet as pq
 import grid
 
 WORD = re.compile(r"[a-z_][a-z0-9_]+")
-SCHEMA = pa.schema({"word": pa.string(), "file": pa.string(), "kind": pa.string(), "times": pa.int64()})
+SCHEMA = pa.schema(
+    {"word": pa.string(), "file": pa.string(), "kind": pa.string(), "times": pa.int64()}
+)
 TASK_BYTES = 2 << 20
 SHARDS = 4
 
 
 def scan(documents):
-    """The mapper: stores the postings of some files in one file, and returns a part of it for each shard."""
+    """The mapper: stores the postings of some files in one file, and returns a part of it for each
+    shard.
+    """
     shards = [[] for _ in range(SHARDS)]
     for kind, file in documents:
         with file.open(encoding="latin-1") as lines:
@@ -51,13 +56,21 @@ def invert(parts):
     """The reducer: stores one shard of the index."""
     postings = sorted(posting for part in parts for posting in pickle.loads(part.read_bytes()))
     path = grid.scratch("index.parquet")
-    pq.write_table(pa.table([[posting[column] for posting in postings] for column in range(len(SCHEMA))], schema=SCHEMA), path)
+    pq.write_table(
+        pa.table(
+            [[posting[column] for posting in postings] for column in range(len(SCHEMA))],
+            schema=SCHEMA,
+        ),
+        path,
+    )
     return grid.store(path, move=True)
 
 
 def build(documents):
     ends = itertools.accumulate(file.size for _, file in documents)
-    batches = [list(batch) for _, batch in itertools.groupby(documents, lambda _: next(ends) // TASK_BYTES)]
+    batches = [
+        list(batch) for _, batch in itertools.groupby(documents, lambda _: next(ends) // TASK_BYTES)
+    ]
     shares = list(grid.map(scan, batches))
     index = list(grid.map(invert, list(zip(*shares, strict=True))))
     grid.discard(*itertools.chain(*shares))
@@ -83,9 +96,18 @@ def main():
     parser.add_argument("--logs", help="a file, folder or pattern")
     parser.add_argument("--find", default="socket timeout", help="words that a file must all have")
     options = parser.parse_args()
-    words = sorted(set(WORD.findall(options.find.lower()))) or parser.error("--find needs a word of two letters or more")
+    words = sorted(set(WORD.findall(options.find.lower()))) or parser.error(
+        "--find needs a word of two letters or more"
+    )
     patterns = {"sources": options.sources, "logs": options.logs}
-    index = build([(kind, file) for kind, pattern in patterns.items() if pattern for file in grid.files(pattern)])
+    index = build(
+        [
+            (kind, file)
+            for kind, pattern in patterns.items()
+            if pattern
+            for file in grid.files(pattern)
+        ]
+    )
     report(index, words)
 
 

@@ -1,13 +1,15 @@
 # /// script
 # dependencies = ["numpy", "matplotlib"]
 # ///
-"""How far do landslides run? Sweep the friction in the equation of a sliding block, on real terrain.
+"""How far do landslides run? Sweep the friction in the equation of a sliding block, on real
+terrain.
 
     grid submit landslides.py        # leaves landslides.png
 
-The terrain is the elevation model of the Jacksboro fault in Tennessee that comes with matplotlib. For gentle slopes a block
-follows  x'' = -g grad h(x) - friction g x' / |x'|.  Blocks start at random steep places; the error bars are 95 % confidence
-intervals of the mean. As energy is conserved, height lost over distance run must equal the friction: a check of the solver.
+The terrain is the elevation model of the Jacksboro fault in Tennessee that comes with matplotlib.
+For gentle slopes a block follows  x'' = -g grad h(x) - friction g x' / |x'|.  Blocks start at
+random steep places; the error bars are 95 % confidence intervals of the mean. As energy is
+conserved, height lost over distance run must equal the friction: a check of the solver.
 """
 
 import numpy as np
@@ -29,12 +31,16 @@ def surface(terrain, place):
     corner = terrain[i, j]
     south, east = terrain[i + 1, j] - corner, terrain[i, j + 1] - corner
     twist = terrain[i + 1, j + 1] - corner - south - east
-    return corner + south * u + east * v + twist * u * v, np.array([south + twist * v, east + twist * u]) / CELL_M
+    return corner + south * u + east * v + twist * u * v, np.array(
+        [south + twist * v, east + twist * u]
+    ) / CELL_M
 
 
 def slide(terrain, friction, seed):
     """The distance that each block of a batch runs and the height that it loses, in metres."""
-    cells = np.random.default_rng(seed).uniform(40, np.array(terrain.shape)[:, None] - 40, (2, 100 * BLOCKS))
+    cells = np.random.default_rng(seed).uniform(
+        40, np.array(terrain.shape)[:, None] - 40, (2, 100 * BLOCKS)
+    )
     place = cells * CELL_M
     place = place[:, np.hypot(*surface(terrain, place)[1]) > STEEP][:, :BLOCKS]
     top = surface(terrain, place)[0]
@@ -53,17 +59,24 @@ def slide(terrain, friction, seed):
 
 heights = cbook.get_sample_data("jacksboro_fault_dem.npz")["elevation"].astype(float)
 terrain = grid.put(heights)
-sweep = {friction: [grid.submit(slide, terrain, friction, seed) for seed in range(BATCHES)] for friction in FRICTIONS}
+sweep = {
+    friction: [grid.submit(slide, terrain, friction, seed) for seed in range(BATCHES)]
+    for friction in FRICTIONS
+}
 rows = []
 for friction, batches in sweep.items():
     distance, drop = np.hstack([batch.result() for batch in batches])
     mean, error = distance.mean(), 1.96 * distance.std(ddof=1) / np.sqrt(len(distance))
     rows.append((friction, mean, error))
-    print(f"friction {friction:.2f}: runs {mean:4.0f} ± {error:2.0f} m, height over distance {drop.sum() / distance.sum():.3f}")
+    print(
+        f"friction {friction:.2f}: runs {mean:4.0f} ± {error:2.0f} m, height over distance {drop.sum() / distance.sum():.3f}"
+    )
 
 figure = Figure(figsize=(10, 4), layout="constrained")
 land, curve = figure.subplots(1, 2)
-figure.colorbar(land.imshow(heights, cmap="terrain", aspect=CELL_M[0, 0] / CELL_M[1, 0]), label="height (m)")
+figure.colorbar(
+    land.imshow(heights, cmap="terrain", aspect=CELL_M[0, 0] / CELL_M[1, 0]), label="height (m)"
+)
 land.set_axis_off()
 curve.errorbar(*zip(*rows), marker=".", capsize=4)
 curve.set(xlabel="coefficient of friction", ylabel="mean distance run (m)")

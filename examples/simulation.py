@@ -1,4 +1,5 @@
-"""A simulation with random numbers that gives the same result each time: how long a gambler's money lasts.
+"""A simulation with random numbers that gives the same result each time: how long a gambler's money
+lasts.
 
     grid submit simulation.py        # whatever machines take part: each run has a generator and a seed of its own
 """
@@ -24,4 +25,6 @@ def play(seed):
 
 rounds = list(grid.map(play, range(2000)))
 print(f"mean {mean(rounds):.1f}, quartiles {quantiles(rounds)}")
-print(f"{sum(played == ROUNDS_MAX for played in rounds)} of {len(rounds)} still play after {ROUNDS_MAX} rounds")
+print(
+    f"{sum(played == ROUNDS_MAX for played in rounds)} of {len(rounds)} still play after {ROUNDS_MAX} rounds"
+)

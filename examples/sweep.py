@@ -1,7 +1,8 @@
 # /// script
 # dependencies = ["numpy", "matplotlib"]
 # ///
-"""Sweep a parameter and plot the result: where the logistic map x -> r x (1 - x) settles, for each r.
+"""Sweep a parameter and plot the result: where the logistic map x -> r x (1 - x) settles, for each
+r.
 
     grid submit sweep.py             # leaves bifurcation.png and a plot for each range of r
 """

@@ -2,13 +2,14 @@
 # requires-python = ">=3.11"
 # dependencies = ["numpy>=2"]
 # ///
-"""TeraSort: sort more records than fit into memory. Each is a line of 100 bytes; the first 10 are its key.
+"""TeraSort: sort more records than fit into memory. Each is a line of 100 bytes; the first 10 are
+its key.
 
     grid submit examples/terasort.py --gb 5                          # make 5 GB, sort them, check the result
     grid submit --file records examples/terasort.py --input records  # sort a folder's files into output/
 
-A shuffle in three steps: sample the keys; have each mapper store one file, ordered by reducer; give each
-reducer its part of every such file. Only those parts travel, from peer to peer.
+A shuffle in three steps: sample the keys; have each mapper store one file, ordered by reducer; give
+each reducer its part of every such file. Only those parts travel, from peer to peer.
 """
 
 import argparse
@@ -50,7 +51,9 @@ def prefixes(records):
 
 def sample(file):
     starts = np.linspace(0, file.size // RECORD_BYTES, SAMPLES, endpoint=False, dtype=int)
-    return prefixes(read([file.part(start * RECORD_BYTES, SAMPLE_RECORDS * RECORD_BYTES) for start in starts]))
+    return prefixes(
+        read([file.part(start * RECORD_BYTES, SAMPLE_RECORDS * RECORD_BYTES) for start in starts])
+    )
 
 
 def split(file, bounds):
@@ -86,18 +89,28 @@ def sort(files, to_output=False):
 
 
 def summary(file):
-    """Records, a checksum that ignores their order, whether they are sorted, the first and last key."""
+    """Records, a checksum that ignores their order, whether they are sorted, the first and last
+    key.
+    """
     records = read([file])
     hashes = records.view(np.uint32) @ np.arange(1, 50, 2, dtype=np.uint32) ** 7
     keys = records[:, :10].view("S10").ravel()
-    return len(records), int((hashes ^ hashes >> 15).sum()), bool((keys[:-1] <= keys[1:]).all()), [*keys[:1], *keys[-1:]]
+    return (
+        len(records),
+        int((hashes ^ hashes >> 15).sum()),
+        bool((keys[:-1] <= keys[1:]).all()),
+        [*keys[:1], *keys[-1:]],
+    )
 
 
 def validate(before, after):
     """Return the number of records if these summaries are of the same ones, the second sorted."""
     counts, checksums, ordered, ends = zip(*after, strict=True)
     ends = list(itertools.chain(*ends))
-    if (sum(counts), sum(checksums)) != (sum(each[0] for each in before), sum(each[1] for each in before)):
+    if (sum(counts), sum(checksums)) != (
+        sum(each[0] for each in before),
+        sum(each[1] for each in before),
+    ):
         raise ValueError("the sorted records are not those of the input")
     if not all(ordered) or ends != sorted(ends):
         raise ValueError("the records are not sorted")
@@ -108,15 +121,26 @@ def main():
     parser = argparse.ArgumentParser(description="sort records of 100 bytes")
     parser.add_argument("--gb", type=float, default=0.5, help="how much to make and sort")
     parser.add_argument("--input", help="sort this file, folder or pattern instead, into output/")
-    parser.add_argument("--task-mb", type=float, default=100, help="a task needs three times as much memory")
+    parser.add_argument(
+        "--task-mb", type=float, default=100, help="a task needs three times as much memory"
+    )
     options = parser.parse_args()
     step = round(options.task_mb * 1e6 / RECORD_BYTES)
     if options.input:
         size = step * RECORD_BYTES
-        sort([file.part(at, size) for file in grid.files(options.input) for at in range(0, file.size, size)], to_output=True)
+        sort(
+            [
+                file.part(at, size)
+                for file in grid.files(options.input)
+                for at in range(0, file.size, size)
+            ],
+            to_output=True,
+        )
         return
     total = round(options.gb * 1e9 / RECORD_BYTES)
-    files = list(grid.map(lambda at: store(generate(at, min(step, total - at))), range(0, total, step)))
+    files = list(
+        grid.map(lambda at: store(generate(at, min(step, total - at))), range(0, total, step))
+    )
     merged = sort(files)
     count = validate(list(grid.map(summary, files)), list(grid.map(summary, merged)))
     print(f"{count:,} records are sorted, in {len(merged)} files")

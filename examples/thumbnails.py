@@ -5,7 +5,8 @@
 
     grid submit thumbnails.py        # on all machines of the grid; `grid run thumbnails.py`: on this one
 
-The photos are NASA's (astronaut, galaxies), SpaceX's, Stéfan van der Walt's and Rachel Michetti's: in the public domain.
+The photos are NASA's (astronaut, galaxies), SpaceX's, Stéfan van der Walt's and Rachel Michetti's:
+in the public domain.
 """
 
 from pathlib import Path

@@ -6,7 +6,8 @@
     for result in grid.map(count, grid.files("corpus/*.txt")):
         ...
 
-This module is what a job's script imports, so it loads very little until a name is used. ARCHITECTURE.md has the map.
+This module is what a job's script imports, so it loads very little until a name is used.
+ARCHITECTURE.md has the map.
 """
 
 from __future__ import annotations
@@ -133,7 +134,9 @@ def __getattr__(name: str) -> Any:
 
 
 def _finish() -> None:
-    """Registered before the script's own exit handlers, so it runs after them: they and its threads use the grid, too."""
+    """Registered before the script's own exit handlers, so it runs after them: they and its threads
+    use the grid, too.
+    """
     current = sys.modules.get("grid.api.session.current")
     if current is not None and current.attached() is not None:
         from grid.api.session.shutdown import finish

@@ -34,7 +34,9 @@ class Encoder:
         try:
             return self._encoder.encode(value)
         except UnicodeEncodeError:
-            return self._encoder.encode(self._extended(msgspec.to_builtins(value, builtin_types=_BINARY)))
+            return self._encoder.encode(
+                self._extended(msgspec.to_builtins(value, builtin_types=_BINARY))
+            )
 
     def _extended(self, value: Any) -> Any:
         """The same plain data with extensions in place of what UTF-8 has no form of."""
@@ -55,7 +57,9 @@ class Decoder(Generic[T]):
 
     def __init__(self, type_: Any) -> None:
         self._type = type_
-        self._decoder: msgspec.msgpack.Decoder[T] = msgspec.msgpack.Decoder(type_, ext_hook=_from_extension)
+        self._decoder: msgspec.msgpack.Decoder[T] = msgspec.msgpack.Decoder(
+            type_, ext_hook=_from_extension
+        )
 
     def decode(self, data: bytes | bytearray | memoryview) -> T:
         """Return the value that `data` holds. Raises ValueError if anything is wrong with it."""
@@ -65,7 +69,14 @@ class Decoder(Generic[T]):
             except msgspec.ValidationError:  # where text is expected, an extension is none
                 value: T = msgspec.convert(_any.decode(data), self._type, builtin_types=_BINARY)
                 return value
-        except (msgspec.MsgspecError, ValueError, TypeError, RecursionError, OverflowError, MemoryError) as error:
+        except (
+            msgspec.MsgspecError,
+            ValueError,
+            TypeError,
+            RecursionError,
+            OverflowError,
+            MemoryError,
+        ) as error:
             raise ValueError(str(error)) from None
 
 

@@ -81,7 +81,9 @@ class Checks:
         known, end = self._jobs.get(job), at + len(data)
         if not self._scene.groups.is_final(bytes.fromhex(job), fd, end):
             name = f"job {known.number}" if known is not None else "a new job"
-            self._scene.violation(f"{name}: {host} releases output up to byte {end} of fd {fd} before it is committed")
+            self._scene.violation(
+                f"{name}: {host} releases output up to byte {end} of fd {fd} before it is committed"
+            )
         if known is None:
             self._early.setdefault(job, []).append((host, fd, at, data))
         else:
@@ -95,14 +97,18 @@ class Checks:
         seen = self._shown.setdefault((job.id, fd), Shown())
         change = seen.add(at, data)
         if change is not None:
-            self._scene.violation(f"{who} shows {data!r} at byte {at} of job {job.number}'s fd {fd}, where {change!r} was shown")
+            self._scene.violation(
+                f"{who} shows {data!r} at byte {at} of job {job.number}'s fd {fd}, where {change!r} was shown"
+            )
         wanted = job.expected.stdout if fd == 1 else job.expected.stderr
         # The grid adds its own lines to stderr under --verify, and when a machine can't help.
         has_notes = job.spec.verify != "none" or any(host.failures for host in self._scene.hosts)
         if job.expected.any_order if fd == 1 else has_notes:
             return
         if wanted[at : at + len(data)] != data:
-            self._scene.violation(f"{who} shows {data!r} at byte {at} of job {job.number}'s fd {fd}, which no serial run prints")
+            self._scene.violation(
+                f"{who} shows {data!r} at byte {at} of job {job.number}'s fd {fd}, which no serial run prints"
+            )
 
     # ---- outcomes ----
 
@@ -123,9 +129,12 @@ class Checks:
         if job.spec.strict and branches > 1:
             scene.violation(f"job {job.number} is strict and has {branches} branches")
         for first in job.outcomes.values():
-            other_branch = branches > 1 and first["recovered"] != outcome["recovered"]  # each branch may have its own
+            # each branch may have its own
+            other_branch = branches > 1 and first["recovered"] != outcome["recovered"]
             if first != outcome and not other_branch:
-                scene.violation(f"job {job.number} has another outcome on {host.name}: {outcome}, before: {first}")
+                scene.violation(
+                    f"job {job.number} has another outcome on {host.name}: {outcome}, before: {first}"
+                )
                 break
 
     async def agreement(self, within_s: float) -> None:
@@ -137,7 +146,9 @@ class Checks:
             await scene.until(lambda job=job: len(job.outcomes) == len(scene.followers), within_s)  # type: ignore[misc]
             for host in scene.followers:
                 if host.name not in job.outcomes:
-                    scene.violation(f"the member {host.name} does not know how job {job.number} ended")
+                    scene.violation(
+                        f"the member {host.name} does not know how job {job.number} ended"
+                    )
             await self._results(job)
 
     async def _results(self, job: SimJob) -> None:
@@ -153,14 +164,23 @@ class Checks:
 
         try:
             answer = await host.ask("result", {"job": job.id, "stdout": True}, event)
-            files = [(file["name"], await self._file(job, host, file["name"])) for file in answer["files"]]
+            files = [
+                (file["name"], await self._file(job, host, file["name"]))
+                for file in answer["files"]
+            ]
         except ControlError as error:
-            scene.violation(f"the result of job {job.number} is not to be had on {host.name}: {error}")
+            scene.violation(
+                f"the result of job {job.number} is not to be had on {host.name}: {error}"
+            )
             return
         if not job.expected.printed(bytes(text)):
-            scene.violation(f"job {job.number}'s stdout on {host.name} is {bytes(text)!r}, not {job.expected.stdout!r}")
+            scene.violation(
+                f"job {job.number}'s stdout on {host.name} is {bytes(text)!r}, not {job.expected.stdout!r}"
+            )
         if tuple(sorted(files)) != job.expected.files:
-            scene.violation(f"job {job.number} left {files} on {host.name}, not {job.expected.files}")
+            scene.violation(
+                f"job {job.number} left {files} on {host.name}, not {job.expected.files}"
+            )
 
     async def _file(self, job: SimJob, host: Host, name: str) -> bytes:
         content = bytearray()
@@ -174,7 +194,11 @@ class Checks:
     def explain(self, job: SimJob) -> None:
         """For people: where a job that does not end stands."""
         for host in self._scene.hosts:
-            lead = host.peer.jobs.led.get(bytes.fromhex(job.id)) if host.peer is not None and job.id else None  # type: ignore[call-overload]
+            lead = (
+                host.peer.jobs.led.get(bytes.fromhex(job.id))  # type: ignore[call-overload]
+                if host.peer is not None and job.id
+                else None
+            )
             if lead is not None:
                 self._scene.violations[-1] += f"\n  {host.name} leads it: {lead.describe()}"
 
@@ -185,8 +209,12 @@ class Checks:
         claims = scheduler.claims
         for work in works:
             for peer in claims.peers():
-                if claims.silent_s(peer, now_s) <= limits.LEASE_S and claims.held(peer, work.stage).intersect(work.lo, work.hi):
-                    self._scene.violation(f"{work} is requeued though peer {peer.hex()[:8]} claims it")
+                if claims.silent_s(peer, now_s) <= limits.LEASE_S and claims.held(
+                    peer, work.stage
+                ).intersect(work.lo, work.hi):
+                    self._scene.violation(
+                        f"{work} is requeued though peer {peer.hex()[:8]} claims it"
+                    )
 
     # ---- what is left ----
 
@@ -199,7 +227,11 @@ class Checks:
             for host in scene.hosts:
                 if host.peer is not None and host.up:
                     owners = host.peer.services.store.pins._owners
-                    found += [f"{host.name} {owner}" for owner in owners if not owner.startswith(KEPT_OWNERS)]
+                    found += [
+                        f"{host.name} {owner}"
+                        for owner in owners
+                        if not owner.startswith(KEPT_OWNERS)
+                    ]
                     found += [f"{host.name} {replica!r}" for replica in host.peer.replicas.all()]
             return found
 
@@ -210,6 +242,10 @@ class Checks:
         """Nothing of the peers is left."""
         for host in self._scene.hosts:
             if host.children:
-                self._scene.violation(f"processes are left on {host.name}: {[child.role for child in host.children]}")
+                self._scene.violation(
+                    f"processes are left on {host.name}: {[child.role for child in host.children]}"
+                )
             if host.network.streams:
-                self._scene.violation(f"{len(host.network.streams)} connections are left on {host.name}")
+                self._scene.violation(
+                    f"{len(host.network.streams)} connections are left on {host.name}"
+                )

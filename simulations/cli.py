@@ -16,7 +16,9 @@ from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, T
 from simulations import scenario, world
 from simulations.experiments import sabotage, scale
 
-app = typer.Typer(add_completion=False, no_args_is_help=True, help="Worlds of real peers in virtual time.")
+app = typer.Typer(
+    add_completion=False, no_args_is_help=True, help="Worlds of real peers in virtual time."
+)
 
 FAILURES_SHOWN_MAX = 50
 LINES_SHOWN_MAX = 3
@@ -49,8 +51,12 @@ def run(
     report = world.run(scenario.load(name), seed, print if trace else None)
     for text in report.violations:
         print(text, file=sys.stderr)
-    counters = " ".join(f"{key.replace(' ', '-')}={value:g}" for key, value in sorted(report.counters.items()))
-    print(f"{name} seed {seed}: {'ok' if report.ok else 'FAILED'}, {report.virtual_s:.1f} virtual s in {report.real_s:.2f} s")
+    counters = " ".join(
+        f"{key.replace(' ', '-')}={value:g}" for key, value in sorted(report.counters.items())
+    )
+    print(
+        f"{name} seed {seed}: {'ok' if report.ok else 'FAILED'}, {report.virtual_s:.1f} virtual s in {report.real_s:.2f} s"
+    )
     print(f"trace {report.trace_hash} ({report.trace_lines} events) {counters}")
     raise typer.Exit(0 if report.ok else 1)
 
@@ -86,7 +92,9 @@ def swarm(
                 if len(failed) <= FAILURES_SHOWN_MAX:
                     bar.console.print(_failure(report), markup=False, highlight=False)
     for each, (runs, bad, virtual_s, real_s) in totals.items():
-        print(f"{each:12} {runs:6.0f} runs {bad:5.0f} failed {virtual_s / 3600:9.2f} virtual h {real_s:9.1f} s")
+        print(
+            f"{each:12} {runs:6.0f} runs {bad:5.0f} failed {virtual_s / 3600:9.2f} virtual h {real_s:9.1f} s"
+        )
     for report in sorted(failed, key=lambda report: (report.scenario, report.seed)):
         print(replay(report.scenario, report.seed))
     raise typer.Exit(1 if failed else 0)
@@ -111,7 +119,9 @@ def saboteurs(
 def _failure(report: world.Report) -> str:
     lines = report.violations[0].splitlines()
     shown = [lines[0], *lines[1:][-LINES_SHOWN_MAX:]]
-    return "\n  ".join([f"{report.scenario} seed {report.seed}: {len(report.violations)} violations", *shown])
+    return "\n  ".join(
+        [f"{report.scenario} seed {report.seed}: {len(report.violations)} violations", *shown]
+    )
 
 
 def reports(orders: list[tuple[str, int]], processes: int) -> Iterator[world.Report]:
@@ -123,7 +133,12 @@ def reports(orders: list[tuple[str, int]], processes: int) -> Iterator[world.Rep
     batches = [orders[at : at + BATCH] for at in range(0, len(orders), BATCH)]
     for at in range(0, len(batches), BATCHES_MAX * processes):
         with ProcessPoolExecutor(processes, mp_context=context) as pool:
-            for done in as_completed([pool.submit(run_orders, batch) for batch in batches[at : at + BATCHES_MAX * processes]]):
+            for done in as_completed(
+                [
+                    pool.submit(run_orders, batch)
+                    for batch in batches[at : at + BATCHES_MAX * processes]
+                ]
+            ):
                 yield from done.result()
 
 

@@ -44,7 +44,11 @@ class Fault:
     @property
     def up(self) -> list[Host]:
         """Hosts whose peers run."""
-        return [host for host in self.scene.hosts if host.up and not host.killed and not host.freezer.frozen]
+        return [
+            host
+            for host in self.scene.hosts
+            if host.up and not host.killed and not host.freezer.frozen
+        ]
 
     def victim(self) -> Host | None:
         """Whom `who` means now: "any", "leader", "helper", "submitter", or a host's number."""
@@ -104,7 +108,9 @@ class Fault:
 
 def leads(host: Host) -> bool:
     """Whether its peer leads a job that is not final."""
-    return host.peer is not None and any(lead.output.outcome is None for lead in host.peer.jobs.led.values())
+    return host.peer is not None and any(
+        lead.output.outcome is None for lead in host.peer.jobs.led.values()
+    )
 
 
 async def kill(fault: Fault) -> None:
@@ -210,7 +216,9 @@ async def poweroff(fault: Fault) -> None:
             for host in fault.up:
                 nursery.start_soon(fault.down, host, -1)
         await trio.sleep(fault.draw("back", ["uniform", 1, 10]))
-        hosts = fault.rng.sample(scene.hosts, len(scene.hosts) - int(fault.options.get("stays_off", 0)))
+        hosts = fault.rng.sample(
+            scene.hosts, len(scene.hosts) - int(fault.options.get("stays_off", 0))
+        )
         for host in hosts:
             fault.start(host)
             await trio.sleep(fault.draw("stagger", ["exp", 1]))
@@ -244,15 +252,17 @@ async def clock(fault: Fault) -> None:
     async def act() -> None:
         host = fault.victim()
         if host is not None:
-            host.wall_offset_s += fault.rng.uniform(-1, 1) * float(fault.options.get("jump_s", 7200.0))
+            host.wall_offset_s += fault.rng.uniform(-1, 1) * float(
+                fault.options.get("jump_s", 7200.0)
+            )
             fault.scene.trace.add("clock", host.name, f"{host.wall_offset_s:.0f}")
 
     await fault.rounds(act)
 
 
 async def suspend(fault: Fault) -> None:
-    """A machine's tasks stand still for `last` seconds, workers and all; the clocks go on. It has no
-    network meanwhile, nor for `offline` seconds more.
+    """A machine's tasks stand still for `last` seconds, workers and all; the clocks go on. It has
+    no network meanwhile, nor for `offline` seconds more.
     """
 
     async def act() -> None:
@@ -330,14 +340,18 @@ async def unable(fault: Fault) -> None:
             await trio.sleep(fault.draw("last", ["exp", 30]))
             host.fails_at = ""
 
-    await fault.scene.until(lambda: len(fault.scene.jobs) == len(fault.scene.scenario.job), math.inf)
+    await fault.scene.until(
+        lambda: len(fault.scene.jobs) == len(fault.scene.scenario.job), math.inf
+    )
     await fault.rounds(act)
 
 
 async def link(fault: Fault) -> None:
     """From the start on, the links of `hosts` (numbers) are others: `bytes_per_s`, `latency_s`."""
     names = [host.name for host in fault.scene.hosts]
-    options: dict[str, Any] = {name: value for name, value in fault.options.items() if name != "hosts"}
+    options: dict[str, Any] = {
+        name: value for name, value in fault.options.items() if name != "hosts"
+    }
     for number in fault.options["hosts"]:
         for name in names:
             if name != names[number]:
@@ -391,7 +405,12 @@ async def _back(fault: Fault, host: Host) -> None:
 
 
 POINTS: tuple[str, ...] = (
-    *(f"{when} {each.value}" for each in Point if each.value.startswith("persist") for when in ("before", "after")),
+    *(
+        f"{when} {each.value}"
+        for each in Point
+        if each.value.startswith("persist")
+        for when in ("before", "after")
+    ),
     *(f"before {each.value}" for each in Point if each.value.startswith("send")),
     *JOURNAL_POINTS,
 )
@@ -400,7 +419,21 @@ POINTS: tuple[str, ...] = (
 KINDS: dict[str, Kind] = {
     each.__name__: each
     for each in (
-        kill, churn, preempt, partition, rolling, poweroff, disk, clock, suspend, flap, children, slow, unable, link, point
+        kill,
+        churn,
+        preempt,
+        partition,
+        rolling,
+        poweroff,
+        disk,
+        clock,
+        suspend,
+        flap,
+        children,
+        slow,
+        unable,
+        link,
+        point,
     )
 }
 

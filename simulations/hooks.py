@@ -36,7 +36,9 @@ SMALL: list[tuple[Any, str, Any]] = [
     (log, "LOG_TRAIL_BYTES_MAX", 1 << 10),
 ]
 """The core's bounds where `small_batches` is asked for."""
-NAMES: dict[bytes, str] = {bytes((kind.__struct_config__.tag,)): kind.__name__ for kind in get_args(AnyMessage)}
+NAMES: dict[bytes, str] = {
+    bytes((kind.__struct_config__.tag,)): kind.__name__ for kind in get_args(AnyMessage)
+}
 ARRAY_16 = b"\xdc"
 """Msgpack's array with a count of two bytes; shorter ones have it in their first."""
 

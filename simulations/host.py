@@ -3,9 +3,9 @@ it.
 
 What is durable here: the home's files are on a plain disk that never forgets (a folder in memory),
 but for jobs' output, of which a power cut takes any part that was not synced; the journals of jobs'
-ledgers are on `simulations.doubles.disk`, which forgets whatever was not synced. Rules: a killed peer does
-nothing more that anyone can see: its network is dead first, its disk refuses, and its home is out
-of its reach while its tasks end.
+ledgers are on `simulations.doubles.disk`, which forgets whatever was not synced. Rules: a killed
+peer does nothing more that anyone can see: its network is dead first, its disk refuses, and its
+home is out of its reach while its tasks end.
 """
 
 from __future__ import annotations
@@ -54,7 +54,9 @@ class CrashedError(BaseException):
 class LocalCall:
     """One request of this machine's user to its peer, like `grid.peer.control.Call`."""
 
-    def __init__(self, params: dict[str, Any], event: Callable[[str, dict[str, Any], bytes], None]) -> None:
+    def __init__(
+        self, params: dict[str, Any], event: Callable[[str, dict[str, Any], bytes], None]
+    ) -> None:
         self.params = params
         self.method = ""
         self._event = event
@@ -75,7 +77,12 @@ class LocalControl:
     def __init__(self, host: Host) -> None:
         self._host = host
 
-    async def serve(self, handlers: dict[str, Handler], *, task_status: trio.TaskStatus[str] = trio.TASK_STATUS_IGNORED) -> None:
+    async def serve(
+        self,
+        handlers: dict[str, Handler],
+        *,
+        task_status: trio.TaskStatus[str] = trio.TASK_STATUS_IGNORED,
+    ) -> None:
         """See `Control.serve`."""
         host = self._host
         async with trio.open_nursery() as host.calls:
@@ -93,7 +100,9 @@ class Host(Machine):
     It has many attributes: the state of a whole machine, and of the peer's present life on it.
     """
 
-    def __init__(self, setting: Setting, number: int, membership: Callable[[Identity], Membership]) -> None:
+    def __init__(
+        self, setting: Setting, number: int, membership: Callable[[Identity], Membership]
+    ) -> None:
         self.setting = setting
         self.number = number
         self.name = f"h{number}"
@@ -101,7 +110,9 @@ class Host(Machine):
         self.identity = Identity.from_seed(self.rng.randbytes(32))
         self.home = setting.folder / self.name
         self.disk = MemoryDisk()
-        self.pace = Pace(**{name: getattr(setting.scenario.disk, name) for name in Pace.__dataclass_fields__})
+        self.pace = Pace(
+            **{name: getattr(setting.scenario.disk, name) for name in Pace.__dataclass_fields__}
+        )
         self.freezer = Freezer()
         self.wall_offset_s = 0.0
         self.slow = 1.0
@@ -126,7 +137,9 @@ class Host(Machine):
     def _make_home(self, membership: Membership) -> None:
         home = Home.open(self.home, create=True)
         write_file(home.identity, self.identity.seed)
-        known = [(f"h{n}", PORT) for n in range(min(3, self.setting.scenario.peers)) if n != self.number]
+        known = [
+            (f"h{n}", PORT) for n in range(min(3, self.setting.scenario.peers)) if n != self.number
+        ]
         enrolment.save(home, membership, known)
 
     # ---- what a machine offers ----
@@ -147,7 +160,10 @@ class Host(Machine):
     def pool(self, keeps_spares: bool) -> Any:
         mains = self.setting.mains
         self._pool = SimPool(
-            self.rng, mains, lambda: self.slow, lambda error: self.setting.violation(f"a child on {self.name} broke", error)
+            self.rng,
+            mains,
+            lambda: self.slow,
+            lambda error: self.setting.violation(f"a child on {self.name} broke", error),
         )
         self._pool.before = self._before
         return self._pool
@@ -155,7 +171,9 @@ class Host(Machine):
     def _before(self, step: str) -> None:
         if step == self.fails_at:
             self.failures += 1
-            raise (EnvironmentFailed if step == "workspace" else WorkerStartError)(f"no {step} can be had")
+            raise (EnvironmentFailed if step == "workspace" else WorkerStartError)(
+                f"no {step} can be had"
+            )
 
     def limit(self, limits: Limits) -> Limits:
         """Simulated processes take nothing."""
@@ -216,8 +234,15 @@ class Host(Machine):
             with self._scope:
                 home = Home.open(self.home, create=True)
                 listen = f"{self.name}:{PORT}"
-                options = JoinOptions(listen=listen, slots=self.setting.scenario.slots, name=self.name, discovery=False)
-                self.peer = Peer(home, home.settle(options, save=False), self._reported, self.network, self)
+                options = JoinOptions(
+                    listen=listen,
+                    slots=self.setting.scenario.slots,
+                    name=self.name,
+                    discovery=False,
+                )
+                self.peer = Peer(
+                    home, home.settle(options, save=False), self._reported, self.network, self
+                )
                 await self.peer.run()
         except BaseException as error:
             if not self.killed:
@@ -333,7 +358,10 @@ class Host(Machine):
             await self.kill()
 
     async def ask(
-        self, method: str, params: dict[str, Any], event: Callable[[str, dict[str, Any], bytes], None] = lambda *_: None
+        self,
+        method: str,
+        params: dict[str, Any],
+        event: Callable[[str, dict[str, Any], bytes], None] = lambda *_: None,
     ) -> Any:
         """What this machine's user asks of the peer. Raises ControlError."""
         handler = self.handlers.get(method)
@@ -354,7 +382,9 @@ class Host(Machine):
                 errors.append(error)
             except Exception as error:
                 if not self.killed:
-                    self.setting.violation(f"{method} failed inside the peer on {self.name}: {error!r}", error)
+                    self.setting.violation(
+                        f"{method} failed inside the peer on {self.name}: {error!r}", error
+                    )
             finally:
                 done.set()
 
@@ -377,6 +407,10 @@ def memberships(rng: random.Random) -> Callable[[Identity], Membership]:
     def admit(identity: Identity) -> Membership:
         expires_s = int(EPOCH_S) + 365 * 86_400
         owner = bytes(identity.id)
-        return Membership(root.public, identity, (issue(root.public, root, identity.public, ROLES["member"], owner, expires_s),))
+        return Membership(
+            root.public,
+            identity,
+            (issue(root.public, root, identity.public, ROLES["member"], owner, expires_s),),
+        )
 
     return admit

@@ -46,7 +46,8 @@ class Group:
         self.base: bytes | None = None  # of a branch: the state that it was opened with
         self.writing: dict[NodeId, list[Record]] = {}
         self.founder: NodeId | None = None
-        self.empty: dict[NodeId, tuple[Any, Durable]] = {}  # members that nothing had reached when they began
+        # members that nothing had reached when they began
+        self.empty: dict[NodeId, tuple[Any, Durable]] = {}
 
 
 class Groups:
@@ -151,7 +152,9 @@ class Groups:
         _, at = self._at.get(id(replica), (replica, 0))
         if at < len(group.events):
             if encode((group.events[at],)) != encode((event,)):
-                self._bad(f"{host} is told {event!r} as event {at}, where others were told {group.events[at]!r}")
+                self._bad(
+                    f"{host} is told {event!r} as event {at}, where others were told {group.events[at]!r}"
+                )
         else:
             group.events.append(event)
             self._new(group, host, event)
@@ -165,7 +168,9 @@ class Groups:
                 group.output[event.fd] += len(event.data)
             elif event.at > group.output[event.fd]:
                 has = group.output[event.fd]
-                self._bad(f"output is missing: fd {event.fd} has {has} bytes, {host} is told those from {event.at} on")
+                self._bad(
+                    f"output is missing: fd {event.fd} has {has} bytes, {host} is told those from {event.at} on"
+                )
         elif isinstance(event, Ended) and group.outcome is None:
             group.outcome = event.outcome
 

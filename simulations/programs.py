@@ -48,7 +48,10 @@ class Function:
         return cls(name, mean_s)
 
     def _hash(self, argument: int, what: str) -> int:
-        return int.from_bytes(hashlib.blake2b(f"{what}/{self.name}/{argument}".encode(), digest_size=6).digest(), "big")
+        return int.from_bytes(
+            hashlib.blake2b(f"{what}/{self.name}/{argument}".encode(), digest_size=6).digest(),
+            "big",
+        )
 
     def seconds(self, argument: int) -> float:
         """Of one task: exponential, cut at five means."""
@@ -75,7 +78,9 @@ class Function:
     def value(self, argument: int) -> int:
         """Of a task without children."""
         if self.name == "bulk":
-            return int.from_bytes(hashlib.shake_128(str(argument).encode()).digest(BULK_BYTES), "big")
+            return int.from_bytes(
+                hashlib.shake_128(str(argument).encode()).digest(BULK_BYTES), "big"
+            )
         return self._hash(argument, "value") % 1_000_003
 
 
@@ -100,7 +105,9 @@ class Script(Protocol):
     tasks: int
     mean_s: float
 
-    def map(self, function: Function, arguments: Iterable[int], ordered: bool = True) -> AsyncIterator[int | None]:
+    def map(
+        self, function: Function, arguments: Iterable[int], ordered: bool = True
+    ) -> AsyncIterator[int | None]:
         """Values (None: the task raised), in order or as they come. Runs from the first step."""
 
     async def submit_all(self, function: Function, bursts: list[list[int]]) -> list[int | None]:
@@ -148,7 +155,9 @@ async def bulk(script: Script) -> None:
 async def chain(script: Script) -> None:
     """An unordered map that feeds a second one."""
     first = Function("mix", script.mean_s)
-    found = sorted([value or 0 async for value in script.map(first, range(script.tasks // 2), ordered=False)])
+    found = sorted(
+        [value or 0 async for value in script.map(first, range(script.tasks // 2), ordered=False)]
+    )
     script.say(f"first {len(found)}, sum {sum(found)}")
     second = Function("fold", script.mean_s)
     total = 0
@@ -159,7 +168,9 @@ async def chain(script: Script) -> None:
 
 async def arrivals(script: Script) -> None:
     """An unordered map that prints as values come: two histories of it differ soon."""
-    async for value in script.map(Function("mix", script.mean_s), range(script.tasks), ordered=False):
+    async for value in script.map(
+        Function("mix", script.mean_s), range(script.tasks), ordered=False
+    ):
         script.say(f"{value}")
 
 
@@ -180,7 +191,9 @@ async def threads(script: Script) -> None:
 async def nested(script: Script) -> None:
     """Tasks that call map."""
     total = 0
-    async for value in script.map(Function("nest", script.mean_s), range(max(1, script.tasks // (CHILDREN + 1)))):
+    async for value in script.map(
+        Function("nest", script.mean_s), range(max(1, script.tasks // (CHILDREN + 1)))
+    ):
         total += value or 0
     script.say(f"nested {total}")
 
@@ -190,7 +203,9 @@ async def shuffle(script: Script) -> None:
     before = range(0)
     for first in range(0, 3 * ROUND, ROUND):
         arguments = range(first, first + script.tasks // 3)
-        total = sum([value or 0 async for value in script.map(Function("pass", script.mean_s), arguments)])
+        total = sum(
+            [value or 0 async for value in script.map(Function("pass", script.mean_s), arguments)]
+        )
         script.discard(before)
         script.say(f"round {first // ROUND}: {total}")
         before = arguments
@@ -212,7 +227,9 @@ async def mixed(script: Script) -> None:
     for stage in range(3):
         function = Function("odd", script.mean_s)
         base = stage * script.tasks
-        async for value in script.map(function, range(base, base + max(1, script.tasks // 3)), ordered=stage != 1):
+        async for value in script.map(
+            function, range(base, base + max(1, script.tasks // 3)), ordered=stage != 1
+        ):
             total += 1 if value is None else value
         script.say(f"stage {stage}: {total}")
         script.say(f"warning {stage}", fd=2)
@@ -225,7 +242,12 @@ async def rounds(script: Script) -> None:
     """Two loops with checkpoints, and calls before each. A round reads what the last has stored."""
 
     async def add(name: str, arguments: range, ordered: bool = True) -> int:
-        return sum([value or 0 async for value in script.map(Function(name, script.mean_s), arguments, ordered)])
+        return sum(
+            [
+                value or 0
+                async for value in script.map(Function(name, script.mean_s), arguments, ordered)
+            ]
+        )
 
     def batch(number: int) -> range:
         return range(number * ROUND_TASKS, (number + 1) * ROUND_TASKS)
@@ -237,7 +259,9 @@ async def rounds(script: Script) -> None:
         for number in range(first, begin + count):
             total += await add("load", batch(number), ordered=False)
             script.say(f"round {number}: {total}")
-            total += await add("nest", range(number, number + 1)) + await add("store", batch(number + 1))
+            total += await add("nest", range(number, number + 1)) + await add(
+                "store", batch(number + 1)
+            )
             script.say(f"stored {number}: {total}", fd=1 + number % 2)
             await script.checkpoint([number + 1, total], batch(number + 1))
         script.say(f"after {total + await add('load', batch(begin + count))}")
@@ -283,7 +307,9 @@ class Serial:
         self.shown = {1: b"", 2: b""}
         self.files: dict[str, bytes] = {}
 
-    async def map(self, function: Function, arguments: Iterable[int], ordered: bool = True) -> AsyncIterator[int | None]:
+    async def map(
+        self, function: Function, arguments: Iterable[int], ordered: bool = True
+    ) -> AsyncIterator[int | None]:
         for argument in arguments:
             yield value_of(function, argument)
 
@@ -316,5 +342,10 @@ def serial(program: str, tasks: int, mean_s: float) -> Expected:
     try:
         run.send(None)  # type: ignore[attr-defined]  # it awaits nothing that waits
     except StopIteration:
-        return Expected(script.shown[1], script.shown[2], tuple(sorted(script.files.items())), program == "arrivals")
+        return Expected(
+            script.shown[1],
+            script.shown[2],
+            tuple(sorted(script.files.items())),
+            program == "arrivals",
+        )
     raise AssertionError(f"the program {program} waits for something in its serial run")

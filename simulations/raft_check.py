@@ -17,10 +17,28 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 
 from grid.replication.raft.base import RaftBase, Role
-from grid.replication.raft.effects import ApplySnapshot, BecameLeader, Commit, Effect, Event, Persist, Receive, Send
+from grid.replication.raft.effects import (
+    ApplySnapshot,
+    BecameLeader,
+    Commit,
+    Effect,
+    Event,
+    Persist,
+    Receive,
+    Send,
+)
 from grid.replication.raft.election import adopts_term
 from grid.replication.raft.log import Durable
-from grid.replication.raft.messages import Appended, Entry, HardState, Kind, NodeId, Record, Snapshot, VoteReply
+from grid.replication.raft.messages import (
+    Appended,
+    Entry,
+    HardState,
+    Kind,
+    NodeId,
+    Record,
+    Snapshot,
+    VoteReply,
+)
 
 
 class Violation(Exception):
@@ -71,7 +89,9 @@ class Checker:
         """A process began from this journal."""
         disk = self._disks.setdefault(node, History())
         if disk.last != durable.last_index or self._hard.get(node, HardState()) != durable.hard:
-            raise Violation(f"journal: {node} restarts without what it wrote: {durable.hard}, {durable.last_index} entries")
+            raise Violation(
+                f"journal: {node} restarts without what it wrote: {durable.hard}, {durable.last_index} entries"
+            )
         self._applied.pop(node, None)
         self._seen.pop(node, None)
 
@@ -102,27 +122,45 @@ class Checker:
 
     def decided(self, raft: RaftBase, event: Event, effects: Iterable[Effect]) -> None:
         """Check what `handle` returned before it is carried out."""
-        stale = isinstance(event, Receive) and event.message.term < raft.term and adopts_term(event.message)
+        stale = (
+            isinstance(event, Receive)
+            and event.message.term < raft.term
+            and adopts_term(event.message)
+        )
         for effect in effects:
-            if isinstance(effect, Commit) and raft.role is Role.LEADER and effect.entries[-1].term != raft.term:
-                raise Violation(f"commitment: {raft!r} counts copies of entry {effect.entries[-1].index}, of another term")
-            if isinstance(effect, Commit) or (isinstance(effect, Persist) and isinstance(effect.records[0], Appended)):
+            if (
+                isinstance(effect, Commit)
+                and raft.role is Role.LEADER
+                and effect.entries[-1].term != raft.term
+            ):
+                raise Violation(
+                    f"commitment: {raft!r} counts copies of entry {effect.entries[-1].index}, of another term"
+                )
+            if isinstance(effect, Commit) or (
+                isinstance(effect, Persist) and isinstance(effect.records[0], Appended)
+            ):
                 if stale:
                     raise Violation(f"terms: {raft!r} takes what a leader of an earlier term says")
                 if isinstance(effect, Persist):
                     self._changing(raft, effect.records)
 
     def _changing(self, raft: RaftBase, records: tuple[Record, ...]) -> None:
-        is_change = any(isinstance(r, Appended) and r.entries[0].kind is Kind.CONFIG for r in records)
+        is_change = any(
+            isinstance(r, Appended) and r.entries[0].kind is Kind.CONFIG for r in records
+        )
         if raft.role is Role.LEADER and is_change and raft.log.term_at(raft.commit) != raft.term:
-            raise Violation(f"members change before an entry of term {raft.term} is committed: {raft!r}")
+            raise Violation(
+                f"members change before an entry of term {raft.term} is committed: {raft!r}"
+            )
 
     # ---- the properties ----
 
     def _state(self, raft: RaftBase) -> None:
         term, commit = self._seen.get(raft.node, (0, 0))
         if raft.term < term or raft.commit < commit or raft.commit > raft.log.last_index:
-            raise Violation(f"{raft!r} went back from term {term}, commit {commit}, or committed what it has not")
+            raise Violation(
+                f"{raft!r} went back from term {term}, commit {commit}, or committed what it has not"
+            )
         self._seen[raft.node] = raft.term, raft.commit
 
     def _appending(self, raft: RaftBase, record: Appended) -> None:
@@ -131,40 +169,59 @@ class Checker:
         if own and first.index <= self._disks[raft.node].last:
             raise Violation(f"Leader Append-Only: {raft!r} replaces entry {first.index}")
         if first.index <= self._applied.get(raft.node, 0):
-            raise Violation(f"State Machine Safety: {raft!r} replaces entry {first.index}, which it applied")
+            raise Violation(
+                f"State Machine Safety: {raft!r} replaces entry {first.index}, which it applied"
+            )
 
     def _vote(self, voter: NodeId, term: int, candidate: NodeId) -> None:
         first = self._votes.setdefault((voter, term), candidate)
         if first != candidate:
-            raise Violation(f"one vote a term: {voter} votes for {candidate} in term {term}, after {first}")
+            raise Violation(
+                f"one vote a term: {voter} votes for {candidate} in term {term}, after {first}"
+            )
 
     def _elected(self, raft: RaftBase, term: int) -> None:
         first = self.leaders.setdefault(term, raft.node)
         if first != raft.node:
             raise Violation(f"Election Safety: term {term} is led by {raft.node} and by {first}")
         self._vote(raft.node, term, raft.node)
-        last = max((index for earlier, index in self._committed_in.items() if earlier < term), default=0)
+        last = max(
+            (index for earlier, index in self._committed_in.items() if earlier < term), default=0
+        )
         if last and self._disks[raft.node].at(last) != self._committed[last]:
-            raise Violation(f"Leader Completeness: {raft!r} lacks entries committed in an earlier term (up to {last})")
+            raise Violation(
+                f"Leader Completeness: {raft!r} lacks entries committed in an earlier term (up to {last})"
+            )
 
     def _commit(self, raft: RaftBase, entries: tuple[Entry, ...]) -> None:
         history, applied = self._disks[raft.node], self._applied.get(raft.node)
         if applied is not None and entries[0].index != applied + 1:
-            raise Violation(f"State Machine Safety: {raft!r} applies entry {entries[0].index} after {applied}")
+            raise Violation(
+                f"State Machine Safety: {raft!r} applies entry {entries[0].index} after {applied}"
+            )
         last = self._applied[raft.node] = entries[-1].index
         for entry in entries:
             identity = history.at(entry.index)
             if identity is None:
-                raise Violation(f"durability: {raft!r} applies entry {entry.index}, which its disk lacks")
+                raise Violation(
+                    f"durability: {raft!r} applies entry {entry.index}, which its disk lacks"
+                )
             if self._committed.setdefault(entry.index, identity) != identity:
-                raise Violation(f"State Machine Safety: {raft!r} applies another entry {entry.index} than others did")
+                raise Violation(
+                    f"State Machine Safety: {raft!r} applies another entry {entry.index} than others did"
+                )
             self.entries.setdefault(entry.index, entry)
         self.committed_last = max(self.committed_last, last)
         if raft.role is Role.LEADER:
             self._committed_in[raft.term] = last
             configs = raft.log.configs_from(last)
-            if not any(sum(self._holds(node, last) for node in config.voters) >= config.quorum for config in configs):
-                raise Violation(f"durability: entry {last} is committed but not on a majority's disks")
+            if not any(
+                sum(self._holds(node, last) for node in config.voters) >= config.quorum
+                for config in configs
+            ):
+                raise Violation(
+                    f"durability: entry {last} is committed but not on a majority's disks"
+                )
 
     def _holds(self, node: NodeId, index: int) -> bool:
         """Return whether the committed log up to index is on the node's disk."""
@@ -175,7 +232,9 @@ class Checker:
 
     def _snapshot(self, node: NodeId, snapshot: Snapshot) -> None:
         if snapshot.index > max(self.committed_last, 1):
-            raise Violation(f"State Machine Safety: {node} applies a snapshot of uncommitted entry {snapshot.index}")
+            raise Violation(
+                f"State Machine Safety: {node} applies a snapshot of uncommitted entry {snapshot.index}"
+            )
         self._applied[node] = snapshot.index
 
     # ---- histories ----
@@ -183,7 +242,9 @@ class Checker:
     def _on_disk(self, node: NodeId, record: Record) -> None:
         if isinstance(record, HardState):
             before = self._hard.get(node, HardState())
-            if record.term < before.term or (record.term == before.term and before.vote not in (None, record.vote)):
+            if record.term < before.term or (
+                record.term == before.term and before.vote not in (None, record.vote)
+            ):
                 raise Violation(f"one vote a term: {node} goes from {before} to {record}")
             self._hard[node] = record
         else:
@@ -192,7 +253,9 @@ class Checker:
     def _extend(self, history: History, record: Appended | Snapshot) -> None:
         """Follow one record, and check Log Matching for what is new."""
         if isinstance(record, Snapshot):
-            identity = self._known.setdefault((record.index, record.term), b"snapshot %d" % record.index)
+            identity = self._known.setdefault(
+                (record.index, record.term), b"snapshot %d" % record.index
+            )
             if history.at(record.index) != identity:
                 history.base, history.chain = record.index, [identity]
             return
@@ -204,7 +267,9 @@ class Checker:
         for entry in record.entries:
             before = _link(before, entry)
             if self._known.setdefault((entry.index, entry.term), before) != before:
-                raise Violation(f"Log Matching: two logs differ up to entry {entry.index} of term {entry.term}")
+                raise Violation(
+                    f"Log Matching: two logs differ up to entry {entry.index} of term {entry.term}"
+                )
             history.chain.append(before)
 
 
@@ -218,12 +283,18 @@ def matching(logs: Iterable[RaftBase]) -> None:
 
 def _match_pair(one: RaftBase, other: RaftBase) -> None:
     agreed = False
-    for index in range(min(one.log.last_index, other.log.last_index), max(one.log.base_index, other.log.base_index), -1):
+    for index in range(
+        min(one.log.last_index, other.log.last_index),
+        max(one.log.base_index, other.log.base_index),
+        -1,
+    ):
         same_term = one.log.term_at(index) == other.log.term_at(index)
         if agreed and not same_term:
-            raise Violation(f"Log Matching: {one!r} and {other!r} agree after entry {index} and not there")
+            raise Violation(
+                f"Log Matching: {one!r} and {other!r} agree after entry {index} and not there"
+            )
         if same_term and one.log.slice(index, index) != other.log.slice(index, index):
-            raise Violation(f"Log Matching: {one!r} and {other!r} hold different entries {index} of one term")
+            raise Violation(
+                f"Log Matching: {one!r} and {other!r} hold different entries {index} of one term"
+            )
         agreed = agreed or same_term
-
-

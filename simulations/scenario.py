@@ -63,8 +63,8 @@ class Scenario(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     dht: the real DHT instead of a directory. followers: users that follow each job (0: one on every
     machine). small_batches: one log entry a message, snapshots soon and in small chunks, so that
-    what a message holds doesn't hide an order. steady: nothing that befalls this world may move a job
-    to another leader.
+    what a message holds doesn't hide an order. steady: nothing that befalls this world may move a
+    job to another leader.
     """
 
     name: str

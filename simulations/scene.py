@@ -32,7 +32,13 @@ class SimJob:
 class Scene(Setting):
     """What faults act on and checkers look at."""
 
-    def __init__(self, of: scenario.Scenario, seed: int, folder: Path, show: Callable[[str], None] | None = None) -> None:
+    def __init__(
+        self,
+        of: scenario.Scenario,
+        seed: int,
+        folder: Path,
+        show: Callable[[str], None] | None = None,
+    ) -> None:
         super().__init__(of, seed, folder, show)
         self.hosts: list[Host] = []
         self.followers: list[Host] = []

@@ -48,7 +48,13 @@ class Meter:
 class Setting:
     """One run's. Machines and checkers are given it."""
 
-    def __init__(self, of: scenario.Scenario, seed: int, folder: Path, show: Callable[[str], None] | None = None) -> None:
+    def __init__(
+        self,
+        of: scenario.Scenario,
+        seed: int,
+        folder: Path,
+        show: Callable[[str], None] | None = None,
+    ) -> None:
         self.scenario = of
         self.seed = seed
         self.folder = folder

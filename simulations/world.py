@@ -68,7 +68,13 @@ class Report:
 class World(Scene):
     """One run."""
 
-    def __init__(self, of: scenario.Scenario, seed: int, folder: Path, show: Callable[[str], None] | None = None) -> None:
+    def __init__(
+        self,
+        of: scenario.Scenario,
+        seed: int,
+        folder: Path,
+        show: Callable[[str], None] | None = None,
+    ) -> None:
         super().__init__(of, seed, folder, show)
         self.checks = Checks(self)
 
@@ -79,14 +85,18 @@ class World(Scene):
         admit = memberships(random.Random(f"grid {self.seed}"))
         self.hosts = [Host(self, number, admit) for number in range(self.scenario.peers)]
         count = self.scenario.followers or len(self.hosts)
-        self.followers = self.hosts if count >= len(self.hosts) else self.rng.sample(self.hosts, count)
+        self.followers = (
+            self.hosts if count >= len(self.hosts) else self.rng.sample(self.hosts, count)
+        )
         async with trio.open_nursery() as self.nursery:
             await self._begin()
             async with trio.open_nursery() as troubles:
                 for number, job in enumerate(self.scenario.job):
                     self.nursery.start_soon(self._submit, number, job)
                 for number, fault in enumerate(self.scenario.fault):
-                    troubles.start_soon(faults.KINDS[fault.kind], faults.Fault(self, number, dict(fault.options)))
+                    troubles.start_soon(
+                        faults.KINDS[fault.kind], faults.Fault(self, number, dict(fault.options))
+                    )
                 await self.until(self._all_final, self.scenario.faults_s)
                 troubles.cancel_scope.cancel()
             await faults.heal(self)
@@ -98,7 +108,9 @@ class World(Scene):
             if not await self.until(self._all_final, self.scenario.settle_s):
                 for each in self.jobs:
                     if not each.outcomes:
-                        self.violation(f"job {each.number} is not final {self.scenario.settle_s:g} s after all healed")
+                        self.violation(
+                            f"job {each.number} is not final {self.scenario.settle_s:g} s after all healed"
+                        )
                         self.checks.explain(each)
             else:
                 await self.checks.agreement(AGREE_S)
@@ -125,7 +137,9 @@ class World(Scene):
         self.checks.leaks()
 
     def _all_final(self) -> bool:
-        return len(self.jobs) == len(self.scenario.job) and all(job.outcomes or job.lost for job in self.jobs)
+        return len(self.jobs) == len(self.scenario.job) and all(
+            job.outcomes or job.lost for job in self.jobs
+        )
 
     # ---- jobs ----
 
@@ -179,14 +193,21 @@ class World(Scene):
 
         def event(name: str, data: dict[str, Any], body: bytes) -> None:
             if name in at:
-                self.checks.shown(job, host.name, 1 if name == "stdout" else 2, int(data["offset"]), body)
+                self.checks.shown(
+                    job, host.name, 1 if name == "stdout" else 2, int(data["offset"]), body
+                )
                 at[name] = int(data["offset"]) + len(body)
             elif name == "final":
                 self.checks.final(job, host, data)
 
         while host.name not in job.outcomes:
             with contextlib.suppress(ControlError):
-                params = {"job": job.id, "from_stdout": at["stdout"], "from_stderr": at["stderr"], "prints": False}
+                params = {
+                    "job": job.id,
+                    "from_stdout": at["stdout"],
+                    "from_stderr": at["stderr"],
+                    "prints": False,
+                }
                 await host.ask("follow", params, event)
             await trio.sleep(RETRY_S)
 

@@ -1,4 +1,6 @@
-"""For all tests: how many processes run them, and what of the caller's shell must not touch them."""
+"""For all tests: how many processes run them, and what of the caller's shell must not touch
+them.
+"""
 
 from __future__ import annotations
 
@@ -12,10 +14,12 @@ import sys
 import hypothesis
 import pytest
 
-# A shell without job control starts background jobs with SIGINT ignored, and that is inherited: tests of Ctrl-C would hang.
+# A shell without job control starts background jobs with SIGINT ignored, and that is inherited:
+# tests of Ctrl-C would hang.
 signal.signal(signal.SIGINT, signal.default_int_handler)
 
-# Some images forbid Python to keep what it compiled. Tests start hundreds of processes, and each would compile us anew.
+# Some images forbid Python to keep what it compiled. Tests start hundreds of processes, and each
+# would compile us anew.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 sys.dont_write_bytecode = False
 
@@ -32,7 +36,9 @@ def shared_folder(tmp_path_factory: pytest.TempPathFactory) -> None:
 
 @pytest.fixture(autouse=True)
 def same_order_of_tasks(request: pytest.FixtureRequest) -> None:
-    """In virtual time a test's name seeds the order in which trio runs tasks, so a failure can be replayed."""
+    """In virtual time a test's name seeds the order in which trio runs tasks, so a failure can be
+    replayed.
+    """
     if "autojump_clock" in request.fixturenames:
         patch = request.getfixturevalue("monkeypatch")
         patch.setattr("trio._core._run._ALLOW_DETERMINISTIC_SCHEDULING", True)
@@ -40,7 +46,8 @@ def same_order_of_tasks(request: pytest.FixtureRequest) -> None:
 
 
 def pytest_xdist_auto_num_workers(config: pytest.Config) -> int | None:
-    """For the whole suite half as many processes again as there are cores: a third of the time, tests wait.
+    """For the whole suite half as many processes again as there are cores: a third of the time,
+    tests wait.
 
     One for chosen files or tests: it starts at once, and a debugger works.
     """
@@ -49,20 +56,28 @@ def pytest_xdist_auto_num_workers(config: pytest.Config) -> int | None:
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """See that time is virtual where fixtures need it: pytest-trio looks for a clock in a test's own arguments only."""
+    """See that time is virtual where fixtures need it: pytest-trio looks for a clock in a test's
+    own arguments only.
+    """
     for item in items:
-        own = inspect.signature(item.function).parameters if isinstance(item, pytest.Function) else ()
+        own = (
+            inspect.signature(item.function).parameters if isinstance(item, pytest.Function) else ()
+        )
         if "autojump_clock" in getattr(item, "fixturenames", ()) and "autojump_clock" not in own:
             raise pytest.UsageError(f"{item.nodeid} must take autojump_clock, too")
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:
-    """Hypothesis's state machines are long: each takes seconds, and what it checks has tests by example, too."""
+    """Hypothesis's state machines are long: each takes seconds, and what it checks has tests by
+    example, too.
+    """
     if item.name == "runTest":
         item.add_marker(pytest.mark.long)
 
 
 def pytest_collection_finish() -> None:
-    """What is there for all tests is no garbage. Tests that collect often took three times as long looking through it."""
+    """What is there for all tests is no garbage. Tests that collect often took three times as long
+    looking through it.
+    """
     gc.collect()
     gc.freeze()

@@ -1,10 +1,12 @@
 """The program `grid` in processes that start at once: forks of one that has imported it.
 
-To import itself takes a command 0.3 s of a core and a peer 0.6 s, and the tests start more than a thousand of them. A fork is a
-process like any other: its own session, environment, folder and end. Where it can't stand for a start from nothing (other words
-before the command, another environment than that of the first), the command is started from nothing.
+To import itself takes a command 0.3 s of a core and a peer 0.6 s, and the tests start more than a
+thousand of them. A fork is a process like any other: its own session, environment, folder and end.
+Where it can't stand for a start from nothing (other words before the command, another environment
+than that of the first), the command is started from nothing.
 
-Rules: the process that forks has one thread; what a command writes goes to files, so nobody waits for a reader.
+Rules: the process that forks has one thread; what a command writes goes to files, so nobody waits
+for a reader.
 """
 
 from __future__ import annotations
@@ -39,7 +41,9 @@ ROOT = Path(__file__).resolve().parents[1]
 DROPPED_PREFIXES = ("GRID_", "PYTEST_", "PYTHON", "NO_COLOR", "FORCE_COLOR", "COV_")
 """Variables of the tests' own environment that a user's shell would not have."""
 OWN = dict.fromkeys(("GRID_HOME", "GRID_SHARE", "GRID_SANDBOX", "TERM", "TMPDIR"), "")
-"""Variables that a fork may have otherwise than the process it comes from: they are read when they are needed."""
+"""Variables that a fork may have otherwise than the process it comes from: they are read when they
+are needed.
+"""
 REQUEST_BYTES_MAX = 1 << 17
 """Words and environment of a command; half of what a socket takes at once."""
 POLL_S = 0.02
@@ -47,7 +51,9 @@ NUMBER = struct.Struct("i")
 
 
 def until(look: Callable[[], T | None], what: str, within_s: float = PATIENCE_S) -> T:
-    """Return the first true value of `look`, asked again and again. Fails in the end, saying what never came."""
+    """Return the first true value of `look`, asked again and again. Fails in the end, saying what
+    never came.
+    """
     deadline = time.monotonic() + within_s
     while True:
         found = look()
@@ -79,7 +85,11 @@ class Program:
         os.pwrite(self._files["stdin"], stdin.encode(errors="surrogateescape"), 0)
         self._told, told = os.pipe()
         request = {"command": command, "environment": environment, "folder": str(folder)}
-        socket.send_fds(_template(environment["PYTHONPATH"]), [json.dumps(request).encode()], [*self._files.values(), told])
+        socket.send_fds(
+            _template(environment["PYTHONPATH"]),
+            [json.dumps(request).encode()],
+            [*self._files.values(), told],
+        )
         os.close(told)
         self.pid = self._number()
 
@@ -122,7 +132,9 @@ class Program:
         self.send_signal(signal.SIGTERM)
 
     def read(self, stream: str, line: bool = False) -> str:
-        """What it has written to "stdout" or "stderr" and was not read yet; with `line`, a whole line of it or nothing."""
+        """What it has written to "stdout" or "stderr" and was not read yet; with `line`, a whole
+        line of it or nothing.
+        """
         file, at = self._files[stream], self._read[stream]
         data = os.pread(file, os.fstat(file).st_size - at, at)
         if line:
@@ -131,7 +143,9 @@ class Program:
         return data.decode(errors="surrogateescape")
 
     def lines_until(self, stream: str, wanted: str) -> str:
-        """Read lines of "stdout" or "stderr" up to the first with `wanted` in it; returns that one."""
+        """Read lines of "stdout" or "stderr" up to the first with `wanted` in it; returns that
+        one.
+        """
 
         def look() -> str:
             ended = self.poll() is not None  # asked first: all that it wrote can be read then
@@ -151,14 +165,20 @@ class Program:
 
 @functools.cache
 def _template(path: str) -> socket.socket:
-    """Where to ask for a command: the process that forks, started at first need, ended when this one ends.
+    """Where to ask for a command: the process that forks, started at first need, ended when this
+    one ends.
 
     There is one for each `PYTHONPATH`, which says what is imported.
     """
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     with theirs:
         process = subprocess.Popen(
-            [sys.executable, "-P", "-c", f"from tests.program import serve; serve({theirs.fileno()})"],
+            [
+                sys.executable,
+                "-P",
+                "-c",
+                f"from tests.program import serve; serve({theirs.fileno()})",
+            ],
             env=shell(path),
             pass_fds=[theirs.fileno()],
             start_new_session=True,
@@ -173,18 +193,27 @@ def _template(path: str) -> socket.socket:
 
 
 def shell(path: str = str(ROOT), **more: str) -> dict[str, str]:
-    """What a user's shell exports, of what this process has: nothing that only concerns the tests. And this PYTHONPATH."""
-    kept = {name: value for name, value in os.environ.items() if not name.startswith(DROPPED_PREFIXES)}
+    """What a user's shell exports, of what this process has: nothing that only concerns the tests.
+    And this PYTHONPATH.
+    """
+    kept = {
+        name: value for name, value in os.environ.items() if not name.startswith(DROPPED_PREFIXES)
+    }
     kept |= {name: os.environ.get(name, "") for name in ("GRID_SHARE", "GRID_SANDBOX")}
     return {**kept, **features.variables(), "PYTHONPATH": path, **more}
 
 
-# ---- the process that forks --------------------------------------------------------------------------------------------
+# ---- the process that forks
+# --------------------------------------------------------------------------------------------
 
 
 def serve(descriptor: int) -> None:
     """Run a command a request, each in a process of its own, until nobody can ask any more."""
-    for module in [*(command.module for command in COMMANDS.values()), "grid.packing.pack", "grid.peer.peer"]:
+    for module in [
+        *(command.module for command in COMMANDS.values()),
+        "grid.packing.pack",
+        "grid.peer.peer",
+    ]:
         importlib.import_module(module)
     gc.freeze()
     with socket.socket(fileno=descriptor) as asked:
@@ -211,7 +240,9 @@ def serve(descriptor: int) -> None:
     os._exit(0)
 
 
-def _run(streams: Sequence[int], command: list[str], environment: dict[str, str], folder: str) -> NoReturn:
+def _run(
+    streams: Sequence[int], command: list[str], environment: dict[str, str], folder: str
+) -> NoReturn:
     os.setsid()
     os.chdir(folder)
     for number, stream in enumerate(streams):

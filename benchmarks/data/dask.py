@@ -1,7 +1,7 @@
 """Dask's group, merge and sort on the grid, beside Dask's own schedulers on the same cores.
 
-Each scheduler has a process of its own, workers that have already imported pandas, and Dask's default shuffle. The answers
-must be equal. Times are the best of the rounds.
+Each scheduler has a process of its own, workers that have already imported pandas, and Dask's
+default shuffle. The answers must be equal. Times are the best of the rounds.
 """
 
 from __future__ import annotations
@@ -43,7 +43,14 @@ def group(items: Any, orders: Any) -> Any:
 
 
 def merge(items: Any, orders: Any) -> Any:
-    return items.merge(orders, on="order").groupby("region").cents.sum().compute().sort_index().tolist()
+    return (
+        items.merge(orders, on="order")
+        .groupby("region")
+        .cents.sum()
+        .compute()
+        .sort_index()
+        .tolist()
+    )
 
 
 def sort(items: Any, orders: Any) -> Any:
@@ -60,15 +67,22 @@ def measure(scheduler: str, folder: str, rounds: int) -> None:
     found = {}
     with contextlib.ExitStack() as stack:
         dask.config.set(scheduler=scheduler)
-        if scheduler == "processes":  # by default it starts a pool for each graph, and gives one worker six tasks at once
-            dask.config.set(pool=stack.enter_context(ProcessPoolExecutor(mp_context=get_context("spawn"))), chunksize=1)
+        # by default it starts a pool for each graph, and gives one worker six tasks at once
+        if scheduler == "processes":
+            dask.config.set(
+                pool=stack.enter_context(ProcessPoolExecutor(mp_context=get_context("spawn"))),
+                chunksize=1,
+            )
         tables = [dd.read_parquet(f"{folder}/{name}*.parquet") for name in ("items", "orders")]
         tables[0].sum().compute()
         for work in (group, merge, sort):
             times = []
             for turn in range(rounds):  # other rows each time: the grid stores equal results once
                 began = time.perf_counter()
-                answer = work(tables[0].assign(cents=tables[0].cents + turn), tables[1].assign(region=tables[1].region + turn))
+                answer = work(
+                    tables[0].assign(cents=tables[0].cents + turn),
+                    tables[1].assign(region=tables[1].region + turn),
+                )
                 times.append(time.perf_counter() - began)
             found[work.__name__] = min(times), answer
     print(json.dumps(found))
@@ -83,11 +97,15 @@ def main(arguments: list[str]) -> None:
     answers = []
     with tempfile.TemporaryDirectory() as folder:
         write(Path(folder), options.rows)
-        print(f"Dask, {options.rows:,} rows, {os.cpu_count()} cores, seconds\n{'':12}   group   merge    sort")
+        print(
+            f"Dask, {options.rows:,} rows, {os.cpu_count()} cores, seconds\n{'':12}   group   merge    sort"
+        )
         for scheduler in SCHEDULERS:
             code = f"from benchmarks.data.dask import measure; measure({scheduler!r}, {folder!r}, {options.rounds})"
             found = json.loads(subprocess.check_output([sys.executable, "-c", code])).values()
-            print(f"{scheduler:12}" + "".join(f"{seconds:8.2f}" for seconds, _ in found), flush=True)
+            print(
+                f"{scheduler:12}" + "".join(f"{seconds:8.2f}" for seconds, _ in found), flush=True
+            )
             answers.append([answer for _, answer in found])
     if any(answer != answers[0] for answer in answers):
         raise SystemExit(f"the answers differ: {answers}")

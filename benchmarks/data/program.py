@@ -12,7 +12,11 @@ PARTS = ("tpch", "terasort", "dask")
 def main(arguments: list[str]) -> None:
     """Entry point."""
     if not arguments:
-        failed = [part for part in PARTS if subprocess.call([sys.executable, "-m", "benchmarks", "data", part])]
+        failed = [
+            part
+            for part in PARTS
+            if subprocess.call([sys.executable, "-m", "benchmarks", "data", part])
+        ]
         raise SystemExit(f"failed: {', '.join(failed)}" if failed else 0)
     if arguments[0] not in PARTS:
         raise SystemExit(f"usage: python -m benchmarks data [{'|'.join(PARTS)} [--help]]")

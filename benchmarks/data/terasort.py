@@ -1,7 +1,8 @@
-"""TeraSort beside Spark, Dask and GNU sort: files of 100-byte lines in, sorted files out, validated.
+"""TeraSort beside Spark, Dask and GNU sort: files of 100-byte lines in, sorted files out,
+validated.
 
-Each gets the same cores and 1 GB a core, and is timed as a command, from its start to its end.
-The grid runs examples/terasort.py, whose tasks sort with numpy; the others use their own general sorts.
+Each gets the same cores and 1 GB a core, and is timed as a command, from its start to its end. The
+grid runs examples/terasort.py, whose tasks sort with numpy; the others use their own general sorts.
 """
 
 from __future__ import annotations
@@ -37,8 +38,14 @@ LOOK_S = 1.0
 def spark() -> None:
     from pyspark.sql import SparkSession
 
-    builder = SparkSession.builder.master(f"local[{CORES}]").config("spark.driver.memory", f"{CORES}g")
-    session = builder.config("spark.ui.enabled", "false").config("spark.local.dir", tempfile.gettempdir()).getOrCreate()
+    builder = SparkSession.builder.master(f"local[{CORES}]").config(
+        "spark.driver.memory", f"{CORES}g"
+    )
+    session = (
+        builder.config("spark.ui.enabled", "false")
+        .config("spark.local.dir", tempfile.gettempdir())
+        .getOrCreate()
+    )
     session.read.text("input").sort("value").write.text("output")
     session.stop()
 
@@ -53,16 +60,33 @@ def dask() -> None:
     def read(path: str) -> Any:
         records = np.fromfile(path, np.uint8).reshape(-1, 100)
         lines = pa.Array.from_buffers(pa.binary(100), len(records), [None, pa.py_buffer(records)])
-        high, low = records[:, :8].view(">i8").ravel().astype("i8"), records[:, 8:10].view(">i2").ravel().astype("i2")
-        return pd.DataFrame({"high": high, "low": low, "line": pd.arrays.ArrowExtensionArray(lines.cast(pa.large_string()))})
+        high, low = (
+            records[:, :8].view(">i8").ravel().astype("i8"),
+            records[:, 8:10].view(">i2").ravel().astype("i2"),
+        )
+        return pd.DataFrame(
+            {
+                "high": high,
+                "low": low,
+                "line": pd.arrays.ArrowExtensionArray(lines.cast(pa.large_string())),
+            }
+        )
 
     def write(frame: Any, partition_info: Any = None) -> Any:
         lines = pa.Table.from_pandas(frame)["line"].combine_chunks()
-        Path(f"output/part-{partition_info['number']:05}").write_bytes(lines.buffers()[2][: 100 * len(lines)])
+        Path(f"output/part-{partition_info['number']:05}").write_bytes(
+            lines.buffers()[2][: 100 * len(lines)]
+        )
         return pd.Series([len(lines)])
 
     os.mkdir("output")
-    with Client(n_workers=CORES, threads_per_worker=1, memory_limit="1GB", dashboard_address=None, host="127.0.0.1"):
+    with Client(
+        n_workers=CORES,
+        threads_per_worker=1,
+        memory_limit="1GB",
+        dashboard_address=None,
+        host="127.0.0.1",
+    ):
         frame = dd.from_map(read, sorted(map(str, Path("input").iterdir())))
         frame.sort_values(["high", "low"]).map_partitions(write, meta=(None, "i8")).compute()
 
@@ -70,10 +94,16 @@ def dask() -> None:
 def _command(engine: str, folder: Path) -> list[str] | None:
     """Return what sorts input/ into output/; None if it isn't installed."""
     if engine == "grid":
-        (folder / "job.py").write_text(EXAMPLE.read_text().replace("# ///\n", '# [tool.grid]\n# memory = "1GB"\n# ///\n', 1))
+        (folder / "job.py").write_text(
+            EXAMPLE.read_text().replace("# ///\n", '# [tool.grid]\n# memory = "1GB"\n# ///\n', 1)
+        )
         return [sys.executable, "job.py", "--input", "input"]
     if engine == "sort":
-        return ["sh", "-c", f"mkdir output && LC_ALL=C sort -S {CORES}G --parallel {CORES} -o output/part-0 input/*"]
+        return [
+            "sh",
+            "-c",
+            f"mkdir output && LC_ALL=C sort -S {CORES}G --parallel {CORES} -o output/part-0 input/*",
+        ]
     if importlib.util.find_spec("pyspark" if engine == "spark" else "distributed") is None:
         return None
     return [sys.executable, "-c", f"from benchmarks.data.terasort import {engine}; {engine}()"]
@@ -82,11 +112,19 @@ def _command(engine: str, folder: Path) -> list[str] | None:
 def _timed(command: list[str], folder: Path, limit_s: float) -> tuple[float, float]:
     """Return seconds, and the most MB that all its processes had. Raises ValueError if it fails."""
     (folder / "tmp").mkdir()
-    environment = {**os.environ, "TMPDIR": str(folder / "tmp"), "PYTHONPATH": str(ROOT), "SPARK_LOCAL_IP": "127.0.0.1"}
+    environment = {
+        **os.environ,
+        "TMPDIR": str(folder / "tmp"),
+        "PYTHONPATH": str(ROOT),
+        "SPARK_LOCAL_IP": "127.0.0.1",
+    }
     environment |= {"PYSPARK_PYTHON": sys.executable, "GRID_SLOTS": str(CORES)}
     os.sync()  # what the one before has written
     peak_mb, began_s = 0.0, time.perf_counter()
-    with (folder / "log").open("w") as log, subprocess.Popen(command, cwd=folder, env=environment, stdout=log, stderr=log) as run:
+    with (
+        (folder / "log").open("w") as log,
+        subprocess.Popen(command, cwd=folder, env=environment, stdout=log, stderr=log) as run,
+    ):
         try:
             while run.poll() is None:
                 if time.perf_counter() - began_s > limit_s:
@@ -99,15 +137,21 @@ def _timed(command: list[str], folder: Path, limit_s: float) -> tuple[float, flo
                 with contextlib.suppress(ProcessLookupError):
                     os.kill(pid, signal.SIGKILL)
     if run.returncode:
-        raise ValueError("failed: " + (folder / "log").read_text().strip().rpartition("\n")[2][:200])
+        raise ValueError(
+            "failed: " + (folder / "log").read_text().strip().rpartition("\n")[2][:200]
+        )
     return time.perf_counter() - began_s, peak_mb
 
 
 def main(arguments: list[str]) -> None:
     """Entry point."""
     parser = argparse.ArgumentParser(prog="python -m benchmarks data terasort", description=__doc__)
-    parser.add_argument("--gb", type=float, default=5.0, help="size of the input; TMPDIR needs four times as much")
-    parser.add_argument("--limit", type=float, default=180.0, help="seconds after which an engine is stopped")
+    parser.add_argument(
+        "--gb", type=float, default=5.0, help="size of the input; TMPDIR needs four times as much"
+    )
+    parser.add_argument(
+        "--limit", type=float, default=180.0, help="seconds after which an engine is stopped"
+    )
     parser.add_argument("--engines", nargs="+", choices=ENGINES, default=ENGINES)
     options = parser.parse_args(arguments)
     example = runpy.run_path(str(EXAMPLE))
@@ -115,13 +159,19 @@ def main(arguments: list[str]) -> None:
     def summaries(folder: Path) -> list[Any]:
         step = 100 * FILE_RECORDS
         files = grid.files(folder / "part-*")
-        return [example["summary"](file.part(at, step)) for file in files for at in range(0, file.size, step)]
+        return [
+            example["summary"](file.part(at, step))
+            for file in files
+            for at in range(0, file.size, step)
+        ]
 
     with tempfile.TemporaryDirectory(prefix="terasort-") as name:
         folder, total, failed = Path(name), round(options.gb * 1e7), False
         (folder / "input").mkdir()
         for at in range(0, total, FILE_RECORDS):
-            example["generate"](at, min(FILE_RECORDS, total - at)).tofile(folder / "input" / f"part-{at:012}")
+            example["generate"](at, min(FILE_RECORDS, total - at)).tofile(
+                folder / "input" / f"part-{at:012}"
+            )
         before = summaries(folder / "input")
         print(f"TeraSort of {options.gb:g} GB on {CORES} cores, with 1 GB each", flush=True)
         for engine in options.engines:

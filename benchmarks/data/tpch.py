@@ -1,6 +1,8 @@
-"""TPC-H's 22 queries over the same Parquet files, on all cores of this machine; answers are checked against DuckDB's.
+"""TPC-H's 22 queries over the same Parquet files, on all cores of this machine; answers are checked
+against DuckDB's.
 
-Each engine runs in a process of its own. Its start and one first query are not timed; planning and fetching the rows are.
+Each engine runs in a process of its own. Its start and one first query are not timed; planning and
+fetching the rows are.
 """
 
 from __future__ import annotations
@@ -33,31 +35,47 @@ Engine = Callable[[int], Rows]
 def generate(folder: Path, scale: float, parts: int = 4) -> None:
     """Write each table as a folder of Parquet files."""
     program = Path(sys.executable).with_name("tpchgen-cli")
-    subprocess.run([program, "parquet", "-s", str(scale), "--parts", str(parts), "-o", folder], check=True, capture_output=True)
+    subprocess.run(
+        [program, "parquet", "-s", str(scale), "--parts", str(parts), "-o", folder],
+        check=True,
+        capture_output=True,
+    )
 
 
 def same(ours: Rows, theirs: Rows) -> bool:
-    """Whether rows and their order are equal. DataFusion's quotients of decimals have six places; DuckDB's are floats."""
+    """Whether rows and their order are equal. DataFusion's quotients of decimals have six places;
+    DuckDB's are floats.
+    """
 
     def equal(one: Any, other: Any) -> bool:
-        if float in (type(one), type(other)) and all(isinstance(each, int | float | decimal.Decimal) for each in (one, other)):
+        if float in (type(one), type(other)) and all(
+            isinstance(each, int | float | decimal.Decimal) for each in (one, other)
+        ):
             return math.isclose(one, other, rel_tol=1e-9, abs_tol=1e-6)
         if isinstance(one, datetime.datetime) and type(other) is datetime.date:
             return one == datetime.datetime.combine(other, datetime.time())
         return bool(one == other)
 
-    return len(ours) == len(theirs) and all(len(a) == len(b) and all(map(equal, a, b)) for a, b in zip(ours, theirs, strict=True))
+    return len(ours) == len(theirs) and all(
+        len(a) == len(b) and all(map(equal, a, b)) for a, b in zip(ours, theirs, strict=True)
+    )
 
 
 def on_grid(folder: Path) -> Engine:
-    """The embedded grid, as `python job.py` has it. Up to a gigabyte of Parquet, the threads of one task run a query."""
+    """The embedded grid, as `python job.py` has it. Up to a gigabyte of Parquet, the threads of one
+    task run a query.
+    """
     import grid
 
-    return lambda number: list(grid.sql(QUERIES[number], **{table: folder / table for table in TABLES}))
+    return lambda number: list(
+        grid.sql(QUERIES[number], **{table: folder / table for table in TABLES})
+    )
 
 
 def in_stages(folder: Path) -> Engine:
-    """The embedded grid, with each query cut into stages that exchange files, as on several machines."""
+    """The embedded grid, with each query cut into stages that exchange files, as on several
+    machines.
+    """
     from grid.data.sql import query
 
     query.THREADS_BYTES_MAX = 0
@@ -90,10 +108,17 @@ def on_spark(folder: Path) -> Engine:
     from pyspark.sql import SparkSession
 
     os.environ["SPARK_LOCAL_IP"] = "127.0.0.1"
-    settings = {"driver.memory": "6g", "sql.shuffle.partitions": 2 * CORES, "ui.enabled": False, "ui.showConsoleProgress": False}
+    settings = {
+        "driver.memory": "6g",
+        "sql.shuffle.partitions": 2 * CORES,
+        "ui.enabled": False,
+        "ui.showConsoleProgress": False,
+    }
     settings |= {"sql.warehouse.dir": str(folder / "warehouse"), "log.level": "ERROR"}
     builder = SparkSession.builder.master(f"local[{CORES}]")
-    session = builder.config(map={f"spark.{key}": value for key, value in settings.items()}).getOrCreate()
+    session = builder.config(
+        map={f"spark.{key}": value for key, value in settings.items()}
+    ).getOrCreate()
     for table in TABLES:
         session.read.parquet(str(folder / table)).createTempView(table)
     return lambda number: list(map(tuple, session.sql(QUERIES[number]).collect()))
@@ -139,20 +164,35 @@ def main(arguments: list[str]) -> None:
     with tempfile.TemporaryDirectory() as folder:
         generate(Path(folder), options.scale)
         for name in dict.fromkeys(["duckdb", *options.engines]):
-            if importlib.util.find_spec({"spark": "pyspark", "stages": "grid"}.get(name, name)) is None:
+            if (
+                importlib.util.find_spec({"spark": "pyspark", "stages": "grid"}.get(name, name))
+                is None
+            ):
                 print(f"{name} is not installed: uv sync --extra bench")
                 continue
             call = f"from {__name__} import measure; measure{(name, folder, options.rounds, f'{folder}/found')}"
             subprocess.run([sys.executable, "-c", call], check=True)
             seconds[name], rows[name] = pickle.loads(Path(folder, "found").read_bytes())
     totals = {name: sum(times.values()) for name, times in seconds.items()}
-    lines = {f"q{number}": [times[number] for times in seconds.values()] for number in QUERIES} | {"total": [*totals.values()]}
-    lines |= {f"{name}/it": [totals[name] / total for total in totals.values()] for name in ("grid", "stages") if name in totals}
-    print(f"TPC-H, scale {options.scale:g}, {CORES} cores, seconds\n{'':10}" + "".join(f"{name:>12}" for name in seconds))
+    lines = {f"q{number}": [times[number] for times in seconds.values()] for number in QUERIES} | {
+        "total": [*totals.values()]
+    }
+    lines |= {
+        f"{name}/it": [totals[name] / total for total in totals.values()]
+        for name in ("grid", "stages")
+        if name in totals
+    }
+    print(
+        f"TPC-H, scale {options.scale:g}, {CORES} cores, seconds\n{'':10}"
+        + "".join(f"{name:>12}" for name in seconds)
+    )
     for title, figures in lines.items():
         print(f"{title:10}" + "".join(f"{figure:12.2f}" for figure in figures))
     if wrong := [
-        f"{name} q{number}" for name in rows for number in QUERIES if not same(rows[name][number], rows["duckdb"][number])
+        f"{name} q{number}"
+        for name in rows
+        for number in QUERIES
+        if not same(rows[name][number], rows["duckdb"][number])
     ]:
         raise SystemExit(f"other rows than DuckDB's: {', '.join(wrong)}")
     print("All answers equal DuckDB's.")

@@ -1,4 +1,6 @@
-"""Blobs between two processes over the encrypted transport, beside plain TCP: `benchmarks.transport`'s parts, for a table."""
+"""Blobs between two processes over the encrypted transport, beside plain TCP:
+`benchmarks.transport`'s parts, for a table.
+"""
 
 from __future__ import annotations
 
@@ -25,13 +27,19 @@ def measure(megabytes: int) -> dict[str, float]:
     chain = first.admit(two.public, Role.SUBMIT | Role.WORK, b"", time.time())
     ours, theirs = multiprocessing.Pipe()
     context: Any = multiprocessing.get_context("spawn")
-    process = context.Process(target=transport.serve, args=(theirs, (root.public, one.seed, first.chain)))
+    process = context.Process(
+        target=transport.serve, args=(theirs, (root.public, one.seed, first.chain))
+    )
     process.start()
     found: dict[str, float] = {}
 
     async def run() -> None:
         address, echo = ours.recv(), ours.recv()
-        mesh = Mesh(membership=Membership(root.public, two, chain), network=RealNetwork(), handler=transport.Server())
+        mesh = Mesh(
+            membership=Membership(root.public, two, chain),
+            network=RealNetwork(),
+            handler=transport.Server(),
+        )
         async with trio.open_nursery() as nursery:
             await nursery.start(mesh.run, transport.LOOPBACK)
             await mesh.connect(one.id, [address])

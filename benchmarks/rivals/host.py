@@ -3,8 +3,8 @@
     python -m benchmarks.rivals.host ENGINE WORKERS
     python -m benchmarks.rivals.host --cold ENGINE WORKERS     # prints "first" after its first result, and ends
 
-A request is {"row", "measure", "params"}; a reply {"values"} or {"unsupported"} or {"error"}. What an engine prints on its
-stdout goes to stderr. The end of stdin ends the engine and the process.
+A request is {"row", "measure", "params"}; a reply {"values"} or {"unsupported"} or {"error"}. What
+an engine prints on its stdout goes to stderr. The end of stdin ends the engine and the process.
 """
 
 from __future__ import annotations

@@ -1,11 +1,13 @@
-"""Runs one command and ends all that ever descended from it, daemons included, whatever happens to whom.
+"""Runs one command and ends all that ever descended from it, daemons included, whatever happens to
+whom.
 
     python keeper.py FD COMMAND…
 
-Rules: descendants that lose their parent come back to this process (it is a subreaper), so nothing escapes by forking twice
-or by a session of its own; only they are killed, by pid. It ends them when the command ends, on SIGTERM, SIGINT or SIGHUP, and
-when FD (a pipe that its starter holds open) reads end-of-file: the starter may be killed without a word. Its exit status is the
-command's. Linux only: elsewhere the command is run as it is. Standard library only, and quick to start.
+Rules: descendants that lose their parent come back to this process (it is a subreaper), so nothing
+escapes by forking twice or by a session of its own; only they are killed, by pid. It ends them when
+the command ends, on SIGTERM, SIGINT or SIGHUP, and when FD (a pipe that its starter holds open)
+reads end-of-file: the starter may be killed without a word. Its exit status is the command's. Linux
+only: elsewhere the command is run as it is. Standard library only, and quick to start.
 """
 
 from __future__ import annotations

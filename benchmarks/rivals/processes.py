@@ -1,4 +1,6 @@
-"""What processes take, read from /proc: proportional set size, resident peak, descendants, numbers inside namespaces."""
+"""What processes take, read from /proc: proportional set size, resident peak, descendants, numbers
+inside namespaces.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +17,12 @@ def tree(root: int) -> list[int]:
     for name in os.listdir("/proc"):
         if name.isdigit():
             with contextlib.suppress(OSError):
-                fields = Path(f"/proc/{name}/stat").read_text(errors="replace").rpartition(")")[2].split()
+                fields = (
+                    Path(f"/proc/{name}/stat")
+                    .read_text(errors="replace")
+                    .rpartition(")")[2]
+                    .split()
+                )
                 if fields[0] not in "ZX":
                     parents.setdefault(int(fields[1]), []).append(int(name))
     found, left = [root], [root]
@@ -51,7 +58,9 @@ def forget_peak(pid: int) -> None:
 
 
 def outer_pid(root: int, inner: int) -> int | None:
-    """The process below `root` that calls itself `inner` (in a sandbox a process has a number of its own)."""
+    """The process below `root` that calls itself `inner` (in a sandbox a process has a number of
+    its own).
+    """
     for pid in tree(root):
         with contextlib.suppress(OSError):
             for line in Path(f"/proc/{pid}/status").read_text().splitlines():

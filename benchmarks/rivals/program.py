@@ -5,14 +5,17 @@
     python -m benchmarks rivals --engines grid,pool,ray --only words --corpus ~/src/linux
     python -m benchmarks rivals --small                                # every row with tiny sizes: does it work at all?
 
-Each round measures each row with one engine after the other, the order turning from round to round; every engine has a process
-of its own, only one runs at a time, and it and all its descendants are ended before the next begins. Figures are medians of the
-rounds, with the least and the largest; the ratios of the bars are taken within a round. Engines: grid is `grid submit` to a
-running peer with two workers, the ledger replicated on two more peers; grid-3 three peers that share the work, a worker each;
-grid-files the same as grid with the job's inputs given by --file; embedded is `python job.py`; bare and serial are plain loops.
+Each round measures each row with one engine after the other, the order turning from round to round;
+every engine has a process of its own, only one runs at a time, and it and all its descendants are
+ended before the next begins. Figures are medians of the rounds, with the least and the largest; the
+ratios of the bars are taken within a round. Engines: grid is `grid submit` to a running peer with
+two workers, the ledger replicated on two more peers; grid-3 three peers that share the work, a
+worker each; grid-files the same as grid with the job's inputs given by --file; embedded is `python
+job.py`; bare and serial are plain loops.
 
-The word count needs --corpus: a folder of text. Its text files (valid UTF-8, of the suffixes below) are linked or copied, in
-the order of their paths, up to --corpus-mb, into a folder that all engines read.
+The word count needs --corpus: a folder of text. Its text files (valid UTF-8, of the suffixes below)
+are linked or copied, in the order of their paths, up to --corpus-mb, into a folder that all engines
+read.
 """
 
 from __future__ import annotations
@@ -36,7 +39,23 @@ from benchmarks.rivals.report import Found
 from benchmarks.rivals.rows import ROWS, Row
 from benchmarks.rivals.session import Failed, Session
 
-SUFFIXES = (".c", ".h", ".S", ".py", ".rs", ".rst", ".md", ".txt", ".html", ".json", ".sh", ".pl", ".dts", ".dtsi", ".yaml")
+SUFFIXES = (
+    ".c",
+    ".h",
+    ".S",
+    ".py",
+    ".rs",
+    ".rst",
+    ".md",
+    ".txt",
+    ".html",
+    ".json",
+    ".sh",
+    ".pl",
+    ".dts",
+    ".dtsi",
+    ".yaml",
+)
 FAILURES_MAX = 2
 """An engine that fails a row so often is not asked again."""
 
@@ -67,7 +86,13 @@ def corpus(folder: Path, into: Path, megabytes: float) -> tuple[int, int]:
 class Run:
     """The rounds."""
 
-    def __init__(self, options: argparse.Namespace, engines: list[str], rows: list[Row], corpus_folder: Path | None) -> None:
+    def __init__(
+        self,
+        options: argparse.Namespace,
+        engines: list[str],
+        rows: list[Row],
+        corpus_folder: Path | None,
+    ) -> None:
         self.options = options
         self.engines = engines
         self.corpus = corpus_folder
@@ -79,7 +104,9 @@ class Run:
         rows = [found.row for found in self.found.values() if number < found.row.rounds_max]
         for row in rows:
             self.found[row.key].rounds.append({})
-        turned = self.engines[number % len(self.engines) :] + self.engines[: number % len(self.engines)]
+        turned = (
+            self.engines[number % len(self.engines) :] + self.engines[: number % len(self.engines)]
+        )
         for _, members in groupby(rows, key=lambda row: row.group or row.key):
             group = list(members)
             for engine in turned:
@@ -91,7 +118,10 @@ class Run:
         """Does this engine take part in this row?"""
         if row.measure == "words" and self.corpus is None:
             return False
-        return row.measure in engine_class(engine).rows and self.failed.get((engine, row.key), 0) < FAILURES_MAX
+        return (
+            row.measure in engine_class(engine).rows
+            and self.failed.get((engine, row.key), 0) < FAILURES_MAX
+        )
 
     def params(self, row: Row) -> dict[str, Any]:
         """A row's sizes."""
@@ -103,7 +133,9 @@ class Run:
         return params
 
     def session(self, engine: str, rows: list[Row]) -> list[Row]:
-        """Measure rows in one process of the engine, until one fails; return those that are left."""
+        """Measure rows in one process of the engine, until one fails; return those that are
+        left.
+        """
         left = list(rows)
         with contextlib.suppress(Failed), Session(engine, self.options.workers) as session:
             while left:
@@ -121,7 +153,11 @@ class Run:
         except Failed as error:
             self.failed[engine, row.key] = self.failed.get((engine, row.key), 0) + 1
             found.failures[engine] = str(error)
-            print(f"{row.key:12} {engine:12} fails: {report.short(str(error))}", file=sys.stderr, flush=True)
+            print(
+                f"{row.key:12} {engine:12} fails: {report.short(str(error))}",
+                file=sys.stderr,
+                flush=True,
+            )
             raise
         if "values" in reply:
             found.rounds[-1][engine] = {**reply["values"], "asked_workers": self.options.workers}
@@ -129,15 +165,25 @@ class Run:
             value = report.dig(reply["values"], metric.key)
             shown = report.number(value, metric.digits) if isinstance(value, float | int) else value
             took = f"({time.monotonic() - began:.1f} s)"
-            print(f"{row.key:12} {engine:12} {shown} {metric.label} {took}", file=sys.stderr, flush=True)
+            print(
+                f"{row.key:12} {engine:12} {shown} {metric.label} {took}",
+                file=sys.stderr,
+                flush=True,
+            )
 
     def tell(self, absent: Sequence[str]) -> None:
         """Print all there is."""
         found = [each for each in self.found.values() if each.engines()]
         rounds = max((len(each.rounds) for each in found), default=0)
         where = report.machine()
-        print(f"{where['date']}, {where['cores']} cores, {where['cpu']}, Python {where['python']}, {rounds} rounds")
-        print(", ".join(f"{name} {version}" for name, version in report.versions(self.engines).items()))
+        print(
+            f"{where['date']}, {where['cores']} cores, {where['cpu']}, Python {where['python']}, {rounds} rounds"
+        )
+        print(
+            ", ".join(
+                f"{name} {version}" for name, version in report.versions(self.engines).items()
+            )
+        )
         if absent:
             print(f"not installed, left out: {', '.join(absent)}")
         for line in report.disagreements(found):
@@ -163,16 +209,41 @@ def chosen(given: Sequence[str], known: Sequence[str], what: str) -> list[str]:
 def main(arguments: Sequence[str] | None = None) -> None:
     """Entry point."""
     form = argparse.RawDescriptionHelpFormatter
-    parser = argparse.ArgumentParser("python -m benchmarks rivals", description=__doc__, formatter_class=form)
-    parser.add_argument("--only", metavar="ROW", nargs="+", default=[], help=f"of {', '.join(row.key for row in ROWS)}")
-    parser.add_argument("--engines", metavar="ENGINE", nargs="+", default=[], help=f"of {', '.join(ENGINES)}")
-    parser.add_argument("--rounds", type=int, default=3, help="default 3; some long rows have fewer")
+    parser = argparse.ArgumentParser(
+        "python -m benchmarks rivals", description=__doc__, formatter_class=form
+    )
+    parser.add_argument(
+        "--only",
+        metavar="ROW",
+        nargs="+",
+        default=[],
+        help=f"of {', '.join(row.key for row in ROWS)}",
+    )
+    parser.add_argument(
+        "--engines", metavar="ENGINE", nargs="+", default=[], help=f"of {', '.join(ENGINES)}"
+    )
+    parser.add_argument(
+        "--rounds", type=int, default=3, help="default 3; some long rows have fewer"
+    )
     parser.add_argument("--workers", type=int, default=2, help="of every engine (default 2)")
     parser.add_argument("--corpus", type=Path, metavar="DIR", help="for the word count")
-    parser.add_argument("--corpus-mb", type=float, default=513.0, metavar="MB", help="at most so much of it (default 513)")
-    parser.add_argument("--spin", choices=("wall", "cpu"), default="wall", help="what tasks of 1 ms take: time, or CPU time")
+    parser.add_argument(
+        "--corpus-mb",
+        type=float,
+        default=513.0,
+        metavar="MB",
+        help="at most so much of it (default 513)",
+    )
+    parser.add_argument(
+        "--spin",
+        choices=("wall", "cpu"),
+        default="wall",
+        help="what tasks of 1 ms take: time, or CPU time",
+    )
     parser.add_argument("--small", action="store_true", help="tiny sizes, to see that all works")
-    parser.add_argument("--json", type=Path, metavar="FILE", help="write all samples there, after each round")
+    parser.add_argument(
+        "--json", type=Path, metavar="FILE", help="write all samples there, after each round"
+    )
     options = parser.parse_args(arguments)
     rows = chosen(options.only, [row.key for row in ROWS], "row")
     asked = chosen(options.engines, list(ENGINES), "engine")
@@ -187,8 +258,15 @@ def main(arguments: Sequence[str] | None = None) -> None:
         if "words" in rows:
             files, size = corpus(options.corpus, Path(folder), options.corpus_mb)
             print(f"corpus: {files:,} files, {size / 1e6:.0f} MB", file=sys.stderr)
-        run = Run(options, engines, [row for row in ROWS if row.key in rows], Path(folder) if "words" in rows else None)
-        given = {name: value for name, value in vars(options).items() if name not in ("json", "corpus")}
+        run = Run(
+            options,
+            engines,
+            [row for row in ROWS if row.key in rows],
+            Path(folder) if "words" in rows else None,
+        )
+        given = {
+            name: value for name, value in vars(options).items() if name not in ("json", "corpus")
+        }
         try:
             for number in range(options.rounds):
                 run.round(number)
@@ -200,6 +278,8 @@ def main(arguments: Sequence[str] | None = None) -> None:
 
 
 def near(folder: Path | None) -> str | None:
-    """A place beside the corpus, where links work; None (the usual place) where it can't be written to."""
+    """A place beside the corpus, where links work; None (the usual place) where it can't be written
+    to.
+    """
     parent = folder.resolve().parent if folder is not None else None
     return str(parent) if parent is not None and os.access(parent, os.W_OK) else None

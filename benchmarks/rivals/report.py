@@ -32,7 +32,11 @@ class Found:
 
     def engines(self) -> list[str]:
         """Who measured something, or failed, in the table's order."""
-        return [name for name in ENGINES if name in self.failures or any(name in each for each in self.rounds)]
+        return [
+            name
+            for name in ENGINES
+            if name in self.failures or any(name in each for each in self.rounds)
+        ]
 
     def samples(self, engine: str, key: str) -> list[Any]:
         """One figure of every round that has it."""
@@ -67,7 +71,9 @@ def machine() -> dict[str, Any]:
     model = ""
     try:
         lines = Path("/proc/cpuinfo").read_text().splitlines()
-        model = next((line.partition(":")[2].strip() for line in lines if line.startswith("model name")), "")
+        model = next(
+            (line.partition(":")[2].strip() for line in lines if line.startswith("model name")), ""
+        )
     except OSError:
         pass
     return {
@@ -131,14 +137,20 @@ def beside(found: Found, engine: str, metric: Metric) -> str:
 
 def table(found: Found) -> str:
     """One row's engines."""
-    metrics = [metric for metric in found.row.metrics if any(found.samples(name, metric.key) for name in found.engines())]
+    metrics = [
+        metric
+        for metric in found.row.metrics
+        if any(found.samples(name, metric.key) for name in found.engines())
+    ]
     if not metrics:
         metrics = list(found.row.metrics[:1])
     leading = metrics[0]
     lines = [("", f"ours better by ({leading.label})", *(metric.label for metric in metrics), "")]
     for engine in found.engines():
         cells = [cell(found, engine, metric) for metric in metrics]
-        lines.append((engine, beside(found, engine, leading), *cells, short(found.failures.get(engine, ""))))
+        lines.append(
+            (engine, beside(found, engine, leading), *cells, short(found.failures.get(engine, "")))
+        )
     notes = "".join(f"  ({note})\n" for note in found.row.notes)
     return f"{found.row.title}\n{notes}{aligned(lines)}"
 
@@ -151,7 +163,10 @@ def short(text: str) -> str:
 def aligned(lines: Sequence[Sequence[str]]) -> str:
     """Columns."""
     widths = [max(len(line[column]) for line in lines) for column in range(len(lines[0]))]
-    return "\n".join("  ".join(text.ljust(width) for text, width in zip(line, widths, strict=True)).rstrip() for line in lines)
+    return "\n".join(
+        "  ".join(text.ljust(width) for text, width in zip(line, widths, strict=True)).rstrip()
+        for line in lines
+    )
 
 
 def disagreements(found: Sequence[Found]) -> list[str]:
@@ -164,11 +179,18 @@ def disagreements(found: Sequence[Found]) -> list[str]:
                 if "check" in values:
                     checks.setdefault(values["check"], []).append(engine)
         if len(checks) > 1:
-            told.append(f"{each.row.key}: {' / '.join(','.join(sorted(set(who))) for who in checks.values())} disagree")
+            told.append(
+                f"{each.row.key}: {' / '.join(','.join(sorted(set(who))) for who in checks.values())} disagree"
+            )
     return told
 
 
-def as_json(found: Sequence[Found], engines: Sequence[str], absent: Sequence[str], options: Mapping[str, Any]) -> dict[str, Any]:
+def as_json(
+    found: Sequence[Found],
+    engines: Sequence[str],
+    absent: Sequence[str],
+    options: Mapping[str, Any],
+) -> dict[str, Any]:
     """The whole run."""
     return {
         "schema": SCHEMA, "machine": machine(), "versions": versions(engines), "options": dict(options), "absent": list(absent),

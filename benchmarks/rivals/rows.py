@@ -1,7 +1,7 @@
 """The rows of the table: what each measures, with which sizes, and the bars that we set ourselves.
 
-A bar is computed from what was measured in the same round (side by side), then the median over the rounds is taken: ratios
-travel between machines better than figures.
+A bar is computed from what was measured in the same round (side by side), then the median over the
+rounds is taken: ratios travel between machines better than figures.
 """
 
 from __future__ import annotations
@@ -31,7 +31,9 @@ class Metric:
 
 @dataclass(frozen=True)
 class Bar:
-    """What must be reached: `value` of a round, or None where something it needs wasn't measured."""
+    """What must be reached: `value` of a round, or None where something it needs wasn't
+    measured.
+    """
 
     label: str
     sense: str
@@ -70,7 +72,9 @@ def of(engine: str, metric: str) -> Callable[[Round], float | None]:
     return value
 
 
-def ratio(engine: str, metric: str, rival: str, rival_metric: str = "") -> Callable[[Round], float | None]:
+def ratio(
+    engine: str, metric: str, rival: str, rival_metric: str = ""
+) -> Callable[[Round], float | None]:
     """Ours over a rival's."""
 
     def value(given: Round) -> float | None:
@@ -106,10 +110,13 @@ def against_serial(engine: str) -> Callable[[Round], float | None]:
 
 COUNTS = (10_000, 100_000, 1_000_000, 10_000_000)
 FLAT = 1.2
-"""The leader's memory counts as flat if a thousand times the tasks take at most this many times its peak."""
+"""The leader's memory counts as flat if a thousand times the tasks take at most this many times its
+peak.
+"""
 EFFICIENCY = (Metric("map", "map", "high", 3), Metric("submit", "submit", "high", 3))
 AS_QUICK_AS_THE_POOL = tuple(
-    Bar(f"seconds: {engine} / pool", "<=", 1.5, ratio(engine, "s", "pool")) for engine in ("grid", "grid-3", "embedded")
+    Bar(f"seconds: {engine} / pool", "<=", 1.5, ratio(engine, "s", "pool"))
+    for engine in ("grid", "grid-3", "embedded")
 )
 
 ROWS = (

@@ -1,6 +1,8 @@
-"""The runner's end of one engine's process: start it under a keeper, ask, end it and all that descended from it.
+"""The runner's end of one engine's process: start it under a keeper, ask, end it and all that
+descended from it.
 
-Rules: every wait has a deadline; after a failure or a time-out nothing of the engine is left, and the next one starts clean.
+Rules: every wait has a deadline; after a failure or a time-out nothing of the engine is left, and
+the next one starts clean.
 """
 
 from __future__ import annotations
@@ -29,7 +31,13 @@ KEPT_S = 30.0
 class Kept:
     """A command under a keeper. Use it in a `with`."""
 
-    def __init__(self, command: list[str], stderr: IO[bytes] | int, cwd: str, env: dict[str, str] | None = None) -> None:
+    def __init__(
+        self,
+        command: list[str],
+        stderr: IO[bytes] | int,
+        cwd: str,
+        env: dict[str, str] | None = None,
+    ) -> None:
         theirs, self._lifeline = os.pipe()
         os.set_inheritable(theirs, True)
         self.process = subprocess.Popen(
@@ -41,7 +49,12 @@ class Kept:
     def __enter__(self) -> Kept:
         return self
 
-    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
+    def __exit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        trace: TracebackType | None,
+    ) -> None:
         assert self.process.stdin is not None
         assert self.process.stdout is not None
         with contextlib.suppress(BrokenPipeError):
@@ -78,17 +91,26 @@ class Session:
     def __enter__(self) -> Session:
         return self
 
-    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
+    def __exit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        trace: TracebackType | None,
+    ) -> None:
         self._kept.__exit__(kind, error, trace)
         self._log.close()
         self._folder.cleanup()
 
-    def ask(self, row: str, measure: str, params: dict[str, Any], within_s: float) -> dict[str, Any]:
+    def ask(
+        self, row: str, measure: str, params: dict[str, Any], within_s: float
+    ) -> dict[str, Any]:
         """Return the reply. Raises Failed: the process is of no use any more."""
         stdin = self._kept.process.stdin
         assert stdin is not None
         try:
-            stdin.write(json.dumps({"row": row, "measure": measure, "params": params}).encode() + b"\n")
+            stdin.write(
+                json.dumps({"row": row, "measure": measure, "params": params}).encode() + b"\n"
+            )
             stdin.flush()
         except BrokenPipeError:
             raise Failed(f"ended: {self.last_words()}") from None

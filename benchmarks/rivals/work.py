@@ -1,10 +1,12 @@
 """What is measured: the same few functions for every engine, and the script that our side submits.
 
-Two roles. As a module, an engine's process calls `MEASURES[row](engine, ...)`. As a script, `grid submit work.py ROW JSON` (or
-`python work.py ROW JSON`) does the same with the grid's own calls and prints one JSON object a line: {"event": "values", ...}.
+Two roles. As a module, an engine's process calls `MEASURES[row](engine, ...)`. As a script, `grid
+submit work.py ROW JSON` (or `python work.py ROW JSON`) does the same with the grid's own calls and
+prints one JSON object a line: {"event": "values", ...}.
 
-Rules: the standard library alone (numpy only by name, where the row says so: its user declares it with `--with`); every result
-is checked, a wrong one fails the measurement; what is timed begins with the caller's call and ends with its last result.
+Rules: the standard library alone (numpy only by name, where the row says so: its user declares it
+with `--with`); every result is checked, a wrong one fails the measurement; what is timed begins
+with the caller's call and ends with its last result.
 """
 
 from __future__ import annotations
@@ -30,9 +32,12 @@ PROBE = 100
 """Tasks by which an engine's speed is guessed before it is given as many as fit in the budget."""
 ROUND_TRIPS_MIN = 20
 SLOW_MAX = 10
-"""An engine that is so many times slower than the ideal gets fewer tasks, so that it takes as long."""
+"""An engine that is so many times slower than the ideal gets fewer tasks, so that it takes as
+long.
+"""
 
-# ---- tasks -------------------------------------------------------------------------------------------------------------
+# ---- tasks
+# -------------------------------------------------------------------------------------------------------------
 
 
 def increment(x: int) -> int:
@@ -105,13 +110,15 @@ def count_words(files: Iterable[Any]) -> Counter[bytes]:
     return words
 
 
-# ---- engines -----------------------------------------------------------------------------------------------------------
+# ---- engines
+# -----------------------------------------------------------------------------------------------------------
 
 
 class Calls:
     """What every engine can be asked for. An adapter overrides what its users would do otherwise.
 
-    `submit` and `map` may raise NotImplementedError: the engine has no such call, and the row shows a dash.
+    `submit` and `map` may raise NotImplementedError: the engine has no such call, and the row shows
+    a dash.
     """
 
     workers = 2
@@ -142,7 +149,9 @@ class Calls:
         return self.map(function, items)
 
     def map_integers(self, count: int) -> dict[str, tuple[int, Callable[[], Iterable[int]]]]:
-        """Ways to map `increment` over range(n): name → (n, what does it). A slow way takes a smaller n than `count`."""
+        """Ways to map `increment` over range(n): name → (n, what does it). A slow way takes a
+        smaller n than `count`.
+        """
         return {"map": (count, lambda: self.map(increment, range(count)))}
 
     def standard_executor(self, max_workers: int | None) -> Executor:
@@ -198,7 +207,8 @@ def say(**fields: Any) -> None:
     print(json.dumps(fields), flush=True)
 
 
-# ---- measures ----------------------------------------------------------------------------------------------------------
+# ---- measures
+# ----------------------------------------------------------------------------------------------------------
 
 
 class WrongResult(Exception):
@@ -222,7 +232,11 @@ def warm(calls: Calls) -> None:
 
 def percentile(times: Sequence[float], percent: int) -> float:
     """Inclusive; of one sample itself."""
-    return statistics.quantiles(times, n=100, method="inclusive")[percent - 1] if len(times) > 1 else times[0]
+    return (
+        statistics.quantiles(times, n=100, method="inclusive")[percent - 1]
+        if len(times) > 1
+        else times[0]
+    )
 
 
 def round_trip(calls: Calls, *, count: int, budget_s: float) -> Values:
@@ -244,11 +258,17 @@ def round_trip(calls: Calls, *, count: int, budget_s: float) -> Values:
 
     some(count // 10, budget_s / 10)
     some(count, budget_s)
-    return {"p50_ms": 1e3 * statistics.median(times), "p99_ms": 1e3 * percentile(times, 99), "count": len(times)}
+    return {
+        "p50_ms": 1e3 * statistics.median(times),
+        "p99_ms": 1e3 * percentile(times, 99),
+        "count": len(times),
+    }
 
 
 def submits(calls: Calls, *, count: int, budget_s: float) -> Values:
-    """Submit trivial tasks one by one, then wait for all. Slow engines get as many as fit in the budget."""
+    """Submit trivial tasks one by one, then wait for all. Slow engines get as many as fit in the
+    budget.
+    """
     warm(calls)
 
     def some(n: int) -> float:
@@ -304,7 +324,9 @@ def map_integers(calls: Calls, *, count: int) -> Values:
 
 
 def efficiency(calls: Calls, *, task_s: float, total_s: float, cpu: bool = False) -> Values:
-    """Tasks that keep a core busy, all the same length: useful time over workers times elapsed time."""
+    """Tasks that keep a core busy, all the same length: useful time over workers times elapsed
+    time.
+    """
     warm(calls)
     function = spin_cpu if cpu else spin
     count = max(2 * calls.workers, round(total_s * calls.workers / task_s))
@@ -326,12 +348,16 @@ def efficiency(calls: Calls, *, task_s: float, total_s: float, cpu: bool = False
             probed = rate(way, max(2 * calls.workers, count // 50))
         except NotImplementedError:
             continue
-        found[name] = rate(way, min(count, max(2 * calls.workers, round(count * probed * SLOW_MAX))))
+        found[name] = rate(
+            way, min(count, max(2 * calls.workers, round(count * probed * SLOW_MAX)))
+        )
     return found
 
 
 def array(calls: Calls, *, megabytes: int, count: int) -> Values:
-    """Send a large array to a task, have its checksum back. Fresh contents each time; the first time apart."""
+    """Send a large array to a task, have its checksum back. Fresh contents each time; the first
+    time apart.
+    """
     numpy = importlib.import_module("numpy")
     warm(calls)
     size = megabytes << 20
@@ -346,7 +372,11 @@ def array(calls: Calls, *, megabytes: int, count: int) -> Values:
         got = calls.checksum(data)
         rates.append(size / 1e6 / (time.perf_counter() - began))
         check(got, wanted, "checksum")
-    return {"first_mb_s": rates[0], "mb_s": statistics.median(rates[1:]), "checksum_alone_mb_s": size / 1e6 / local_s}
+    return {
+        "first_mb_s": rates[0],
+        "mb_s": statistics.median(rates[1:]),
+        "checksum_alone_mb_s": size / 1e6 / local_s,
+    }
 
 
 def results(calls: Calls, *, count: int) -> Values:
@@ -396,11 +426,15 @@ def walk(folder: str) -> Iterator[os.DirEntry[str]]:
 def told(words: Counter[bytes]) -> str:
     """What engines must agree on."""
     top = sorted(words.items(), key=lambda item: (-item[1], item[0]))[:10]
-    return f"{words.total()} {len(words)} " + " ".join(f"{word.decode()}={times}" for word, times in top)
+    return f"{words.total()} {len(words)} " + " ".join(
+        f"{word.decode()}={times}" for word, times in top
+    )
 
 
 def words(calls: Calls, *, corpus: str, batch_bytes: int, files: bool = False) -> Values:
-    """Count a corpus' words: the same batches for all. `files`: the job's own inputs (`--file`), not paths of this machine."""
+    """Count a corpus' words: the same batches for all. `files`: the job's own inputs (`--file`),
+    not paths of this machine.
+    """
     warm(calls)
     began = time.perf_counter()
     paths: Sequence[Any]
@@ -412,11 +446,18 @@ def words(calls: Calls, *, corpus: str, batch_bytes: int, files: bool = False) -
     total: Counter[bytes] = Counter()
     for counted in calls.map_words(count_words, list(batches(paths, sizes, batch_bytes))):
         total.update(counted)
-    return {"s": time.perf_counter() - began, "check": told(total), "megabytes": sum(sizes) / 1e6, "files": len(sizes)}
+    return {
+        "s": time.perf_counter() - began,
+        "check": told(total),
+        "megabytes": sum(sizes) / 1e6,
+        "files": len(sizes),
+    }
 
 
 def killed(calls: Calls, *, seconds: float, task_s: float) -> Values:
-    """The same job twice; in the second a worker is killed at half time. What it costs, in seconds."""
+    """The same job twice; in the second a worker is killed at half time. What it costs, in
+    seconds.
+    """
     warm(calls)
     count = round(seconds * calls.workers / task_s)
 
@@ -437,8 +478,11 @@ def killed(calls: Calls, *, seconds: float, task_s: float) -> Values:
     return {"extra_s": harmed_s - unharmed_s, "unharmed_s": unharmed_s, "harmed_s": harmed_s}
 
 
-def many_workers(calls: Calls, *, seconds: float, task_s: float, began_s: float | None = None) -> Values:
-    """Sleeps on many workers, from one map, nothing warmed: how busy, and when the last worker began its first task.
+def many_workers(
+    calls: Calls, *, seconds: float, task_s: float, began_s: float | None = None
+) -> Values:
+    """Sleeps on many workers, from one map, nothing warmed: how busy, and when the last worker
+    began its first task.
 
     `began_s`: when the user pressed Enter (monotonic clock).
     """
@@ -450,10 +494,15 @@ def many_workers(calls: Calls, *, seconds: float, task_s: float, began_s: float 
         firsts[who] = min(at_s, firsts.get(who, at_s))
         done += 1
     starts = sorted(firsts.values())
-    mapped_s = min(mapped_s, starts[0])  # where another leader ran this script again, tasks began before it did
+    # where another leader ran this script again, tasks began before it did
+    mapped_s = min(mapped_s, starts[0])
     elapsed_s = time.monotonic() - mapped_s
     check(done, count, "results")
-    found: Values = {"efficiency": count * task_s / (calls.workers * elapsed_s), "workers": len(starts), "count": count}
+    found: Values = {
+        "efficiency": count * task_s / (calls.workers * elapsed_s),
+        "workers": len(starts),
+        "count": count,
+    }
     if len(starts) >= calls.workers:
         found["busy_s"] = starts[calls.workers - 1] - mapped_s
         if began_s is not None:
@@ -462,7 +511,9 @@ def many_workers(calls: Calls, *, seconds: float, task_s: float, began_s: float 
 
 
 def tasks(calls: Calls, *, counts: Sequence[int], repeats: int = 3) -> Values:
-    """Trivial tasks through map, more and more. A rate each, the median of a few where that is quick."""
+    """Trivial tasks through map, more and more. A rate each, the median of a few where that is
+    quick.
+    """
     warm(calls)
     rates: dict[str, float] = {}
     for n in counts:
@@ -494,7 +545,11 @@ def payloads(calls: Calls, *, sizes: Sequence[int], total_bytes: int, count_max:
         total = sum(len(back) for back in calls.map(echo, data))
         elapsed_s = time.perf_counter() - began
         check(total, count * 4 * (size // 4 or 1), "bytes")
-        found[str(size)] = {"count": count, "s_per_task": elapsed_s / count, "mb_s": total / 1e6 / elapsed_s}
+        found[str(size)] = {
+            "count": count,
+            "s_per_task": elapsed_s / count,
+            "mb_s": total / 1e6 / elapsed_s,
+        }
     return {"sizes": found}
 
 
@@ -515,7 +570,12 @@ def sent(calls: Calls, *, megabytes: int, count: int) -> Values:
 def idle(calls: Calls) -> Values:
     """Start all workers, say who they are, and wait until we are told to end."""
     warm(calls)
-    pids = sorted({int(str(who).rpartition(":")[2]) for who, _ in calls.map(calls.nap, [0.05] * (8 * calls.workers))})
+    pids = sorted(
+        {
+            int(str(who).rpartition(":")[2])
+            for who, _ in calls.map(calls.nap, [0.05] * (8 * calls.workers))
+        }
+    )
     say(event="idle", pids=pids)
     time.sleep(3600)
     return {}

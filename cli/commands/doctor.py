@@ -1,4 +1,6 @@
-"""`grid doctor`: what this machine has, checked here, and what its peer says of itself if one runs."""
+"""`grid doctor`: what this machine has, checked here, and what its peer says of itself if one
+runs.
+"""
 
 from __future__ import annotations
 
@@ -51,7 +53,9 @@ def doctor(json: Json = False, debug: Debug = False) -> None:
 
 
 def _show(check: Check) -> None:
-    mark, style = {True: ("ok", "green"), False: ("FAIL", "red"), None: ("note", "yellow")}[check.ok]
+    mark, style = {True: ("ok", "green"), False: ("FAIL", "red"), None: ("note", "yellow")}[
+        check.ok
+    ]
     hint = f". Try: {check.hint}" if check.hint else ""
     console.lines([[(f"{mark:<4}", style), (f"  {check.name:<8} {check.text}{hint}", "")]])
 
@@ -59,8 +63,14 @@ def _show(check: Check) -> None:
 def _checks() -> Iterator[Check]:
     yield Check("python", True, f"{sys.version.split()[0]} at {sys.executable}")
     if not has_memfd():
-        reason = f"{features.VARIABLE} is set" if features.FORCED else "this system lacks Linux's /proc or memfds"
-        yield Check("platform", None, f"POSIX fallbacks are in use because {reason}: see docs/platforms.md")
+        reason = (
+            f"{features.VARIABLE} is set"
+            if features.FORCED
+            else "this system lacks Linux's /proc or memfds"
+        )
+        yield Check(
+            "platform", None, f"POSIX fallbacks are in use because {reason}: see docs/platforms.md"
+        )
     yield _uv()
     try:
         home = Home.open()
@@ -90,7 +100,9 @@ def _uv() -> Check:
     path = shutil.which("uv")
     if path:
         return Check("uv", True, path)
-    return Check("uv", False, "not found: jobs with dependencies can't be built here", "pip install uv")
+    return Check(
+        "uv", False, "not found: jobs with dependencies can't be built here", "pip install uv"
+    )
 
 
 def _disk(home: Home) -> Check:
@@ -99,13 +111,23 @@ def _disk(home: Home) -> Check:
         folder = folder.parent
     free = shutil.disk_usage(folder).free
     ok = free >= DISK_FREE_BYTES_MIN and os.access(folder, os.W_OK)
-    return Check("disk", ok, f"{format_size(free)} free at {folder}", "" if ok else "make room, or move it: GRID_HOME")
+    return Check(
+        "disk",
+        ok,
+        f"{format_size(free)} free at {folder}",
+        "" if ok else "make room, or move it: GRID_HOME",
+    )
 
 
 def _clock() -> Check:
     now_s = time.time()
     if now_s < YEAR_2025_S:
-        return Check("clock", False, f"says {time.strftime('%F', time.gmtime(now_s))}", "set it: certificates expire by it")
+        return Check(
+            "clock",
+            False,
+            f"says {time.strftime('%F', time.gmtime(now_s))}",
+            "set it: certificates expire by it",
+        )
     return Check("clock", True, time.strftime("%F %T UTC", time.gmtime(now_s)))
 
 
@@ -116,7 +138,12 @@ def _peer(home: Home) -> Iterator[Check]:
             if difference := release.difference(client.peer_version()):
                 yield Check("update", None, *difference)
             for found in client.call("doctor").get("checks", ()):
-                yield Check(str(found["name"]), found.get("ok"), str(found.get("text", "")), str(found.get("hint", "")))
+                yield Check(
+                    str(found["name"]),
+                    found.get("ok"),
+                    str(found.get("text", "")),
+                    str(found.get("hint", "")),
+                )
     except NoPeer as error:
         yield Check("peer", None, error.message, error.hint)
         yield _ports(home)
@@ -142,11 +169,18 @@ def _ports(home: Home) -> Check:
     host, port = parse_address(listen)
     for kind, what in ((socket.SOCK_STREAM, "TCP"), (socket.SOCK_DGRAM, "UDP")):
         try:
-            family, _, _, _, address = socket.getaddrinfo(host, port, type=kind, flags=socket.AI_PASSIVE)[0]
+            family, _, _, _, address = socket.getaddrinfo(
+                host, port, type=kind, flags=socket.AI_PASSIVE
+            )[0]
             with socket.socket(family, kind) as probe:
                 if kind == socket.SOCK_STREAM:
                     probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
                 probe.bind(address)
         except OSError as error:
-            return Check("ports", False, f"{what} {listen}: {error.strerror}", "choose another: grid join --listen HOST:PORT")
+            return Check(
+                "ports",
+                False,
+                f"{what} {listen}: {error.strerror}",
+                "choose another: grid join --listen HOST:PORT",
+            )
     return Check("ports", True, f"TCP and UDP {listen} are free")

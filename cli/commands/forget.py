@@ -33,7 +33,9 @@ def forget(
             except ControlError as error:
                 if len(jobs) == 1 or isinstance(error, ConnectionLost):
                     raise
-                refused.append({"job": job, "code": error.code, "message": error.message, "hint": error.hint})
+                refused.append(
+                    {"job": job, "code": error.code, "message": error.message, "hint": error.hint}
+                )
                 if not json:
                     console.fail(error)
             else:
@@ -52,6 +54,8 @@ def _tell(result: Mapping[str, Any]) -> None:
     elif not result["kept_on"]:
         console.say(f"job {job} was removed already")
     for machine in result["kept_on"]:
-        console.say(f"{clean(machine['name'])} still keeps job {job}: {clean(machine['reason'])}", "yellow")
+        console.say(
+            f"{clean(machine['name'])} still keeps job {job}: {clean(machine['reason'])}", "yellow"
+        )
     if result["kept_on"]:
         console.say(f"When that has changed, type: grid forget {job}")

@@ -17,12 +17,21 @@ from grid.ipc import file_requests
 from grid.ipc.control_client import ControlError
 from grid.ipc.patterns import has_magic, matcher
 
-Urls = Annotated[list[str], typer.Argument(metavar="grid://PATH...", help="Paths or patterns, such as 'grid://logs/*.txt'.")]
-NoClobber = Annotated[bool, typer.Option("--no-clobber", "--if-absent", "-n", help="Fail rather than replace a file.")]
+Urls = Annotated[
+    list[str],
+    typer.Argument(
+        metavar="grid://PATH...", help="Paths or patterns, such as 'grid://logs/*.txt'."
+    ),
+]
+NoClobber = Annotated[
+    bool, typer.Option("--no-clobber", "--if-absent", "-n", help="Fail rather than replace a file.")
+]
 
 
 def remote(url: str) -> str:
-    """Return the path of an argument. Raises UsageError: a shell's `*` must never name the grid's files."""
+    """Return the path of an argument. Raises UsageError: a shell's `*` must never name the grid's
+    files.
+    """
     if not fs.is_url(url):
         raise UsageError(f"{url} is not a path on the grid", f"write: grid://{url.lstrip('/')}")
     return fs.normal(url)
@@ -37,7 +46,9 @@ def is_folder(path: str) -> bool:
 
 
 def matches(url: str) -> dict[str, list[fs.Info]]:
-    """Return the files and folders that an argument names, each with its files. Raises FileNotFoundError."""
+    """Return the files and folders that an argument names, each with its files. Raises
+    FileNotFoundError.
+    """
     pattern = remote(url)
     files, fits = _noted(fs.glob(pattern)), matcher(pattern, whole=True)
     if pattern and not files:
@@ -47,7 +58,9 @@ def matches(url: str) -> dict[str, list[fs.Info]]:
         top = pattern
         if pattern and not f"{info.path}/".startswith(f"{pattern}/"):
             parts = info.path.split("/")
-            top = next(filter(fits, ("/".join(parts[:count]) for count in range(1, len(parts)))), info.path)
+            top = next(
+                filter(fits, ("/".join(parts[:count]) for count in range(1, len(parts)))), info.path
+            )
         found.setdefault(top, []).append(info)
     return found
 
@@ -59,9 +72,15 @@ def _noted(found: fs.Listing) -> fs.Listing:
 
 
 def ls(
-    url: Annotated[str, typer.Argument(metavar="[grid://PATH]", help="A folder, a file or a pattern.")] = "grid://",
-    recursive: Annotated[bool, typer.Option("--recursive", "-r", "-R", help="All files below, at any depth.")] = False,
-    long: Annotated[bool, typer.Option("--long", "-l", help="With sizes, copies and ages.")] = False,
+    url: Annotated[
+        str, typer.Argument(metavar="[grid://PATH]", help="A folder, a file or a pattern.")
+    ] = "grid://",
+    recursive: Annotated[
+        bool, typer.Option("--recursive", "-r", "-R", help="All files below, at any depth.")
+    ] = False,
+    long: Annotated[
+        bool, typer.Option("--long", "-l", help="With sizes, copies and ages.")
+    ] = False,
     json: Json = False,
     debug: Debug = False,
 ) -> None:
@@ -72,7 +91,11 @@ def ls(
         if not has_magic(url):
             raise
         tops = matches(fs_link.SCHEME + fs.normal(url)).items()
-        found = [info for top, files in tops for info in (files if recursive or files[0].path == top else [fs.Info(top)])]
+        found = [
+            info
+            for top, files in tops
+            for info in (files if recursive or files[0].path == top else [fs.Info(top)])
+        ]
     if json:
         console.record({"files": [_record(info) for info in found]})
     elif not found:
@@ -84,8 +107,17 @@ def ls(
 
 
 def _record(info: fs.Info) -> dict[str, object]:
-    named: dict[str, object] = {"path": info.url, "type": "directory" if info.is_dir else "file", "size": info.size}
-    of_file = {"modified_s": info.modified_s, "copies": info.copies, "holders": info.holders, "blake3": info.blob}
+    named: dict[str, object] = {
+        "path": info.url,
+        "type": "directory" if info.is_dir else "file",
+        "size": info.size,
+    }
+    of_file = {
+        "modified_s": info.modified_s,
+        "copies": info.copies,
+        "holders": info.holders,
+        "blake3": info.blob,
+    }
     return named if info.is_dir else named | of_file
 
 
@@ -97,8 +129,12 @@ def _cells(info: fs.Info) -> tuple[str, ...]:
 
 def rm(
     urls: Urls,
-    recursive: Annotated[bool, typer.Option("--recursive", "-r", "-R", help="Remove folders, too.")] = False,
-    force: Annotated[bool, typer.Option("--force", "-f", help="What isn't there is no error.")] = False,
+    recursive: Annotated[
+        bool, typer.Option("--recursive", "-r", "-R", help="Remove folders, too.")
+    ] = False,
+    force: Annotated[
+        bool, typer.Option("--force", "-f", help="What isn't there is no error.")
+    ] = False,
     json: Json = False,
     debug: Debug = False,
 ) -> None:
@@ -106,7 +142,9 @@ def rm(
     found: dict[str, list[fs.Info]] = {}
     for url in urls:
         if not remote(url):
-            raise UsageError("grid:// is everybody's files", "to remove them all: grid rm -r 'grid://*'")
+            raise UsageError(
+                "grid:// is everybody's files", "to remove them all: grid rm -r 'grid://*'"
+            )
         try:
             found |= matches(url)
         except FileNotFoundError:
@@ -114,27 +152,43 @@ def rm(
                 raise
     for top, files in found.items():
         if files[0].path != top and not recursive:
-            raise ControlError("folder", f"grid://{top} is a folder", "to remove all that is in it, add -r")
+            raise ControlError(
+                "folder", f"grid://{top} is a folder", "to remove all that is in it, add -r"
+            )
     _report(fs.remove(*found, recursive=recursive), "removed")
 
 
 def mv(
-    urls: Annotated[list[str], typer.Argument(metavar="grid://FROM... grid://TO", help="With a / at the end: into that folder.")],
+    urls: Annotated[
+        list[str],
+        typer.Argument(
+            metavar="grid://FROM... grid://TO", help="With a / at the end: into that folder."
+        ),
+    ],
     no_clobber: NoClobber = False,
-    replace: Annotated[bool, typer.Option("--replace", help="A folder takes the place of the folder TO and all in it.")] = False,
+    replace: Annotated[
+        bool,
+        typer.Option("--replace", help="A folder takes the place of the folder TO and all in it."),
+    ] = False,
     json: Json = False,
     debug: Debug = False,
 ) -> None:
     """Rename a file or folder of the grid in one step: readers see the old or the new."""
     *sources, url = urls
     if not sources:
-        raise UsageError("say what to rename, and to what", "for example: grid mv grid://draft.csv grid://final.csv")
+        raise UsageError(
+            "say what to rename, and to what",
+            "for example: grid mv grid://draft.csv grid://final.csv",
+        )
     target, tops = remote(url), [top for source in sources for top in matches(source)]
     into = len(tops) > 1 or (not replace and (url.endswith("/") or is_folder(target)))
     moves = {f"{target}/{posixpath.basename(top)}" if into else target: top for top in tops}
     if len(moves) < len(tops):
         raise UsageError("several of these have the same name", "move them into different folders")
-    _report(sum(fs.rename(top, to, not no_clobber, replace=replace) for to, top in moves.items()), "moved")
+    _report(
+        sum(fs.rename(top, to, not no_clobber, replace=replace) for to, top in moves.items()),
+        "moved",
+    )
 
 
 def _report(files: int, what: str) -> None:
@@ -145,31 +199,52 @@ def _report(files: int, what: str) -> None:
 
 
 def fsck(
-    scrub: Annotated[bool, typer.Option("--scrub", help="First have every copy read, and mended if it is damaged.")] = False,
+    scrub: Annotated[
+        bool,
+        typer.Option("--scrub", help="First have every copy read, and mended if it is damaged."),
+    ] = False,
     accept_loss: Annotated[
-        bool, typer.Option("--accept-loss", help="Stop waiting for machines that kept the names and are lost for good.")
+        bool,
+        typer.Option(
+            "--accept-loss",
+            help="Stop waiting for machines that kept the names and are lost for good.",
+        ),
     ] = False,
     json: Json = False,
     debug: Debug = False,
 ) -> None:
-    """Show how full the machines are and whether all files have their copies. Fails if one can't be read."""
+    """Show how full the machines are and whether all files have their copies. Fails if one can't be
+    read.
+    """
     console.busy("checking")
     report = fs_link.ask(file_requests.Check(scrub, accept_loss))
     if json:
         console.record(report)
     else:
         rows = [
-            (clean(peer["name"]), format_size(peer["used_bytes"]), format_size(peer["quota_bytes"]), str(peer["damaged"]))
+            (
+                clean(peer["name"]),
+                format_size(peer["used_bytes"]),
+                format_size(peer["quota_bytes"]),
+                str(peer["damaged"]),
+            )
             for peer in report["peers"]
         ]
         console.lines(table(("machine", "used", "quota", "damaged"), rows))
         console.data(f"{plural(report['files'], 'file')}, {format_size(report['bytes'])}")
         if few := report["under_replicated"]:
-            console.data(f"{plural(few, 'file')} with fewer than {report['wanted']} copies: more are made where there is room")
+            console.data(
+                f"{plural(few, 'file')} with fewer than {report['wanted']} copies: more are made where there is room"
+            )
         if lost := report["unavailable"]:
             names = listed([f"grid://{clean(path)}" for path in report["examples"][:3]])
-            console.data(f"{plural(lost, 'file')} without a good copy on any machine that answers, such as {names}")
+            console.data(
+                f"{plural(lost, 'file')} without a good copy on any machine that answers, such as {names}"
+            )
         if report["stale"]:
-            console.say(f"{fs.STALE}, and no space is freed. If they are lost for good: grid fsck --accept-loss", "yellow")
+            console.say(
+                f"{fs.STALE}, and no space is freed. If they are lost for good: grid fsck --accept-loss",
+                "yellow",
+            )
     if report["unavailable"]:
         raise typer.Exit(FAILED)

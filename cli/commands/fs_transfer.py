@@ -48,14 +48,21 @@ class _Progress:
 
 
 def put(
-    paths: Annotated[list[str], typer.Argument(metavar="PATH... grid://DIR/", help="Files or folders (-: stdin), and where.")],
+    paths: Annotated[
+        list[str],
+        typer.Argument(
+            metavar="PATH... grid://DIR/", help="Files or folders (-: stdin), and where."
+        ),
+    ],
     no_clobber: NoClobber = False,
     json: Json = False,
     debug: Debug = False,
 ) -> None:
-    """Store files on the grid. Returns once three machines have them on disk, or all if there are fewer.
+    """Store files on the grid. Returns once three machines have them on disk, or all if there are
+    fewer.
 
-    With a / at the end they go into that folder: grid put sales grid://data/ makes grid://data/sales.
+    With a / at the end they go into that folder: grid put sales grid://data/ makes
+    grid://data/sales.
 
     Without it, one file or folder gets that name.
     """
@@ -73,21 +80,35 @@ def put(
             progress.add(1, file.tell())
         copies, where = fs.stat(target).copies, target
     else:
-        into = url.endswith("/") or len(sources) > 1 or (not os.path.isdir(sources[0]) and is_folder(target))
+        into = (
+            url.endswith("/")
+            or len(sources) > 1
+            or (not os.path.isdir(sources[0]) and is_folder(target))
+        )
         tops = [fs.normal(f"{target}/{_name(source)}") if into else target for source in sources]
         files: dict[str, str] = {}
         for source, top in zip(sources, tops, strict=True):
             for local, path in _walk(source, top, ()):
                 if files.setdefault(path, local) != local:
-                    raise UsageError(f"{files[path]} and {local} would both be grid://{path}", "put them into different folders")
+                    raise UsageError(
+                        f"{files[path]} and {local} would both be grid://{path}",
+                        "put them into different folders",
+                    )
         if not files:
-            raise UsageError(f"there is no file in {sources[0]}", "folders in grid:// need not be made")
+            raise UsageError(
+                f"there is no file in {sources[0]}", "folders in grid:// need not be made"
+            )
         progress = _Progress(len(files), sum(map(os.path.getsize, files.values())))
-        copies = fs.put(((local, path) for path, local in files.items()), not no_clobber, progress.add)
+        copies = fs.put(
+            ((local, path) for path, local in files.items()), not no_clobber, progress.add
+        )
         where = tops[0] if len(tops) == 1 else target
     progress.end(f"stored at grid://{where}, on {plural(copies, 'machine')}", copies=copies)
     if copies == 1:
-        console.say("Only one machine has a copy. Others get theirs when they join or come back: see grid fsck", "yellow")
+        console.say(
+            "Only one machine has a copy. Others get theirs when they join or come back: see grid fsck",
+            "yellow",
+        )
 
 
 def _name(source: str) -> str:
@@ -96,7 +117,9 @@ def _name(source: str) -> str:
 
 
 def _walk(local: str, path: str, above: tuple[str, ...]) -> Iterator[tuple[str, str]]:
-    """Yield each file and its path on the grid. Links are followed; what can't be stored is an error."""
+    """Yield each file and its path on the grid. Links are followed; what can't be stored is an
+    error.
+    """
     if os.path.isdir(local):
         if (real := os.path.realpath(local)) in above:
             raise OSError(errno.ELOOP, "this link leads to a folder that holds it", local)
@@ -110,23 +133,37 @@ def _walk(local: str, path: str, above: tuple[str, ...]) -> Iterator[tuple[str, 
 
 
 def get(
-    paths: Annotated[list[str], typer.Argument(metavar="grid://PATH... [DEST]", help="Paths or patterns, and where to.")],
+    paths: Annotated[
+        list[str],
+        typer.Argument(metavar="grid://PATH... [DEST]", help="Paths or patterns, and where to."),
+    ],
     json: Json = False,
     debug: Debug = False,
 ) -> None:
-    """Fetch files from the grid: into DEST if that is a folder (default: this one), else under that name."""
+    """Fetch files from the grid: into DEST if that is a folder (default: this one), else under that
+    name.
+    """
     *urls, dest = [*paths, "."] if fs.is_url(paths[-1]) or len(paths) == 1 else paths
     files: dict[Path, fs.Info] = {}
     for url in urls:
         for top, found in matches(url).items():
             into = dest.endswith("/") or os.path.isdir(dest) or len(urls) > 1 or top != remote(url)
             for info in found:
-                local = Path(dest, fs.normal(info.path[len(posixpath.dirname(top) if into else top) :]))
+                local = Path(
+                    dest, fs.normal(info.path[len(posixpath.dirname(top) if into else top) :])
+                )
                 if files.setdefault(local, info) != info:
-                    raise UsageError(f"{files[local].url} and {info.url} would both be {local}", "fetch the folder above them")
+                    raise UsageError(
+                        f"{files[local].url} and {info.url} would both be {local}",
+                        "fetch the folder above them",
+                    )
     for folder in {local.parent for local in files if local != Path(dest)}:
-        if not Path(real := os.path.realpath(folder)).is_relative_to(os.path.realpath(dest)):  # any member chooses the names
-            raise UsageError(f"a link leads from {folder} out of {dest}", f"to write to {real}, give that as the destination")
+        # any member chooses the names
+        if not Path(real := os.path.realpath(folder)).is_relative_to(os.path.realpath(dest)):
+            raise UsageError(
+                f"a link leads from {folder} out of {dest}",
+                f"to write to {real}, give that as the destination",
+            )
     progress = _Progress(len(files), sum(info.size for info in files.values()))
     pool = ThreadPoolExecutor(GETS_AT_ONCE)
     stopped: list[bool] = []

@@ -27,7 +27,11 @@ def jobs(json: Json = False, debug: Debug = False) -> None:
     with client:
         stream = client.stream("jobs", older=True)
         older = [row for _, batch, _ in stream for row in batch["jobs"]]
-    found = sorted([*stream.result, *older], key=lambda row: -row["submitted_s"]) if older else stream.result
+    found = (
+        sorted([*stream.result, *older], key=lambda row: -row["submitted_s"])
+        if older
+        else stream.result
+    )
     unreadable = aside.unreadable(home.path)
     if json:
         console.record({"jobs": found, "unreadable": [item._asdict() for item in unreadable]})
@@ -40,9 +44,14 @@ def jobs(json: Json = False, debug: Debug = False) -> None:
     else:
         console.lines(plain_jobs(in_order(found)))
     for item in unreadable[:UNREADABLE_SHOWN_MAX]:
-        console.say(f"warning: {item.path} is kept but not used: {item.reason}. Try: {item.hint}", "yellow")
+        console.say(
+            f"warning: {item.path} is kept but not used: {item.reason}. Try: {item.hint}", "yellow"
+        )
     if len(unreadable) > UNREADABLE_SHOWN_MAX:
-        console.say(f"warning: {len(unreadable)} items in all can't be read. List them: grid doctor", "yellow")
+        console.say(
+            f"warning: {len(unreadable)} items in all can't be read. List them: grid doctor",
+            "yellow",
+        )
 
 
 def show(job: LastJob = "last", json: Json = False, debug: Debug = False) -> None:
@@ -73,7 +82,9 @@ def _show(job: Mapping[str, Any]) -> None:
         "state": str(job.get("state", "")),
         "exit": "" if job.get("exit_code") is None else str(job["exit_code"]),
         "submitted": format_age(job.get("submitted_s")),
-        "took": format_duration(job["ended_s"] - job["submitted_s"]) if job.get("ended_s") and job.get("submitted_s") else "",
+        "took": format_duration(job["ended_s"] - job["submitted_s"])
+        if job.get("ended_s") and job.get("submitted_s")
+        else "",
         "error": str(job.get("error") or ""),
         "runs on": f"{name(leader)}{epoch}" if leader else "no machine now. Why: grid explain",
         "copies on": ", ".join(map(name, job.get("replicas", ()))),
@@ -82,21 +93,36 @@ def _show(job: Mapping[str, Any]) -> None:
         "not copied": f"{format_size(uncopied)}, on one machine only so far" if uncopied else "",
         "files": str(job.get("files") or ""),
         "kept until": _kept_until(job),
-        "branch": short(str(job.get("branch") or "")[16:]) if split else "",  # before, most branches have the same
-        "recovered": "yes: it continued although most of the machines that kept it were gone" if job.get("recovered") else "",
+        # before, most branches have the same
+        "branch": short(str(job.get("branch") or "")[16:]) if split else "",
+        "recovered": "yes: it continued although most of the machines that kept it were gone"
+        if job.get("recovered")
+        else "",
         "outcomes": _outcomes(job, name),
     }
     if job.get("state") not in ("running", "pending"):
         fields["ran on"] = fields.pop("runs on")
-    lines = table(["", ""], [[(title, "dim"), value] for title, value in fields.items() if value])[1:]
+    lines = table(["", ""], [[(title, "dim"), value] for title, value in fields.items() if value])[
+        1:
+    ]
     if stages := list(job.get("stages", ())):
         rows = [
-            [str(s.get("index")), str(s.get("name", "")), f"{s.get('done', 0)}/{s.get('total')}", str(s.get("failed", 0))]
+            [
+                str(s.get("index")),
+                str(s.get("name", "")),
+                f"{s.get('done', 0)}/{s.get('total')}",
+                str(s.get("failed", 0)),
+            ]
             for s in stages
         ]
-        title = "stage" if any(s.get("failed") for s in stages) else ""  # a number for `grid logs --task`
+        # a number for `grid logs --task`
+        title = "stage" if any(s.get("failed") for s in stages) else ""
         lines += [[], *table([title, "function", "done", "failed"], rows)]
-    if rows := [[name(id_), str(peer["done"])] for id_, peer in dict(job.get("peers") or {}).items() if peer.get("done")]:
+    if rows := [
+        [name(id_), str(peer["done"])]
+        for id_, peer in dict(job.get("peers") or {}).items()
+        if peer.get("done")
+    ]:
         lines += [[], *table(["machine", "tasks finished"], rows)]
     console.lines(lines)
 
@@ -111,13 +137,22 @@ def _kept_until(job: Mapping[str, Any]) -> str:
 
 def _outcomes(job: Mapping[str, Any], name: Any) -> str:
     """What other branches of the job ended with, where several did."""
-    others = [f"{each.get('state')} on {name(each.get('leader', ''))}" for each in job.get("conflicts", ())]
-    return f"{len(others) + 1}, since it continued in two places. The other: {listed(others)}" if others else ""
+    others = [
+        f"{each.get('state')} on {name(each.get('leader', ''))}"
+        for each in job.get("conflicts", ())
+    ]
+    return (
+        f"{len(others) + 1}, since it continued in two places. The other: {listed(others)}"
+        if others
+        else ""
+    )
 
 
 def cancel(
     job: JobArgument,
-    force: Annotated[bool, typer.Option("--force", help="Cancel another owner's job (needs the admin role).")] = False,
+    force: Annotated[
+        bool, typer.Option("--force", help="Cancel another owner's job (needs the admin role).")
+    ] = False,
     json: Json = False,
     debug: Debug = False,
 ) -> None:
@@ -143,7 +178,9 @@ def explain(job: LastJob = "last", json: Json = False, debug: Debug = False) -> 
         return
     reasons = list(found.get("reasons", ()))
     if reasons:
-        console.lines([[(str(reason.get("text") or jsonlib.dumps(reason)), "")] for reason in reasons])
+        console.lines(
+            [[(str(reason.get("text") or jsonlib.dumps(reason)), "")] for reason in reasons]
+        )
     else:
         console.say("no task is waiting")
     for update in found.get("updates", ()):

@@ -30,10 +30,14 @@ if TYPE_CHECKING:
     import trio
 
 DESCRIPTORS = 8192
-"""Files and sockets a peer may have open: the transport's CONNECTIONS_MAX, and several for each child."""
+"""Files and sockets a peer may have open: the transport's CONNECTIONS_MAX, and several for each
+child.
+"""
 YOUNG_OBJECTS_MAX = 7_000
 """The garbage collector runs after this many new objects, ten times Python's default. A job's
-records live as long as the job, so frequent collections find nothing in them and only stall the peer."""
+records live as long as the job, so frequent collections find nothing in them and only stall the
+peer.
+"""
 POLL_INTERVAL_S = 1.0
 LOG_BYTES_MAX = 8 << 20
 """A larger log of a detached peer is put aside when the next one starts; one old log is kept."""
@@ -52,55 +56,114 @@ def join(
         ),
     ] = None,
     listen: Annotated[
-        str | None, typer.Option(metavar="HOST:PORT", help="Serve at this address (default: 0.0.0.0:4743).")
+        str | None,
+        typer.Option(metavar="HOST:PORT", help="Serve at this address (default: 0.0.0.0:4743)."),
     ] = None,
     advertise: Annotated[
-        str | None, typer.Option(metavar="HOST:PORT", help="Tell the others to reach this machine at this address.")
+        str | None,
+        typer.Option(
+            metavar="HOST:PORT", help="Tell the others to reach this machine at this address."
+        ),
     ] = None,
     slots: Annotated[
-        int | None, typer.Option(metavar="N", min=1, max=4096, help="How many tasks to run at once (default: one per CPU core).")
+        int | None,
+        typer.Option(
+            metavar="N",
+            min=1,
+            max=4096,
+            help="How many tasks to run at once (default: one per CPU core).",
+        ),
     ] = None,
-    memory: Annotated[str | None, typer.Option(metavar="SIZE", help="Memory that all tasks together may use, e.g. 8G.")] = None,
-    cores: Annotated[int | None, typer.Option(metavar="N", min=1, help="Keep all jobs to so many CPU cores.")] = None,
+    memory: Annotated[
+        str | None,
+        typer.Option(metavar="SIZE", help="Memory that all tasks together may use, e.g. 8G."),
+    ] = None,
+    cores: Annotated[
+        int | None, typer.Option(metavar="N", min=1, help="Keep all jobs to so many CPU cores.")
+    ] = None,
     scratch: Annotated[
-        str | None, typer.Option(metavar="SIZE", help="Disk for each job's working files. Default: 90% of what is free.")
+        str | None,
+        typer.Option(
+            metavar="SIZE", help="Disk for each job's working files. Default: 90% of what is free."
+        ),
     ] = None,
     processes: Annotated[
-        int | None, typer.Option(metavar="N", min=16, help="Processes and threads of each job. Default: 4096 + 128 a core.")
+        int | None,
+        typer.Option(
+            metavar="N",
+            min=16,
+            help="Processes and threads of each job. Default: 4096 + 128 a core.",
+        ),
     ] = None,
     storage: Annotated[
-        str | None, typer.Option(metavar="SIZE", help="Disk for grid://, e.g. 500G, or 0. Default: 40% of what is free.")
+        str | None,
+        typer.Option(
+            metavar="SIZE", help="Disk for grid://, e.g. 500G, or 0. Default: 40% of what is free."
+        ),
     ] = None,
     keep: Annotated[
-        str | None, typer.Option(metavar="TIME", help="How long to keep ended jobs and their files, e.g. 90d. Default: 30d.")
+        str | None,
+        typer.Option(
+            metavar="TIME",
+            help="How long to keep ended jobs and their files, e.g. 90d. Default: 30d.",
+        ),
     ] = None,
     tag: Annotated[
-        list[str] | None, typer.Option(metavar="T", help="Mark this machine for jobs that ask for it with --tag. Repeatable.")
+        list[str] | None,
+        typer.Option(
+            metavar="T", help="Mark this machine for jobs that ask for it with --tag. Repeatable."
+        ),
     ] = None,
     share: Annotated[
         list[str] | None,
-        typer.Option(metavar="PATH[:rw]", help='Show this folder to jobs, read-only unless :rw. Repeatable; "" for none.'),
+        typer.Option(
+            metavar="PATH[:rw]",
+            help='Show this folder to jobs, read-only unless :rw. Repeatable; "" for none.',
+        ),
     ] = None,
-    name: Annotated[str | None, typer.Option(metavar="NAME", help="What to call this machine (default: its host name).")] = None,
-    home: Annotated[Path | None, typer.Option(metavar="DIR", help="Folder for this peer's data (default: $GRID_HOME).")] = None,
+    name: Annotated[
+        str | None,
+        typer.Option(metavar="NAME", help="What to call this machine (default: its host name)."),
+    ] = None,
+    home: Annotated[
+        Path | None,
+        typer.Option(metavar="DIR", help="Folder for this peer's data (default: $GRID_HOME)."),
+    ] = None,
     detach: Annotated[bool, typer.Option("--detach", "-d", help="Run in the background.")] = False,
     no_work: Annotated[
-        bool | None, typer.Option("--no-work/--work", help="Only submit and follow jobs; run no tasks here.")
+        bool | None,
+        typer.Option("--no-work/--work", help="Only submit and follow jobs; run no tasks here."),
     ] = None,
     discovery: Annotated[
-        bool | None, typer.Option("--discovery/--no-discovery", help="Find the grid's machines on the local network by mDNS.")
+        bool | None,
+        typer.Option(
+            "--discovery/--no-discovery",
+            help="Find the grid's machines on the local network by mDNS.",
+        ),
     ] = None,
     allow_network: Annotated[
-        bool | None, typer.Option("--allow-network/--no-network", help="Also run jobs that ask for the network.")
+        bool | None,
+        typer.Option(
+            "--allow-network/--no-network", help="Also run jobs that ask for the network."
+        ),
     ] = None,
     trust: Annotated[
-        list[str] | None, typer.Option(metavar="PEER|all", help="Run its jobs even without a sandbox. Repeatable.")
+        list[str] | None,
+        typer.Option(metavar="PEER|all", help="Run its jobs even without a sandbox. Repeatable."),
     ] = None,
     new_identity: Annotated[
-        bool, typer.Option("--new-identity", help="Be a machine of its own: this one's disk was copied from another machine.")
+        bool,
+        typer.Option(
+            "--new-identity",
+            help="Be a machine of its own: this one's disk was copied from another machine.",
+        ),
     ] = False,
     service: Annotated[
-        bool, typer.Option("--service", help="Run in the background, now and whenever this machine starts (systemd).")
+        bool,
+        typer.Option(
+            "--service",
+            help="Run in the background, now and whenever this machine starts (systemd).",
+        ),
     ] = False,
     as_service: Annotated[bool, typer.Option("--as-service", hidden=True)] = False,
     throwaway: Annotated[bool, typer.Option("--throwaway", hidden=True)] = False,
@@ -109,11 +172,18 @@ def join(
 ) -> None:
     """Add this machine to a grid. Without an INVITE: rejoin its grid, or start a new one."""
     if invite == "-":
-        invite = (getpass.getpass("Paste the invite: ") if sys.stdin.isatty() else sys.stdin.readline()).strip()
+        invite = (
+            getpass.getpass("Paste the invite: ") if sys.stdin.isatty() else sys.stdin.readline()
+        ).strip()
         if not invite:
-            raise UsageError("stdin held no invite", "pipe one in: grid invite | ssh HOST grid join -")
+            raise UsageError(
+                "stdin held no invite", "pipe one in: grid invite | ssh HOST grid join -"
+            )
     elif invite and is_terminal(sys.stderr):
-        console.say("Other users of this machine can see that invite. Next time: grid join - <<<INVITE", "dim")
+        console.say(
+            "Other users of this machine can see that invite. Next time: grid join - <<<INVITE",
+            "dim",
+        )
     options = JoinOptions(
         invite=_checked_invite(invite),
         listen=_checked_address(listen),
@@ -143,7 +213,10 @@ def join(
             forget_if_out(place)
             if not new_identity and (role := role_despite(place, invite)):
                 how = "To take the invite's role: grid leave; grid join --new-identity - <<<INVITE"
-                console.say(f"warning: this machine is in that grid already, and keeps its role ({role}). {how}", "yellow")
+                console.say(
+                    f"warning: this machine is in that grid already, and keeps its role ({role}). {how}",
+                    "yellow",
+                )
     if new_identity:
         from grid.peer.members.membership import take_new_identity
 
@@ -152,9 +225,14 @@ def join(
     if service:
         from cli.peer_process.service import install
 
-        _tell_started(install(place, options), " in the background, also when this machine starts again. Stop it: grid leave")
+        _tell_started(
+            install(place, options),
+            " in the background, also when this machine starts again. Stop it: grid leave",
+        )
     elif detach:
-        _tell_started(_detach(place, options), f" in the background (log: {place.log}). Stop it: grid leave")
+        _tell_started(
+            _detach(place, options), f" in the background (log: {place.log}). Stop it: grid leave"
+        )
     else:
         _serve(place, options, invites=not as_service)
 
@@ -190,10 +268,14 @@ def _checked_shares(texts: list[str]) -> tuple[str, ...]:
 
 
 def _checked_keep(text: str) -> float:
-    """Return the seconds of `--keep`. Elsewhere a bare number means seconds, but here that would remove results."""
+    """Return the seconds of `--keep`. Elsewhere a bare number means seconds, but here that would
+    remove results.
+    """
     keep_s = parse_duration(text)
     if text.strip()[-1].isdigit():
-        raise UsageError(f"--keep {text} has no unit", f"for days, type: grid join --keep {text.strip()}d")
+        raise UsageError(
+            f"--keep {text} has no unit", f"for days, type: grid join --keep {text.strip()}d"
+        )
     return keep_s
 
 
@@ -203,7 +285,8 @@ def _checked_name(text: str | None) -> str | None:
     return text
 
 
-# ---- detached --------------------------------------------------------------------------------------------------------
+# ---- detached
+# --------------------------------------------------------------------------------------------------------
 
 
 def _detach(home: Home, options: JoinOptions) -> dict[str, Any]:
@@ -238,12 +321,28 @@ def _tell_started(ready: Mapping[str, Any], how: str) -> None:
 
 
 def _as_arguments(options: JoinOptions) -> list[str]:
-    """Return the command line that says the same; the invite goes by stdin, out of sight of other users' `ps`."""
-    values = {"--listen": options.listen, "--advertise": options.advertise, "--slots": options.slots, "--name": options.name}
-    values |= {"--scratch": options.scratch_bytes, "--processes": options.processes, "--cores": options.cores}
+    """Return the command line that says the same; the invite goes by stdin, out of sight of other
+    users' `ps`.
+    """
+    values = {
+        "--listen": options.listen,
+        "--advertise": options.advertise,
+        "--slots": options.slots,
+        "--name": options.name,
+    }
+    values |= {
+        "--scratch": options.scratch_bytes,
+        "--processes": options.processes,
+        "--cores": options.cores,
+    }
     values |= {"--memory": options.memory_bytes, "--storage": options.storage_bytes}
     values["--keep"] = None if options.keep_s is None else f"{options.keep_s:f}s"
-    words = [word for option, value in values.items() if value is not None for word in (option, str(value))]
+    words = [
+        word
+        for option, value in values.items()
+        if value is not None
+        for word in (option, str(value))
+    ]
     words += [word for tag in options.tags or () for word in ("--tag", tag)]
     if options.shares is not None:
         words += [word for share in options.shares or ("",) for word in ("--share", share)]
@@ -257,7 +356,8 @@ def _as_arguments(options: JoinOptions) -> list[str]:
     return [*words, "-"] if options.invite else words
 
 
-# ---- foreground ------------------------------------------------------------------------------------------------------
+# ---- foreground
+# ------------------------------------------------------------------------------------------------------
 
 
 def _announce(ready: Mapping[str, Any], how: str = "") -> None:
@@ -271,7 +371,8 @@ def _announce(ready: Mapping[str, Any], how: str = "") -> None:
 
 
 class Report:
-    """What a peer reports, as lines: the paste-ready command on stdout, the rest on stderr with the time.
+    """What a peer reports, as lines: the paste-ready command on stdout, the rest on stderr with the
+    time.
 
     On a terminal the state of the grid stays below them.
     """
@@ -296,7 +397,8 @@ class Report:
             first, *others = str(event["text"]).splitlines()
             console.say_line(news_line(time.time(), first))
             if others and (console.debug or not self._live):
-                console.say("\n".join(f"  {line}" for line in others))  # so that none passes for an entry
+                # so that none passes for an entry
+                console.say("\n".join(f"  {line}" for line in others))
 
     async def poll(self, home: Home) -> None:
         """Redraw the view each second from what the peer says of the grid."""
@@ -310,10 +412,22 @@ class Report:
                 return client.call("status")
 
         while self._live:
-            with contained("the view of the grid"), contextlib.suppress(ControlError):  # not serving yet, or no more
+            # not serving yet, or no more
+            with contained("the view of the grid"), contextlib.suppress(ControlError):
                 found = await trio.to_thread.run_sync(ask, abandon_on_cancel=True)
                 width, height = size()
-                console.live([[], *overview(found, width - 1, max(height - LOG_LINES_LEAST, 8), news=False, footer=FOOTER)])
+                console.live(
+                    [
+                        [],
+                        *overview(
+                            found,
+                            width - 1,
+                            max(height - LOG_LINES_LEAST, 8),
+                            news=False,
+                            footer=FOOTER,
+                        ),
+                    ]
+                )
             await trio.sleep(POLL_INTERVAL_S)
 
     def close(self, may_continue: bool) -> None:
@@ -384,7 +498,9 @@ async def _run(home: Home, options: JoinOptions, report: Report, on_event: Any) 
 
 
 async def _stop_on_signal(scope: trio.CancelScope) -> None:
-    """The first signal stops the peer in good order; the next one finds Python's own handlers again."""
+    """The first signal stops the peer in good order; the next one finds Python's own handlers
+    again.
+    """
     import signal
 
     import trio
@@ -396,7 +512,9 @@ async def _stop_on_signal(scope: trio.CancelScope) -> None:
 
 
 async def _stop_at_end_of_input(scope: trio.CancelScope) -> None:
-    """Stop once the command that started this throwaway peer is gone: the other end of stdin closes with it."""
+    """Stop once the command that started this throwaway peer is gone: the other end of stdin closes
+    with it.
+    """
     import os
 
     import trio
@@ -409,14 +527,24 @@ async def _stop_at_end_of_input(scope: trio.CancelScope) -> None:
 
 
 def _leaf(error: BaseException) -> BaseException:
-    """Return the one error inside groups that nurseries made of it, in words for people where it is well known."""
+    """Return the one error inside groups that nurseries made of it, in words for people where it is
+    well known.
+    """
     import errno
 
     while isinstance(error, BaseExceptionGroup):  # of several, the one that is meant for people
-        error = next((each for each in error.exceptions if isinstance(each, ControlError)), error.exceptions[0])
+        error = next(
+            (each for each in error.exceptions if isinstance(each, ControlError)),
+            error.exceptions[0],
+        )
     numbers = (errno.EADDRINUSE, errno.EACCES, errno.EADDRNOTAVAIL)
     if isinstance(error, OSError) and error.errno in numbers and error.filename is None:
-        what = {errno.EADDRINUSE: "the port is taken", errno.EACCES: "this user may not use the port"}
+        what = {
+            errno.EADDRINUSE: "the port is taken",
+            errno.EACCES: "this user may not use the port",
+        }
         message = what.get(error.errno, "this machine has no such address")
-        return ControlError("listen", message, "choose another with: --listen HOST:PORT (port 0 takes a free one)")
+        return ControlError(
+            "listen", message, "choose another with: --listen HOST:PORT (port 0 takes a free one)"
+        )
     return error

@@ -30,18 +30,27 @@ class Action(enum.StrEnum):
 
 
 def keys(
-    action: Annotated[Action, typer.Argument(metavar="export|import", help="Make a key, or use one.", show_default=False)],
-    file: Annotated[str, typer.Argument(metavar="FILE", help="The key's file; - is stdout or stdin.")] = "-",
+    action: Annotated[
+        Action,
+        typer.Argument(metavar="export|import", help="Make a key, or use one.", show_default=False),
+    ],
+    file: Annotated[
+        str, typer.Argument(metavar="FILE", help="The key's file; - is stdout or stdin.")
+    ] = "-",
     json: Json = False,
     debug: Debug = False,
 ) -> None:
     """Export a recovery key, or import one to make this machine an admin."""
     if file == "-" and (sys.stdout if action is Action.export else sys.stdin).isatty():
-        raise UsageError("a recovery key is a secret that belongs in a file", f"grid keys {action} FILE")
+        raise UsageError(
+            "a recovery key is a secret that belongs in a file", f"grid keys {action} FILE"
+        )
     try:
         (_export if action is Action.export else _import)(file)
     except OSError as error:
-        raise ControlError("file", f"can't {action} the key: {error.filename or file}: {error.strerror}") from None
+        raise ControlError(
+            "file", f"can't {action} the key: {error.filename or file}: {error.strerror}"
+        ) from None
 
 
 def _export(file: str) -> None:
@@ -66,8 +75,12 @@ def _export(file: str) -> None:
         return
     if file == "-":
         console.raw(made["key"].encode())
-    console.say("Keep this recovery key away from this machine: whoever has it is an admin of the grid.")
-    console.say(f"To use it: grid keys import FILE. If it gets lost: grid revoke {short(made['id'])}", "dim")
+    console.say(
+        "Keep this recovery key away from this machine: whoever has it is an admin of the grid."
+    )
+    console.say(
+        f"To use it: grid keys import FILE. If it gets lost: grid revoke {short(made['id'])}", "dim"
+    )
 
 
 def _import(file: str) -> None:
@@ -81,4 +94,6 @@ def _import(file: str) -> None:
     if console.json:
         console.record({"grid": admin.grid.hex(), "peer": admin.identity.id.hex(), "role": "admin"})
     else:
-        console.say(f"This machine is an admin of grid {short(admin.grid.hex())}. Start it: grid join -d")
+        console.say(
+            f"This machine is an admin of grid {short(admin.grid.hex())}. Start it: grid join -d"
+        )

@@ -34,16 +34,33 @@ class RoleName(enum.StrEnum):
 
 def invite(
     uses: Annotated[
-        int, typer.Option("--uses", min=1, max=10_000, help="How many machines may join with it; one invite admits up to 256.")
+        int,
+        typer.Option(
+            "--uses",
+            min=1,
+            max=10_000,
+            help="How many machines may join with it; one invite admits up to 256.",
+        ),
     ] = 1,
-    expires: Annotated[str, typer.Option("--expires", metavar="TIME", help="How long it can be used, up to 30d.")] = "24h",
-    role: Annotated[RoleName, typer.Option("--role", help="What the machines that join may do.")] = RoleName.member,
+    expires: Annotated[
+        str, typer.Option("--expires", metavar="TIME", help="How long it can be used, up to 30d.")
+    ] = "24h",
+    role: Annotated[
+        RoleName, typer.Option("--role", help="What the machines that join may do.")
+    ] = RoleName.member,
     same_owner: Annotated[
         bool, typer.Option("--same-owner", help="The machines are yours, and so are their jobs.")
     ] = False,
-    list_: Annotated[bool, typer.Option("--list", help="List this machine's invites that can still be used.")] = False,
+    list_: Annotated[
+        bool, typer.Option("--list", help="List this machine's invites that can still be used.")
+    ] = False,
     revoke: Annotated[
-        str | None, typer.Option("--revoke", metavar="ID", help="End an invite: its id, or - to read the invite from stdin.")
+        str | None,
+        typer.Option(
+            "--revoke",
+            metavar="ID",
+            help="End an invite: its id, or - to read the invite from stdin.",
+        ),
     ] = None,
     json: Json = False,
     debug: Debug = False,
@@ -64,10 +81,14 @@ def invite(
     terms = {"uses": min(uses, USES_MAX), "expires_s": expires_s, "role": role.value}
     text = _call("invite", **terms, same_owner=same_owner)["invite"]
     if uses > USES_MAX:
-        console.say(f"This invite admits {USES_MAX} machines, not {uses:,}: that is the limit. Run grid invite again for more.")
+        console.say(
+            f"This invite admits {USES_MAX} machines, not {uses:,}: that is the limit. Run grid invite again for more."
+        )
     if asked_s > INVITE_LIFETIME_S_MAX:
         days = INVITE_LIFETIME_S_MAX // 86_400
-        console.say(f"This invite lasts {days} days, not {clean(expires)}: that is the limit. Run grid invite again then.")
+        console.say(
+            f"This invite lasts {days} days, not {clean(expires)}: that is the limit. Run grid invite again then."
+        )
     if json:
         console.record({"invite": text, **terms})
     elif is_terminal(sys.stdout):
@@ -113,21 +134,32 @@ def _revoke_invite(text: str) -> None:
             whole = Invite.decode(text.rpartition("<<<")[2])
         except InviteError as error:
             raise UsageError(*str(error).split(": ", 1)) from None
-        params = {"id": whole.key.id.hex(), "key": whole.key.public.hex(), "terms": whole.terms.hex()}
+        params = {
+            "id": whole.key.id.hex(),
+            "key": whole.key.public.hex(),
+            "terms": whole.terms.hex(),
+        }
     done = _call("revoke_invite", **params)
     if console.json:
         console.record(done)
         return
     console.say(f"Invite {short(done['id'])} is revoked. {_told(done['told'])}")
     if done["used_by"]:
-        console.say(f"Already in with it: {clean(listed(done['used_by'], NAMED_MAX))}. To throw one out: grid revoke NAME")
+        console.say(
+            f"Already in with it: {clean(listed(done['used_by'], NAMED_MAX))}. To throw one out: grid revoke NAME"
+        )
 
 
 def revoke(
-    peer: Annotated[str, typer.Argument(metavar="PEER", help="A machine's name, or its id.", show_default=False)],
-    with_invited: Annotated[bool, typer.Option("--with-invited", help="Also all machines that came in through it.")] = False,
+    peer: Annotated[
+        str, typer.Argument(metavar="PEER", help="A machine's name, or its id.", show_default=False)
+    ],
+    with_invited: Annotated[
+        bool, typer.Option("--with-invited", help="Also all machines that came in through it.")
+    ] = False,
     keep: Annotated[
-        list[str] | None, typer.Option("--keep", metavar="PEER", help="Let this one stay all the same. Repeatable.")
+        list[str] | None,
+        typer.Option("--keep", metavar="PEER", help="Let this one stay all the same. Repeatable."),
     ] = None,
     json: Json = False,
     debug: Debug = False,
@@ -139,7 +171,9 @@ def revoke(
     params = {"peer": peer, "with_invited": with_invited, "keep": keep or []}
     done = _call("revoke", **params, ask=not json and sys.stdin.isatty())
     if "told" not in done:
-        console.say(f"These came in through it and would go, too (--keep PEER spares one): {_machines(done['revoked'][1:])}")
+        console.say(
+            f"These came in through it and would go, too (--keep PEER spares one): {_machines(done['revoked'][1:])}"
+        )
         typer.confirm("Revoke them all?", abort=True, err=True)
         done = _call("revoke", **params)
     if json:
@@ -147,11 +181,19 @@ def revoke(
         return
     console.say(f"Revoked {_machines(done['revoked'])}. {_told(done['told'])}")
     if done["kept"]:
-        console.say(f"These came in through it and stay: {_machines(done['kept'])}. Revoke any that you don't know.")
+        console.say(
+            f"These came in through it and stay: {_machines(done['kept'])}. Revoke any that you don't know."
+        )
 
 
 def _machines(machines: list[dict[str, Any]]) -> str:
-    return listed([f"{clean(each['name'])} ({short(each['id'])}{', admin' * each['admin']})" for each in machines], NAMED_MAX)
+    return listed(
+        [
+            f"{clean(each['name'])} ({short(each['id'])}{', admin' * each['admin']})"
+            for each in machines
+        ],
+        NAMED_MAX,
+    )
 
 
 def _told(count: int) -> str:
@@ -161,17 +203,23 @@ def _told(count: int) -> str:
 
 
 def leave(
-    forget: Annotated[bool, typer.Option("--forget", help="Forget the grid, too: coming back needs a new invite.")] = False,
+    forget: Annotated[
+        bool, typer.Option("--forget", help="Forget the grid, too: coming back needs a new invite.")
+    ] = False,
     force: Annotated[
-        bool, typer.Option("--force", help="With --forget: even if that loses jobs or files that no other machine keeps.")
+        bool,
+        typer.Option(
+            "--force",
+            help="With --forget: even if that loses jobs or files that no other machine keeps.",
+        ),
     ] = False,
     json: Json = False,
     debug: Debug = False,
 ) -> None:
     """Take this machine out of the grid; its jobs continue elsewhere.
 
-    A job that no other machine keeps stays on this one's disk, and goes on when the machine joins again. With --forget it would
-    be lost, so that is refused.
+    A job that no other machine keeps stays on this one's disk, and goes on when the machine joins
+    again. With --forget it would be lost, so that is refused.
     """
     from cli.peer_process import service
 
@@ -194,12 +242,18 @@ def leave(
         console.say("The peer didn't run. It is no longer started with this machine")
         return
     with client:
-        for name, data, _body in (stream := client.stream("leave", forget=forget, **({"force": True} if force else {}))):
+        for name, data, _body in (
+            stream := client.stream("leave", forget=forget, **({"force": True} if force else {}))
+        ):
             if name == "note":
                 console.say(str(data.get("text", "")), "dim")
     _wait_until_free(home)
     had_service = service.remove(home)
-    back = "To come back, ask for an invite" if forget else f"To come back: grid join {'--service' if had_service else '-d'}"
+    back = (
+        "To come back, ask for an invite"
+        if forget
+        else f"To come back: grid join {'--service' if had_service else '-d'}"
+    )
     _tell_left({"forgotten": forget, **(stream.result or {})}, back)
 
 

@@ -22,8 +22,12 @@ from grid.peer.home import parse_duration
 
 def logs(
     job: LastJob = "last",
-    follow: Annotated[bool, typer.Option("--follow", "-f", help="Continue until the job ends.")] = False,
-    task: Annotated[str | None, typer.Option(metavar="S:I", help="One task's output: its stage and index.")] = None,
+    follow: Annotated[
+        bool, typer.Option("--follow", "-f", help="Continue until the job ends.")
+    ] = False,
+    task: Annotated[
+        str | None, typer.Option(metavar="S:I", help="One task's output: its stage and index.")
+    ] = None,
     json: Json = False,
     debug: Debug = False,
 ) -> None:
@@ -32,13 +36,17 @@ def logs(
     home, client = open_client()
     with client:
         full = resolve_job(home, client, job)
-        outcome = _watch(client.stream("logs", job=full, follow=follow, stage=stage, index=index), full).get("outcome")
+        outcome = _watch(
+            client.stream("logs", job=full, follow=follow, stage=stage, index=index), full
+        ).get("outcome")
         if outcome and not json and (follow or outcome["state"] == "failed"):
             tell_end(client, full, outcome)
 
 
 def _watch(stream: Stream, job: str, text: bytearray | None = None) -> dict[str, Any]:
-    """Show a job's output (or collect its stdout), and on a terminal its progress; return what the stream ended with."""
+    """Show a job's output (or collect its stdout), and on a terminal its progress; return what the
+    stream ended with.
+    """
     progress = Progress(console, lasting=False)
     try:
         for name, data, body in stream:
@@ -61,7 +69,13 @@ def _log(name: str, data: Mapping[str, Any], body: bytes, text: bytearray | None
     if text is not None:
         text += body
     elif console.json:
-        console.record({"stream": name, "offset": data.get("offset"), "text": body.decode("utf-8", "surrogateescape")})
+        console.record(
+            {
+                "stream": name,
+                "offset": data.get("offset"),
+                "text": body.decode("utf-8", "surrogateescape"),
+            }
+        )
     elif name == "stdout":
         console.raw(body)
     else:
@@ -70,7 +84,9 @@ def _log(name: str, data: Mapping[str, Any], body: bytes, text: bytearray | None
 
 def wait(
     job: LastJob = "last",
-    timeout: Annotated[str | None, typer.Option(metavar="TIME", help="Give up after this long (exit status 124).")] = None,
+    timeout: Annotated[
+        str | None, typer.Option(metavar="TIME", help="Give up after this long (exit status 124).")
+    ] = None,
     json: Json = False,
     debug: Debug = False,
 ) -> None:
@@ -82,7 +98,9 @@ def wait(
         outcome = _watch(client.stream("wait", job=full, timeout_s=timeout_s), full)
         if outcome.get("state") in ("pending", "running"):
             text = f"job {short(full)} is still {outcome['state']} after {timeout}"
-            raise Failure("wait-timeout", text, f"continue with: grid wait {short(full)}", status=TIMED_OUT)
+            raise Failure(
+                "wait-timeout", text, f"continue with: grid wait {short(full)}", status=TIMED_OUT
+            )
         if json:
             console.record({"job": full, **outcome})
         else:
@@ -92,7 +110,9 @@ def wait(
 
 def result(
     job: LastJob = "last",
-    output: Annotated[Path | None, typer.Option("--output", "-o", metavar="DIR", help="Download its files there.")] = None,
+    output: Annotated[
+        Path | None, typer.Option("--output", "-o", metavar="DIR", help="Download its files there.")
+    ] = None,
     overwrite: Overwrite = False,
     json: Json = False,
     debug: Debug = False,
@@ -107,14 +127,28 @@ def result(
         outcome = _watch(client.stream("result", job=full, stdout=True), full, text)
         files = list(outcome.pop("files", None) or [])
         if text is not None:
-            named = [{"name": file["name"], "size": file.get("size")} for file in FileList(client, full, files)]
-            console.record({"job": full, **outcome, "files": named, "stdout": text.decode("utf-8", "surrogateescape")})
+            named = [
+                {"name": file["name"], "size": file.get("size")}
+                for file in FileList(client, full, files)
+            ]
+            console.record(
+                {
+                    "job": full,
+                    **outcome,
+                    "files": named,
+                    "stdout": text.decode("utf-8", "surrogateescape"),
+                }
+            )
         else:
             if status_of_outcome(outcome) or outcome.get("error"):
                 tell_end(client, full, outcome)
             if files and output is None:
                 left = FileList(client, full, files)
-                console.say_line(files_line(left.names, left.size, hint=f". To download: grid result {short(full)} -o ."))
+                console.say_line(
+                    files_line(
+                        left.names, left.size, hint=f". To download: grid result {short(full)} -o ."
+                    )
+                )
         status = status_of_outcome(outcome)
         if output is not None:
             fetch(client, full, files, output)
@@ -123,14 +157,21 @@ def result(
     raise typer.Exit(status)
 
 
-# ---- words about an end ----------------------------------------------------------------------------------------------
+# ---- words about an end
+# ----------------------------------------------------------------------------------------------
 
 
 def tell_end(client: Client, job: str, outcome: Mapping[str, Any], *, output: bool = False) -> None:
-    """Say in a line how a job ended and what it did. output: and how to get at what it printed and made."""
+    """Say in a line how a job ended and what it did. output: and how to get at what it printed and
+    made.
+    """
     error = outcome.get("error")
     if error:
-        console.fail(ControlError(str(error.get("code")), str(error.get("message")), str(error.get("hint") or "")))
+        console.fail(
+            ControlError(
+                str(error.get("code")), str(error.get("message")), str(error.get("hint") or "")
+            )
+        )
         return
     shown: dict[str, Any] = {}
     with suppress(ControlError):  # the outcome is known: without this there is less to say of it
@@ -139,7 +180,9 @@ def tell_end(client: Client, job: str, outcome: Mapping[str, Any], *, output: bo
     console.say_line(_end_line(name, outcome, shown))
     if output:
         files = f" -o .  ({plural(int(shown['files']), 'file')})" if shown.get("files") else ""
-        console.say(f"  get its output{' and files' if files else ''}:  grid result {short(job)}{files}")
+        console.say(
+            f"  get its output{' and files' if files else ''}:  grid result {short(job)}{files}"
+        )
 
 
 def _end_line(name: str, outcome: Mapping[str, Any], shown: Mapping[str, Any]) -> Line:
@@ -154,9 +197,14 @@ def _end_line(name: str, outcome: Mapping[str, Any], shown: Mapping[str, Any]) -
             number = signal.Signals(int(number)).name
         return [(f"{name} was killed by {number}", "red"), (f" after {took}" * bool(took), "")]
     if status:
-        return [(f"{name} failed with exit status {status}", "red"), (f" after {took}" * bool(took), "")]
+        return [
+            (f"{name} failed with exit status {status}", "red"),
+            (f" after {took}" * bool(took), ""),
+        ]
     tasks = sum(int(stage.get("done") or 0) for stage in shown.get("stages", ()))
     machines = sum(bool(tally.get("done")) for tally in dict(shown.get("peers") or {}).values())
-    did = f": {plural(tasks, 'task')} on {plural(machines, 'machine')}" if tasks and machines else ""
+    did = (
+        f": {plural(tasks, 'task')} on {plural(machines, 'machine')}" if tasks and machines else ""
+    )
     did += f"; {checks_of(shown)}" * ("verify" in shown)
     return [(f"{name} finished", "green"), (f" in {took}" * bool(took) + did, "")]

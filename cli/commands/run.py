@@ -1,8 +1,9 @@
-"""`grid run`: `python job.py` with the packages that the script declares, for who installed grid as a program of its own.
+"""`grid run`: `python job.py` with the packages that the script declares, for who installed grid as
+a program of its own.
 
-The declared packages are built once, as on every peer. The script then runs in a small virtual environment that finds them
-first, and behind them grid and what it needs. This process becomes the script's: signals, streams and the exit status are
-its own.
+The declared packages are built once, as on every peer. The script then runs in a small virtual
+environment that finds them first, and behind them grid and what it needs. This process becomes the
+script's: signals, streams and the exit status are its own.
 """
 
 from __future__ import annotations
@@ -27,10 +28,17 @@ if TYPE_CHECKING:
 
 
 def run(
-    script: Annotated[Path, typer.Argument(metavar="JOB.py", help="The script.", show_default=False)],
-    arguments: Annotated[list[str] | None, typer.Argument(metavar="ARGS", help="The script's own arguments.")] = None,
+    script: Annotated[
+        Path, typer.Argument(metavar="JOB.py", help="The script.", show_default=False)
+    ],
+    arguments: Annotated[
+        list[str] | None, typer.Argument(metavar="ARGS", help="The script's own arguments.")
+    ] = None,
     requirement: Annotated[
-        list[str] | None, typer.Option("--with", metavar="REQUIREMENT", help="A package the script imports. Repeatable.")
+        list[str] | None,
+        typer.Option(
+            "--with", metavar="REQUIREMENT", help="A package the script imports. Repeatable."
+        ),
     ] = None,
     debug: Debug = False,
 ) -> None:
@@ -54,7 +62,9 @@ def python_for(script: Path, texts: list[str]) -> str:
     text, tree = imports.parse(script)
     header = script_header.read(script, text)
     pack_lock.check_python(script, header.requires_python)
-    wanted = pack_lock.requirements(script, [*header.dependencies, *header.options.get("with", ()), *texts])
+    wanted = pack_lock.requirements(
+        script, [*header.dependencies, *header.options.get("with", ()), *texts]
+    )
     wanted += implied.requirements([script, *imports.local_modules(script, tree)])
     if not wanted:
         return sys.executable
@@ -87,7 +97,9 @@ def _interpreter(built: Environment, folder: Path) -> str:
     (work / "bin").mkdir()
     base = os.path.realpath(built.python)
     (work / "bin" / "python").symlink_to(base)
-    (work / "pyvenv.cfg").write_text(f"home = {os.path.dirname(base)}\ninclude-system-site-packages = false\n")
+    (work / "pyvenv.cfg").write_text(
+        f"home = {os.path.dirname(base)}\ninclude-system-site-packages = false\n"
+    )
     (work / OWN_PYTHON).write_text(sys.executable)
     lines = [f"import site; site.addsitedir({entry!r})\n" for entry in (*built.sites, own)]
     (site / "packages.pth").write_text("".join(lines))

@@ -1,4 +1,6 @@
-"""`grid secret`: passwords that this machine keeps for queries. A value is never an argument, and never printed."""
+"""`grid secret`: passwords that this machine keeps for queries. A value is never an argument, and
+never printed.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +26,9 @@ NAME = "Without it, list the names. The password is asked for, or read from stdi
 
 
 def secret(
-    name: Annotated[str | None, typer.Argument(metavar="[NAME]", help=NAME, show_default=False)] = None,
+    name: Annotated[
+        str | None, typer.Argument(metavar="[NAME]", help=NAME, show_default=False)
+    ] = None,
     drop: Annotated[bool, typer.Option("--drop", help="Forget the secret.")] = False,
     debug: Debug = False,
 ) -> None:
@@ -32,19 +36,31 @@ def secret(
     known = secrets.names(Home.open().path)
     if drop:
         if name is None or name not in known:
-            raise UsageError(f"this machine has no secret {name or 'without a name'}", "list them with: grid secret")
+            raise UsageError(
+                f"this machine has no secret {name or 'without a name'}",
+                "list them with: grid secret",
+            )
         _change(name, None)
     elif name is None:
         for each in known:
             console.data(each)
     elif not secrets.NAME.fullmatch(name):
-        raise UsageError("a secret's name has only letters, digits, _ and -", "grid secret NAME asks for the password")
+        raise UsageError(
+            "a secret's name has only letters, digits, _ and -",
+            "grid secret NAME asks for the password",
+        )
     else:
-        value = getpass.getpass(f"Password for {name}: ") if sys.stdin.isatty() else sys.stdin.read().removesuffix("\n")
+        value = (
+            getpass.getpass(f"Password for {name}: ")
+            if sys.stdin.isatty()
+            else sys.stdin.read().removesuffix("\n")
+        )
         if not value:
             raise UsageError("the password is empty", f"type it, or: grid secret {name} < FILE")
         _change(name, value)
-        console.say(f"This machine keeps the secret {name}. Use it as postgresql://USER@HOST/DATABASE/TABLE?secret={name}")
+        console.say(
+            f"This machine keeps the secret {name}. Use it as postgresql://USER@HOST/DATABASE/TABLE?secret={name}"
+        )
 
 
 @contextlib.contextmanager
@@ -71,9 +87,12 @@ def _change(name: str, value: str | None) -> None:
         (folder / name).unlink(missing_ok=True)
     else:
         if len({name, *secrets.names(home)}) > secrets.SECRETS_MAX:
-            raise UsageError(f"a machine keeps {secrets.SECRETS_MAX} secrets at most", "grid secret NAME --drop")
+            raise UsageError(
+                f"a machine keeps {secrets.SECRETS_MAX} secrets at most", "grid secret NAME --drop"
+            )
         folder.mkdir(mode=0o700, exist_ok=True)
-        with tempfile.NamedTemporaryFile(dir=folder, prefix=".", delete=False) as file:  # only its owner can read it
+        # only its owner can read it
+        with tempfile.NamedTemporaryFile(dir=folder, prefix=".", delete=False) as file:
             file.write(os.fsencode(value))
         os.replace(file.name, folder / name)
     with contextlib.suppress(NoPeer), Client.open(home) as client:

@@ -1,4 +1,5 @@
-"""`grid sql`: runs a query as a job, or without a grid as `grid run` would, and hands over its result.
+"""`grid sql`: runs a query as a job, or without a grid as `grid run` would, and hands over its
+result.
 
 The job is a script of two lines, so its packages and files travel as any job's do. It leaves the
 result as a file: printed, all of it would pass through the job's log. Nothing reaches stdout or the
@@ -61,13 +62,23 @@ class Format(enum.StrEnum):
 
 def sql(
     query: Annotated[str, typer.Argument(metavar="QUERY", help=QUERY, show_default=False)],
-    table: Annotated[list[str] | None, typer.Option("--table", "-t", metavar="NAME=PATH", help=TABLE)] = None,
+    table: Annotated[
+        list[str] | None, typer.Option("--table", "-t", metavar="NAME=PATH", help=TABLE)
+    ] = None,
     form: Annotated[Format | None, typer.Option("--format", metavar="FORMAT", help=FORMAT)] = None,
-    output: Annotated[str | None, typer.Option("--output", "-o", metavar="FILE", help="Write the result to this file.")] = None,
-    explain: Annotated[bool, typer.Option("--explain", help="Show the stages instead of running them.")] = False,
-    memory: Annotated[str | None, typer.Option(metavar="SIZE", help="Memory per task, e.g. 1G.")] = None,
+    output: Annotated[
+        str | None,
+        typer.Option("--output", "-o", metavar="FILE", help="Write the result to this file."),
+    ] = None,
+    explain: Annotated[
+        bool, typer.Option("--explain", help="Show the stages instead of running them.")
+    ] = False,
+    memory: Annotated[
+        str | None, typer.Option(metavar="SIZE", help="Memory per task, e.g. 1G.")
+    ] = None,
     partitions: Annotated[
-        int | None, typer.Option(metavar="N", min=1, max=512, help="Tasks per stage (default: by size).")
+        int | None,
+        typer.Option(metavar="N", min=1, max=512, help="Tasks per stage (default: by size)."),
     ] = None,
     debug: Debug = False,
 ) -> None:
@@ -80,9 +91,16 @@ def sql(
 
 
 def run(
-    query: str, tables: Tables, chosen: str, output: str | None, memory: str | None = None, partitions: int | None = None
+    query: str,
+    tables: Tables,
+    chosen: str,
+    output: str | None,
+    memory: str | None = None,
+    partitions: int | None = None,
 ) -> int:
-    """Run a query and deliver its result; return the exit status. chosen: a format, "preview" or "explain"."""
+    """Run a query and deliver its result; return the exit status. chosen: a format, "preview" or
+    "explain".
+    """
     suffix = Path(output).suffix if output and formats.codec_of(output) else ""
     result = f"result.{chosen}{suffix}"
     env = {PARTITIONS_VARIABLE: str(partitions)} if partitions else {}
@@ -90,7 +108,11 @@ def run(
         script = Path(folder, "query.py").resolve()
         limit = f"memory = {parse_size(memory)}" if memory else ""
         arguments = query, tables.texts, chosen, result
-        script.write_text(SCRIPT.format(requirements=json.dumps(tables.requirements), memory=limit, arguments=arguments))
+        script.write_text(
+            SCRIPT.format(
+                requirements=json.dumps(tables.requirements), memory=limit, arguments=arguments
+            )
+        )
         home = Home.open()
         try:
             client = Client.open(home.path)
@@ -100,8 +122,14 @@ def run(
             status = _run_here(script, env, result, output)
         else:
             with client:
-                options = {"files": tables.files, "env": env, "name": " ".join(query.split())[:NAME_CHARS]}
-                status = _run_on_grid(home, client, script, options | tables.options, result, output)
+                options = {
+                    "files": tables.files,
+                    "env": env,
+                    "name": " ".join(query.split())[:NAME_CHARS],
+                }
+                status = _run_on_grid(
+                    home, client, script, options | tables.options, result, output
+                )
     return status if status in (0, DETACHED) else FAILED
 
 
@@ -123,7 +151,9 @@ def _format(form: Format | None, output: str | None) -> str:
             raise UsageError("Parquet can't be read on a terminal", "add -o FILE")
         return form.value if form else "preview" if is_terminal(sys.stdout) else "csv"
     if os.path.isdir(output) or output.endswith("/"):
-        raise UsageError(f"{output} is a folder", f"name a file: -o {os.path.join(output, 'result.parquet')}")
+        raise UsageError(
+            f"{output} is a folder", f"name a file: -o {os.path.join(output, 'result.parquet')}"
+        )
     if "://" in output and not fs.is_url(output):
         raise UsageError(f"can't write to {output}", "name a file here or in grid://")
     if not fs.is_url(output):
@@ -141,7 +171,9 @@ def _run_here(script: Path, env: dict[str, str], result: str, output: str | None
     except PackError as error:
         raise Failure(error.code, error.message, error.hint, status=FAILED) from None
     console.live([])
-    status = subprocess.run([python, script], cwd=script.parent, env=os.environ | env, check=False).returncode
+    status = subprocess.run(
+        [python, script], cwd=script.parent, env=os.environ | env, check=False
+    ).returncode
     if status < 0:
         raise Failure("killed", f"the query's process was ended by signal {-status}", status=FAILED)
     if status == 0:
@@ -150,7 +182,14 @@ def _run_here(script: Path, env: dict[str, str], result: str, output: str | None
     return status
 
 
-def _run_on_grid(home: Home, client: Client, script: Path, options: dict[str, Any], result: str, output: str | None) -> int:
+def _run_on_grid(
+    home: Home,
+    client: Client,
+    script: Path,
+    options: dict[str, Any],
+    result: str,
+    output: str | None,
+) -> int:
     from cli.commands.results import tell_end
     from cli.commands.submit import Job, pack_job, staging_folder
     from cli.download import Packs
@@ -160,13 +199,22 @@ def _run_on_grid(home: Home, client: Client, script: Path, options: dict[str, An
     try:
         with staging_folder(home.staging) as staging:
             with contextlib.chdir(script.parent):
-                submission = pack_job(Job(script, [], options, None, False, None), staging) | {"lay_out": False}
+                submission = pack_job(Job(script, [], options, None, False, None), staging) | {
+                    "lay_out": False
+                }
             console.busy("Handing the query to the grid")
-            outcome = follower.run(client.stream("submit", submission=submission, detach=False), home.remember_job)
+            outcome = follower.run(
+                client.stream("submit", submission=submission, detach=False), home.remember_job
+            )
         status = status_of_outcome(outcome)
         if status == 0:
             left = follower.client.call("result", job=follower.job, stdout=False)["files"]
-            _deliver(Packs(follower.client, follower.job).bodies(next(file for file in left if file["name"] == result)), output)
+            _deliver(
+                Packs(follower.client, follower.job).bodies(
+                    next(file for file in left if file["name"] == result)
+                ),
+                output,
+            )
         elif status != FAILED:  # else the script has said why
             tell_end(follower.client, follower.job, outcome)
     except Detached:

@@ -1,4 +1,6 @@
-"""The tables of `grid sql` and `grid view`: what a job calls them, and which files and packages it needs for them."""
+"""The tables of `grid sql` and `grid view`: what a job calls them, and which files and packages it
+needs for them.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +26,13 @@ from grid.ipc.control_client import home_folder
 from grid.ipc.errors import PackError
 from grid.ipc.temporary import TemporaryFolder
 
-LIBPQ_VARIABLES = {"PGHOST": "host", "PGPORT": "port", "PGUSER": "user", "PGSSLMODE": "sslmode", "PGPASSFILE": "passfile"}
+LIBPQ_VARIABLES = {
+    "PGHOST": "host",
+    "PGPORT": "port",
+    "PGUSER": "user",
+    "PGSSLMODE": "sslmode",
+    "PGPASSFILE": "passfile",
+}
 """Tasks don't have the shell's variables, so these go into a URL that doesn't say otherwise."""
 
 
@@ -34,22 +42,33 @@ class Tables:
     lasting: they are a view's, so a password from this shell's variables is of no use.
     """
 
-    def __init__(self, query: str, given: list[str], stack: contextlib.ExitStack, lasting: bool = False) -> None:
+    def __init__(
+        self, query: str, given: list[str], stack: contextlib.ExitStack, lasting: bool = False
+    ) -> None:
         self._query, self._stack, self._lasting = query, stack, lasting
         self.files: list[str] = []
         """Absolute paths and patterns, to be sent along."""
         try:
-            self.places = {name: list(map(self._place, texts)) for name, texts in _used(query, given).items()}
-            kinds = {place.kind for each in self.places.values() for place in each} | views.kinds(query, self.places)
+            self.places = {
+                name: list(map(self._place, texts)) for name, texts in _used(query, given).items()
+            }
+            kinds = {place.kind for each in self.places.values() for place in each} | views.kinds(
+                query, self.places
+            )
         except errors.SqlError as error:
             raise UsageError(str(error)) from None
         here = any(place.kind == "postgresql" for each in self.places.values() for place in each)
         self.options = {"network": "postgresql" in kinds, "here": here}
-        """Of the job. here: this machine must run it, for no other may reach the database or have its password."""
+        """Of the job. here: this machine must run it, for no other may reach the database or have
+        its password.
+        """
         self.requirements = [*REQUIREMENTS, *places.requirements(kinds)]
         for name, each in self.places.items():
             if len(each) > 1 and any(place.kind != "files" for place in each):
-                raise UsageError(f"--table {name} is given twice, which only files can be", "use two names and UNION ALL")
+                raise UsageError(
+                    f"--table {name} is given twice, which only files can be",
+                    "use two names and UNION ALL",
+                )
 
     @property
     def texts(self) -> dict[str, list[str]]:
@@ -70,8 +89,16 @@ class Tables:
 
     def _postgres(self, place: Place) -> Place:
         user, _, address = urllib.parse.urlsplit(place.path).netloc.rpartition("@")
-        said = {"user": user, "host": address.partition(":")[0], "port": address.rpartition("]")[2].partition(":")[2]}
-        options = {key: os.environ[name] for name, key in LIBPQ_VARIABLES.items() if os.environ.get(name) and not said.get(key)}
+        said = {
+            "user": user,
+            "host": address.partition(":")[0],
+            "port": address.rpartition("]")[2].partition(":")[2],
+        }
+        options = {
+            key: os.environ[name]
+            for name, key in LIBPQ_VARIABLES.items()
+            if os.environ.get(name) and not said.get(key)
+        }
         options |= {"machine": secrets.machine(), **place.options}
         name = options.get("secret")
         if name not in secrets.names(home_folder()):
@@ -83,15 +110,20 @@ class Tables:
         return replace(place, options=options)
 
     def _backup(self, path: str) -> str:
-        """Return a copy of a SQLite file as it is at one moment, with what its write-ahead log holds."""
+        """Return a copy of a SQLite file as it is at one moment, with what its write-ahead log
+        holds.
+        """
         folder = self._stack.enter_context(TemporaryFolder())
         copy = os.path.join(folder, os.path.basename(path))
         try:
             with (
-                contextlib.closing(sqlite3.connect(f"{Path(path).as_uri()}?mode=ro", uri=True)) as source,
+                contextlib.closing(
+                    sqlite3.connect(f"{Path(path).as_uri()}?mode=ro", uri=True)
+                ) as source,
                 contextlib.closing(sqlite3.connect(copy)) as target,
             ):
-                source.execute("SELECT count(*) FROM sqlite_master").fetchall()  # if it is locked, a backup would wait for ever
+                # if it is locked, a backup would wait for ever
+                source.execute("SELECT count(*) FROM sqlite_master").fetchall()
                 source.backup(target)
         except sqlite3.Error as error:
             raise UsageError(f"can't read {path}: {error}") from None
@@ -105,7 +137,9 @@ def _used(query: str, given: list[str]) -> dict[str, list[str]]:
         places.refuse_password(word)
         name, _, place = word.partition("=")
         if not name or not place or "://" in name:
-            raise UsageError(f"--table {word} doesn't give a name and a path", "write --table NAME=PATH")
+            raise UsageError(
+                f"--table {word} doesn't give a name and a path", "write --table NAME=PATH"
+            )
         tables.setdefault(name, []).append(place)
     return {name: tables.get(name, [name]) for name in text.tables(query, tables)}
 

@@ -1,4 +1,6 @@
-"""`grid view`: named queries. A view is planned before it is kept, so a wrong one never replaces a good one."""
+"""`grid view`: named queries. A view is planned before it is kept, so a wrong one never replaces a
+good one.
+"""
 
 from __future__ import annotations
 
@@ -31,9 +33,15 @@ QUERY = "A SELECT, a .sql file, or - for stdin. Without it, show the view."
 
 
 def view(
-    name: Annotated[str | None, typer.Argument(metavar="[NAME]", help=NAME, show_default=False)] = None,
-    query: Annotated[str | None, typer.Argument(metavar="[QUERY]", help=QUERY, show_default=False)] = None,
-    table: Annotated[list[str] | None, typer.Option("--table", "-t", metavar="NAME=PATH", help=sql.TABLE)] = None,
+    name: Annotated[
+        str | None, typer.Argument(metavar="[NAME]", help=NAME, show_default=False)
+    ] = None,
+    query: Annotated[
+        str | None, typer.Argument(metavar="[QUERY]", help=QUERY, show_default=False)
+    ] = None,
+    table: Annotated[
+        list[str] | None, typer.Option("--table", "-t", metavar="NAME=PATH", help=sql.TABLE)
+    ] = None,
     drop: Annotated[bool, typer.Option("--drop", help="Remove the view.")] = False,
     json: Json = False,
     debug: Debug = False,
@@ -47,17 +55,27 @@ def view(
         if name is None and not drop:
             _list(kept)
         elif name is None or not views.NAME.fullmatch(name) or name.lower() in VERBS:
-            raise UsageError("a view needs a name of letters, digits and _ (not list, show or drop)", 'grid view NAME "SELECT …"')
+            raise UsageError(
+                "a view needs a name of letters, digits and _ (not list, show or drop)",
+                'grid view NAME "SELECT …"',
+            )
         elif query is not None and not drop:
             _define(kept, name.lower(), sql.query_text(query), table or [])
         elif drop and name.lower() in kept.names():
             _drop(kept, name.lower())
         elif (found := kept.get(name.lower())) is None:
-            raise Failure("no-view", f"no view is named {name}", "list them with: grid view", status=FAILED)
+            raise Failure(
+                "no-view", f"no view is named {name}", "list them with: grid view", status=FAILED
+            )
         elif json:
             console.record(_record(name.lower(), found))
         else:
-            named = [f"-- --table {key}={place}" for key, each in found.tables.items() for place in each if place != key]
+            named = [
+                f"-- --table {key}={place}"
+                for key, each in found.tables.items()
+                for place in each
+                if place != key
+            ]
             console.data("\n".join([found.query, *named]))
     except SqlError as error:
         raise Failure("view", str(error), status=FAILED) from None
@@ -69,7 +87,8 @@ def _all(kept: Views, but: str = "") -> dict[str, View]:
         try:
             if name != but and (found := kept.get(name)) is not None:
                 views[name] = found
-        except SqlError as error:  # any member can write there, and the other views are as good as before
+        # any member can write there, and the other views are as good as before
+        except SqlError as error:
             console.say(str(error), "yellow")
     return views
 
@@ -103,19 +122,29 @@ def _define(kept: Views, name: str, query: str, given: list[str]) -> None:
             before = kept.get(name)
         copies = _copy(name, tables) if tables.files and kept.folder is None else ""
         if before is None and kept.folder is not None and name in kept.names():
-            aside.move(home.path, kept.folder / f"{name}.json", "the view was damaged, and was defined again")
+            aside.move(
+                home.path,
+                kept.folder / f"{name}.json",
+                "the view was damaged, and was defined again",
+            )
         kept.put(name, made := View(query.strip(), tables.texts, copies))
-    if before is not None and not any(before.copies in place for each in made.tables.values() for place in each):
+    if before is not None and not any(
+        before.copies in place for each in made.tables.values() for place in each
+    ):
         _remove_copies(before)
     if console.json:
         console.record(_record(name, made))
     else:
         where = "This machine is on no grid, so it alone" if kept.folder else "The grid"
-        console.say(f'{where} keeps the {"new " * (before is not None)}view {name}. Try: grid sql "SELECT * FROM {name}"')
+        console.say(
+            f'{where} keeps the {"new " * (before is not None)}view {name}. Try: grid sql "SELECT * FROM {name}"'
+        )
 
 
 def _copy(name: str, tables: Tables) -> str:
-    """Put the local files where all machines find them, and let the tables name those. Return the folder."""
+    """Put the local files where all machines find them, and let the tables name those. Return the
+    folder.
+    """
     from grid.packing.inputs import expand
 
     folder = f"{views.FOLDER}/{name}.{os.urandom(4).hex()}"
@@ -123,8 +152,13 @@ def _copy(name: str, tables: Tables) -> str:
     console.busy("Copying the view's files to the grid")
     fs.put((path, folder + path) for path in paths)
     for each in tables.places.values():
-        each[:] = [replace(place, path=folder + place.path) if place.path in tables.files else place for place in each]
-    console.say("The view reads copies of this machine's files as they are now. For files that change, name them in grid://")
+        each[:] = [
+            replace(place, path=folder + place.path) if place.path in tables.files else place
+            for place in each
+        ]
+    console.say(
+        "The view reads copies of this machine's files as they are now. For files that change, name them in grid://"
+    )
     return folder
 
 
@@ -133,7 +167,12 @@ def _drop(kept: Views, name: str) -> None:
     with contextlib.suppress(SqlError):  # nobody shall have to sign a view to be rid of it
         found = kept.get(name)
     if users := [other for other, each in _all(kept, but=name).items() if name in each.uses]:
-        raise Failure("view-used", f"{name} is used by {', '.join(users)}", f"first: grid view {users[0]} --drop", status=FAILED)
+        raise Failure(
+            "view-used",
+            f"{name} is used by {', '.join(users)}",
+            f"first: grid view {users[0]} --drop",
+            status=FAILED,
+        )
     kept.drop(name)
     if found is not None:
         _remove_copies(found)

@@ -20,7 +20,9 @@ WATCH_FOOTER = "Ctrl-C closes this view; everything keeps running"
 
 
 def status(
-    watch: Annotated[bool, typer.Option("--watch", "-w", help="Keep it on the screen, live.")] = False,
+    watch: Annotated[
+        bool, typer.Option("--watch", "-w", help="Keep it on the screen, live.")
+    ] = False,
     json: Json = False,
     debug: Debug = False,
 ) -> None:
@@ -41,10 +43,13 @@ def show(found: Mapping[str, Any]) -> None:
         console.record(found)
     elif is_terminal(sys.stdout):
         width, height = size()
-        console.lines(overview(found, width, height - 2))  # the prompts before and after it stay on the screen
+        # the prompts before and after it stay on the screen
+        console.lines(overview(found, width, height - 2))
     else:
         jobs = in_order(found.get("jobs", ()))
-        console.lines([*plain_jobs(jobs), [], *plain_machines(found)] if jobs else plain_machines(found))
+        console.lines(
+            [*plain_jobs(jobs), [], *plain_machines(found)] if jobs else plain_machines(found)
+        )
 
 
 def _watch_on_screen(client: Client) -> None:
@@ -54,7 +59,9 @@ def _watch_on_screen(client: Client) -> None:
         while True:
             found = client.call("status")
             width, height = size()
-            console.frame(overview(found, width, height, rate=rate.update(found), footer=WATCH_FOOTER))
+            console.frame(
+                overview(found, width, height, rate=rate.update(found), footer=WATCH_FOOTER)
+            )
             time.sleep(WATCH_INTERVAL_S)
 
 

@@ -29,11 +29,18 @@ from cli.options import Debug, Json, Overwrite
 from grid.ipc.control_client import Client, ControlError, NoPeer, Stream
 from grid.peer.home import Home, parse_duration, parse_size
 
-ENVIRONMENT, LIMITS, PLACE, OUTPUT = "What it needs", "Limits and retries", "Where and how it runs", "Output"
+ENVIRONMENT, LIMITS, PLACE, OUTPUT = (
+    "What it needs",
+    "Limits and retries",
+    "Where and how it runs",
+    "Output",
+)
 WAKE_S = 0.2
 """A Ctrl-C that comes just before a read that waits is only seen after it: so long at most."""
 SEED_MAX = (1 << 63) - 1
-READS_STDIN = re.compile(r"\bsys\.stdin\b|\bimport\b.*\bstdin\b|(?<![\w.])input\(|\bfileinput\b|/dev/stdin")
+READS_STDIN = re.compile(
+    r"\bsys\.stdin\b|\bimport\b.*\bstdin\b|(?<![\w.])input\(|\bfileinput\b|/dev/stdin"
+)
 """In a script's text."""
 READS_DASH = re.compile(r"\bFileType\b|\bclick\.File\b")
 """Where the argument "-" is stdin."""
@@ -45,74 +52,159 @@ MANY_FILES = "Send this file, folder or pattern along; open it with grid.files()
 
 def submit(
     context: typer.Context,
-    script: Annotated[Path, typer.Argument(metavar="JOB.py", help="The script.", show_default=False)],
-    arguments: Annotated[list[str] | None, typer.Argument(metavar="ARGS", help="The script's own arguments.")] = None,
-    file: Annotated[list[str] | None, typer.Option(metavar="PATH", help=MANY_FILES, rich_help_panel=ENVIRONMENT)] = None,
+    script: Annotated[
+        Path, typer.Argument(metavar="JOB.py", help="The script.", show_default=False)
+    ],
+    arguments: Annotated[
+        list[str] | None, typer.Argument(metavar="ARGS", help="The script's own arguments.")
+    ] = None,
+    file: Annotated[
+        list[str] | None, typer.Option(metavar="PATH", help=MANY_FILES, rich_help_panel=ENVIRONMENT)
+    ] = None,
     requirement: Annotated[
         list[str] | None,
         typer.Option(
-            "--with", metavar="REQUIREMENT", help="A package the script imports. Repeatable.", rich_help_panel=ENVIRONMENT
+            "--with",
+            metavar="REQUIREMENT",
+            help="A package the script imports. Repeatable.",
+            rich_help_panel=ENVIRONMENT,
         ),
     ] = None,
     env: Annotated[
         list[str] | None,
-        typer.Option(metavar="NAME[=VALUE]", help="Set an environment variable. Repeatable.", rich_help_panel=ENVIRONMENT),
+        typer.Option(
+            metavar="NAME[=VALUE]",
+            help="Set an environment variable. Repeatable.",
+            rich_help_panel=ENVIRONMENT,
+        ),
     ] = None,
     stdin: Annotated[
-        str | None, typer.Option(metavar="FILE|-", help="What the script reads as stdin.", rich_help_panel=ENVIRONMENT)
+        str | None,
+        typer.Option(
+            metavar="FILE|-", help="What the script reads as stdin.", rich_help_panel=ENVIRONMENT
+        ),
     ] = None,
     network: Annotated[
-        bool, typer.Option("--network", help="Use the network, on machines that allow it.", rich_help_panel=ENVIRONMENT)
+        bool,
+        typer.Option(
+            "--network",
+            help="Use the network, on machines that allow it.",
+            rich_help_panel=ENVIRONMENT,
+        ),
     ] = False,
     timeout: Annotated[
-        str | None, typer.Option(metavar="TIME", help="Stop the job after this long, e.g. 2h.", rich_help_panel=LIMITS)
+        str | None,
+        typer.Option(
+            metavar="TIME", help="Stop the job after this long, e.g. 2h.", rich_help_panel=LIMITS
+        ),
     ] = None,
     task_timeout: Annotated[
-        str | None, typer.Option(metavar="TIME", help="Stop a task after this long, e.g. 90s.", rich_help_panel=LIMITS)
+        str | None,
+        typer.Option(
+            metavar="TIME", help="Stop a task after this long, e.g. 90s.", rich_help_panel=LIMITS
+        ),
     ] = None,
     retries: Annotated[
         int | None,
         typer.Option(
-            metavar="N", min=0, max=1000, help="Run a task that raised up to this many times more.", rich_help_panel=LIMITS
+            metavar="N",
+            min=0,
+            max=1000,
+            help="Run a task that raised up to this many times more.",
+            rich_help_panel=LIMITS,
         ),
     ] = None,
     cpus: Annotated[
-        int | None, typer.Option(metavar="N", min=1, max=4096, help="CPU cores per task (default 1).", rich_help_panel=LIMITS)
+        int | None,
+        typer.Option(
+            metavar="N",
+            min=1,
+            max=4096,
+            help="CPU cores per task (default 1).",
+            rich_help_panel=LIMITS,
+        ),
     ] = None,
-    memory: Annotated[str | None, typer.Option(metavar="SIZE", help="Memory per task, e.g. 4G.", rich_help_panel=LIMITS)] = None,
+    memory: Annotated[
+        str | None,
+        typer.Option(metavar="SIZE", help="Memory per task, e.g. 4G.", rich_help_panel=LIMITS),
+    ] = None,
     tag: Annotated[
         list[str] | None,
-        typer.Option(metavar="T", help="Use only machines that joined with this tag. Repeatable.", rich_help_panel=PLACE),
+        typer.Option(
+            metavar="T",
+            help="Use only machines that joined with this tag. Repeatable.",
+            rich_help_panel=PLACE,
+        ),
     ] = None,
     replicas: Annotated[
         int | None,
-        typer.Option(metavar="N", min=1, max=99, help="Machines that keep a copy of the job (default 5).", rich_help_panel=PLACE),
+        typer.Option(
+            metavar="N",
+            min=1,
+            max=99,
+            help="Machines that keep a copy of the job (default 5).",
+            rich_help_panel=PLACE,
+        ),
     ] = None,
     strict: Annotated[
-        bool, typer.Option("--strict", help="Pause if most of the machines keeping the job are gone.", rich_help_panel=PLACE)
+        bool,
+        typer.Option(
+            "--strict",
+            help="Pause if most of the machines keeping the job are gone.",
+            rich_help_panel=PLACE,
+        ),
     ] = False,
     alone_after: Annotated[
         str | None,
-        typer.Option(metavar="TIME", help="If most of them are gone, show output after this long (2m).", rich_help_panel=PLACE),
+        typer.Option(
+            metavar="TIME",
+            help="If most of them are gone, show output after this long (2m).",
+            rich_help_panel=PLACE,
+        ),
     ] = None,
     verify: Annotated[
         str | None,
-        typer.Option(metavar="MODE", help="Have other owners check results: none, spot:P% or quorum:N.", rich_help_panel=PLACE),
+        typer.Option(
+            metavar="MODE",
+            help="Have other owners check results: none, spot:P% or quorum:N.",
+            rich_help_panel=PLACE,
+        ),
     ] = None,
-    seed: Annotated[int | None, typer.Option(metavar="N", help="Fix the random seeds.", rich_help_panel=PLACE)] = None,
+    seed: Annotated[
+        int | None, typer.Option(metavar="N", help="Fix the random seeds.", rich_help_panel=PLACE)
+    ] = None,
     local: Annotated[
         int | None,
-        typer.Option(metavar="N", min=1, max=64, help="Use a throwaway grid of N peers on this machine.", rich_help_panel=PLACE),
+        typer.Option(
+            metavar="N",
+            min=1,
+            max=64,
+            help="Use a throwaway grid of N peers on this machine.",
+            rich_help_panel=PLACE,
+        ),
     ] = None,
     detach: Annotated[
-        bool, typer.Option("--detach", "-d", help="Return as soon as this machine can be switched off.", rich_help_panel=PLACE)
+        bool,
+        typer.Option(
+            "--detach",
+            "-d",
+            help="Return as soon as this machine can be switched off.",
+            rich_help_panel=PLACE,
+        ),
     ] = False,
     name: Annotated[
-        str | None, typer.Option(metavar="NAME", help="The job's name (default: the script's).", rich_help_panel=PLACE)
+        str | None,
+        typer.Option(
+            metavar="NAME", help="The job's name (default: the script's).", rich_help_panel=PLACE
+        ),
     ] = None,
     output: Annotated[
         Path | None,
-        typer.Option(metavar="DIR", help="Put the job's files there, not where the script leaves them.", rich_help_panel=OUTPUT),
+        typer.Option(
+            metavar="DIR",
+            help="Put the job's files there, not where the script leaves them.",
+            rich_help_panel=OUTPUT,
+        ),
     ] = None,
     overwrite: Overwrite = False,
     json: Json = False,
@@ -120,14 +212,21 @@ def submit(
 ) -> None:
     """Run a script on the grid.
 
-    Options go before the script; everything after it is the script's. Ctrl-C stops watching; the job keeps running.
+    Options go before the script; everything after it is the script's. Ctrl-C stops watching; the
+    job keeps running.
     """
     if seed is not None and not 0 <= seed <= SEED_MAX:
         raise UsageError(f"--seed {seed} is not between 0 and {SEED_MAX}")
     if json and not detach:
-        raise UsageError("--json needs --detach: otherwise stdout is the script's", "follow with: grid logs -f --json")
+        raise UsageError(
+            "--json needs --detach: otherwise stdout is the script's",
+            "follow with: grid logs -f --json",
+        )
     if local is not None and detach:
-        raise UsageError("a throwaway grid ends with this command, so --local can't be detached", "leave out -d or --local")
+        raise UsageError(
+            "a throwaway grid ends with this command, so --local can't be detached",
+            "leave out -d or --local",
+        )
     options: dict[str, Any] = {
         "files": file or None,
         "with": requirement or None,
@@ -147,7 +246,12 @@ def submit(
         "name": name,
     }
     given = {key: value for key, value in options.items() if value is not None}
-    names = [word for parameter in context.command.params for word in parameter.opts if word.startswith("-")]
+    names = [
+        word
+        for parameter in context.command.params
+        for word in parameter.opts
+        if word.startswith("-")
+    ]
     job = Job(script, arguments or [], given, stdin, detach, output, option_names=names)
     try:
         with termination_raises():
@@ -168,7 +272,8 @@ class Job:
     stdin: str | None
     detach: bool
     output: Path | None
-    notes: list[str] = field(default_factory=list)  # for stderr, below the job's id, which comes first
+    # for stderr, below the job's id, which comes first
+    notes: list[str] = field(default_factory=list)
     option_names: Sequence[str] = ()
 
     @property
@@ -214,9 +319,12 @@ def _run(job: Job, home: Home, client: Client, staging: Path) -> int:
 
 
 def _detached(job: Job, home: Home, stream: Stream) -> int:
-    """Return once the machine may be switched off: the job's id goes to stdout, what there is to say to stderr."""
+    """Return once the machine may be switched off: the job's id goes to stdout, what there is to
+    say to stderr.
+    """
     submitted = warning = ""
-    looks: list[tuple[float, int]] = []  # the first and the last one: when, and how many bytes were missing
+    # the first and the last one: when, and how many bytes were missing
+    looks: list[tuple[float, int]] = []
     try:
         for name, data, _body in stream:
             if name == "submitted":
@@ -227,7 +335,9 @@ def _detached(job: Job, home: Home, stream: Stream) -> int:
                 looks = [*looks[:1], (time.monotonic(), int(data["missing"]))]
                 console.busy(f"Copying {job.called} to other machines: {_left(looks)}")
             elif name == "preparing":
-                console.busy(f"Waiting until another machine has prepared the Python and packages of {job.called}")
+                console.busy(
+                    f"Waiting until another machine has prepared the Python and packages of {job.called}"
+                )
             elif name == "note":
                 warning = str(data.get("text", ""))
             elif name == "accepted":
@@ -239,10 +349,14 @@ def _detached(job: Job, home: Home, stream: Stream) -> int:
         if not submitted:
             raise
         id_ = short(submitted)
-        console.say(f"Interrupted: {job.called} ({id_}) is running, but leave this machine on: no other one is ready for it")
+        console.say(
+            f"Interrupted: {job.called} ({id_}) is running, but leave this machine on: no other one is ready for it"
+        )
         console.say(f"Follow: grid logs -f {id_}. To cancel it: grid cancel {id_}")
         return DETACHED
-    raise ControlError("internal", "the peer ended the stream without accepting the job", "see: grid jobs")
+    raise ControlError(
+        "internal", "the peer ended the stream without accepting the job", "see: grid jobs"
+    )
 
 
 def _left(looks: Sequence[tuple[float, int]]) -> str:
@@ -270,11 +384,19 @@ def _tell_detached(job: Job, accepted: Mapping[str, Any], warning: str) -> None:
     if failure := accepted.get("failure"):
         console.say(f"{job.called} has failed ({short(id_)}): {failure}", "red")
     elif for_people or close:
-        state = "is running" if close else "is done"  # what is running has copies, or a warning says that it has none
-        console.say_line([(f"{job.called} {state} ({short(id_)}).", "green"), (close, "yellow" if warning else "")])
+        # what is running has copies, or a warning says that it has none
+        state = "is running" if close else "is done"
+        console.say_line(
+            [
+                (f"{job.called} {state} ({short(id_)}).", "green"),
+                (close, "yellow" if warning else ""),
+            ]
+        )
     job.tell_notes()
     if for_people:
-        console.say(f"  follow it    grid logs -f {short(id_)}\n  get results  grid result {short(id_)} -o .")
+        console.say(
+            f"  follow it    grid logs -f {short(id_)}\n  get results  grid result {short(id_)} -o ."
+        )
 
 
 def _follow(
@@ -288,7 +410,12 @@ def _follow(
 ) -> int:
     def accepted(id_: str) -> None:
         if is_terminal(sys.stderr):
-            console.say_line([(f"{job.called} is running ({short(id_)}).", "green"), (f" {ON_CTRL_C[throwaway]}", "dim")])
+            console.say_line(
+                [
+                    (f"{job.called} is running ({short(id_)}).", "green"),
+                    (f" {ON_CTRL_C[throwaway]}", "dim"),
+                ]
+            )
         else:
             console.say(f"job {id_}")
         job.tell_notes()
@@ -297,7 +424,9 @@ def _follow(
 
     follower = Follower(path, client, throwaway=throwaway)
     try:
-        outcome = follower.run(client.stream("submit", submission=submission, detach=False), accepted)
+        outcome = follower.run(
+            client.stream("submit", submission=submission, detach=False), accepted
+        )
         status = status_of_outcome(outcome)
         tell_end(follower.client, follower.job, outcome)
         output = job.output or submission["options"].get("output")
@@ -326,7 +455,9 @@ def _bring_files(follower: Follower, job: Job, output: Path | None, status: int)
 
 
 def pack_job(job: Job, staging: Path) -> Any:
-    """Return the submission as plain data. Raises Failure: what is wrong with the script or its options."""
+    """Return the submission as plain data. Raises Failure: what is wrong with the script or its
+    options.
+    """
     console.busy(f"Preparing {job.called}: its files and packages")
     from grid.packing import locale
     from grid.packing.pack import PackError, pack
@@ -336,7 +467,9 @@ def pack_job(job: Job, staging: Path) -> Any:
     if stdin is not None:
         options["stdin"] = str(_stdin_file(stdin, staging))
     try:
-        submission = pack(job.script, job.arguments, options, staging, option_names=job.option_names)
+        submission = pack(
+            job.script, job.arguments, options, staging, option_names=job.option_names
+        )
     except PackError as error:
         raise Failure(error.code, error.message, error.hint, status=WRONG_USE) from None
     job.notes.extend(submission.notes)
@@ -346,14 +479,20 @@ def pack_job(job: Job, staging: Path) -> Any:
 
 
 def _is_given_input(job: Job) -> bool:
-    """Whether this command's stdin is a file or a pipe that the script reads, as in `sort names | grid submit job.py`."""
+    """Whether this command's stdin is a file or a pipe that the script reads, as in `sort names |
+    grid submit job.py`.
+    """
     try:
         mode = os.fstat(sys.stdin.fileno()).st_mode
         text = job.script.read_text("utf-8", "replace")
     except (OSError, ValueError):  # it is closed, or no file at all
         return False
     reads = READS_STDIN.search(text) or ("-" in job.arguments and READS_DASH.search(text))
-    return (stat.S_ISREG(mode) or stat.S_ISFIFO(mode)) and bool(reads) and not HEADER_STDIN.search(text)
+    return (
+        (stat.S_ISREG(mode) or stat.S_ISFIFO(mode))
+        and bool(reads)
+        and not HEADER_STDIN.search(text)
+    )
 
 
 def _stdin_file(text: str, staging: Path) -> Path:
@@ -377,20 +516,28 @@ def _environment(words: list[str]) -> dict[str, str] | None:
     for word in words:
         name, equals, value = word.partition("=")
         if not name or not name.isprintable() or " " in name:
-            raise UsageError(f"{word!r} is no environment variable", "write --env NAME or --env NAME=VALUE")
+            raise UsageError(
+                f"{word!r} is no environment variable", "write --env NAME or --env NAME=VALUE"
+            )
         if not equals and name not in os.environ:
-            raise UsageError(f"the environment variable {name} is not set here", f"write --env {name}=VALUE")
+            raise UsageError(
+                f"the environment variable {name} is not set here", f"write --env {name}=VALUE"
+            )
         found[name] = value if equals else os.environ[name]
     return found or None
 
 
 @contextlib.contextmanager
 def staging_folder(parent: Path) -> Iterator[Path]:
-    """A folder on the peer's disk for what is submitted; the peer has adopted its files once it accepted the job."""
+    """A folder on the peer's disk for what is submitted; the peer has adopted its files once it
+    accepted the job.
+    """
     try:
         path = Path(tempfile.mkdtemp(prefix="submit-", dir=parent))
     except OSError as error:
-        raise Failure("disk", f"can't write to {parent}: {error.strerror}", "", status=GRID_FAILED) from None
+        raise Failure(
+            "disk", f"can't write to {parent}: {error.strerror}", "", status=GRID_FAILED
+        ) from None
     try:
         yield path
     finally:

@@ -14,8 +14,12 @@ PEERS = "A machine's name or id, all, or owner (machines joined with --same-owne
 
 
 def trust(
-    peers: Annotated[list[str] | None, typer.Argument(metavar="[PEER]...", help=PEERS, show_default=False)] = None,
-    drop: Annotated[bool, typer.Option("--drop", help="Stop trusting; with all: trust nobody.")] = False,
+    peers: Annotated[
+        list[str] | None, typer.Argument(metavar="[PEER]...", help=PEERS, show_default=False)
+    ] = None,
+    drop: Annotated[
+        bool, typer.Option("--drop", help="Stop trusting; with all: trust nobody.")
+    ] = False,
     json: Json = False,
     debug: Debug = False,
 ) -> None:
@@ -32,7 +36,11 @@ def trust(
         console.record(found)
         return
     whose = "its own jobs and those of:" if found["trusted"] else "its own jobs"
-    what = "runs all jobs in a sandbox. It shows its secrets only to" if found["sandbox"] else "has no sandbox. It runs only"
+    what = (
+        "runs all jobs in a sandbox. It shows its secrets only to"
+        if found["sandbox"]
+        else "has no sandbox. It runs only"
+    )
     console.say(f"This machine {what} {whose}")
     if found["trusted"]:
         console.lines([[(f"{each['id']}  {each['name']}", "")] for each in found["trusted"]])

@@ -1,7 +1,8 @@
 """The one place that prints.
 
-Data goes to stdout, words for people to stderr. Colour and live lines only on a terminal that wants them. Words are cleaned of
-control characters here, whoever chose them; a job's output passes byte for byte, except to a terminal (`cli.display.terminal`).
+Data goes to stdout, words for people to stderr. Colour and live lines only on a terminal that wants
+them. Words are cleaned of control characters here, whoever chose them; a job's output passes byte
+for byte, except to a terminal (`cli.display.terminal`).
 """
 
 from __future__ import annotations
@@ -21,7 +22,15 @@ from cli.display.text import EMPTY, Line, clean, fit_line, format_duration, one_
 from grid.ipc.control_client import ControlError
 
 SCHEMA = 1
-_STYLES = {"title": "2", "bold": "1", "dim": "2", "red": "31", "green": "32", "yellow": "33", "cyan": "36"}
+_STYLES = {
+    "title": "2",
+    "bold": "1",
+    "dim": "2",
+    "red": "31",
+    "green": "32",
+    "yellow": "33",
+    "cyan": "36",
+}
 _EMPTY_STYLE = "90"  # of the empty part of a bar
 _PROGRAMS = ("grid ", "pip ", "uv ")
 
@@ -53,14 +62,18 @@ class Console:
         self.raw(text.encode("utf-8", "surrogateescape") + b"\n", plain=True)
 
     def raw(self, data: bytes, *, plain: bool = False) -> None:
-        """Pass bytes to stdout, to a terminal only harmless ones. plain: not even colours. Raises StdoutClosed."""
+        """Pass bytes to stdout, to a terminal only harmless ones. plain: not even colours. Raises
+        StdoutClosed.
+        """
         self._write(self._stdout.feed(data, plain=plain) if _is_tty(sys.stdout) else data)
 
     def restore(self) -> None:
         """Undo what a job's output has set on the terminal, such as black on black."""
         if undo := self._screen.restore():
             with contextlib.suppress(OSError, ValueError):
-                print(undo, end="", file=sys.stderr if _is_tty(sys.stderr) else sys.stdout, flush=True)
+                print(
+                    undo, end="", file=sys.stderr if _is_tty(sys.stderr) else sys.stdout, flush=True
+                )
 
     def _write(self, data: bytes) -> None:
         if not data:
@@ -97,7 +110,11 @@ class Console:
         self._fresh_line()
         if is_terminal(sys.stderr):
             width, _ = size()
-            lines = tuple(part for line in lines for part in wrap_line([(clean(text), style) for text, style in line], width))
+            lines = tuple(
+                part
+                for line in lines
+                for part in wrap_line([(clean(text), style) for text, style in line], width)
+            )
         self._error_text("".join(f"{render(line, sys.stderr)}\n" for line in lines))
         self._draw()
 
@@ -128,7 +145,9 @@ class Console:
     # -- live lines: redrawn in place below what was printed
 
     def live(self, lines: Sequence[Line]) -> None:
-        """Show these lines at the bottom of the terminal until told otherwise; nothing where stderr is no terminal."""
+        """Show these lines at the bottom of the terminal until told otherwise; nothing where stderr
+        is no terminal.
+        """
         if is_terminal(sys.stderr):
             self._erase()
             self._live = [[(clean(text), style) for text, style in line] for line in lines]
@@ -145,7 +164,16 @@ class Console:
     def _tick(self) -> None:
         began_s = time.monotonic()
         while not self._busy_over.wait(1.0):
-            self.live([[(f"{self._busy_with} … {format_duration(round(time.monotonic() - began_s))}", "dim")]])
+            self.live(
+                [
+                    [
+                        (
+                            f"{self._busy_with} … {format_duration(round(time.monotonic() - began_s))}",
+                            "dim",
+                        )
+                    ]
+                ]
+            )
 
     @contextlib.contextmanager
     def whole_screen(self) -> Iterator[Console]:
@@ -173,7 +201,9 @@ class Console:
 
     def _mid_line(self) -> bool:
         """Whether the cursor of the terminal stands behind unfinished output."""
-        return (not self._at_line_start and is_terminal(sys.stdout)) or not self._at_error_line_start
+        return (
+            not self._at_line_start and is_terminal(sys.stdout)
+        ) or not self._at_error_line_start
 
     def _fresh_line(self) -> None:
         if not self._at_error_line_start or (is_terminal(sys.stderr) and self._mid_line()):
@@ -184,7 +214,9 @@ class Console:
         if self._live and not self._mid_line():
             width, height = size()
             lines = self._live[: height - 1]
-            self._error_text("".join(f"{render(fit_line(line, width - 1), sys.stderr)}\n" for line in lines))
+            self._error_text(
+                "".join(f"{render(fit_line(line, width - 1), sys.stderr)}\n" for line in lines)
+            )
             self._drawn = len(lines)
 
     def _error_text(self, text: str) -> None:
@@ -224,7 +256,9 @@ def _is_tty(stream: TextIO) -> bool:
 def render(line: Line, stream: TextIO) -> str:
     """Return a line in colour where this stream shows it; elsewhere titles are capitals."""
     if not is_terminal(stream) or os.environ.get("NO_COLOR"):
-        return "".join(clean(text.upper() if style == "title" else text) for text, style in line).rstrip()
+        return "".join(
+            clean(text.upper() if style == "title" else text) for text, style in line
+        ).rstrip()
     return "".join(_painted(clean(text), _STYLES.get(style, "")) for text, style in line)
 
 

@@ -1,7 +1,9 @@
-"""The grid at a glance: jobs, then machines, then the latest news, made for the terminal that there is.
+"""The grid at a glance: jobs, then machines, then the latest news, made for the terminal that there
+is.
 
-Works on what the peer's `status` says; nothing here prints. Rules: every machine is shown as long as there is any room, in
-columns if need be; what is left out is counted, with the command that shows it.
+Works on what the peer's `status` says; nothing here prints. Rules: every machine is shown as long
+as there is any room, in columns if need be; what is left out is counted, with the command that
+shows it.
 """
 
 from __future__ import annotations
@@ -46,13 +48,27 @@ OWNER_CHARS_MAX = 24
 
 
 def overview(
-    status: Mapping[str, Any], width: int, height: int, *, rate: float | None = None, news: bool = True, footer: str = ""
+    status: Mapping[str, Any],
+    width: int,
+    height: int,
+    *,
+    rate: float | None = None,
+    news: bool = True,
+    footer: str = "",
 ) -> list[Line]:
-    """Return the whole view, at most `height` lines. rate: tasks per second, where it was measured."""
+    """Return the whole view, at most `height` lines. rate: tasks per second, where it was
+    measured.
+    """
     peers, jobs = list(status.get("peers", ())), in_order(status.get("jobs", ()))
     tail = _updates(status.get("updates", ()), width, height // 4) if height >= SMALL else []
     if news and height >= SMALL and (latest := list(status.get("news", ()))[-NEWS_MOST:]):
-        tail += [[], *(news_line(float(item["at_s"]), str(item["text"])) for item in latest[-max(height // 10, 1) :])]
+        tail += [
+            [],
+            *(
+                news_line(float(item["at_s"]), str(item["text"]))
+                for item in latest[-max(height // 10, 1) :]
+            ),
+        ]
     if footer and height >= SMALL:
         tail += [[], [(footer, "dim")]]
     room = height - 2 - len(tail)  # the head and a blank line
@@ -65,7 +81,9 @@ def overview(
     return [fit_line(line, width) for line in [*lines, *machines, *tail][:height]]
 
 
-def _head(peers: Sequence[Mapping[str, Any]], jobs: Sequence[Mapping[str, Any]], rate: float | None) -> Line:
+def _head(
+    peers: Sequence[Mapping[str, Any]], jobs: Sequence[Mapping[str, Any]], rate: float | None
+) -> Line:
     alive = [peer for peer in peers if peer.get("state") != "gone"]
     busy, total = (sum(_cores(peer)[index] for peer in alive) for index in (0, 1))
     running = sum(job.get("state") in LIVE_STATES for job in jobs)
@@ -81,19 +99,33 @@ def _updates(updates: Sequence[Mapping[str, Any]], width: int, room: int) -> lis
     """Return why machines should be updated, in at most `room` lines and a blank one."""
     if not updates:
         return []
-    lines = [line for each in updates[:UPDATES_MOST] for line in wrap_line([(clean(str(each["text"])), "yellow")], width)]
-    return [[], *lines[: room - 1], [(f"To update {plural(len(updates), 'machine')}, see: grid doctor", "dim")]]
+    lines = [
+        line
+        for each in updates[:UPDATES_MOST]
+        for line in wrap_line([(clean(str(each["text"])), "yellow")], width)
+    ]
+    return [
+        [],
+        *lines[: room - 1],
+        [(f"To update {plural(len(updates), 'machine')}, see: grid doctor", "dim")],
+    ]
 
 
 def news_line(at_s: float, text: str) -> Line:
     """Return a line that tells what happened when; a machine that went away stands out."""
     when = time.strftime("%H:%M:%S", time.localtime(at_s))
     first, rest, more = text.partition(";")
-    return [(f"{when} ", "dim"), (first, "yellow" if first.endswith(" gone") else ""), (rest + more, "")]
+    return [
+        (f"{when} ", "dim"),
+        (first, "yellow" if first.endswith(" gone") else ""),
+        (rest + more, ""),
+    ]
 
 
 def plain_jobs(jobs: Sequence[Mapping[str, Any]]) -> list[Line]:
-    """Return all there is to say of jobs in a table for `grep` and `awk`: one line each, nothing cut."""
+    """Return all there is to say of jobs in a table for `grep` and `awk`: one line each, nothing
+    cut.
+    """
     return table(
         ["job", "id", "state", "done", "failed", "submitted", "by", "where"],
         [
@@ -134,18 +166,26 @@ def plain_machines(status: Mapping[str, Any]) -> list[Line]:
     )
 
 
-# ---- jobs ------------------------------------------------------------------------------------------------------------
+# ---- jobs
+# ------------------------------------------------------------------------------------------------------------
 
 
 def in_order(jobs: Sequence[Mapping[str, Any]]) -> list[Mapping[str, Any]]:
     """The jobs that are not over, then the others, the newest first."""
-    return sorted(jobs, key=lambda job: (job.get("state") not in LIVE_STATES, -float(job.get("submitted_s") or 0)))
+    return sorted(
+        jobs,
+        key=lambda job: (job.get("state") not in LIVE_STATES, -float(job.get("submitted_s") or 0)),
+    )
 
 
-def job_lines(jobs: Sequence[Mapping[str, Any]], width: int, height: int, *, ids: bool = False, known: int = 0) -> list[Line]:
-    """Return a table of jobs with a bar for each, and the number of those for which there is no room.
+def job_lines(
+    jobs: Sequence[Mapping[str, Any]], width: int, height: int, *, ids: bool = False, known: int = 0
+) -> list[Line]:
+    """Return a table of jobs with a bar for each, and the number of those for which there is no
+    room.
 
-    ids: with the jobs' ids, however narrow it is. known: how many jobs there are, if `jobs` are not all.
+    ids: with the jobs' ids, however narrow it is. known: how many jobs there are, if `jobs` are not
+    all.
     """
     known = max(known, len(jobs))
     shown = jobs if known < height else jobs[: height - 2]
@@ -158,7 +198,9 @@ def job_lines(jobs: Sequence[Mapping[str, Any]], width: int, height: int, *, ids
         call = name if named[name] == 1 and " " not in name else id_
         style = ENDED_STYLES.get(str(job.get("state", "")), "cyan")
         whole = job.get("state") == "finished" and done >= total
-        row: dict[str, str | Cell] = {"job": name if named[name] == 1 or ids or wide else f"{fit(name, COLUMN_LEAST)} {id_}"}
+        row: dict[str, str | Cell] = {
+            "job": name if named[name] == 1 or ids or wide else f"{fit(name, COLUMN_LEAST)} {id_}"
+        }
         if ids or wide:
             row["id"] = id_, "dim"
         if wide or not ids:
@@ -166,7 +208,10 @@ def job_lines(jobs: Sequence[Mapping[str, Any]], width: int, height: int, *, ids
         row["done"] = "" if not total else f"{done:,}" if whole else f"{done:,}/{total:,}"
         row["left"] = _left(job, done, total)
         if wide:
-            row |= {"submitted": format_age(job.get("submitted_s")), "by": fit(owner_of(job), OWNER_CHARS_MAX)}
+            row |= {
+                "submitted": format_age(job.get("submitted_s")),
+                "by": fit(owner_of(job), OWNER_CHARS_MAX),
+            }
         rows.append({**row, "where": _where(job, call)})
     lines = table(list(rows[0]), [list(row.values()) for row in rows], width) if rows else []
     if len(shown) < known:
@@ -175,14 +220,20 @@ def job_lines(jobs: Sequence[Mapping[str, Any]], width: int, height: int, *, ids
 
 
 def job_state(job: Mapping[str, Any]) -> str:
-    """Return a job's state in words; "silent" where its leader was not heard of for a while; and if it ended twice."""
+    """Return a job's state in words; "silent" where its leader was not heard of for a while; and if
+    it ended twice.
+    """
     state = "silent" if job.get("reachable") is False else str(job.get("state", ""))
     return f"{state}, two outcomes" if job.get("conflict") else state
 
 
 def owner_of(row: Mapping[str, Any]) -> str:
-    """Return who a peer or job belongs to: the user's name as the machine gives it, else the owner's short id."""
-    return clean(str(row.get("owner_name") or "").partition("@")[0] or short(str(row.get("owner", ""))))
+    """Return who a peer or job belongs to: the user's name as the machine gives it, else the
+    owner's short id.
+    """
+    return clean(
+        str(row.get("owner_name") or "").partition("@")[0] or short(str(row.get("owner", "")))
+    )
 
 
 def _owners(peers: Sequence[Mapping[str, Any]]) -> list[str]:
@@ -200,7 +251,9 @@ def _left(job: Mapping[str, Any], done: int, total: int) -> Cell:
         return format_duration(elapsed_s / done * (total - done)) if known else "", ""
     if state == "pending":
         return "starting", "cyan"
-    return {"finished": "done", "silent": "silent"}.get(state, state.partition(",")[0]), ENDED_STYLES.get(state, "yellow")
+    return {"finished": "done", "silent": "silent"}.get(
+        state, state.partition(",")[0]
+    ), ENDED_STYLES.get(state, "yellow")
 
 
 def _where(job: Mapping[str, Any], call: str) -> str:
@@ -221,18 +274,31 @@ def _place(job: Mapping[str, Any], call: str) -> str:
         return f"ended twice: grid show {call}"
     if state == "failed":
         return f"why: grid logs {call}"
-    return f"{plural(files, 'file')}: grid result {call} -o ." if files else format_age(job.get("ended_s"))
+    return (
+        f"{plural(files, 'file')}: grid result {call} -o ."
+        if files
+        else format_age(job.get("ended_s"))
+    )
 
 
-# ---- machines --------------------------------------------------------------------------------------------------------
+# ---- machines
+# --------------------------------------------------------------------------------------------------------
 
 
 def _machines(
-    peers: Sequence[Mapping[str, Any]], jobs: Sequence[Mapping[str, Any]], own: str, width: int, height: int
+    peers: Sequence[Mapping[str, Any]],
+    jobs: Sequence[Mapping[str, Any]],
+    own: str,
+    width: int,
+    height: int,
 ) -> list[Line]:
-    """One line for each machine if there is room, else several machines on a line; those with something to tell come first."""
+    """One line for each machine if there is room, else several machines on a line; those with
+    something to tell come first.
+    """
     names = short_names([str(peer.get("name") or short(str(peer.get("id", "")))) for peer in peers])
-    names = [name + " (this)" * (peer.get("id") == own) for name, peer in zip(names, peers, strict=True)]
+    names = [
+        name + " (this)" * (peer.get("id") == own) for name, peer in zip(names, peers, strict=True)
+    ]
     rows = [(name, peer, _note(peer, jobs)) for name, peer in zip(names, peers, strict=True)]
     if len(rows) < height:
         return _machine_table(rows, width)
@@ -256,7 +322,12 @@ def _machines(
             line.append((set_cell_size(name, names_width + 1), "" if busy or bar_width else "dim"))
             if bar_width:
                 line.append((f"{bar(busy, total, bar_width)} ", "green"))
-            line.append((f"{_cores_of(peer):<{cores_width}}   ", "" if bar_width else "green" if busy else "dim"))
+            line.append(
+                (
+                    f"{_cores_of(peer):<{cores_width}}   ",
+                    "" if bar_width else "green" if busy else "dim",
+                )
+            )
         lines.append(fit_line(line, width))
     if (left := len(others) - down * across) > 0:
         lines.append([(f"and {plural(left, 'more machine')}: grid status | less", "dim")])
@@ -272,17 +343,29 @@ def _machine_table(rows: Sequence[tuple[str, Mapping[str, Any], Cell]], width: i
                 name,
                 (bar(*_cores(peer), BAR_CHARS), "green") if _cores(peer)[1] else "",
                 _cores_of(peer),
-                *([str(peer.get("address", "")), fit(owner, OWNER_CHARS_MAX), str(peer.get("role", ""))] if wide else []),
+                *(
+                    [
+                        str(peer.get("address", "")),
+                        fit(owner, OWNER_CHARS_MAX),
+                        str(peer.get("role", "")),
+                    ]
+                    if wide
+                    else []
+                ),
                 note,
             ]
-            for (name, peer, note), owner in zip(rows, _owners([row[1] for row in rows]), strict=True)
+            for (name, peer, note), owner in zip(
+                rows, _owners([row[1] for row in rows]), strict=True
+            )
         ],
         width,
     )
 
 
 def _note(peer: Mapping[str, Any], jobs: Sequence[Mapping[str, Any]]) -> Cell:
-    """Return a machine's note for the terminal, where the reason for an update stands below the table."""
+    """Return a machine's note for the terminal, where the reason for an update stands below the
+    table.
+    """
     text, style = _condition(peer, jobs)
     if not peer.get("update"):
         return text, style
@@ -298,25 +381,37 @@ def _condition(peer: Mapping[str, Any], jobs: Sequence[Mapping[str, Any]]) -> Ce
     """Return what there is to say of a machine beside its cores and its release."""
     state = str(peer.get("state", ""))
     if state == "gone":
-        done = sum(dict(job.get("peers") or {}).get(peer.get("id"), 0) for job in jobs if job.get("state") in LIVE_STATES)
+        done = sum(
+            dict(job.get("peers") or {}).get(peer.get("id"), 0)
+            for job in jobs
+            if job.get("state") in LIVE_STATES
+        )
         kept = f"; its {plural(done, 'finished task')} are kept" if done else ""
         how, style = ("left", "dim") if peer.get("left") else ("gone", "red")
         return f"{how} {format_age(time.time() - float(peer.get('gone_s') or 0))}{kept}", style
     if state == "silent":
         return "does not answer", "red"
     if state == "incompatible":
-        return "can't talk to this machine" + ("" if peer.get("update") else ", which is too old for it"), "red"
+        return "can't talk to this machine" + (
+            "" if peer.get("update") else ", which is too old for it"
+        ), "red"
     if state == "leaving":
         return "is leaving", "yellow"
     if findings := peer.get("quarantined"):
         return f"quarantined by the owner of job {short(findings[0]['job'])}: a wrong result", "red"
-    if any(peer.get("id") in job.get("verify", {}).get("quarantined", ()) for job in jobs if job.get("state") in LIVE_STATES):
+    if any(
+        peer.get("id") in job.get("verify", {}).get("quarantined", ())
+        for job in jobs
+        if job.get("state") in LIVE_STATES
+    ):
         return "quarantined from a running job: a wrong result", "red"
     if copy := peer.get("copy"):
         return f"a copy of it at {copy} was turned away", "yellow"
     if reason := peer.get("idle_because"):
         return str(reason), "yellow"
-    whose = {"own": "only its own jobs", "trusted": "only trusted machines' jobs"}.get(str(peer.get("runs")))
+    whose = {"own": "only its own jobs", "trusted": "only trusted machines' jobs"}.get(
+        str(peer.get("runs"))
+    )
     if peer.get("sandbox") is False:
         return f"no sandbox: runs {whose or 'all jobs'}", "yellow"
     if whose:

@@ -25,7 +25,9 @@ ENTRY_CHARS_MAX = 8_000
 class LogHandler(logging.Handler):
     """Passes what the parts of the peer log to the report; with --debug all of it."""
 
-    def __init__(self, report: Callable[[Mapping[str, Any]], None], now: Callable[[], float] = time.monotonic) -> None:
+    def __init__(
+        self, report: Callable[[Mapping[str, Any]], None], now: Callable[[], float] = time.monotonic
+    ) -> None:
         super().__init__(logging.DEBUG if console.debug else logging.INFO)
         self.setFormatter(logging.Formatter("%(message)s"))
         self._report = report
@@ -37,7 +39,9 @@ class LogHandler(logging.Handler):
         """Report a line, and in a log the traceback below it."""
         level = "" if record.levelno <= logging.INFO else f"{record.levelname.lower()}: "
         place = record.pathname, record.lineno
-        if not console.debug and not (self._warnings if level else self._notes).allows(place, self._now()):
+        if not console.debug and not (self._warnings if level else self._notes).allows(
+            place, self._now()
+        ):
             self._left_out[place] += 1
             return
         try:

@@ -1,7 +1,8 @@
-"""How far a followed job is, on stderr: a bar for each `map` that is running, why nothing happens, and the tasks' prints.
+"""How far a followed job is, on stderr: a bar for each `map` that is running, why nothing happens,
+and the tasks' prints.
 
-On a terminal the lines stay at the bottom and move; elsewhere there is one now and then. Prints are limited to a rate: a
-million tasks that print must not drown the terminal.
+On a terminal the lines stay at the bottom and move; elsewhere there is one now and then. Prints are
+limited to a rate: a million tasks that print must not drown the terminal.
 """
 
 from __future__ import annotations
@@ -32,8 +33,12 @@ USUAL = ("driver", "installing", "starting")
 class Progress:
     """The stages of a job."""
 
-    def __init__(self, console: Console, now: Callable[[], float] = time.monotonic, *, lasting: bool = True) -> None:
-        """lasting: False: nothing stays on the screen, and nothing is said where stderr is no terminal."""
+    def __init__(
+        self, console: Console, now: Callable[[], float] = time.monotonic, *, lasting: bool = True
+    ) -> None:
+        """lasting: False: nothing stays on the screen, and nothing is said where stderr is no
+        terminal.
+        """
         self._console = console
         self._now = now
         self._lasting = lasting
@@ -50,7 +55,11 @@ class Progress:
         if name == "progress":
             self._update(list(data.get("stages", ())), int(data.get("peers") or 0))
         elif name == "waiting":
-            self._wait(str(data.get("text", "")), float(data.get("for_s") or 0), "dim" if data.get("code") in USUAL else "yellow")
+            self._wait(
+                str(data.get("text", "")),
+                float(data.get("for_s") or 0),
+                "dim" if data.get("code") in USUAL else "yellow",
+            )
 
     def close(self) -> None:
         """Take the moving lines away."""
@@ -59,7 +68,8 @@ class Progress:
     def _update(self, stages: list[Mapping[str, Any]], machines: int) -> None:
         now_s = self._now()
         self._stages, self._machines = stages, machines
-        if len(self._began) > 2 * len(stages) + STAGES_SHOWN:  # a job with checkpoints makes stages without end
+        # a job with checkpoints makes stages without end
+        if len(self._began) > 2 * len(stages) + STAGES_SHOWN:
             listed = {int(stage["index"]) for stage in stages}
             self._began = {index: began for index, began in self._began.items() if index in listed}
             self._ended &= listed
@@ -81,7 +91,9 @@ class Progress:
         lines = [self._line(stage, self._now()) for stage in self._running()]
         if text:
             text = one_line(text)
-            lines.append([(f"{text[:1].upper()}{text[1:]} … {format_duration(max(round(for_s), 1))}", style)])
+            lines.append(
+                [(f"{text[:1].upper()}{text[1:]} … {format_duration(max(round(for_s), 1))}", style)]
+            )
         self._console.live(lines)
         if text and not is_terminal(sys.stderr) and self._time_for_a_line(self._now()):
             self._console.say_line(lines[-1])
@@ -93,10 +105,16 @@ class Progress:
         return True
 
     def _running(self) -> list[Mapping[str, Any]]:
-        return [stage for stage in self._stages if int(stage["index"]) not in self._ended][-STAGES_SHOWN:]
+        return [stage for stage in self._stages if int(stage["index"]) not in self._ended][
+            -STAGES_SHOWN:
+        ]
 
     def _line(self, stage: Mapping[str, Any], now_s: float) -> Line:
-        done, total, failed = int(stage.get("done") or 0), stage.get("total"), int(stage.get("failed") or 0)
+        done, total, failed = (
+            int(stage.get("done") or 0),
+            stage.get("total"),
+            int(stage.get("failed") or 0),
+        )
         started_s, before = self._began[int(stage["index"])]
         elapsed_s = now_s - started_s
         where = [f"on {plural(self._machines, 'machine')}"] * bool(self._machines)
@@ -113,13 +131,20 @@ class Progress:
             words.append(f"{format_rate(rate)}/s")
             if total and not stage.get("open"):
                 words.append(f"{format_duration((total - done) / rate)} left")
-        return [(f"{name}  ", ""), (bar(done, total or 0, BAR_CHARS), "cyan"), ("  ".join(["", *words, *where]), ""), *failures]
+        return [
+            (f"{name}  ", ""),
+            (bar(done, total or 0, BAR_CHARS), "cyan"),
+            ("  ".join(["", *words, *where]), ""),
+            *failures,
+        ]
 
 
 class Prints:
     """The tasks' prints, prefixed and rate-limited (a token bucket)."""
 
-    def __init__(self, console: Console, job: str, now: Callable[[], float] = time.monotonic) -> None:
+    def __init__(
+        self, console: Console, job: str, now: Callable[[], float] = time.monotonic
+    ) -> None:
         self._console = console
         self._job = job
         self._now = now
@@ -130,7 +155,9 @@ class Prints:
     def show(self, stage: int, index: int, body: bytes) -> None:
         """Show what a task printed, or count it."""
         now_s = self._now()
-        self._tokens = min(PRINT_LINES_BURST, self._tokens + (now_s - self._at_s) * PRINT_LINES_PER_S)
+        self._tokens = min(
+            PRINT_LINES_BURST, self._tokens + (now_s - self._at_s) * PRINT_LINES_PER_S
+        )
         self._at_s = now_s
         for line in body.decode("utf-8", "backslashreplace").splitlines():
             if self._tokens < 1:
@@ -138,13 +165,18 @@ class Prints:
                 continue
             self.close()
             self._tokens -= 1
-            self._console.say_line([(f"[{stage}:{index}] ", "dim"), (line[:PRINT_LINE_CHARS_MAX], "")])
+            self._console.say_line(
+                [(f"[{stage}:{index}] ", "dim"), (line[:PRINT_LINE_CHARS_MAX], "")]
+            )
 
     def close(self) -> None:
         """Say what was left out."""
         if self._left_out:
             left_out = plural(self._left_out, "printed line")
-            self._console.say(f"… {left_out} left out. One task's: grid logs {self._job[:8]} --task STAGE:INDEX", "dim")
+            self._console.say(
+                f"… {left_out} left out. One task's: grid logs {self._job[:8]} --task STAGE:INDEX",
+                "dim",
+            )
             self._left_out = 0
 
 

@@ -1,8 +1,9 @@
 """What a terminal gets of bytes that a job wrote.
 
-Colours and progress bars work: output may redraw the lines that it has written itself. It can't reach
-what was on the screen before, the title, the clipboard or the terminal's modes, make the terminal
-answer, or turn text around. This is a list of what passes, and it doesn't matter where the stream is cut.
+Colours and progress bars work: output may redraw the lines that it has written itself. It can't
+reach what was on the screen before, the title, the clipboard or the terminal's modes, make the
+terminal answer, or turn text around. This is a list of what passes, and it doesn't matter where the
+stream is cut.
 """
 
 from __future__ import annotations
@@ -18,7 +19,9 @@ _TOKEN = re.compile(
     r"|\x07"
 )
 _CONTROLS = "\x00-\x07\x0b\x0c\x0e-\x1f\x7f-\x9f\udc80-\udc9f\u202a-\u202e\u2066-\u2069"
-"""C0 but for backspace, tab and line ends; C1, also as single bytes; what changes the direction of text."""
+"""C0 but for backspace, tab and line ends; C1, also as single bytes; what changes the direction of
+text.
+"""
 _UNSAFE = re.compile(f"[{_CONTROLS}]")
 _NOT_TEXT = re.compile(f"[{_CONTROLS}\b]|\r(?!\n)")
 _COLOUR = re.compile(r"[0-9;:]*")
@@ -52,7 +55,8 @@ class Screen:
             self.rows -= up
             if up != (count or 1):
                 return f"\x1b[{up}{command}" if up else ""
-        elif command in ("B", "E"):  # at the screen's end these stay where they are, and line feeds don't
+        # at the screen's end these stay where they are, and line feeds don't
+        elif command in ("B", "E"):
             down = min(count or 1, 1_000)
             self.rows += down
             return "\x1bD" * down + "\r" * (command == "E")
@@ -76,7 +80,9 @@ class Filter:
         self._unfinished = ""
 
     def feed(self, data: bytes, *, plain: bool = False) -> bytes:
-        """Return what to write for the next bytes. plain: they are data, which has no colours either."""
+        """Return what to write for the next bytes. plain: they are data, which has no colours
+        either.
+        """
         text, self._unfinished = self._unfinished + self._decoder.decode(data), ""
         return (visible(text) if plain else self._filtered(text)).encode("utf-8", "surrogateescape")
 

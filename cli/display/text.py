@@ -1,7 +1,8 @@
 """Words, figures and tables for people. Nothing here prints.
 
-Rules: what comes from elsewhere (names, tags, messages) is cleaned of control characters here, and nothing in it is markup.
-A line is made of cells, each a text and its style; `cli.display.console` paints them where colour is wanted.
+Rules: what comes from elsewhere (names, tags, messages) is cleaned of control characters here, and
+nothing in it is markup. A line is made of cells, each a text and its style; `cli.display.console`
+paints them where colour is wanted.
 """
 
 from __future__ import annotations
@@ -60,7 +61,9 @@ def fit_line(line: Line, width: int) -> Line:
 
 
 def wrap_line(line: Line, width: int) -> list[Line]:
-    """Break a line at spaces where it is wider. A command at its end stays whole: it is there to be copied."""
+    """Break a line at spaces where it is wider. A command at its end stays whole: it is there to be
+    copied.
+    """
     text = "".join(part for part, _ in line)
     starts, room = [0], width
     for word in _WORDS.finditer(text):
@@ -81,18 +84,30 @@ def _cut(line: Line, start: int, end: int) -> Line:
     return cells
 
 
-def table(titles: Sequence[str], rows: Iterable[Sequence[str | Cell]], width: int = 0) -> list[Line]:
-    """Lay rows out under their titles. Where the width (0: any) doesn't do, the first and the last column give way."""
-    cells = [[(clean(cell), "") if isinstance(cell, str) else (clean(cell[0]), cell[1]) for cell in row] for row in rows]
+def table(
+    titles: Sequence[str], rows: Iterable[Sequence[str | Cell]], width: int = 0
+) -> list[Line]:
+    """Lay rows out under their titles. Where the width (0: any) doesn't do, the first and the last
+    column give way.
+    """
+    cells = [
+        [(clean(cell), "") if isinstance(cell, str) else (clean(cell[0]), cell[1]) for cell in row]
+        for row in rows
+    ]
     cells.insert(0, [(title, "title") for title in titles])
-    widths = [min(max(_width(row[index][0]) for row in cells), CELL_CHARS_MAX) for index in range(len(titles))]
+    widths = [
+        min(max(_width(row[index][0]) for row in cells), CELL_CHARS_MAX)
+        for index in range(len(titles))
+    ]
     if width:
         for index, least in ((0, 2 * COLUMN_LEAST), (-1, COLUMN_LEAST), (0, COLUMN_LEAST)):
             over = sum(widths) + GAP * (len(widths) - 1) - width
             widths[index] -= min(max(over, 0), max(widths[index] - least, 0))
     lines = []
     for row in cells:
-        line = [(_padded(text, room), style) for (text, style), room in zip(row, widths, strict=True)]
+        line = [
+            (_padded(text, room), style) for (text, style), room in zip(row, widths, strict=True)
+        ]
         line[-1] = (line[-1][0].rstrip(), line[-1][1])
         lines.append(fit_line(line, width) if width else line)
     return lines
@@ -105,11 +120,17 @@ def _width(text: str) -> int:
 
 def _padded(text: str, room: int) -> str:
     """Return clean text, cut to fit a column and filled up to the next one."""
-    return text.ljust(room + GAP) if text.isascii() and len(text) <= room else set_cell_size(fit(text, room), room + GAP)
+    return (
+        text.ljust(room + GAP)
+        if text.isascii() and len(text) <= room
+        else set_cell_size(fit(text, room), room + GAP)
+    )
 
 
 def bar(part: float, whole: float, width: int) -> str:
-    """Return a bar that is filled as far as `part` of `whole`; it looks neither empty nor full before it is."""
+    """Return a bar that is filled as far as `part` of `whole`; it looks neither empty nor full
+    before it is.
+    """
     filled = round(part / whole * width) if whole > 0 else 0
     if 0 < part < whole:
         filled = min(max(filled, 1), width - 1)
@@ -149,7 +170,9 @@ def format_duration(duration_s: float) -> str:
 
 
 def format_age(unix_s: float | None) -> str:
-    """Return roughly how long ago a wall-clock time was: "8s ago", "5m ago", "3h ago", "2d ago"; "" if there is none."""
+    """Return roughly how long ago a wall-clock time was: "8s ago", "5m ago", "3h ago", "2d ago"; ""
+    if there is none.
+    """
     if not unix_s:
         return ""
     age_s = max(int(time.time() - unix_s), 0)
@@ -175,4 +198,7 @@ def format_rate(per_s: float) -> str:
 
 def files_line(names: Sequence[str], size: int, where: str = "", hint: str = "") -> Line:
     """Describe the files that a job made: "2 files in this folder: a.png and b.csv (1.2 MiB)"."""
-    return [(plural(len(names), "file"), "green"), (f"{where}: {listed(names)} ({format_size(size)}){hint}", "")]
+    return [
+        (plural(len(names), "file"), "green"),
+        (f"{where}: {listed(names)} ({format_size(size)}){hint}", ""),
+    ]

@@ -22,7 +22,9 @@ def checked_mode(text: str | None) -> str | None:
     try:
         parse_mode(text or "")
     except ValueError as error:
-        raise UsageError(f"--verify {error}", "for example: --verify spot:10% or --verify quorum:2") from None
+        raise UsageError(
+            f"--verify {error}", "for example: --verify spot:10% or --verify quorum:2"
+        ) from None
     return text
 
 
@@ -33,5 +35,7 @@ def checks_of(job: Mapping[str, Any]) -> str:
         return str(found.get("mode", ""))
     parts = [f"{found['checked']:,} checked ({found.get('mode')})"]
     parts += [f"{found[key]:,} {words}" for key, words in _COUNTS.items() if found.get(key)]
-    parts += [f"{names.get(peer) or short(peer)} quarantined" for peer in found.get("quarantined", ())]
+    parts += [
+        f"{names.get(peer) or short(peer)} quarantined" for peer in found.get("quarantined", ())
+    ]
     return ", ".join(parts)

@@ -1,7 +1,7 @@
 """A throwaway grid on this machine: N peers in temporary homes, gone when the command is.
 
-Each peer holds the read end of a pipe whose write end is ours: however this process ends, SIGKILL included, the kernel
-closes it and the peers stop and remove their homes.
+Each peer holds the read end of a pipe whose write end is ours: however this process ends, SIGKILL
+included, the kernel closes it and the peers stop and remove their homes.
 """
 
 from __future__ import annotations
@@ -28,7 +28,9 @@ INVITE_LIFETIME_S = 600.0
 
 
 class LocalGrid:
-    """A context: entering starts the first peer, `ready` waits for it and the others, leaving ends them all."""
+    """A context: entering starts the first peer, `ready` waits for it and the others, leaving ends
+    them all.
+    """
 
     def __init__(self, peers: int) -> None:
         self._peers = peers
@@ -47,7 +49,12 @@ class LocalGrid:
             raise
         return self
 
-    def __exit__(self, kind: type[BaseException] | None, value: BaseException | None, trace: TracebackType | None) -> None:
+    def __exit__(
+        self,
+        kind: type[BaseException] | None,
+        value: BaseException | None,
+        trace: TracebackType | None,
+    ) -> None:
         self._stop()
 
     @property
@@ -66,9 +73,13 @@ class LocalGrid:
         if self._peers == 1:
             return
         with Client.open(self.home) as client:
-            invite = client.call("invite", uses=self._peers - 1, expires_s=INVITE_LIFETIME_S, role="member", same_owner=True)[
-                "invite"
-            ]
+            invite = client.call(
+                "invite",
+                uses=self._peers - 1,
+                expires_s=INVITE_LIFETIME_S,
+                role="member",
+                same_owner=True,
+            )["invite"]
         for index in range(1, self._peers):
             self._start(index, invite)
         for index in range(1, self._peers):
@@ -78,9 +89,23 @@ class LocalGrid:
         return self._root / f"{index}.log"
 
     def _start(self, index: int, invite: str = "") -> None:
-        arguments = ["--throwaway", "--allow-network", "--home", str(self._root / str(index)), "--listen", "127.0.0.1:0"]
-        arguments += ["--slots", str(self._slots), "--name", f"local-{index}", *(["-"] if invite else [])]
-        with self._log(index).open("wb") as log, interrupted_later():  # a peer that nobody has noted yet would be left
+        arguments = [
+            "--throwaway",
+            "--allow-network",
+            "--home",
+            str(self._root / str(index)),
+            "--listen",
+            "127.0.0.1:0",
+        ]
+        arguments += [
+            "--slots",
+            str(self._slots),
+            "--name",
+            f"local-{index}",
+            *(["-"] if invite else []),
+        ]
+        # a peer that nobody has noted yet would be left
+        with self._log(index).open("wb") as log, interrupted_later():
             process = start_peer(arguments, log)
             self._processes.append(process)
         if invite:
@@ -90,7 +115,9 @@ class LocalGrid:
                 process.stdin.flush()
 
     def _stop(self) -> None:
-        """End every peer and its children, and remove the homes. A Ctrl-C meanwhile changes nothing: this is short."""
+        """End every peer and its children, and remove the homes. A Ctrl-C meanwhile changes
+        nothing: this is short.
+        """
         if self._stopped:
             return
         self._stopped = True

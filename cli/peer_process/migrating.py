@@ -30,7 +30,9 @@ def open_migrated(path: Path | None = None, clock: Callable[[], float] = time.mo
         nonlocal told_s
         if clock() - told_s >= PROGRESS_INTERVAL_S:
             told_s = clock()
-            console.say(f"Upgrading the data in {home.path}: {done:,} of {total:,}. It is safe to interrupt this.")
+            console.say(
+                f"Upgrading the data in {home.path}: {done:,} of {total:,}. It is safe to interrupt this."
+            )
 
     with home.lock():
         migrate(home, progress)

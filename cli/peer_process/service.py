@@ -44,7 +44,11 @@ def unit_path(home: Home) -> Path:
     """Return where the unit of this home is, or would be."""
     import platformdirs
 
-    other = "" if home.path.name == machine_id() else f"-{hashlib.blake2b(bytes(home.path), digest_size=4).hexdigest()}"
+    other = (
+        ""
+        if home.path.name == machine_id()
+        else f"-{hashlib.blake2b(bytes(home.path), digest_size=4).hexdigest()}"
+    )
     return platformdirs.user_config_path() / "systemd" / "user" / f"peergrid{other}.service"
 
 
@@ -52,7 +56,10 @@ def unit_text(home: Home) -> str:
     """Return the unit. What it starts takes its settings from the home."""
     words = [sys.executable, "-P", "-m", "cli", "join", "--as-service", "--home", str(home.path)]
     # This Python may not start without its library path. systemd expands no "$" in this setting.
-    settings = [_quoted(f"{name}={value}").replace("$$", "$") for name, value in loader.variables(loader.library_path()).items()]
+    settings = [
+        _quoted(f"{name}={value}").replace("$$", "$")
+        for name, value in loader.variables(loader.library_path()).items()
+    ]
     environment = "".join(f"Environment={setting}\n" for setting in settings)
     return UNIT.format(command=" ".join(map(_quoted, words)), environment=environment)
 
@@ -65,15 +72,25 @@ def _quoted(word: str) -> str:
 
 
 def install(home: Home, options: JoinOptions) -> dict[str, Any]:
-    """Join, and have the peer started now and at each boot. Return what it says when it is ready."""
+    """Join, and have the peer started now and at each boot. Return what it says when it is
+    ready.
+    """
     import trio
 
     from dht.network import RealNetwork
     from grid.peer.members.membership import enrol, identity_of
 
-    _systemctl("show-environment")  # it fails where there are no user services, before anything is changed
+    # it fails where there are no user services, before anything is changed
+    _systemctl("show-environment")
     with home.lock():
-        trio.run(enrol, home, options.invite, identity_of(home), RealNetwork(), home.settle(options, save=False).name or "")
+        trio.run(
+            enrol,
+            home,
+            options.invite,
+            identity_of(home),
+            RealNetwork(),
+            home.settle(options, save=False).name or "",
+        )
         home.settle(options)
     unit = unit_path(home)
     unit.parent.mkdir(parents=True, exist_ok=True)
@@ -81,7 +98,9 @@ def install(home: Home, options: JoinOptions) -> dict[str, Any]:
     _systemctl("daemon-reload")
     _systemctl("enable", "--now", unit.name)
     if not _run("loginctl", "enable-linger"):
-        console.say(f"It starts when you log in. To start it at boot: sudo loginctl enable-linger {getpass.getuser()}")
+        console.say(
+            f"It starts when you log in. To start it at boot: sudo loginctl enable-linger {getpass.getuser()}"
+        )
     return _ready(home, unit, options.trust)
 
 
@@ -108,13 +127,17 @@ def _ready(home: Home, unit: Path, trust: tuple[str, ...]) -> dict[str, Any]:
             ready = {"schema": 1, "event": "ready", "peer": own["id"], "address": own["address"]}
             return ready | {"invite": invite, "warning": warning}
         time.sleep(POLL_S)
-    raise ControlError("peer-failed", "the service doesn't start", f"see: journalctl --user -u {unit.name}")
+    raise ControlError(
+        "peer-failed", "the service doesn't start", f"see: journalctl --user -u {unit.name}"
+    )
 
 
 def _systemctl(*words: str) -> None:
     if not _run("systemctl", "--user", *words):
         message = f"systemctl --user {' '.join(words)} failed: this machine may have no systemd, or you no session of it"
-        raise ControlError("no-systemd", message, "start the peer by other means at boot, with: grid join -d")
+        raise ControlError(
+            "no-systemd", message, "start the peer by other means at boot, with: grid join -d"
+        )
 
 
 def _run(*words: str) -> bool:

@@ -15,15 +15,21 @@ from typing import IO, Any
 from grid.ipc.control_client import ControlError
 
 READY_TIMEOUT_S = 60.0
-"""A peer is ready in under a second; on a laden machine that builds its first keys it may take many."""
+"""A peer is ready in under a second; on a laden machine that builds its first keys it may take
+many.
+"""
 LINE_BYTES_MAX = 64 << 10
 """The ready line is under 3 KiB."""
 
 
-def start_peer(arguments: Sequence[str], log: IO[bytes], environment: dict[str, str] | None = None) -> subprocess.Popen[bytes]:
-    """Start `grid join --json ARGUMENTS` in a session of its own; stdin and stdout are pipes, words go to `log`.
+def start_peer(
+    arguments: Sequence[str], log: IO[bytes], environment: dict[str, str] | None = None
+) -> subprocess.Popen[bytes]:
+    """Start `grid join --json ARGUMENTS` in a session of its own; stdin and stdout are pipes, words
+    go to `log`.
 
-    The package is found where it is now, at the end of the path: a user's cli.py in the current folder is not ours.
+    The package is found where it is now, at the end of the path: a user's cli.py in the current
+    folder is not ours.
     """
     root = str(Path(__file__).resolve().parents[2])
     program = f"import sys; sys.path.append({root!r}); from cli.main import main; sys.exit(main())"
@@ -37,8 +43,12 @@ def start_peer(arguments: Sequence[str], log: IO[bytes], environment: dict[str, 
     )
 
 
-def wait_ready(process: subprocess.Popen[bytes], log: Path, timeout_s: float = READY_TIMEOUT_S) -> dict[str, Any]:
-    """Return what the peer printed when it was ready. Raises ControlError: its own error, or what its log ends with."""
+def wait_ready(
+    process: subprocess.Popen[bytes], log: Path, timeout_s: float = READY_TIMEOUT_S
+) -> dict[str, Any]:
+    """Return what the peer printed when it was ready. Raises ControlError: its own error, or what
+    its log ends with.
+    """
     line = _read_line(process, timeout_s)
     try:
         found = json.loads(line) if line else {}
@@ -48,10 +58,18 @@ def wait_ready(process: subprocess.Popen[bytes], log: Path, timeout_s: float = R
         return found
     error = found.get("error") if isinstance(found, dict) else None
     if isinstance(error, dict):
-        raise ControlError(str(error.get("code")), str(error.get("message")), str(error.get("hint", "")))
+        raise ControlError(
+            str(error.get("code")), str(error.get("message")), str(error.get("hint", ""))
+        )
     status = process.poll()
-    what = f"was not ready within {timeout_s:.0f} s" if status is None else f"ended at once (status {status})"
-    raise ControlError("peer-failed", f"the peer {what}: {_last_line(log)}", "try it in the foreground: grid join")
+    what = (
+        f"was not ready within {timeout_s:.0f} s"
+        if status is None
+        else f"ended at once (status {status})"
+    )
+    raise ControlError(
+        "peer-failed", f"the peer {what}: {_last_line(log)}", "try it in the foreground: grid join"
+    )
 
 
 def _read_line(process: subprocess.Popen[bytes], timeout_s: float) -> bytes:

@@ -22,7 +22,11 @@ def obstacle(home: Home) -> ConfigError | None:
     except ConfigError as error:
         return error
     except OSError as error:
-        return ConfigError("home-unusable", f"{error.filename} can't be read: {error.strerror}", "correct its permissions")
+        return ConfigError(
+            "home-unusable",
+            f"{error.filename} can't be read: {error.strerror}",
+            "correct its permissions",
+        )
     return None
 
 
@@ -30,7 +34,9 @@ def findings(home: Home) -> Iterator[Unreadable]:
     """Yield what a peer has found unreadable, then the damaged files that no peer has moved."""
     yield from aside.unreadable(home.path)
     for path in home.damaged_json():
-        yield Unreadable(str(path), "it is damaged and is ignored", "repair it or restore it from a backup")
+        yield Unreadable(
+            str(path), "it is damaged and is ignored", "repair it or restore it from a backup"
+        )
     if (folder := home.path / "views").is_dir():
         import msgspec
 
@@ -40,4 +46,8 @@ def findings(home: Home) -> Iterator[Unreadable]:
             try:
                 msgspec.json.decode(path.read_bytes(), type=View)
             except (OSError, ValueError, RecursionError) as error:
-                yield Unreadable(str(path), f"it can't be read ({error})", f"repair it, or: grid view {path.stem} QUERY")
+                yield Unreadable(
+                    str(path),
+                    f"it can't be read ({error})",
+                    f"repair it, or: grid view {path.stem} QUERY",
+                )

@@ -86,7 +86,13 @@ class OtherVersion(Exception):
 def seal(grid: bytes, sender: Identity, packet: Packet) -> bytes:
     """The datagram. Raises `ValueError` when it would be too long: a fault of the caller."""
     payload = encode(packet)
-    datagram = MAGIC + bytes([VERSION]) + sender.public + sender.sign(DATAGRAM_DOMAIN, grid + payload) + payload
+    datagram = (
+        MAGIC
+        + bytes([VERSION])
+        + sender.public
+        + sender.sign(DATAGRAM_DOMAIN, grid + payload)
+        + payload
+    )
     if len(datagram) > DATAGRAM_BYTES_MAX:
         raise ValueError(f"a datagram of {len(datagram)} B; the limit is {DATAGRAM_BYTES_MAX} B")
     return datagram

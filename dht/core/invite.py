@@ -25,7 +25,15 @@ import msgspec
 
 from dht.core.codec import Bytes32, Bytes64, CodecError, Seconds, Struct, decode, encode
 from dht.core.identity import BadSignature, Identity, verify
-from dht.core.membership import Amendments, Chain, Membership, MembershipError, Role, check_roles, verify_chain
+from dht.core.membership import (
+    Amendments,
+    Chain,
+    Membership,
+    MembershipError,
+    Role,
+    check_roles,
+    verify_chain,
+)
 
 GRANT_DOMAIN = "grid/grant/1"
 CHECKSUM_DOMAIN = b"grid/invite/1"
@@ -45,7 +53,9 @@ INVITE_LIFETIME_S_MAX = 30 * 86_400
 
 _TEXT = re.compile(r"grid(\d)([a-z2-7]*)")
 _SHORT = "this invite is cut short: copy the whole line"
-_MALFORMED = "this is not an invite: copy the whole line that `grid invite` printed, it begins with grid1"
+_MALFORMED = (
+    "this is not an invite: copy the whole line that `grid invite` printed, it begins with grid1"
+)
 
 
 class InviteError(ValueError):
@@ -59,7 +69,8 @@ class Invite(Struct, frozen=True):
     seed: Bytes32
     expires_s: Seconds
     addresses: Annotated[
-        tuple[Annotated[str, msgspec.Meta(max_length=ADDRESS_CHARS_MAX)], ...], msgspec.Meta(max_length=ADDRESSES_MAX)
+        tuple[Annotated[str, msgspec.Meta(max_length=ADDRESS_CHARS_MAX)], ...],
+        msgspec.Meta(max_length=ADDRESSES_MAX),
     ]
 
     def encode(self) -> str:
@@ -79,7 +90,9 @@ class Invite(Struct, frozen=True):
         if match is None:
             raise InviteError(_MALFORMED)
         if match[1] != "1":
-            raise InviteError(f"this invite is of version {match[1]}, this program knows version 1: upgrade peergrid")
+            raise InviteError(
+                f"this invite is of version {match[1]}, this program knows version 1: upgrade peergrid"
+            )
         payload = _unpack(match[2])
         try:
             invite = decode(payload, cls)
@@ -105,7 +118,9 @@ class Invite(Struct, frozen=True):
     def check(self, now_s: float) -> None:
         """Raises `InviteError` when the invite has expired."""
         if self.expires_s <= now_s:
-            raise InviteError("this invite has expired: ask for a new one (`grid invite` prints it)")
+            raise InviteError(
+                "this invite has expired: ask for a new one (`grid invite` prints it)"
+            )
 
 
 def digest(value: object) -> bytes:
@@ -119,7 +134,8 @@ def _checksum(payload: bytes) -> bytes:
 
 def _unpack(text: str) -> bytes:
     """The body within the base32 part, its length and checksum verified."""
-    whole = text if len(text) % 8 in (0, 2, 4, 5, 7) else text[:-1]  # other lengths can't end a byte: cut short
+    # other lengths can't end a byte: cut short
+    whole = text if len(text) % 8 in (0, 2, 4, 5, 7) else text[:-1]
     try:
         data = base64.b32decode(whole.upper() + "=" * (-len(whole) % 8))
     except binascii.Error:
@@ -181,7 +197,9 @@ def make_invite(
     if not 1 <= uses <= USES_MAX:
         raise InviteError(f"uses must be between 1 and {USES_MAX}")
     expires_s = int(now_s) + lifetime_s
-    seed = rng.randbytes(32 - DIGEST_BYTES) + digest((membership.identity.public, int(roles), owner, uses, expires_s))
+    seed = rng.randbytes(32 - DIGEST_BYTES) + digest(
+        (membership.identity.public, int(roles), owner, uses, expires_s)
+    )
     key = Identity.from_seed(seed).public
     check_roles(int(roles), membership.roles, owner or membership.owner, key, membership.owner)
     payload = _signed(membership.grid, key, int(roles), owner, uses, expires_s)
@@ -190,14 +208,18 @@ def make_invite(
     return Invite(membership.grid, seed, expires_s, tuple(addresses[:ADDRESSES_MAX])), grant
 
 
-def check_grant(grid: bytes, grant: Grant, now_s: float, amendments: Amendments | None = None) -> None:
+def check_grant(
+    grid: bytes, grant: Grant, now_s: float, amendments: Amendments | None = None
+) -> None:
     """Raises `MembershipError` unless an entitled member made this grant and it still holds."""
     inviter = verify_chain(grid, grant.chain, now_s, amendments)
     if grant.expires_s <= now_s:
         raise MembershipError("the invite expired: ask for a new one")
     if grant.owner and len(grant.owner) != 20:
         raise MembershipError("the invite names no valid owner")
-    check_roles(grant.roles, Role(inviter.roles), grant.owner or inviter.owner, grant.key, inviter.owner)
+    check_roles(
+        grant.roles, Role(inviter.roles), grant.owner or inviter.owner, grant.key, inviter.owner
+    )
     payload = _signed(grid, grant.key, grant.roles, grant.owner, grant.uses, grant.expires_s)
     try:
         verify(inviter.key, GRANT_DOMAIN, payload, grant.signature)

@@ -60,14 +60,24 @@ def machines(roster: Roster, met: Iterable[tuple[str, Chain]]) -> dict[bytes, Ma
     return found
 
 
-def plan(roster: Roster, known: Mapping[bytes, Machine], target: bytes, spared: Collection[bytes], with_invited: bool) -> Plan:
-    """Return what revoking `target` is to mean. with_invited: all that it let in go, but for `spared`.
+def plan(
+    roster: Roster,
+    known: Mapping[bytes, Machine],
+    target: bytes,
+    spared: Collection[bytes],
+    with_invited: bool,
+) -> Plan:
+    """Return what revoking `target` is to mean. with_invited: all that it let in go, but for
+    `spared`.
 
     Otherwise only those go that got their certificates without an invite. That can't be told below
     the founder, nor below a machine that joined before admissions were recorded.
     """
     sponsors = {key: machine.sponsors for key, machine in known.items()}
-    valid = {key: [c for c in machine.chains if not roster.amendments.is_revoked(c)] for key, machine in known.items()}
+    valid = {
+        key: [c for c in machine.chains if not roster.amendments.is_revoked(c)]
+        for key, machine in known.items()
+    }
     below = _below([target], sponsors)
     first = [target]
     if not with_invited:
@@ -78,8 +88,12 @@ def plan(roster: Roster, known: Mapping[bytes, Machine], target: bytes, spared: 
             if known[target].invited and invited.isdisjoint(each.key for each in sponsors[key][0])
         ]
     going = {*first, *_below(first, sponsors)} - {target, *spared}
-    concerned = _below([target, *sorted(going)], {key: each.sponsors + each.chains for key, each in known.items()})
-    kept = [chain[-1].subject for key in (*spared, *sorted(concerned - going)) for chain in valid[key]]
+    concerned = _below(
+        [target, *sorted(going)], {key: each.sponsors + each.chains for key, each in known.items()}
+    )
+    kept = [
+        chain[-1].subject for key in (*spared, *sorted(concerned - going)) for chain in valid[key]
+    ]
     return Plan(
         [key for key in sorted(going) if valid[key]],
         [key for key in sorted(below - going) if valid[key]],

@@ -119,14 +119,20 @@ class Amendments:
     def check(self, chain: Chain, now_s: float) -> None:
         """Raise `MembershipError` unless the chain `holds`."""
         if not self.holds(chain, now_s):
-            raise MembershipError("revoked" if self.is_revoked(chain) else "the certificate expired")
+            raise MembershipError(
+                "revoked" if self.is_revoked(chain) else "the certificate expired"
+            )
 
 
-def _signed(grid: bytes, key: bytes, issuer: bytes, roles: int, owner: bytes, expires_s: int) -> bytes:
+def _signed(
+    grid: bytes, key: bytes, issuer: bytes, roles: int, owner: bytes, expires_s: int
+) -> bytes:
     return encode((grid, key, issuer, roles, owner, expires_s))
 
 
-def issue(grid: bytes, issuer: Identity, key: bytes, roles: Role, owner: bytes, expires_s: int) -> Certificate:
+def issue(
+    grid: bytes, issuer: Identity, key: bytes, roles: Role, owner: bytes, expires_s: int
+) -> Certificate:
     """Sign a certificate. Whether `issuer` may is what `verify_chain` decides."""
     payload = _signed(grid, key, issuer.public, int(roles), owner, expires_s)
     signature = issuer.sign(CERTIFICATE_DOMAIN, payload)
@@ -148,21 +154,31 @@ def check_roles(given: int, held: Role, owner: bytes, key: bytes, issuer_owner: 
 
 
 def verify_link(grid: bytes, above: Certificate | None, certificate: Certificate) -> None:
-    """Check signature and roles under the certificate `above` (None: the root). Raises `MembershipError`."""
+    """Check signature and roles under the certificate `above` (None: the root). Raises
+    `MembershipError`.
+    """
     issuer, held, owner = (
-        (grid, ALL_ROLES, bytes(certificate.owner)) if above is None else (above.key, Role(above.roles), above.owner)
+        (grid, ALL_ROLES, bytes(certificate.owner))
+        if above is None
+        else (above.key, Role(above.roles), above.owner)
     )
     if certificate.issuer != issuer:
-        raise MembershipError("of another grid" if above is None else "a certificate in the chain is missing")
+        raise MembershipError(
+            "of another grid" if above is None else "a certificate in the chain is missing"
+        )
     check_roles(certificate.roles, held, certificate.owner, certificate.key, owner)
-    payload = _signed(grid, certificate.key, issuer, certificate.roles, certificate.owner, certificate.expires_s)
+    payload = _signed(
+        grid, certificate.key, issuer, certificate.roles, certificate.owner, certificate.expires_s
+    )
     try:
         verify(issuer, CERTIFICATE_DOMAIN, payload, certificate.signature)
     except BadSignature:
         raise MembershipError("a certificate is forged or damaged") from None
 
 
-def verify_chain(grid: bytes, chain: Chain, now_s: float, amendments: Amendments | None = None) -> Certificate:
+def verify_chain(
+    grid: bytes, chain: Chain, now_s: float, amendments: Amendments | None = None
+) -> Certificate:
     """The member's own certificate, the last of `chain`. Raises `MembershipError` when any link
     does not hold.
 
@@ -211,7 +227,9 @@ class Membership:
     now_s)`.
     """
 
-    def __init__(self, grid: bytes, identity: Identity, chain: Chain, amendments: Amendments | None = None) -> None:
+    def __init__(
+        self, grid: bytes, identity: Identity, chain: Chain, amendments: Amendments | None = None
+    ) -> None:
         if not chain or chain[-1].key != identity.public:
             raise MembershipError("the certificate is of another key")
         if chain[0].issuer != grid:
@@ -251,7 +269,14 @@ class Membership:
         """The leaf of another peer's verified chain. Raises `MembershipError`."""
         return self._cache.check(self.grid, chain, now_s, self.amendments)
 
-    def admit(self, key: bytes, roles: Role, owner: bytes, now_s: float, lifetime_s: int = CERTIFICATE_LIFETIME_S) -> Chain:
+    def admit(
+        self,
+        key: bytes,
+        roles: Role,
+        owner: bytes,
+        now_s: float,
+        lifetime_s: int = CERTIFICATE_LIFETIME_S,
+    ) -> Chain:
         """The chain of a joiner: this peer's own and a new certificate for `key`.
 
         An empty `owner` means the joiner's own. Raises `MembershipError` when this peer may not
@@ -262,7 +287,9 @@ class Membership:
             raise MembershipError("this peer may not invite: its role does not include it")
         check_roles(int(roles), self.roles, owner, key, self.owner)
         if len(self.chain) >= CHAIN_LENGTH_MAX:
-            raise MembershipError("this peer is too many invitations from the root: ask one that joined earlier")
+            raise MembershipError(
+                "this peer is too many invitations from the root: ask one that joined earlier"
+            )
         if key in self.amendments.revoked:
             raise MembershipError("revoked")
         certificate = issue(self.grid, self.identity, key, roles, owner, int(now_s) + lifetime_s)

@@ -8,7 +8,9 @@ from collections.abc import Hashable
 from functools import lru_cache
 
 BUCKETS_MAX = 4_096
-"""Of one kind, 200 B each. One that is forgotten is full again, so a limit for all belongs beside them."""
+"""Of one kind, 200 B each. One that is forgotten is full again, so a limit for all belongs beside
+them.
+"""
 
 
 class Buckets:
@@ -28,7 +30,9 @@ class Buckets:
 
     def take(self, name: Hashable, now_s: float, tokens: int = 1) -> None:
         """Take tokens, on credit if there are none. A negative number gives them back."""
-        self._full_at_s[name] = max(self._full_at_s.pop(name, now_s), now_s) + tokens * self._token_s
+        self._full_at_s[name] = (
+            max(self._full_at_s.pop(name, now_s), now_s) + tokens * self._token_s
+        )
         if len(self._full_at_s) > BUCKETS_MAX:
             self._full_at_s.popitem(last=False)
 
@@ -42,7 +46,9 @@ class Buckets:
 
 @lru_cache(maxsize=BUCKETS_MAX)
 def source_of(host: str) -> str:
-    """Return what counts as one sender: an IPv4 address, or the /64 that an IPv6 machine has to itself."""
+    """Return what counts as one sender: an IPv4 address, or the /64 that an IPv6 machine has to
+    itself.
+    """
     if ":" not in host:
         return host
     address = ipaddress.IPv6Address(host)

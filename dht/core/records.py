@@ -67,14 +67,18 @@ def _signed(grid: bytes, key: bytes, kind: str, seq: int, expires_s: int, value:
     return encode((grid, key, kind, seq, expires_s, value))
 
 
-def make_record(grid: bytes, issuer: Identity, key: bytes, kind: str, seq: int, expires_s: int, value: bytes) -> Record:
+def make_record(
+    grid: bytes, issuer: Identity, key: bytes, kind: str, seq: int, expires_s: int, value: bytes
+) -> Record:
     """Sign a record. Raises `RecordError` when key, kind or value is out of bounds."""
     if len(key) != 20:
         raise RecordError(f"a key has 20 bytes, not {len(key)}")
     if not 1 <= len(kind) <= KIND_CHARS_MAX or not kind.isascii():
         raise RecordError(f"a kind has 1 to {KIND_CHARS_MAX} ASCII characters")
     if len(value) > VALUE_BYTES_MAX:
-        raise RecordError(f"a record's value is limited to {VALUE_BYTES_MAX} bytes, this one has {len(value)}")
+        raise RecordError(
+            f"a record's value is limited to {VALUE_BYTES_MAX} bytes, this one has {len(value)}"
+        )
     signature = issuer.sign(RECORD_DOMAIN, _signed(grid, key, kind, seq, expires_s, value))
     return Record(key, kind, seq, expires_s, value, issuer.public, signature)
 

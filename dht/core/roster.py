@@ -22,22 +22,42 @@ from typing import TypeVar
 
 from dht.core.codec import decode, encode
 from dht.core.invite import digest
-from dht.core.membership import ANY_TIME, CERTIFICATE_LIFETIME_S, Amendments, Certificate, Chain, MembershipError, Role
-from dht.core.statements import Admitted, Extension, Revocation, Statement, Withdrawal, signer, verify_statement
+from dht.core.membership import (
+    ANY_TIME,
+    CERTIFICATE_LIFETIME_S,
+    Amendments,
+    Certificate,
+    Chain,
+    MembershipError,
+    Role,
+)
+from dht.core.statements import (
+    Admitted,
+    Extension,
+    Revocation,
+    Statement,
+    Withdrawal,
+    signer,
+    verify_statement,
+)
 
 ROOM_BYTES = 4 << 20
 """For each kind: about 3,000 admissions, or 10,000 revocations."""
 PAGE_BYTES = 128 << 10
 """Statements sent at once, but for the last of them: a tenth of a second of checking signatures."""
 DISPUTE_S = 7 * 86_400
-"""For so long after an invite's expiry a joiner can lose its place to news from across a partition."""
+"""For so long after an invite's expiry a joiner can lose its place to news from across a
+partition.
+"""
 CLOCK_SKEW_S = 86_400
 
 T = TypeVar("T")
 
 
 def name_of(statement: Statement) -> bytes:
-    """Return what peers call a statement when they compare theirs. A certificate has one admission."""
+    """Return what peers call a statement when they compare theirs. A certificate has one
+    admission.
+    """
     return digest(statement.chain[-1:] if isinstance(statement, Admitted) else statement)
 
 
@@ -77,7 +97,8 @@ class Roster:
         """Return a member's certificate after those of its inviters, whoever has signed them since.
 
         Return () if the admissions go in a circle: one of them is a lie, and nothing shows which.
-        So, too, while one is missing in a grid that has recorded them from the start: it may be a renewal.
+        So, too, while one is missing in a grid that has recorded them from the start: it may be a
+        renewal.
         """
         found: list[Certificate] = []
         followed: set[bytes] = set()
@@ -90,7 +111,11 @@ class Roster:
                 found.append(chain[-1])
             admitted = self.statements.get(name)
             if not isinstance(admitted, Admitted):
-                if len(chain) > 1 and chain[-1].owner != chain[-2].owner and digest(chain[:1]) in self.statements:
+                if (
+                    len(chain) > 1
+                    and chain[-1].owner != chain[-2].owner
+                    and digest(chain[:1]) in self.statements
+                ):
                     return ()
                 chain = chain[:-1]
                 continue
@@ -109,13 +134,16 @@ class Roster:
     def withdrawals(self, invite: bytes, inviter: bytes) -> list[Withdrawal]:
         """Return the withdrawals of an invite that count."""
         found = self._withdrawals.get(invite, ())
-        return [each for each in found if signer(each) == inviter or each.chain[-1].roles & Role.ADMIN]
+        return [
+            each for each in found if signer(each) == inviter or each.chain[-1].roles & Role.ADMIN
+        ]
 
     def _losers(self, invite: bytes, terms: bytes) -> list[Admitted]:
         uses = self.uses(invite, terms)
         assert uses[0].grant is not None
         inviter = uses[0].sponsor[-1].key
-        certain = {each.claim.key for each in uses if signer(each) == inviter}  # it can't take its own word back
+        # it can't take its own word back
+        certain = {each.claim.key for each in uses if signer(each) == inviter}
         winners = certain | {each.claim.key for each in uses[: uses[0].grant.uses]}
         for withdrawal in self.withdrawals(invite, inviter):
             winners &= {*withdrawal.joined, *(certain if signer(withdrawal) == inviter else ())}
@@ -131,7 +159,9 @@ class Roster:
             self._settle(now_s)
 
     def take(self, page: bytes, now_s: float, *, vouched: bool) -> list[bytes]:
-        """Take what holds of another peer's page; return the names of all on it. Raises `CodecError`."""
+        """Take what holds of another peer's page; return the names of all on it. Raises
+        `CodecError`.
+        """
         names, count = [], len(self.statements)
         for statement in _page(decode(page, tuple[Statement, ...])):
             names.append(name_of(statement))
@@ -146,12 +176,16 @@ class Roster:
         return names
 
     def overruled(self, page: bytes) -> list[bytes]:
-        """Return the admins that are revoked here, but whose word against a member counts for a page's sender."""
+        """Return the admins that are revoked here, but whose word against a member counts for a
+        page's sender.
+        """
         known = self.amendments
         return [
             signer(each)
             for each in _page(decode(page, tuple[Statement, ...]))
-            if isinstance(each, Revocation) and known.is_revoked(each.chain) and not known.revoked.issuperset(each.keys)
+            if isinstance(each, Revocation)
+            and known.is_revoked(each.chain)
+            and not known.revoked.issuperset(each.keys)
         ]
 
     def restore(self, saved: bytes) -> None:
@@ -166,13 +200,20 @@ class Roster:
             self.amendments.check(statement.chain, ANY_TIME if vouched else now_s)
         if isinstance(statement, Extension):
             leaf = statement.chain[-1]
-            recovery_s = leaf.expires_s if leaf.roles & Role.ADMIN else 0  # a key in a drawer can't renew itself
+            # a key in a drawer can't renew itself
+            recovery_s = leaf.expires_s if leaf.roles & Role.ADMIN else 0
             most_s = max(now_s + CERTIFICATE_LIFETIME_S + CLOCK_SKEW_S, recovery_s)
             if not self.amendments.extended.get(leaf.subject, 0) < statement.until_s <= most_s:
                 raise MembershipError("an extension that is outdated, or for too long")
-            if leaf.subject in self.amendments.extended and self._bytes[self._room(statement)] < 2 * ROOM_BYTES:
+            if (
+                leaf.subject in self.amendments.extended
+                and self._bytes[self._room(statement)] < 2 * ROOM_BYTES
+            ):
                 return  # it replaces one
-        if any(each.grant and each.grant.expires_s + DISPUTE_S < now_s for each in self._displaced(statement)):
+        if any(
+            each.grant and each.grant.expires_s + DISPUTE_S < now_s
+            for each in self._displaced(statement)
+        ):
             raise MembershipError("it is too late to dispute that invite")
         if self._bytes[self._room(statement)] >= ROOM_BYTES:
             raise MembershipError("the list of members is full: revoke who has filled it")
@@ -180,7 +221,12 @@ class Roster:
     def _displaced(self, new: Statement) -> list[Admitted]:
         """Return the joiners that would lose their places."""
         if isinstance(new, Withdrawal):
-            uses = [each for (invite, _), found in self._uses.items() if invite == new.invite for each in found]
+            uses = [
+                each
+                for (invite, _), found in self._uses.items()
+                if invite == new.invite
+                for each in found
+            ]
             return [each for each in uses if each.claim.key not in new.joined]
         if isinstance(new, Admitted) and new.grant is not None:
             last = self.uses(new.grant.key, new.claim.terms)[new.grant.uses - 1 : new.grant.uses]
@@ -205,13 +251,17 @@ class Roster:
             case Withdrawal():
                 self._withdrawals.setdefault(statement.invite, []).append(statement)
             case Admitted() if statement.grant is not None:
-                self._uses.setdefault((statement.grant.key, statement.claim.terms), []).append(statement)
+                self._uses.setdefault((statement.grant.key, statement.claim.terms), []).append(
+                    statement
+                )
 
     # ---- what follows ----
 
     def _settle(self, now_s: float) -> None:
         self._prune(now_s)
-        void = self.amendments.void = {each.chain[-1].signature for use in self._uses for each in self._losers(*use)}
+        void = self.amendments.void = {
+            each.chain[-1].signature for use in self._uses for each in self._losers(*use)
+        }
         doubtful = self.all(Admitted)
         sponsored = defaultdict(list)
         for admitted in doubtful:
@@ -226,12 +276,17 @@ class Roster:
         self.digest = digest(sorted(self.statements)) if self.statements else b""
 
     def _prune(self, now_s: float) -> None:
-        """Drop replaced extensions; where room is short, also what is about machines that are out anyway."""
+        """Drop replaced extensions; where room is short, also what is about machines that are out
+        anyway.
+        """
         known = self.amendments
         anyway = Amendments(revoked=known.revoked, kept=known.kept, extended=known.extended)
 
         def is_needed(each: Statement) -> bool:
-            if isinstance(each, Extension) and each.until_s < known.extended[each.chain[-1].subject]:
+            if (
+                isinstance(each, Extension)
+                and each.until_s < known.extended[each.chain[-1].subject]
+            ):
                 return False
             if isinstance(each, Revocation) or self._bytes[self._room(each)] < ROOM_BYTES // 2:
                 return True
@@ -239,7 +294,13 @@ class Roster:
 
         needed = {name: each for name, each in self.statements.items() if is_needed(each)}
         if len(needed) < len(self.statements):
-            for table in (self.statements, self._bytes, self._uses, self._withdrawals, known.extended):
+            for table in (
+                self.statements,
+                self._bytes,
+                self._uses,
+                self._withdrawals,
+                known.extended,
+            ):
                 table.clear()
             for name, statement in needed.items():
                 self._keep(statement, name)
@@ -256,7 +317,9 @@ class Roster:
 
     def evidence(self) -> bytes:
         """Return a page that shows those who are out that they are, and little else."""
-        void = [each for each in self.all(Admitted) if each.chain[-1].signature in self.amendments.void]
+        void = [
+            each for each in self.all(Admitted) if each.chain[-1].signature in self.amendments.void
+        ]
         disputed = dict.fromkeys((each.grant.key, each.claim.terms) for each in void if each.grant)
         admissions = dict.fromkeys([*void, *(each for use in disputed for each in self._uses[use])])
         return self._in_order([*self.all(Revocation), *self.all(Withdrawal), *admissions])
@@ -265,6 +328,7 @@ class Roster:
         """Winners go before losers, so that no dispute is too late for a newcomer."""
         endings = [each for each in statements if isinstance(each, Revocation | Withdrawal)]
         extensions = [each for each in statements if isinstance(each, Extension)]
-        extensions.sort(key=lambda each: signer(each) != self._me)  # a joiner's own chain may depend on it
+        # a joiner's own chain may depend on it
+        extensions.sort(key=lambda each: signer(each) != self._me)
         admissions = sorted((each for each in statements if isinstance(each, Admitted)), key=_rank)
         return encode(list(_page([*extensions[:1], *endings, *extensions[1:], *admissions])))

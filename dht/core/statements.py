@@ -26,7 +26,9 @@ KEYS_MAX = 4_096
 
 
 class Claim(Struct, frozen=True):
-    """`key` asks for a certificate. `terms`: those of its invite, or the digest of the chain it has."""
+    """`key` asks for a certificate. `terms`: those of its invite, or the digest of the chain it
+    has.
+    """
 
     key: Bytes32
     name: Annotated[str, msgspec.Meta(max_length=NAME_CHARS_MAX)]
@@ -91,7 +93,9 @@ def signed(statement: S, identity: Identity) -> S:
 
 def signer(statement: Statement) -> bytes:
     """Return the key that has to sign a statement."""
-    return statement.chain[-1].issuer if isinstance(statement, Admitted) else statement.chain[-1].key
+    return (
+        statement.chain[-1].issuer if isinstance(statement, Admitted) else statement.chain[-1].key
+    )
 
 
 def make_claim(identity: Identity, name: str, title: Invite | Chain) -> Claim:
@@ -100,12 +104,18 @@ def make_claim(identity: Identity, name: str, title: Invite | Chain) -> Claim:
         terms, proof = title.terms, title.key.sign(INVITE_USE_DOMAIN, identity.public)
     else:
         terms, proof = digest(title), b""
-    claim = Claim(identity.public, name.encode(errors="replace").decode()[:NAME_CHARS_MAX], terms, proof)
+    claim = Claim(
+        identity.public, name.encode(errors="replace").decode()[:NAME_CHARS_MAX], terms, proof
+    )
     return replace(claim, signature=identity.sign(CLAIM_DOMAIN, _payload(claim)))
 
 
-def self_admitted(chain: Chain, member: Identity, name: str, issuer: Identity, now_s: float) -> Admitted:
-    """Return the statement that gives a name to a member that nobody invited: a founder, a recovery key."""
+def self_admitted(
+    chain: Chain, member: Identity, name: str, issuer: Identity, now_s: float
+) -> Admitted:
+    """Return the statement that gives a name to a member that nobody invited: a founder, a recovery
+    key.
+    """
     return signed(Admitted(chain, make_claim(member, name, chain), chain, None, int(now_s)), issuer)
 
 

@@ -40,4 +40,6 @@ class Tokens:
     def check(self, token: bytes, key: bytes, address: tuple[str, int], now_s: float) -> bool:
         """Whether this token was given to `key` at `address` in this slot or the one before."""
         slot = int(now_s / SLOT_S)
-        return any(hmac.compare_digest(token, self._token(key, address, s)) for s in (slot, slot - 1))
+        return any(
+            hmac.compare_digest(token, self._token(key, address, s)) for s in (slot, slot - 1)
+        )

@@ -12,7 +12,14 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Iterable
 
-from dht.core.membership import CHAIN_LENGTH_MAX, Certificate, Chain, Membership, MembershipError, verify_link
+from dht.core.membership import (
+    CHAIN_LENGTH_MAX,
+    Certificate,
+    Chain,
+    Membership,
+    MembershipError,
+    verify_link,
+)
 
 KEYS_MAX = 4_096
 """Keys whose chains are kept: 200 B each, as chains share their beginnings."""
@@ -66,7 +73,9 @@ class Trust:
                 continue
             above: Chain = ()
             if certificate.issuer != self._membership.grid:
-                found = self.chain(certificate.issuer, now_s) or self._former.get(certificate.issuer)
+                found = self.chain(certificate.issuer, now_s) or self._former.get(
+                    certificate.issuer
+                )
                 if found is None:
                     raise MembershipError("a certificate in the chain is missing")
                 above = found
@@ -81,12 +90,18 @@ class Trust:
         held = self.chain(key, now_s)
         if held is not None and self._worth(held) >= self._worth(chain):
             return
-        table, size_max = (self._chains, self._keys_max) if amendments.holds(chain, now_s) else (self._former, FORMER_MAX)
+        table, size_max = (
+            (self._chains, self._keys_max)
+            if amendments.holds(chain, now_s)
+            else (self._former, FORMER_MAX)
+        )
         table[key] = chain
         table.move_to_end(key)
         while len(table) > size_max:
             table.popitem(last=False)
 
     def _worth(self, chain: Chain) -> tuple[int, float, int]:
-        """Roles come first: anybody who may invite can sign a lesser certificate for another's key."""
+        """Roles come first: anybody who may invite can sign a lesser certificate for another's
+        key.
+        """
         return chain[-1].roles, self._membership.amendments.expiry_s(chain), -len(chain)

@@ -67,7 +67,8 @@ class PeerState:
 
     token: bytes = NO_TOKEN
     token_address: Address | None = None
-    beyond_usual_s: float = 0.0  # its smoothed round trip time, less the usual one at each measurement
+    # its smoothed round trip time, less the usual one at each measurement
+    beyond_usual_s: float = 0.0
     heard_s: float = float("-inf")
     misses: int = 0
     missed_s: float = float("-inf")
@@ -112,7 +113,9 @@ class PeerStates:
         """
         if is_exact:
             state = self.of(id_)
-            state.beyond_usual_s = _smoothed(state.beyond_usual_s, rtt_s - self.usual_rtt_s, RTT_GAIN)
+            state.beyond_usual_s = _smoothed(
+                state.beyond_usual_s, rtt_s - self.usual_rtt_s, RTT_GAIN
+            )
         self.usual_rtt_s = _smoothed(self.usual_rtt_s, rtt_s, USUAL_RTT_GAIN)
 
     def rtt_s(self, id_: bytes) -> float:

@@ -51,7 +51,14 @@ Ask = Callable[[Contact, KademliaNode], Awaitable[list[Contact]]]
 class Crawl(SpiderCrawl):  # type: ignore[misc]
     """Finds the `want` contacts nearest to `node` that answer."""
 
-    def __init__(self, protocol: Protocol, node: KademliaNode, peers: Iterable[Contact], want: int, alpha: int = ALPHA) -> None:
+    def __init__(
+        self,
+        protocol: Protocol,
+        node: KademliaNode,
+        peers: Iterable[Contact],
+        want: int,
+        alpha: int = ALPHA,
+    ) -> None:
         super().__init__(protocol, node, list(peers), max(want, protocol.router.ksize), alpha)
         self.want = want
         self.answered: dict[bytes, Contact] = {}
@@ -85,10 +92,19 @@ class Crawl(SpiderCrawl):  # type: ignore[misc]
     def _candidates(self) -> list[Contact]:
         """The nearest contacts not known to be dead or slow."""
         nodes = [node for _, node in sorted(self.nearest.heap, key=lambda entry: entry[0])]
-        silent = Counter(by for id_ in (*self.failed, *self._slow) for by in self._named_by.get(id_, ()))
+        silent = Counter(
+            by for id_ in (*self.failed, *self._slow) for by in self._named_by.get(id_, ())
+        )
         if doubted := {by for by, count in silent.items() if count >= FALSE_LEADS_MAX}:
-            nodes.sort(key=lambda n: n.id not in self.answered and doubted.issuperset(self._named_by.get(n.id, [b""])))
-        return [n for n in nodes if n.id not in self.failed and n.id not in self._slow][: self.ksize]
+            nodes.sort(
+                key=lambda n: (
+                    n.id not in self.answered
+                    and doubted.issuperset(self._named_by.get(n.id, [b""]))
+                )
+            )
+        return [n for n in nodes if n.id not in self.failed and n.id not in self._slow][
+            : self.ksize
+        ]
 
     def _launch(self, nursery: trio.Nursery, ask: Ask) -> None:
         """Start requests until alpha are under way that aren't slow."""
@@ -106,7 +122,10 @@ class Crawl(SpiderCrawl):  # type: ignore[misc]
             if self.protocol.is_missing(contact):
                 self._slow[contact.id] = contact
             else:
-                self._slow_at_s[contact.id] = (now_s + self.protocol.slow_after_s(contact, SLOW_S_MIN), contact)
+                self._slow_at_s[contact.id] = (
+                    now_s + self.protocol.slow_after_s(contact, SLOW_S_MIN),
+                    contact,
+                )
             nursery.start_soon(self._ask, contact, ask)
 
     async def _ask(self, contact: Contact, ask: Ask) -> None:
@@ -128,7 +147,9 @@ class Crawl(SpiderCrawl):  # type: ignore[misc]
 
     def _is_over(self) -> bool:
         nearest = self._candidates()[: self.want]
-        if self._satisfied() or (len(nearest) == self.want and all(c.id in self.answered for c in nearest)):
+        if self._satisfied() or (
+            len(nearest) == self.want and all(c.id in self.answered for c in nearest)
+        ):
             return True
         return not self._slow_at_s and not self._slow
 
@@ -155,9 +176,19 @@ class ContactCrawl(Crawl):
 
 
 class ValueCrawl(Crawl):
-    """Collects the records under `key` from the `want` contacts nearest to `node`, one of its places."""
+    """Collects the records under `key` from the `want` contacts nearest to `node`, one of its
+    places.
+    """
 
-    def __init__(self, protocol: Protocol, node: Target, peers: Iterable[Contact], want: int, key: bytes, kind: str) -> None:
+    def __init__(
+        self,
+        protocol: Protocol,
+        node: Target,
+        peers: Iterable[Contact],
+        want: int,
+        key: bytes,
+        kind: str,
+    ) -> None:
         super().__init__(protocol, node, peers, want)
         self.key = key
         self.kind = kind
@@ -170,12 +201,16 @@ class ValueCrawl(Crawl):
 
     async def _ask_for_records(self, contact: Contact, node: KademliaNode) -> list[Contact]:
         key = Target(self.key)
-        contacts, records, page = await self.protocol.call_find_value(contact, key, self.kind, 0, node.id != self.key)
+        contacts, records, page = await self.protocol.call_find_value(
+            contact, key, self.kind, 0, node.id != self.key
+        )
         await self._take(contact, records)
         for _ in range(PAGES_MAX):
             if not page:
                 break
-            _, records, following = await self.protocol.call_find_value(contact, key, self.kind, page)
+            _, records, following = await self.protocol.call_find_value(
+                contact, key, self.kind, page
+            )
             await self._take(contact, records)
             page = following if following > page else 0
         found: list[Contact] = contacts
@@ -185,7 +220,9 @@ class ValueCrawl(Crawl):
         for record in records:
             if record.key != self.key or (self.kind and record.kind != self.kind):
                 continue
-            if record.signature not in self.records and await self.protocol.believe(contact, record):
+            if record.signature not in self.records and await self.protocol.believe(
+                contact, record
+            ):
                 self.records[record.signature] = record
 
 

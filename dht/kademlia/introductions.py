@@ -36,7 +36,9 @@ class Introductions:
 
     rpc: Rpc
 
-    def __init__(self, membership: Membership, storage: Storage, clock: Callable[[], float]) -> None:
+    def __init__(
+        self, membership: Membership, storage: Storage, clock: Callable[[], float]
+    ) -> None:
         self.trust = Trust(membership)
         self._membership = membership
         self._storage = storage
@@ -73,7 +75,8 @@ class Introductions:
         introduction = self._going_on[contact.id] = _Introduction()
         try:
             if not self.rpc.has_token(contact):
-                found = await self.rpc.probe(contact.address)  # small: nobody is sent certificates at a false address
+                # small: nobody is sent certificates at a false address
+                found = await self.rpc.probe(contact.address)
                 if found.id != contact.id:
                     raise Unanswered("another peer is at that address")
             await self.push(contact, self._membership.chain)

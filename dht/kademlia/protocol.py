@@ -254,7 +254,9 @@ class Protocol(KademliaProtocol):  # type: ignore[misc]
         if self.introductions.trust.member(sender.key, self.clock()) is None:
             return Kind.WHO, b""
         chain = self.chain_of(hello.want) or ()
-        return Kind.ANSWER, encode(Welcome(chain[hello.offset : hello.offset + CERTIFICATES_MAX], len(chain)))
+        return Kind.ANSWER, encode(
+            Welcome(chain[hello.offset : hello.offset + CERTIFICATES_MAX], len(chain))
+        )
 
     def rpc_ping(self, sender: Contact, ping: Ping) -> bytes:
         state = self.rpc.states.of(sender.id)
@@ -358,10 +360,17 @@ class Protocol(KademliaProtocol):  # type: ignore[misc]
         return self._contacts(found.contacts)
 
     async def call_find_value(
-        self, node_to_ask: Contact, node_to_find: Any, kind: str = "", page: int = 0, at_antipode: bool = False
+        self,
+        node_to_ask: Contact,
+        node_to_find: Any,
+        kind: str = "",
+        page: int = 0,
+        at_antipode: bool = False,
     ) -> tuple[list[Contact], tuple[Record, ...], int]:
         """Contacts, records (not verified yet), and the next page's number or 0."""
-        values = await self._ask_for(node_to_ask, Kind.VALUE, Value(node_to_find.id, kind, page, at_antipode), Values)
+        values = await self._ask_for(
+            node_to_ask, Kind.VALUE, Value(node_to_find.id, kind, page, at_antipode), Values
+        )
         return self._contacts(values.contacts), values.records, values.next
 
     async def call_store(self, node_to_ask: Contact, record: Record) -> bool:

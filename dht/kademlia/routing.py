@@ -100,7 +100,9 @@ class Table(RoutingTable):  # type: ignore[misc]
                 return head
             self.split_bucket(index)
 
-    def find_neighbors(self, node: KademliaNode, k: int | None = None, exclude: KademliaNode | None = None) -> list[Contact]:
+    def find_neighbors(
+        self, node: KademliaNode, k: int | None = None, exclude: KademliaNode | None = None
+    ) -> list[Contact]:
         """Return the `k` contacts nearest to `node`. `exclude` is the asker."""
         candidates = (c for c in self if exclude is None or c.id != exclude.id)
         return heapq.nsmallest(k or self.ksize, candidates, key=node.distance_to)

@@ -25,7 +25,17 @@ from dataclasses import dataclass, field
 import trio
 
 from dht.core.codec import CodecError
-from dht.core.datagram import ANYBODY, ID_LENGTH, NO_TOKEN, Envelope, Kind, OtherVersion, Packet, check_signature, seal
+from dht.core.datagram import (
+    ANYBODY,
+    ID_LENGTH,
+    NO_TOKEN,
+    Envelope,
+    Kind,
+    OtherVersion,
+    Packet,
+    check_signature,
+    seal,
+)
 from dht.core.datagram import parse as parse_datagram
 from dht.core.identity import BadSignature, peer_id
 from dht.core.membership import Membership
@@ -82,7 +92,9 @@ Handler = Callable[[Contact, Kind, Packet], tuple[Kind, bytes] | None]
 class Rpc:
     """One peer's datagram socket. `now` is `trio.current_time` unless a test says otherwise."""
 
-    def __init__(self, membership: Membership, socket: DatagramSocket, rng: random.Random, handler: Handler) -> None:
+    def __init__(
+        self, membership: Membership, socket: DatagramSocket, rng: random.Random, handler: Handler
+    ) -> None:
         self._membership = membership
         self._socket = socket
         self._rng = rng
@@ -114,7 +126,8 @@ class Rpc:
             except Dropped as dropped:
                 self.counters[dropped.why] += 1
                 continue
-            except Exception as error:  # a fault of ours must not cost the peer its place in the grid
+            # a fault of ours must not cost the peer its place in the grid
+            except Exception as error:
                 self.counters["failed"] += 1
                 log_fault(f"a datagram from {address[0]}", error)
                 continue
@@ -154,7 +167,9 @@ class Rpc:
         answer = self._answer(kind, envelope, address, has_token)
         if answer is None:
             return None
-        datagram = self._seal(answer[0], envelope.packet.id, Contact(envelope.key, address), answer[1], address)
+        datagram = self._seal(
+            answer[0], envelope.packet.id, Contact(envelope.key, address), answer[1], address
+        )
         if answer[0] is not Kind.ANSWER and len(datagram) > len(data):
             raise Dropped("short_request")
         return datagram
@@ -163,11 +178,15 @@ class Rpc:
         if self.is_known(key):
             state = self.states.peek(peer_id(key))
             is_there = state is not None and state.heard_at == address
-            if (self._throttle.allows_member if is_there else self._throttle.allows_newcomer)(key, has_token, now_s):
+            if (self._throttle.allows_member if is_there else self._throttle.allows_newcomer)(
+                key, has_token, now_s
+            ):
                 return True
         return self._throttle.allows_stranger(address, has_token, now_s)
 
-    def _answer(self, kind: Kind, envelope: Envelope, address: Address, has_token: bool) -> tuple[Kind, bytes] | None:
+    def _answer(
+        self, kind: Kind, envelope: Envelope, address: Address, has_token: bool
+    ) -> tuple[Kind, bytes] | None:
         packet = envelope.packet
         if kind is Kind.PROBE:
             return Kind.RETRY, b""
@@ -202,7 +221,8 @@ class Rpc:
         try:
             check_signature(self._membership.grid, envelope)
         except BadSignature:
-            self._given_up.pop(id_, None)  # or whoever saw the request could have signatures checked for ever
+            # or whoever saw the request could have signatures checked for ever
+            self._given_up.pop(id_, None)
             raise Dropped("bad_signature") from None
         pending.answer = (sender, envelope.packet)
         pending.answered.set()
@@ -211,7 +231,9 @@ class Rpc:
             self.counters["late"] += 1
             self._sample(sender, pending)
 
-    def _seal(self, kind: Kind, id_: bytes, to: Contact | None, body: bytes, address: Address) -> bytes:
+    def _seal(
+        self, kind: Kind, id_: bytes, to: Contact | None, body: bytes, address: Address
+    ) -> bytes:
         if to is None:
             receiver, token = ANYBODY, NO_TOKEN
         elif kind >= Kind.ANSWER:
@@ -244,13 +266,18 @@ class Rpc:
 
     async def tell(self, contact: Contact, kind: Kind, body: bytes = b"") -> None:
         """Send without waiting for anything."""
-        await self._send(self._seal(kind, self._rng.randbytes(ID_LENGTH), contact, body, contact.address), contact.address)
+        await self._send(
+            self._seal(kind, self._rng.randbytes(ID_LENGTH), contact, body, contact.address),
+            contact.address,
+        )
 
     def _keep_token(self, contact: Contact, packet: Packet) -> None:
         state = self.states.of(contact.id)
         state.token, state.token_address = packet.token, contact.address
 
-    async def _exchange(self, contact: Contact | None, address: Address, kind: Kind, body: bytes) -> tuple[Contact, Packet]:
+    async def _exchange(
+        self, contact: Contact | None, address: Address, kind: Kind, body: bytes
+    ) -> tuple[Contact, Packet]:
         async with self._slots:
             id_ = self._rng.randbytes(ID_LENGTH)
             pending = self._pending[id_] = _Pending(None if contact is None else contact.key)
@@ -260,7 +287,13 @@ class Rpc:
                 del self._pending[id_]
 
     async def _send_until_answered(
-        self, pending: _Pending, id_: bytes, contact: Contact | None, address: Address, kind: Kind, body: bytes
+        self,
+        pending: _Pending,
+        id_: bytes,
+        contact: Contact | None,
+        address: Address,
+        kind: Kind,
+        body: bytes,
     ) -> tuple[Contact, Packet]:
         retries = 0
         waits_s = list(self.waits_s(contact))

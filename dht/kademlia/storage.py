@@ -94,10 +94,15 @@ class Storage(IStorage):  # type: ignore[misc]
         self.bytes_held += size
         return True
 
-    def _check_room(self, record: Record, slots: dict[tuple[bytes, str], Record], old: Record | None) -> None:
+    def _check_room(
+        self, record: Record, slots: dict[tuple[bytes, str], Record], old: Record | None
+    ) -> None:
         size = len(encode(record)) - (len(encode(old)) if old is not None else 0)
         share = self._shares.get(record.issuer)
-        if share is not None and (share.bytes + size > ISSUER_BYTES_MAX or (old is None and share.records >= ISSUER_RECORDS_MAX)):
+        if share is not None and (
+            share.bytes + size > ISSUER_BYTES_MAX
+            or (old is None and share.records >= ISSUER_RECORDS_MAX)
+        ):
             raise RecordError("over the issuer's share")
         if old is None:
             if len(slots) >= RECORDS_PER_KEY_MAX:
@@ -116,7 +121,9 @@ class Storage(IStorage):  # type: ignore[misc]
                 self._drop(held)
 
     def _is_full(self, key: bytes, size: int) -> bool:
-        return self.bytes_held + size > BYTES_MAX or (key not in self._keys and len(self._keys) >= KEYS_MAX)
+        return self.bytes_held + size > BYTES_MAX or (
+            key not in self._keys and len(self._keys) >= KEYS_MAX
+        )
 
     def _distance(self, key: bytes) -> int:
         return min(self._own ^ int.from_bytes(place, "big") for place in (key, antipode(key)))

@@ -1,10 +1,12 @@
-"""Which requests get their signature checked. That and a signed answer are most of a datagram's cost.
+"""Which requests get their signature checked. That and a signed answer are most of a datagram's
+cost.
 
 Rules this file keeps:
 
-- nothing is verified yet, so a sender is what it can show for the price of a hash: an address token;
-- members and strangers draw on different buckets: no flood of strangers takes a member's share, even
-  if it comes from the member's own machine;
+- nothing is verified yet, so a sender is what it can show for the price of a hash: an address
+  token;
+- members and strangers draw on different buckets: no flood of strangers takes a member's share,
+  even if it comes from the member's own machine;
 - whoever only names a member's key gets a small share for that key, and then that of a stranger.
 """
 
@@ -36,15 +38,23 @@ class Throttle:
         self._strangers = Buckets(*STRANGERS)
 
     def allows_member(self, key: bytes, has_token: bool, now_s: float) -> bool:
-        """Count a request from where this member was last heard. Without a token it may be spoofed."""
-        return self._members.allows(key, now_s) if has_token else self._newcomers.allows((key, "known"), now_s)
+        """Count a request from where this member was last heard. Without a token it may be
+        spoofed.
+        """
+        return (
+            self._members.allows(key, now_s)
+            if has_token
+            else self._newcomers.allows((key, "known"), now_s)
+        )
 
     def allows_newcomer(self, key: bytes, has_token: bool, now_s: float) -> bool:
         """Count a request with a member's key from another address."""
         return self._newcomers.allows((key, has_token), now_s)
 
     def allows_stranger(self, address: Address, has_token: bool, now_s: float) -> bool:
-        """Count any other request. One that is refused takes no token, so one port can't empty the rest."""
+        """Count any other request. One that is refused takes no token, so one port can't empty the
+        rest.
+        """
         source = source_of(address[0]), has_token
         shares = ((self._sockets, address), (self._sources, source), (self._strangers, has_token))
         for buckets, name in shares:

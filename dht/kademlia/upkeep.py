@@ -31,7 +31,9 @@ from dht.network import Address
 REPLICAS = 8
 """Contacts that hold a record: with 15 of 50 lost at once, all go once in 100,000 times."""
 ONE_PLACE_MAX = 2 * REPLICAS
-"""With so few contacts the holders near a key are half of the grid; with more, records have two places."""
+"""With so few contacts the holders near a key are half of the grid; with more, records have two
+places.
+"""
 SMALL_GRID = 20
 """Up to so many contacts are all pinged in turn within `alive_for_s`."""
 TICK_S = 0.5
@@ -58,7 +60,11 @@ RESPONSIBLE = 2
 
 def places(protocol: Protocol, key: bytes) -> list[Target]:
     """Return the ids near which the records of a key are held."""
-    return [Target(key), Target(antipode(key))] if len(protocol.router) > ONE_PLACE_MAX else [Target(key)]
+    return (
+        [Target(key), Target(antipode(key))]
+        if len(protocol.router) > ONE_PLACE_MAX
+        else [Target(key)]
+    )
 
 
 @dataclass
@@ -72,7 +78,9 @@ class _Placed:
 class GroupRepair:
     """The background work of one node."""
 
-    def __init__(self, protocol: Protocol, tuning: Tuning, addresses: Sequence[Address], ready: trio.Event) -> None:
+    def __init__(
+        self, protocol: Protocol, tuning: Tuning, addresses: Sequence[Address], ready: trio.Event
+    ) -> None:
         self._protocol = protocol
         self._tuning = tuning
         self._addresses = list(dict.fromkeys(addresses))
@@ -123,7 +131,8 @@ class GroupRepair:
         due = []
         for contact in list(protocol.suspects.values()):
             state = protocol.rpc.states.of(contact.id)
-            pause_s = self._tuning.second_miss_after_s if state.misses < 2 else 0.0  # the third follows at once
+            # the third follows at once
+            pause_s = self._tuning.second_miss_after_s if state.misses < 2 else 0.0
             if now_s >= state.missed_s + pause_s:
                 del protocol.suspects[contact.id]
                 due.append(contact)
@@ -132,7 +141,10 @@ class GroupRepair:
         rate = self._tuning.pings_per_s if is_small else self._tuning.pings_per_s_large
         if now_s - protocol.lost_s < ALARM_S:
             rate *= ALARM_FACTOR
-        due += [protocol.named.popitem(last=False)[1] for _ in range(min(NAMED_PER_TICK, len(protocol.named)))]
+        due += [
+            protocol.named.popitem(last=False)[1]
+            for _ in range(min(NAMED_PER_TICK, len(protocol.named)))
+        ]
         old = [(at_s, c) for at_s, c in heard if now_s - at_s >= self._tuning.alive_for_s]
         old.sort(key=lambda entry: entry[0])
         return due + [contact for _, contact in old[: ceil(rate * TICK_S)]]
@@ -225,7 +237,9 @@ class GroupRepair:
     async def _crawl(self, target: bytes) -> None:
         protocol = self._protocol
         node = Target(target)
-        await Crawl(protocol, node, protocol.router.find_neighbors(node), protocol.router.ksize).find()
+        await Crawl(
+            protocol, node, protocol.router.find_neighbors(node), protocol.router.ksize
+        ).find()
 
     async def _discover(self) -> None:
         pause_s = 1.0
@@ -292,7 +306,9 @@ class GroupRepair:
         if now_s - placed.offered_s > self._tuning.reoffer_s:
             placed.holders, placed.offered_s = {}, now_s
         before = placed.holders
-        nearer = sum(target.distance_to(c) < target.distance_to(me) for c in nearest if c.id in before)
+        nearer = sum(
+            target.distance_to(c) < target.distance_to(me) for c in nearest if c.id in before
+        )
         new = [c for c in nearest if c.id not in before]
         placed.holders = holders
         return new if nearer < RESPONSIBLE else []

@@ -1,4 +1,5 @@
-"""A project as it grows: a package, a configuration and data files beside the script. All of it travels along.
+"""A project as it grows: a package, a configuration and data files beside the script. All of it
+travels along.
 
     grid submit project/main.py
 """

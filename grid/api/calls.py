@@ -99,7 +99,13 @@ class Options:
     def __repr__(self) -> str:
         return f"grid.options({self._options!r})"
 
-    def map(self, function: Callable[..., T], /, *iterables: Iterable[Any], return_exceptions: bool = False) -> Iterator[T]:
+    def map(
+        self,
+        function: Callable[..., T],
+        /,
+        *iterables: Iterable[Any],
+        return_exceptions: bool = False,
+    ) -> Iterator[T]:
         """Call the function for each item on the grid; return an iterator of the results, in order.
 
         With several iterables, each call gets one item of each, until the shortest ends. The calls
@@ -113,12 +119,18 @@ class Options:
         return self.start(function, iterables, True, return_exceptions).results()
 
     def map_unordered(
-        self, function: Callable[..., T], /, *iterables: Iterable[Any], return_exceptions: bool = False
+        self,
+        function: Callable[..., T],
+        /,
+        *iterables: Iterable[Any],
+        return_exceptions: bool = False,
     ) -> Iterator[T]:
         """As `map`, but the results come in the order in which they are ready."""
         return self.start(function, iterables, False, return_exceptions).results()
 
-    def submit(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> concurrent.futures.Future[T]:
+    def submit(
+        self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs
+    ) -> concurrent.futures.Future[T]:
         """Call `function(*args, **kwargs)` on the grid; return the call's future.
 
         The arguments are copied before this returns. Raises TypeError if something can't be
@@ -132,7 +144,12 @@ class Options:
         return future
 
     def send(
-        self, session: Session, future: GridFuture, function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]
+        self,
+        session: Session,
+        future: GridFuture,
+        function: Callable[..., Any],
+        args: tuple[Any, ...],
+        kwargs: dict[str, Any],
     ) -> None:
         """Make the call of a future that exists already. Raises as `submit` does."""
         known = session.open_functions
@@ -142,7 +159,11 @@ class Options:
         known.submit(session, future, function, self._options, args, kwargs)
 
     def start(
-        self, function: Callable[..., T], iterables: tuple[Iterable[Any], ...], ordered: bool, return_exceptions: bool
+        self,
+        function: Callable[..., T],
+        iterables: tuple[Iterable[Any], ...],
+        ordered: bool,
+        return_exceptions: bool,
     ) -> MapStage:
         """Begin a map; return its stage, to be read later."""
         if not callable(function):
@@ -157,7 +178,9 @@ class Options:
             return session.in_process.map(function, self._options, iterables, return_exceptions)  # type: ignore[no-any-return]
         kind = segment_format.ONE if len(iterables) == 1 else segment_format.MANY
         name = function_name(function)
-        stage = MapStage(session, function, iterables, name, ordered, self._options, kind, return_exceptions)
+        stage = MapStage(
+            session, function, iterables, name, ordered, self._options, kind, return_exceptions
+        )
         feed.start(stage, iterables)
         return stage
 
@@ -191,7 +214,9 @@ class _Entry:
     def _forget(self, _: Any) -> None:
         self.captures = None
 
-    def stale(self, function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> bool:
+    def stale(
+        self, function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]
+    ) -> bool:
         """Whether a task with these arguments could tell that the function travelled earlier."""
         captures, stage = self.captures, self.stage
         if captures is None or stage.over or stage.total is not None or stage.classes_changed():
@@ -208,7 +233,8 @@ class OpenFunctions:
     """The functions of a session that have a stage open for further submitted calls."""
 
     def __init__(self) -> None:
-        self._lock = threading.RLock()  # Pickling a function runs the user's code, which may make calls.
+        # Pickling a function runs the user's code, which may make calls.
+        self._lock = threading.RLock()
         self._entries: OrderedDict[Any, _Entry] = OrderedDict()
         self._kinds: dict[Any, int] = {}
         self._last: tuple[int, wire.Options, tuple[int, int, int], _Entry] | None = None
@@ -224,7 +250,12 @@ class OpenFunctions:
     ) -> None:
         """Make the call in the open stage of its function, or in a new one."""
         last = self._last
-        if last is not None and last[0] == id(function) and last[1] is options and last[2] == session.task:
+        if (
+            last is not None
+            and last[0] == id(function)
+            and last[1] is options
+            and last[2] == session.task
+        ):
             entry = last[3]
             if not entry.stale(function, args, kwargs) and entry.stage.submit(future, args, kwargs):
                 return
@@ -268,7 +299,9 @@ class OpenFunctions:
                 self._kinds.clear()
             if count > FRESH_CALLABLES_MAX:
                 return None
-        stage = SubmitStage(session, function, (*args, *kwargs.values()), name or function_name(function), options)
+        stage = SubmitStage(
+            session, function, (*args, *kwargs.values()), name or function_name(function), options
+        )
         entry = self._entries[key] = _Entry(stage, function)
         if len(self._entries) > OPEN_STAGES_MAX:
             self._entries.popitem(last=False)[1].stage.close()

@@ -4,8 +4,8 @@ Rules this file keeps:
 
 - besides the state, a checkpoint has all else that the grid repeats in a replay: files, the global
   random generators, the numbers of stages;
-- the session is the same after a checkpoint as after a resume from it, so that the calls that follow
-  are found in the record;
+- the session is the same after a checkpoint as after a resume from it, so that the calls that
+  follow are found in the record;
 - where a checkpoint could change the job's result it is left out, with a warning.
 """
 
@@ -130,7 +130,11 @@ class Loop:
             _left_out(why)
             return
         files, chunks = self._files.save() if self._files is not None else (None, [])
-        random = {name: getattr(sys.modules[name], get)() for name, (get, _) in GENERATORS.items() if _has(name, get)}
+        random = {
+            name: getattr(sys.modules[name], get)()
+            for name, (get, _) in GENERATORS.items()
+            if _has(name, get)
+        }
         table = ClassTable(DEFINITIONS.capture())
         pickled = values.pickle_value((state, files, random, session.stages.count), table)
         writer = serialize.SegmentWriter(table=table)
@@ -145,12 +149,16 @@ class Loop:
             blobs.append(session.requests.put(parts, size))
             parts = [pickle.dumps((blobs[-1], size))]
         layers = folder.current.sent.blobs() if folder.current is not None else []
-        lists = [tuple(map(bytes.fromhex, dict.fromkeys(names))) for names in (blobs, [*used, *layers])]
+        lists = [
+            tuple(map(bytes.fromhex, dict.fromkeys(names))) for names in (blobs, [*used, *layers])
+        ]
         if max(map(len, lists)) > BLOBS_MAX:
             _left_out(f"the script has more than {BLOBS_MAX} files and stored objects")
             return
         session.functions.forget()
-        session.requests.ask(lambda number: wire.Checkpoint(number, *lists), *(parts if self._saves else ()))
+        session.requests.ask(
+            lambda number: wire.Checkpoint(number, *lists), *(parts if self._saves else ())
+        )
 
     def _restore(self, path: str) -> None:
         data = serialize.map_file(path)
@@ -169,7 +177,11 @@ class Loop:
         session = self._session
 
         def finish_some() -> bool:
-            submitted = [stage for stage in session.stages.all() if isinstance(stage, SubmitStage) and not stage.over]
+            submitted = [
+                stage
+                for stage in session.stages.all()
+                if isinstance(stage, SubmitStage) and not stage.over
+            ]
             for stage in submitted:
                 stage.finish()
             return bool(submitted)
@@ -179,7 +191,8 @@ class Loop:
         session.stages.forget_read()
         task_output.show_all()
         for stream in (sys.stdout, sys.stderr, sys.__stdout__, sys.__stderr__):
-            with contextlib.suppress(AttributeError, OSError, ValueError):  # the script has replaced or closed it
+            # the script has replaced or closed it
+            with contextlib.suppress(AttributeError, OSError, ValueError):
                 stream.flush()  # type: ignore[union-attr]
 
     def _obstacle(self) -> str:
@@ -210,12 +223,15 @@ class Loop:
     def _held_by(self, ref: Ref[Any]) -> tuple[Any, ...]:
         if ref.name not in self._inside:
             self._inside[ref.name] = ()
-            with contextlib.suppress(GridError):  # it is lost, which is an error only for who uses it
+            # it is lost, which is an error only for who uses it
+            with contextlib.suppress(GridError):
                 data = serialize.map_file(self._session.requests.fetch(ref.name, ref.size))
                 if _MAY_HOLD.search(data):
                     before = dict(values.holders)
                     value = serialize.load_results(data)
-                    self._inside[ref.name] = tuple(values.holders.pop(key) for key in list(values.holders) if key not in before)
+                    self._inside[ref.name] = tuple(
+                        values.holders.pop(key) for key in list(values.holders) if key not in before
+                    )
                     del value
         return self._inside[ref.name]
 
@@ -233,7 +249,9 @@ _NESTED: Final = (
 def _script_session() -> Session:
     session = current()
     if session.worker or session.task[0] >= 0:
-        raise RuntimeError("only the script can resume and make checkpoints, not a task: return the state and save it there")
+        raise RuntimeError(
+            "only the script can resume and make checkpoints, not a task: return the state and save it there"
+        )
     return session
 
 

@@ -27,7 +27,9 @@ _connection: Connection | None = None
 class Connection:
     """This process drives a job on the running peer until `close` or its end."""
 
-    def __init__(self, session: Session, home: str | os.PathLike[str] | None, network: bool) -> None:
+    def __init__(
+        self, session: Session, home: str | os.PathLike[str] | None, network: bool
+    ) -> None:
         self._session = session
         self._network = network
         self._home = home
@@ -50,7 +52,12 @@ class Connection:
     def __enter__(self) -> Connection:
         return self
 
-    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
+    def __exit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        trace: TracebackType | None,
+    ) -> None:
         if kind is not None and self._session.error is None:
             self._session.cancel_all("the script failed")
         self.close()
@@ -59,14 +66,16 @@ class Connection:
         return f"<grid.Connection, job {self.job[:12]}>"
 
 
-def connect(home: str | os.PathLike[str] | None = None, *, name: str = "", network: bool = False) -> Connection:
+def connect(
+    home: str | os.PathLike[str] | None = None, *, name: str = "", network: bool = False
+) -> Connection:
     """Connect this process to the running peer, so that its calls use the whole grid.
 
     For notebooks and the REPL. Returns a Connection; a second call, as when a cell runs again,
-    returns the same one. `home` is the peer's folder (default: this machine's peer), `name` is shown
-    for the job. With `network`, tasks can use the network, and run only on machines that joined with
-    `--allow-network`. The job ends 60 s after this process. Raises GridError if no peer runs here, if no
-    machine may run the tasks, or if this process uses another grid already.
+    returns the same one. `home` is the peer's folder (default: this machine's peer), `name` is
+    shown for the job. With `network`, tasks can use the network, and run only on machines that
+    joined with `--allow-network`. The job ends 60 s after this process. Raises GridError if no peer
+    runs here, if no machine may run the tasks, or if this process uses another grid already.
     """
     global _connection
     with current.starting:
@@ -90,7 +99,9 @@ def connect(home: str | os.PathLike[str] | None = None, *, name: str = "", netwo
                 library_path=os.pathsep.join(loader.library_path()),
             )
         except ControlError as error:
-            raise GridError(f"{error.message}: {error.hint}" if error.hint else error.message) from None
+            raise GridError(
+                f"{error.message}: {error.hint}" if error.hint else error.message
+            ) from None
         channel = Channel(sock, wire.to_child_decoder)
         setup = greet(channel)
         if setup is None:
@@ -112,18 +123,32 @@ def connect(home: str | os.PathLike[str] | None = None, *, name: str = "", netwo
 def _send_whole(module: types.ModuleType) -> None:
     """Other peers have no copy of a module imported this late: functions bring what they use."""
     path = os.path.abspath(getattr(module, "__file__", None) or os.__file__)
-    if not is_installed(path) and module.__name__.partition(".")[0] != "grid" and module.__name__ in sys.modules:
+    if (
+        not is_installed(path)
+        and module.__name__.partition(".")[0] != "grid"
+        and module.__name__ in sys.modules
+    ):
         import cloudpickle
 
         cloudpickle.register_pickle_by_value(module)
 
 
-def _connected(session: Session, home: str | os.PathLike[str] | None, name: str, network: bool) -> Connection:
+def _connected(
+    session: Session, home: str | os.PathLike[str] | None, name: str, network: bool
+) -> Connection:
     """Return the existing connection if it is the one asked for. Raises GridError."""
     if current.is_embedded():
-        raise GridError("this process runs on an embedded grid already: call grid.connect() before the first map or submit")
+        raise GridError(
+            "this process runs on an embedded grid already: call grid.connect() before the first map or submit"
+        )
     if _connection is None or _connection._session is not session:
-        raise GridError("this process is a job's on a grid already: leave grid.connect() out of jobs")
-    if home not in (None, _connection._home) or name not in ("", session.setup.job_name) or network > _connection._network:
+        raise GridError(
+            "this process is a job's on a grid already: leave grid.connect() out of jobs"
+        )
+    if (
+        home not in (None, _connection._home)
+        or name not in ("", session.setup.job_name)
+        or network > _connection._network
+    ):
         raise GridError("this process is connected already: close that connection first")
     return _connection

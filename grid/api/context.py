@@ -37,7 +37,16 @@ def context() -> Context:
     seed = stage_seed(setup.seed, stage)
     if stage < 0:
         return Context(setup.job, setup.job_name, None, None, 0, setup.peer, setup.name, seed)
-    return Context(setup.job, setup.job_name, stage, task, attempt, setup.peer, setup.name, task_seed(seed, task))
+    return Context(
+        setup.job,
+        setup.job_name,
+        stage,
+        task,
+        attempt,
+        setup.peer,
+        setup.name,
+        task_seed(seed, task),
+    )
 
 
 def output(name: str | os.PathLike[str]) -> Path:
@@ -48,8 +57,16 @@ def output(name: str | os.PathLike[str]) -> Path:
     """
     text = os.fspath(name)
     relative = Path(text)
-    if not text or "\0" in text or relative.is_absolute() or ".." in relative.parts or not relative.parts:
-        raise ValueError(f"{text!r} is no name for an output: give a path below output/, without '..'")
+    if (
+        not text
+        or "\0" in text
+        or relative.is_absolute()
+        or ".." in relative.parts
+        or not relative.parts
+    ):
+        raise ValueError(
+            f"{text!r} is no name for an output: give a path below output/, without '..'"
+        )
     path = Path(os.getcwd(), "output", relative)
     path.parent.mkdir(parents=True, exist_ok=True)
     if not path.parent.resolve().is_relative_to(Path("output").resolve()):

@@ -36,13 +36,20 @@ def report_unread(failed: int, name: str, error: object) -> None:
     """Report on stderr that tasks, or the input of a map, failed and nobody read the results."""
     what = f"{failed} tasks of {name}" if failed else f"the input of {name}"
     first = f"{type(error).__name__}: {error}".splitlines()[0]
-    print(f"grid: {what} failed and nobody read the results; the first error: {first}", file=sys.stderr)
+    print(
+        f"grid: {what} failed and nobody read the results; the first error: {first}",
+        file=sys.stderr,
+    )
 
 
 def unpicklable(value: object, error: BaseException) -> str:
     """Return what is said of a task's result that can't be pickled."""
     kind = type(value)
-    name = kind.__qualname__ if kind.__module__ in ("builtins", "__main__") else f"{kind.__module__}.{kind.__qualname__}"
+    name = (
+        kind.__qualname__
+        if kind.__module__ in ("builtins", "__main__")
+        else f"{kind.__module__}.{kind.__qualname__}"
+    )
     return f"the task's result, of type {name}, can't be sent: {error}"
 
 
@@ -80,8 +87,17 @@ def warn(text: str, about: str = "") -> None:
     if about:
         _warned_about.add(about)
     frame = sys._getframe(1)
-    while frame.f_back is not None and frame.f_globals.get("__name__", "").partition(".")[0] == "grid":
+    while (
+        frame.f_back is not None and frame.f_globals.get("__name__", "").partition(".")[0] == "grid"
+    ):
         frame = frame.f_back
     values = frame.f_globals
     registry = values.setdefault("__warningregistry__", {})
-    warnings.warn_explicit(text, UserWarning, frame.f_code.co_filename, frame.f_lineno, values.get("__name__"), registry)
+    warnings.warn_explicit(
+        text,
+        UserWarning,
+        frame.f_code.co_filename,
+        frame.f_lineno,
+        values.get("__name__"),
+        registry,
+    )

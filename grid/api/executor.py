@@ -1,9 +1,10 @@
 """The grid as a standard executor, for libraries that take one.
 
 What the documentation of `concurrent.futures` says of executors holds for this one. With
-`max_workers`, no more calls than that are on the grid at a time. The others wait in a backlog, where
-they can still be cancelled. Sending a call pickles its arguments, which the reader must not do, and
-a callback may be waiting for it. So a backlog has a thread of its own for as long as it lasts.
+`max_workers`, no more calls than that are on the grid at a time. The others wait in a backlog,
+where they can still be cancelled. Sending a call pickles its arguments, which the reader must not
+do, and a callback may be waiting for it. So a backlog has a thread of its own for as long as it
+lasts.
 """
 
 from __future__ import annotations
@@ -101,9 +102,13 @@ class Executor(concurrent.futures.Executor):
     ) -> None:
         call_options = earlier.pop("call_options", None)
         if earlier:
-            raise TypeError(f"grid.Executor takes no {next(iter(earlier))}: its workers are processes that the grid starts")
+            raise TypeError(
+                f"grid.Executor takes no {next(iter(earlier))}: its workers are processes that the grid starts"
+            )
         if options is not None and call_options is not None:
-            raise TypeError("grid.Executor got both options and call_options, which mean the same: pass only options")
+            raise TypeError(
+                "grid.Executor got both options and call_options, which mean the same: pass only options"
+            )
         if isinstance(max_workers, Options):
             max_workers, options = None, max_workers
         if max_workers is not None and max_workers <= 0:
@@ -117,7 +122,9 @@ class Executor(concurrent.futures.Executor):
         self._number: tuple[int, ...] = ()  # names the initializer in workers
         self._prepared: dict[Any, _Prepared] = {}
         self._lock = threading.RLock()
-        """Guards all that follows. The reader takes it, so nothing that may wait is done under it."""
+        """Guards all that follows. The reader takes it, so nothing that may wait is done under
+        it.
+        """
         self._room = threading.Condition(self._lock)
         self._idle = threading.Condition(self._lock)
         self._session: Session | None = None
@@ -146,7 +153,9 @@ class Executor(concurrent.futures.Executor):
         elif self._limit is None:
             future = self._submit_now(session, function, args, kwargs)
         else:
-            future = self._submit_in_turn(session, _Call(LimitedFuture(session), function, args, kwargs))
+            future = self._submit_in_turn(
+                session, _Call(LimitedFuture(session), function, args, kwargs)
+            )
         if self._initializer is not None:
             future.add_done_callback(self._break_if_initializer_failed)
         return future
@@ -170,7 +179,9 @@ class Executor(concurrent.futures.Executor):
         if not iterables:
             return iter(())
         if self._limit is not None:
-            return self._map_some(fn, zip(*iterables, strict=False), deadline, chunksize, buffersize)
+            return self._map_some(
+                fn, zip(*iterables, strict=False), deadline, chunksize, buffersize
+            )
         if buffersize is None:
             rows = list(zip(*iterables, strict=False))
             iterables = tuple(list(column) for column in zip(*rows, strict=True)) or ((),)
@@ -186,7 +197,9 @@ class Executor(concurrent.futures.Executor):
             stages = list(self._stages)
         if cancel_futures:
             # Without a limit nobody here knows which calls run: the oldest ones do.
-            for future in futures if self._limit is not None else futures[slots() :] if futures else ():
+            for future in (
+                futures if self._limit is not None else futures[slots() :] if futures else ()
+            ):
                 future.cancel()
             for stage in stages:
                 stage.cancel("the executor was shut down")
@@ -215,7 +228,11 @@ class Executor(concurrent.futures.Executor):
             future.on_settled = self._ended
 
     def _submit_now(
-        self, session: Session, function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]
+        self,
+        session: Session,
+        function: Callable[..., Any],
+        args: tuple[Any, ...],
+        kwargs: dict[str, Any],
     ) -> GridFuture:
         future = GridFuture(session)
         self._adopt(session, future)
@@ -298,19 +315,28 @@ class Executor(concurrent.futures.Executor):
                 raise
 
     def _map_some(
-        self, fn: Callable[..., T], rows: Iterator[tuple[Any, ...]], deadline: float | None, size: int, buffersize: int | None
+        self,
+        fn: Callable[..., T],
+        rows: Iterator[tuple[Any, ...]],
+        deadline: float | None,
+        size: int,
+        buffersize: int | None,
     ) -> Iterator[T]:
         """`map` by calls of `size` items each, at most `buffersize` ahead of the reader."""
         chunks = iter(lambda: list(itertools.islice(rows, size)), [])
         function = partial(_each, fn)
-        calls = deque(self.submit(function, chunk) for chunk in itertools.islice(chunks, buffersize))
+        calls = deque(
+            self.submit(function, chunk) for chunk in itertools.islice(chunks, buffersize)
+        )
 
         def results() -> Iterator[T]:
             try:
                 while calls:
                     for chunk in itertools.islice(chunks, 0 if buffersize is None else 1):
                         calls.append(self.submit(function, chunk))
-                    values = calls.popleft().result(None if deadline is None else deadline - time.monotonic())
+                    values = calls.popleft().result(
+                        None if deadline is None else deadline - time.monotonic()
+                    )
                     values.reverse()
                     while values:  # nothing here keeps alive what was yielded
                         yield values.pop()
@@ -333,7 +359,9 @@ class Executor(concurrent.futures.Executor):
                     self._prepared.clear()
                 if not self._number:
                     self._number = _number_initializer()
-                known = self._prepared[key] = _Prepared(function, self._number, self._initializer, self._initargs)
+                known = self._prepared[key] = _Prepared(
+                    function, self._number, self._initializer, self._initargs
+                )
         return known
 
     def _break_if_initializer_failed(self, future: Future[Any]) -> None:
@@ -345,7 +373,9 @@ class Executor(concurrent.futures.Executor):
         import logging
 
         # As the standard executors do: the log says why before the executor is broken.
-        logging.getLogger("concurrent.futures").critical("Exception in initializer: %s", error, exc_info=error)
+        logging.getLogger("concurrent.futures").critical(
+            "Exception in initializer: %s", error, exc_info=error
+        )
         with self._lock:
             self._broken = str(error)
             waiting = [call.future for call in self._backlog]
@@ -362,7 +392,11 @@ class _Prepared:
     """A function to be called in processes where an executor's initializer has run."""
 
     def __init__(
-        self, function: Callable[..., Any], number: tuple[int, ...], initializer: Callable[..., object], initargs: tuple[Any, ...]
+        self,
+        function: Callable[..., Any],
+        number: tuple[int, ...],
+        initializer: Callable[..., object],
+        initargs: tuple[Any, ...],
     ) -> None:
         self.func = function
         self._number = number
@@ -377,7 +411,9 @@ class _Prepared:
             try:
                 self._initializer(*self._initargs)
             except Exception as error:
-                _initialized[key] = f"the initializer failed in a worker: {type(error).__name__}: {error}"
+                _initialized[key] = (
+                    f"the initializer failed in a worker: {type(error).__name__}: {error}"
+                )
                 raise BrokenExecutor(_initialized[key]) from error
             _initialized[key] = ""
         if _initialized[key]:

@@ -30,7 +30,17 @@ from grid.api.remote_files.extents import IN_CATALOGUE, Extent, ExtentReader, cu
 from grid.api.session.current import attached, current
 from grid.api.session.session import Session
 from grid.ipc import wire
-from grid.ipc.patterns import PACK_BYTES, STDLIB, library, library_folder, manifest_name, matcher, plain_name, split, walk
+from grid.ipc.patterns import (
+    PACK_BYTES,
+    STDLIB,
+    library,
+    library_folder,
+    manifest_name,
+    matcher,
+    plain_name,
+    split,
+    walk,
+)
 
 HOLDERS_KNOWN_MAX = 200_000
 """As many files as grid:// can keep."""
@@ -39,7 +49,9 @@ _holders: dict[str, tuple[str, ...]] = {}
 
 
 class File(pathlib.PosixPath):
-    """An input or stored file: a `pathlib.Path` that can be opened anywhere. Paths made from it are plain."""
+    """An input or stored file: a `pathlib.Path` that can be opened anywhere. Paths made from it are
+    plain.
+    """
 
     __slots__ = ("_blob", "_name", "size")
 
@@ -73,8 +85,12 @@ class File(pathlib.PosixPath):
 
     def _set(self, size: int, blob: str, name: str) -> None:
         self.size = size
-        self._blob = blob  # that holds it, if it is no part of the job's archive: it is here before a task that is given the file
-        self._name = name  # in the manifest, if that is not what the path says; without a blob: where it lies on this machine
+        # that holds it, if it is no part of the job's archive: it is here before a task that is
+        # given the file
+        self._blob = blob
+        # in the manifest, if that is not what the path says; without a blob: where it lies on this
+        # machine
+        self._name = name
 
     @staticmethod
     def from_blobs(name: str, blobs: Iterable[tuple[str, int, Iterable[str]]]) -> File:
@@ -82,7 +98,10 @@ class File(pathlib.PosixPath):
 
         Each is given as (hex BLAKE3, size in bytes, hex ids of peers that probably have it).
         """
-        return StoredFile(posixpath.basename(name), *((blob, size, 0, size, tuple(peers)) for blob, size, peers in blobs))
+        return StoredFile(
+            posixpath.basename(name),
+            *((blob, size, 0, size, tuple(peers)) for blob, size, peers in blobs),
+        )
 
     def part(self, offset: int = 0, length: int | None = None) -> File:
         """Return a File of the same name with `length` bytes from `offset` on; None: all the rest.
@@ -90,30 +109,54 @@ class File(pathlib.PosixPath):
         Like a slice, it ends where this file does. Only what is read of it travels. Raises
         ValueError for a negative number.
         """
-        offset, length = operator.index(offset), self.size if length is None else operator.index(length)
+        offset, length = (
+            operator.index(offset),
+            self.size if length is None else operator.index(length),
+        )
         if offset < 0 or length < 0:
-            raise ValueError(f"{self.name} has no part of {length} bytes at offset {offset}: neither may be negative")
+            raise ValueError(
+                f"{self.name} has no part of {length} bytes at offset {offset}: neither may be negative"
+            )
         return StoredFile(self.url or self.name, *cut(self.extents, offset, length))
 
     @property
     def url(self) -> str:
-        """The whole name of a file of the grid, such as "grid://sales/2024/a.csv"; "" for any other."""
+        """The whole name of a file of the grid, such as "grid://sales/2024/a.csv"; "" for any
+        other.
+        """
         return self._name if fs.is_url(self._name) else ""
 
     @property
     def extents(self) -> tuple[Extent, ...]:
         """Where its bytes are."""
-        return (Extent(self._blob if self._blob and self.size >= PACK_BYTES else self, self.size, 0, self.size),)
+        return (
+            Extent(
+                self._blob if self._blob and self.size >= PACK_BYTES else self,
+                self.size,
+                0,
+                self.size,
+            ),
+        )
 
     def open(self, mode: str = "r", *args: Any, **kwargs: Any) -> Any:
-        """As `Path.open`. Of a large file that lies on another peer, only what is read is fetched."""
-        if args and not isinstance(args[0], int):  # The first release had the encoding in second place.
+        """As `Path.open`. Of a large file that lies on another peer, only what is read is
+        fetched.
+        """
+        # The first release had the encoding in second place.
+        if args and not isinstance(args[0], int):
             args = (-1, *args)
-        if self._blob and self.size >= PACK_BYTES and _only_reads(mode) and not os.path.exists(str(self)):
+        if (
+            self._blob
+            and self.size >= PACK_BYTES
+            and _only_reads(mode)
+            and not os.path.exists(str(self))
+        ):
             return self.part().open(mode, *args, **kwargs)
         return super().open(mode, *args, **kwargs)
 
-    def read_text(self, encoding: str | None = None, errors: str | None = None, newline: str | None = None) -> str:
+    def read_text(
+        self, encoding: str | None = None, errors: str | None = None, newline: str | None = None
+    ) -> str:
         """Do what `Path.read_text` does from Python 3.13 on, which added `newline`."""
         with self.open(encoding=io.text_encoding(encoding), errors=errors, newline=newline) as file:
             text: str = file.read()
@@ -126,8 +169,16 @@ class File(pathlib.PosixPath):
         if self._blob and not os.path.exists(text):
             name = self._name or manifest_name(text)
             here = os.path.join(current().setup.inputs, name)
-            return here if os.path.exists(here) else current().requests.ask(lambda number: wire.OpenInput(number, name)).path
-        return library_folder() + text[len(STDLIB) :] if text.startswith(STDLIB) and not self._blob else text
+            return (
+                here
+                if os.path.exists(here)
+                else current().requests.ask(lambda number: wire.OpenInput(number, name)).path
+            )
+        return (
+            library_folder() + text[len(STDLIB) :]
+            if text.startswith(STDLIB) and not self._blob
+            else text
+        )
 
     def __reduce__(self) -> tuple[Any, ...]:
         if not self._blob:
@@ -195,7 +246,9 @@ class StoredFile(_ByContent, File):
 
     @property
     def _key(self) -> tuple[Any, ...]:  # type: ignore[override]
-        return self._name, *((str(extent.source), extent.offset, extent.length) for extent in self._extents)
+        return self._name, *(
+            (str(extent.source), extent.offset, extent.length) for extent in self._extents
+        )
 
     @property
     def name(self) -> str:
@@ -234,8 +287,14 @@ class StoredFile(_ByContent, File):
         Raises PermissionError for a mode that writes.
         """
         if not _only_reads(mode):
-            raise PermissionError(errno.EACCES, "a stored file can't be changed: write another, and grid.store it", self._name)
-        reader = io.BufferedReader(ExtentReader(self._extents), max(buffering, io.DEFAULT_BUFFER_SIZE))
+            raise PermissionError(
+                errno.EACCES,
+                "a stored file can't be changed: write another, and grid.store it",
+                self._name,
+            )
+        reader = io.BufferedReader(
+            ExtentReader(self._extents), max(buffering, io.DEFAULT_BUFFER_SIZE)
+        )
         return reader if "b" in mode else io.TextIOWrapper(reader, encoding, errors, newline)
 
 
@@ -256,15 +315,25 @@ def files(pattern: str | os.PathLike[str] = "**") -> list[File]:
     session = attached()
     folder = _script_folder(session)
     submitted = session is not None and bool(session.setup.inputs)
-    of_library = text == STDLIB or text.startswith(STDLIB + "/")  # what was sent of it is the same on all machines
+    # what was sent of it is the same on all machines
+    of_library = text == STDLIB or text.startswith(STDLIB + "/")
     found = {} if submitted and of_library else {str(file): file for file in _local(folder, text)}
     if session is not None and submitted:
         for file in _listed(session, folder, text):
-            # A link leads to what was fetched here, an absolute path to what lies here: not everywhere.
-            if str(file) not in found or file.is_absolute() or os.path.islink(str(file)) or _is_copy(session, file):
+            # A link leads to what was fetched here, an absolute path to what lies here: not
+            # everywhere.
+            if (
+                str(file) not in found
+                or file.is_absolute()
+                or os.path.islink(str(file))
+                or _is_copy(session, file)
+            ):
                 found[str(file)] = file
-    if session is not None and unsent_messages.is_session(session.setup):  # its tasks work in another folder
-        found = {text: File(text, file.size, "", os.path.abspath(file)) for text, file in found.items()}
+    # its tasks work in another folder
+    if session is not None and unsent_messages.is_session(session.setup):
+        found = {
+            text: File(text, file.size, "", os.path.abspath(file)) for text, file in found.items()
+        }
     if not found:
         raise FileNotFoundError(f"no file matches {text!r}: submit with --file {shlex.quote(text)}")
     return sorted(found.values())
@@ -277,19 +346,26 @@ def _near(blob: str, holders: tuple[str, ...]) -> tuple[str, ...]:
 
 def _in_catalogue(pattern: str) -> list[File]:
     start = len(split(fs.normal(pattern))[0])
-    found = [info for info in fs.glob(pattern).warn_if_stale() if "/." not in f"/{info.path[start:]}"]
+    found = [
+        info for info in fs.glob(pattern).warn_if_stale() if "/." not in f"/{info.path[start:]}"
+    ]
     if not found:
         raise FileNotFoundError(f"no file matches {pattern!r}: see what there is with grid ls")
     if len(_holders) > HOLDERS_KNOWN_MAX:
         _holders.clear()
     _holders.update((info.blob, tuple(map(sys.intern, info.holders))) for info in found)
-    return [StoredFile(info.url, (info.blob, info.size, 0, info.size, IN_CATALOGUE)) for info in found]
+    return [
+        StoredFile(info.url, (info.blob, info.size, 0, info.size, IN_CATALOGUE)) for info in found
+    ]
 
 
 def _is_copy(session: Session, file: File) -> bool:
     """Return whether what lies at an input's path is an unchanged copy of what was fetched here."""
     try:
-        own, fetched = os.stat(str(file)), os.stat(os.path.join(session.setup.inputs, file._name or manifest_name(str(file))))
+        own, fetched = (
+            os.stat(str(file)),
+            os.stat(os.path.join(session.setup.inputs, file._name or manifest_name(str(file)))),
+        )
     except OSError:
         return False
     return (own.st_size, own.st_mtime_ns) == (fetched.st_size, fetched.st_mtime_ns)
@@ -303,7 +379,8 @@ def _local(folder: str, pattern: str) -> Iterator[File]:
     start, _ = split(posixpath.normpath(pattern))
     root = os.path.join(folder, start)
     if os.path.isfile(root):
-        if start == posixpath.normpath(pattern) and not os.path.basename(root).startswith("."):  # `file/*` names nothing
+        # `file/*` names nothing
+        if start == posixpath.normpath(pattern) and not os.path.basename(root).startswith("."):
             yield File(_to_here(start, folder), os.stat(root).st_size)
         return
     matches = matcher(pattern)
@@ -340,7 +417,10 @@ def _manifest(session: Session) -> list[tuple[str, int, str]]:
     """Return name, size and blob of each."""
     path = session.requests.ask(wire.ListInputs).path
     with open(path or os.devnull, "rb") as manifest:
-        return [(plain_name(name), size, blob) for name, size, blob, *_ in json.loads(manifest.read() or b"[]")]
+        return [
+            (plain_name(name), size, blob)
+            for name, size, blob, *_ in json.loads(manifest.read() or b"[]")
+        ]
 
 
 def _listed(session: Session, folder: str, pattern: str) -> Iterator[File]:
@@ -349,5 +429,3 @@ def _listed(session: Session, folder: str, pattern: str) -> Iterator[File]:
         if matches(name):
             path = _to_here(name, folder)
             yield File(path, size, blob, "" if path == name else manifest_name(name))
-
-

@@ -31,9 +31,17 @@ from typing import Any, Final, cast
 CALL_SITES_MAX: Final = 1024
 """Lines of users' code for which a forwarding code object is cached. A miss costs a microsecond."""
 FORWARDER_NAME: Final = "<patched call>"
-"""The name of the frame that calls an observed function. Its variables are `function`, `args` and `kwargs`."""
+"""The name of the frame that calls an observed function. Its variables are `function`, `args` and
+`kwargs`.
+"""
 _ALIASES: Final = {
-    "builtins.open": ("io.open", "_io.open", "bz2._builtin_open", "tarfile.bltn_open", "tokenize._builtin_open"),
+    "builtins.open": (
+        "io.open",
+        "_io.open",
+        "bz2._builtin_open",
+        "tarfile.bltn_open",
+        "tokenize._builtin_open",
+    ),
     "os.scandir": ("glob._StringGlobber.scandir",),
     "_locale.setlocale": ("locale._setlocale",),
     "_csv.field_size_limit": ("csv.field_size_limit",),
@@ -52,7 +60,9 @@ class Call:
 
     __slots__ = ("after", "args", "error", "frame", "kwargs", "result")
 
-    def __init__(self, args: tuple[Any, ...], kwargs: dict[str, Any], frame: FrameType | None) -> None:
+    def __init__(
+        self, args: tuple[Any, ...], kwargs: dict[str, Any], frame: FrameType | None
+    ) -> None:
         self.args = args
         self.kwargs = kwargs
         self.frame = frame
@@ -74,7 +84,11 @@ class Call:
         """
         try:
             path = os.fsdecode(self.argument(0, name, default))
-            if not path or "\0" in path or (self.kwargs.get("dir_fd") is not None and not os.path.isabs(path)):
+            if (
+                not path
+                or "\0" in path
+                or (self.kwargs.get("dir_fd") is not None and not os.path.isabs(path))
+            ):
                 return ""
             return os.path.abspath(path)
         except (TypeError, OSError):
@@ -118,13 +132,16 @@ class _Patch:
             hook(call)
         after, call.after = [*call.after, *self.after], []
         caller = frame or sys._getframe()
-        forward = FunctionType(_forwarder(caller.f_code.co_filename, caller.f_lineno or 1), caller.f_globals)
+        forward = FunctionType(
+            _forwarder(caller.f_code.co_filename, caller.f_lineno or 1), caller.f_globals
+        )
         del caller
         try:
             call.result = forward(self.target, args, kwargs)
         except Exception as error:
-            # Neither the error nor its traceback may stay in this frame's variables. That cycle would
-            # keep all callers' frames alive, and with them files that should have been closed.
+            # Neither the error nor its traceback may stay in this frame's variables. That cycle
+            # would keep all callers' frames alive, and with them files that should have been
+            # closed.
             call.error = error
             try:
                 for hook in after:
@@ -231,7 +248,9 @@ def observe(name: str, *, before: Hook | None = None, after: Hook | None = None)
 
 
 def replace(name: str, make: Callable[[Any], Callable[..., Any]]) -> None:
-    """Send all calls of a function to another one. `make` gets the former and returns the latter."""
+    """Send all calls of a function to another one. `make` gets the former and returns the
+    latter.
+    """
     patch = _patch(name)
     patch.target = make(patch.target)
 
@@ -240,17 +259,23 @@ def _patch(name: str) -> _Patch:
     """Return the patch of a loaded function, and install its wrapper if it has none yet."""
     owner, attribute = _locate(name)
     original = getattr(owner, attribute, None)
-    if original is None:  # the script has replaced its class, perhaps with a mock, so nobody will call it
+    # the script has replaced its class, perhaps with a mock, so nobody will call it
+    if original is None:
         return _Patch(None)
     if isinstance(original, _Wrapper):
         known: _Patch = original._patch
         return known
     patch = _Patch(original)
-    wrapper = _installed[name] = (_BindingWrapper if hasattr(type(original), "__get__") else _Wrapper)(patch)
+    wrapper = _installed[name] = (
+        _BindingWrapper if hasattr(type(original), "__get__") else _Wrapper
+    )(patch)
     setattr(owner, attribute, wrapper)
-    # Pickle looks a function up in the module that defines it (`os.chdir` is `posix.chdir`), and the
-    # script may have imported it by name. A function that the script itself has defined stays.
-    module, defined_as = getattr(original, "__module__", None), getattr(original, "__name__", attribute)
+    # Pickle looks a function up in the module that defines it (`os.chdir` is `posix.chdir`), and
+    # the script may have imported it by name. A function that the script itself has defined stays.
+    module, defined_as = (
+        getattr(original, "__module__", None),
+        getattr(original, "__name__", attribute),
+    )
     homes = () if module == "__main__" else (f"{module}.{defined_as}", f"__main__.{attribute}")
     for holder, alias in map(_locate, (*homes, *_ALIASES.get(name, ()))):
         if _attribute(holder, alias) is original:
@@ -259,7 +284,9 @@ def _patch(name: str) -> _Patch:
 
 
 def _attribute(holder: Any, name: str) -> Any:
-    """Look up an attribute without `__getattr__`, with which a task's `__main__` loads definitions."""
+    """Look up an attribute without `__getattr__`, with which a task's `__main__` loads
+    definitions.
+    """
     try:
         return cast(Any, type(holder)).__getattribute__(holder, name)
     except AttributeError:
@@ -267,7 +294,9 @@ def _attribute(holder: Any, name: str) -> Any:
 
 
 def _locate(name: str) -> tuple[Any, str]:
-    """Split a dotted name into the loaded module or class that has it, or None, and the last part."""
+    """Split a dotted name into the loaded module or class that has it, or None, and the last
+    part.
+    """
     path, _, attribute = name.rpartition(".")
     if not path or path in sys.modules:
         return sys.modules.get(path), attribute

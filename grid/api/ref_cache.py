@@ -5,8 +5,8 @@ task, and that is what happens to most objects. It takes microseconds for a conf
 longer for large arrays and data frames, whose contents are read-only maps of the blob's file.
 
 A dict with a million keys, however, takes a large fraction of a second to unpickle, and a map may
-have thousands of tasks that each look up one key. A worker therefore *reuses* an object that is slow
-to load. It takes the object's fingerprint once, and compares it before the next task gets the
+have thousands of tasks that each look up one key. A worker therefore *reuses* an object that is
+slow to load. It takes the object's fingerprint once, and compares it before the next task gets the
 object. After a change, the object is loaded again.
 
 Even a fingerprint takes far longer than a very short task. Such tasks get the object *unchecked*,
@@ -76,9 +76,10 @@ class RefCache:
         self.checks_late = False
         """True while the running tasks may get objects unchecked."""
         self.overhead_s = 0.0
-        """Time that need not grow with the number of tasks: first loads, and comparisons. The worker
-        subtracts it from its tasks' time and resets it. Otherwise the tasks would seem slow, their
-        bundles would be small, and each bundle needs a comparison of its own."""
+        """Time that need not grow with the number of tasks: first loads, and comparisons. The
+        worker subtracts it from its tasks' time and resets it. Otherwise the tasks would seem slow,
+        their bundles would be small, and each bundle needs a comparison of its own.
+        """
         self.is_warming_up = False
         """True during a load whose time will be added to `overhead_s`."""
         self._lock = threading.RLock()  # an object's pickling methods may ask for another object

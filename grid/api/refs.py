@@ -84,7 +84,9 @@ def bind(segment: serialize.Segment, function: Callable[..., Any]) -> Callable[[
         return segment.bind(function)
 
     def resolving(*args: Any, **kwargs: Any) -> Any:
-        return function(*map(_resolve, args), **{name: _resolve(value) for name, value in kwargs.items()})
+        return function(
+            *map(_resolve, args), **{name: _resolve(value) for name, value in kwargs.items()}
+        )
 
     return segment.bind(resolving)
 

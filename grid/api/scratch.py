@@ -20,25 +20,36 @@ _task: tuple[int, int, int] | None = None
 
 
 def scratch(name: str = "scratch") -> Path:
-    """Return a new path for a temporary file or folder of this name. No other call returns the same.
+    """Return a new path for a temporary file or folder of this name. No other call returns the
+    same.
 
     What is written there lasts as long as the calling task, or script, and never becomes output.
     `grid.store(path, move=True)` takes it without copying. Raises ValueError if `name` has a "/".
     """
     if name in ("", ".", "..") or "/" in name:
-        raise ValueError(f"{name!r} is no name for a scratch file: give one without a folder, such as 'part.parquet'")
+        raise ValueError(
+            f"{name!r} is no name for a scratch file: give one without a folder, such as 'part.parquet'"
+        )
     global _task
     session = current()
     # A job may have two sandboxes, and process ids mean something only within one.
-    root = Path(session.setup.spool, "scratch", session.setup.walls.id if session.setup.walls else "")
-    own = root / (str(os.getpid()) if session.worker else "script")  # which workers in a sandbox may not see
+    root = Path(
+        session.setup.spool, "scratch", session.setup.walls.id if session.setup.walls else ""
+    )
+    # which workers in a sandbox may not see
+    own = root / (str(os.getpid()) if session.worker else "script")
     with _lock:
         if session.worker and session.task != _task:
-            ended = [folder for folder in root.glob("[0-9]*") if not _lives(int(folder.name))] if _task is None else []
+            ended = (
+                [folder for folder in root.glob("[0-9]*") if not _lives(int(folder.name))]
+                if _task is None
+                else []
+            )
             for folder in (*own.glob("*"), *ended):
                 shutil.rmtree(folder, ignore_errors=True)
             _task = session.task
-        folder = own / os.urandom(8).hex()  # tempfile would import random, which each task must then seed
+        # tempfile would import random, which each task must then seed
+        folder = own / os.urandom(8).hex()
         folder.mkdir(parents=True)
         return folder / name
 

@@ -57,7 +57,12 @@ def store(path: str | os.PathLike[str], *, move: bool = False) -> File:
         raise
     if move and not renamed:
         os.unlink(source)
-    elif not move and session.worker and folder.current is not None and not source.startswith(os.path.abspath("output") + "/"):
+    elif (
+        not move
+        and session.worker
+        and folder.current is not None
+        and not source.startswith(os.path.abspath("output") + "/")
+    ):
         folder.current.stored(source)
     return File.from_blobs(os.path.basename(source), [(blob, size, ())])
 
@@ -101,7 +106,9 @@ def discard(*stored: File | Ref[Any]) -> None:
         elif isinstance(each, Ref):
             blobs.append(each.name)
         elif not isinstance(each, File):
-            raise TypeError(f"grid.discard takes Files and Refs, not a {type(each).__name__}: for many, call discard(*files)")
+            raise TypeError(
+                f"grid.discard takes Files and Refs, not a {type(each).__name__}: for many, call discard(*files)"
+            )
     blobs += parted.keys() - blobs
     session = current()
     if not session.worker and session.in_process is None:

@@ -1,6 +1,8 @@
-"""fsspec's `grid://`, through which pandas, Dask, pyarrow, DuckDB and others read and write the grid's files.
+"""fsspec's `grid://`, through which pandas, Dask, pyarrow, DuckDB and others read and write the
+grid's files.
 
-Nothing is cached, so every process sees a change as soon as it is made. As in a bucket, folders need not be made.
+Nothing is cached, so every process sees a change as soon as it is made. As in a bucket, folders
+need not be made.
 """
 
 from __future__ import annotations
@@ -28,7 +30,11 @@ class GridFileSystem(AbstractFileSystem):  # type: ignore[misc]
 
     @classmethod
     def _strip_protocol(cls, path: Any) -> Any:
-        return [cls._strip_protocol(each) for each in path] if isinstance(path, list) else fs.normal(stringify_path(path))
+        return (
+            [cls._strip_protocol(each) for each in path]
+            if isinstance(path, list)
+            else fs.normal(stringify_path(path))
+        )
 
     def info(self, path: Any, **kwargs: Any) -> dict[str, Any]:
         return _details(fs.stat(self._strip_protocol(path)))
@@ -43,25 +49,43 @@ class GridFileSystem(AbstractFileSystem):  # type: ignore[misc]
         return self._type(path) == "directory"
 
     def _type(self, path: Any) -> str | None:
-        """fsspec's own tests for a path take any error for "no", also a grid that doesn't answer."""
+        """fsspec's own tests for a path take any error for "no", also a grid that doesn't
+        answer.
+        """
         with contextlib.suppress(FileNotFoundError):
             return str(self.info(path)["type"])
         return None
 
     def ls(self, path: Any, detail: bool = True, **kwargs: Any) -> list[Any]:
-        return [_details(info) if detail else info.path for info in fs.ls(self._strip_protocol(path)).warn_if_stale()]
+        return [
+            _details(info) if detail else info.path
+            for info in fs.ls(self._strip_protocol(path)).warn_if_stale()
+        ]
 
-    def find(self, path: Any, maxdepth: int | None = None, withdirs: bool = False, detail: bool = False, **kwargs: Any) -> Any:
+    def find(
+        self,
+        path: Any,
+        maxdepth: int | None = None,
+        withdirs: bool = False,
+        detail: bool = False,
+        **kwargs: Any,
+    ) -> Any:
         """List a whole tree as it is at one moment."""
         if maxdepth is not None and maxdepth < 1:
             raise ValueError("maxdepth must be at least 1")
         root, found = self._strip_protocol(path), {}
         with contextlib.suppress(FileNotFoundError):
-            found = {info.path: info for info in fs.ls(root, recursive=maxdepth != 1).warn_if_stale()}
+            found = {
+                info.path: info for info in fs.ls(root, recursive=maxdepth != 1).warn_if_stale()
+            }
         for name in list(found) if withdirs else ():
-            while (name := name.rpartition("/")[0]) and len(name) >= len(root) and name not in found:
+            while (
+                (name := name.rpartition("/")[0]) and len(name) >= len(root) and name not in found
+            ):
                 found[name] = fs.Info(name)
-        near = (name for name in found if maxdepth is None or name.count("/", len(root) + 1) < maxdepth)
+        near = (
+            name for name in found if maxdepth is None or name.count("/", len(root) + 1) < maxdepth
+        )
         names = sorted(name for name in near if withdirs or not found[name].is_dir)
         return {name: _details(found[name]) for name in names} if detail else names
 
@@ -71,7 +95,8 @@ class GridFileSystem(AbstractFileSystem):  # type: ignore[misc]
     created = modified
 
     def _open(self, path: str, mode: str = "rb", autocommit: bool = True, **kwargs: Any) -> Any:
-        if mode == "xb" and self.exists(path):  # early, as `open` says it; what counts is decided on closing
+        # early, as `open` says it; what counts is decided on closing
+        if mode == "xb" and self.exists(path):
             raise fs.error(errno.EEXIST, path)
         if mode in ("wb", "xb"):
             return fs.Upload(path, mode == "wb", autocommit)
@@ -87,19 +112,35 @@ class GridFileSystem(AbstractFileSystem):  # type: ignore[misc]
         with self.open(path, "xb" if mode == "create" else "wb") as file:
             file.write(value)
 
-    def put_file(self, lpath: Any, rpath: Any, callback: Any = None, mode: str = "overwrite", **kwargs: Any) -> None:
+    def put_file(
+        self, lpath: Any, rpath: Any, callback: Any = None, mode: str = "overwrite", **kwargs: Any
+    ) -> None:
         if not os.path.isdir(lpath):
-            with open(lpath, "rb") as source, self.open(rpath, "xb" if mode == "create" else "wb") as file:
+            with (
+                open(lpath, "rb") as source,
+                self.open(rpath, "xb" if mode == "create" else "wb") as file,
+            ):
                 shutil.copyfileobj(source, file)
 
     def cp_file(self, path1: Any, path2: Any, **kwargs: Any) -> None:
         if not self.isdir(path1):
             fs.rename(self._strip_protocol(path1), self._strip_protocol(path2), copy=True)
 
-    def mv(self, path1: Any, path2: Any, recursive: bool = False, maxdepth: int | None = None, **kwargs: Any) -> None:
+    def mv(
+        self,
+        path1: Any,
+        path2: Any,
+        recursive: bool = False,
+        maxdepth: int | None = None,
+        **kwargs: Any,
+    ) -> None:
         """Rename a file or a folder in one step. Lists and patterns are copied and then removed."""
         source, target = self._strip_protocol(path1), self._strip_protocol(path2)
-        if isinstance(source, list) or maxdepth is not None or (has_magic(source) and not self.exists(source)):
+        if (
+            isinstance(source, list)
+            or maxdepth is not None
+            or (has_magic(source) and not self.exists(source))
+        ):
             super().mv(path1, path2, recursive=recursive, maxdepth=maxdepth, **kwargs)
         elif source != target:
             into = self.isdir(target) or (str(path2).endswith("/") and self.isfile(source))
@@ -113,7 +154,10 @@ class GridFileSystem(AbstractFileSystem):  # type: ignore[misc]
             fs.remove(*filter(self.isfile, self.expand_path(path, recursive, maxdepth)))
             return
         names = self._strip_protocol(path if isinstance(path, list) else [path])
-        found = (self.expand_path(name) if has_magic(name) and not self.exists(name) else [name] for name in names)
+        found = (
+            self.expand_path(name) if has_magic(name) and not self.exists(name) else [name]
+            for name in names
+        )
         fs.remove(*(name for each in found for name in each), recursive=recursive)
 
     def rmdir(self, path: Any) -> None:
@@ -123,4 +167,10 @@ class GridFileSystem(AbstractFileSystem):  # type: ignore[misc]
 
 def _details(info: fs.Info) -> dict[str, Any]:
     kind = "directory" if info.is_dir else "file"
-    return {"name": info.path, "size": info.size, "type": kind, "mtime": info.modified_s, "blake3": info.blob}
+    return {
+        "name": info.path,
+        "size": info.size,
+        "type": kind,
+        "mtime": info.modified_s,
+        "blake3": info.blob,
+    }

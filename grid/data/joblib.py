@@ -36,19 +36,27 @@ def joblib_call(calls: list[tuple[Any, Any, Any]], nested: Any, n_jobs: int | No
 
 def _caller(initializer: Any = None, initargs: tuple[Any, ...] = (), **options: Any) -> Any:
     calls = grid.options(**options)
-    return calls if initializer is None else grid.Executor(None, initializer, initargs, options=calls)
+    return (
+        calls if initializer is None else grid.Executor(None, initializer, initargs, options=calls)
+    )
 
 
 class GridBackend(joblib.ParallelBackendBase):  # type: ignore[misc]
     """Runs calls on the grid: `n_jobs` at a time, or on all slots if it is -1 or not given.
 
-    `parallel_config` and `Parallel` also take `initializer`, `initargs` and the arguments of `grid.options`.
+    `parallel_config` and `Parallel` also take `initializer`, `initargs` and the arguments of
+    `grid.options`.
     """
 
     supports_retrieve_callback = True
     default_n_jobs = -1
 
-    def __init__(self, nesting_level: int | None = None, inner_max_num_threads: int | None = None, **options: Any) -> None:
+    def __init__(
+        self,
+        nesting_level: int | None = None,
+        inner_max_num_threads: int | None = None,
+        **options: Any,
+    ) -> None:
         super().__init__(nesting_level=nesting_level, inner_max_num_threads=inner_max_num_threads)
         self._options = options
         self._calls = _caller(**options)
@@ -60,8 +68,10 @@ class GridBackend(joblib.ParallelBackendBase):  # type: ignore[misc]
             raise ValueError("n_jobs == 0 in Parallel has no meaning")
         if n_jobs is not None and n_jobs > 0:
             return n_jobs
-        self._slots = self._slots or grid.submit(grid.slots).result()  # a task's answer is on record
-        return max(2, self._slots + 1 + (n_jobs or -1))  # with 1, joblib would make the calls itself
+        # a task's answer is on record
+        self._slots = self._slots or grid.submit(grid.slots).result()
+        # with 1, joblib would make the calls itself
+        return max(2, self._slots + 1 + (n_jobs or -1))
 
     def configure(self, n_jobs: int = 1, parallel: Any = None, **given: Any) -> int:
         """Give a `Parallel` a backend of its own, as several may be under way at once."""
@@ -140,17 +150,21 @@ class _Run:
                 future = Future()
                 future.set_exception(error)
             self._running[future] = callback
-            future.add_done_callback(lambda done: self._done.put((getattr(done, "settled", -1), id(done), done)))
+            future.add_done_callback(
+                lambda done: self._done.put((getattr(done, "settled", -1), id(done), done))
+            )
 
     def _report(self) -> None:
         while True:
             self._done.put(self._done.get())
-            with self._lock:  # now each future that is done is queued: the first is the same in each run
+            # now each future that is done is queued: the first is the same in each run
+            with self._lock:
                 if self._closed:
                     return
                 future = self._done.get()[2]
                 callback = self._running.pop(future)
                 self._launch()
-            with callback.parallel._lock:  # between its steps, an error of the input iterator could get lost
+            # between its steps, an error of the input iterator could get lost
+            with callback.parallel._lock:
                 callback(future)
             del future, callback

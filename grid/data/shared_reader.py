@@ -1,10 +1,12 @@
 """A file that DuckDB's threads can share.
 
-DuckDB 2.0 reads a range by `seek` and then `read`, from several threads on one file and without a lock.
-With an ordinary file they get each other's bytes, and a query may give a wrong result without an error.
+DuckDB 2.0 reads a range by `seek` and then `read`, from several threads on one file and without a
+lock. With an ordinary file they get each other's bytes, and a query may give a wrong result without
+an error.
 
-Rule: a `read` begins where its own thread has just sought, even if another one's `seek` came in between.
-In all else there is one position, as in any file, so one thread can go on where another has stopped.
+Rule: a `read` begins where its own thread has just sought, even if another one's `seek` came in
+between. In all else there is one position, as in any file, so one thread can go on where another
+has stopped.
 """
 
 from __future__ import annotations

@@ -25,7 +25,9 @@ DEPTH_MAX = 3
 KNOWN_BYTES_MAX = 256 << 20
 """Of the values that are remembered, and so kept alive, to be recognised when they come again."""
 KNOWN_MIN = 8
-"""So many large values are remembered whatever their size: a call's features, labels and weights."""
+"""So many large values are remembered whatever their size: a call's features, labels and
+weights.
+"""
 _SMALL = frozenset({int, float, bool, complex, type(None), slice, range})
 
 
@@ -68,7 +70,9 @@ def load(value: Any) -> Any:
 
 
 class Sharing:
-    """The values of one computation, which don't change while it lasts. For one thread at a time."""
+    """The values of one computation, which don't change while it lasts. For one thread at a
+    time.
+    """
 
     def __init__(self) -> None:
         self._small: dict[int, Any] = {}
@@ -78,11 +82,20 @@ class Sharing:
     def share(self, value: Any, depth: int = 0) -> Any:
         """Return what to send for a value: itself if it is small. Raises what `grid.put` does."""
         kind, key = type(value), id(value)
-        if kind in _SMALL or (kind is str and len(value) < LARGE_BYTES) or stands_in(value) or key in self._small:
+        if (
+            kind in _SMALL
+            or (kind is str and len(value) < LARGE_BYTES)
+            or stands_in(value)
+            or key in self._small
+        ):
             return value
         if depth < DEPTH_MAX and is_collection(value):
             items = each(lambda item: self.share(item, depth + 1), value)
-            return Parts(items) if any(map(stands_in, items.values() if kind is dict else items)) else value
+            return (
+                Parts(items)
+                if any(map(stands_in, items.values() if kind is dict else items))
+                else value
+            )
         if key in self._large:
             self._large.move_to_end(key)
             return self._large[key][1]

@@ -1,4 +1,6 @@
-"""What a replica answers from its catalogue. A listing is of one moment, however many pages it has."""
+"""What a replica answers from its catalogue. A listing is of one moment, however many pages it
+has.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +30,11 @@ class Listings:
 
     def page(self, state: Catalogue, asked: List, stale: bool) -> Page:
         """Return the next page; one without rows if there is no such path or cursor."""
-        rows = self._rests.pop(asked.cursor, []) if asked.cursor else _rows(state, asked.path, asked.depth)
+        rows = (
+            self._rests.pop(asked.cursor, [])
+            if asked.cursor
+            else _rows(state, asked.path, asked.depth)
+        )
         if len(rows) <= PAGE_ROWS:
             return Page(rows, b"", stale)
         cursor = self._rng.randbytes(8)
@@ -45,10 +51,15 @@ def _rows(state: Catalogue, path: str, depth: int) -> list[Row]:
         return [Row(path)]
     paths = state.below(path) if depth < 0 else sorted(state.children(path))
     files = ((each, state.files.get(each)) for each in paths)
-    return [Row(each, state.contents[file.blob], file.modified_s) if file else Row(each) for each, file in files]
+    return [
+        Row(each, state.contents[file.blob], file.modified_s) if file else Row(each)
+        for each, file in files
+    ]
 
 
-def health(state: Catalogue, statuses: Mapping[PeerId, Status], asker: PeerId, stale: bool) -> Health:
+def health(
+    state: Catalogue, statuses: Mapping[PeerId, Status], asker: PeerId, stale: bool
+) -> Health:
     """Count the files by how many of their holders answer."""
     wanted = min(COPIES, sum(status.stores for status in statuses.values()))
     contents = [state.contents[file.blob] for file in state.files.values()]
@@ -56,8 +67,23 @@ def health(state: Catalogue, statuses: Mapping[PeerId, Status], asker: PeerId, s
     for known, count in Counter(content.holders for content in contents).items():
         holders = [peer for peer in known if peer in statuses]
         few += count * (0 < len(holders) < wanted)
-        only_here += count * (asker in holders and all(peer == asker or statuses[peer].leaving for peer in holders))
+        only_here += count * (
+            asker in holders and all(peer == asker or statuses[peer].leaving for peer in holders)
+        )
         if not holders:
             lost.add(known)
-    unavailable = [path for path, content in zip(state.files, contents, strict=True) if lost and content.holders in lost]
-    return Health(len(state.files), size, wanted, few, len(unavailable), only_here, tuple(unavailable[:EXAMPLES_MAX]), stale)
+    unavailable = [
+        path
+        for path, content in zip(state.files, contents, strict=True)
+        if lost and content.holders in lost
+    ]
+    return Health(
+        len(state.files),
+        size,
+        wanted,
+        few,
+        len(unavailable),
+        only_here,
+        tuple(unavailable[:EXAMPLES_MAX]),
+        stale,
+    )

@@ -5,7 +5,8 @@ Rules:
 - a folder exists while there is a file in it. No path is both a file and a folder;
 - each file carries the *dot* of the entry that wrote it (its leader's term and its index), and the
   catalogue a version vector of all dots that it has seen. So two histories merge as observed-remove
-  sets do, without tombstones (Bieniusa et al., 2012). Where both wrote one path, no content is lost;
+  sets do, without tombstones (Bieniusa et al., 2012). Where both wrote one path, no content is
+  lost;
 - nobody can check what a worker says happened in its history, so merging that destroys nothing.
 """
 
@@ -69,7 +70,9 @@ class File(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class Catalogue(msgspec.Struct, array_like=True, dict=True):
-    """Its fields are its snapshot. awaited: the voters from which this branch split, until it is confirmed."""
+    """Its fields are its snapshot. awaited: the voters from which this branch split, until it is
+    confirmed.
+    """
 
     files: dict[str, File] = {}
     contents: dict[BlobId, Content] = {}
@@ -111,7 +114,8 @@ class Catalogue(msgspec.Struct, array_like=True, dict=True):
     def _span(self, folder: str) -> tuple[int, int]:
         if not folder:
             return 0, len(self._paths)
-        return bisect_left(self._paths, folder + "/"), bisect_left(self._paths, folder + "0")  # "0" follows "/"
+        # "0" follows "/"
+        return bisect_left(self._paths, folder + "/"), bisect_left(self._paths, folder + "0")
 
     # ---- changing ----
 
@@ -182,7 +186,10 @@ class Catalogue(msgspec.Struct, array_like=True, dict=True):
     def _rename(self, rename: Rename, dot: Dot) -> Outcome:
         source, target = rename.source, rename.target
         of_file = source in self.files
-        moved = {target + path[len(source) :]: self.files[path] for path in ([source] if of_file else self.below(source))}
+        moved = {
+            target + path[len(source) :]: self.files[path]
+            for path in ([source] if of_file else self.below(source))
+        }
         if not moved:
             return Outcome(errno.ENOENT, source)
         if source == target:
@@ -191,12 +198,16 @@ class Catalogue(msgspec.Struct, array_like=True, dict=True):
             return Outcome(errno.EINVAL, target)
         fault = self._obstacle(target, rename.overwrite)
         if not of_file and fault == errno.EISDIR:
-            fault = errno.EEXIST if not rename.overwrite else 0 if rename.replace else errno.ENOTEMPTY
+            fault = (
+                errno.EEXIST if not rename.overwrite else 0 if rename.replace else errno.ENOTEMPTY
+            )
         elif not of_file and target in self.files:
             fault = errno.ENOTDIR
         if fault or any(len(path.encode()) > PATH_BYTES_MAX for path in moved):
             return Outcome(fault or errno.ENAMETOOLONG, target)
-        growth = sum(map(_cost, moved)) if rename.copy else len(moved) * (_cost(target) - _cost(source))
+        growth = (
+            sum(map(_cost, moved)) if rename.copy else len(moved) * (_cost(target) - _cost(source))
+        )
         if self._bytes + growth > BYTES_MAX:
             return Outcome(errno.ENFILE)
         if not rename.copy:
@@ -210,7 +221,9 @@ class Catalogue(msgspec.Struct, array_like=True, dict=True):
         if path in self.files:
             self._unlink(path)
         insort(self._paths, path)
-        self.files[path] = replace(file, signature=b"") if file.signature and not is_view(path) else file
+        self.files[path] = (
+            replace(file, signature=b"") if file.signature and not is_view(path) else file
+        )
         self.links[file.blob] += 1
         self._bytes += _cost(path)
 
@@ -238,12 +251,16 @@ class Catalogue(msgspec.Struct, array_like=True, dict=True):
                 self._learn(replace(known, holders=(placed.peer,)))
         for blob in placed.lost:
             if known := self.contents.get(blob):
-                self.contents[blob] = replace(known, holders=tuple(peer for peer in known.holders if peer != placed.peer))
+                self.contents[blob] = replace(
+                    known, holders=tuple(peer for peer in known.holders if peer != placed.peer)
+                )
 
     # ---- merging ----
 
     def _gather(self, piece: Merge, dot: Dot) -> Outcome:
-        """Take a piece. One catalogue comes at a time: a later one makes the earlier begin again."""
+        """Take a piece. One catalogue comes at a time: a later one makes the earlier begin
+        again.
+        """
         if self.merging is None or (piece.offset == 0 and self.merging[0] != piece.digest):
             self.merging = piece.digest, bytearray()
         digest, data = self.merging
@@ -258,15 +275,21 @@ class Catalogue(msgspec.Struct, array_like=True, dict=True):
         except (msgspec.MsgspecError, ValueError, RecursionError):
             return Outcome(errno.EINVAL)
         # Pieces may have come from several senders.
-        if blob_id(bytes(data)) != digest or any(blob not in other.contents for blob in other.links):
+        if blob_id(bytes(data)) != digest or any(
+            blob not in other.contents for blob in other.links
+        ):
             return Outcome(errno.EINVAL)
         if _foresees(other.clock, dot):
             return self._take_aside(other, dot)
         return Outcome(files=self._merge(other, dot, keep=piece.source is Source.WORKER))
 
     def _take_aside(self, other: Catalogue, dot: Dot) -> Outcome:
-        """Keep what is new in another history, and believe nothing of it. The outcome names CONFLICTS."""
-        new = {path: file for path, file in other.files.items() if not covers(self.clock, [file.dot])}
+        """Keep what is new in another history, and believe nothing of it. The outcome names
+        CONFLICTS.
+        """
+        new = {
+            path: file for path, file in other.files.items() if not covers(self.clock, [file.dot])
+        }
         if self._bytes + sum(map(_cost, new)) > BYTES_MAX // 2:  # it shall not take others' room
             return Outcome(errno.ENFILE)
         for path, file in new.items():
@@ -280,13 +303,18 @@ class Catalogue(msgspec.Struct, array_like=True, dict=True):
         self._link(f"{CONFLICTS}.{file.blob.hex()}" if taken else aside, replace(file, dot=dot))
 
     def _merge(self, other: Catalogue, dot: Dot, keep: bool) -> int:
-        """Do what the other history did since the two parted; return the number of paths in conflict.
+        """Do what the other history did since the two parted; return the number of paths in
+        conflict.
 
         keep: set aside what it has removed or replaced.
         """
         conflicts = 0
         for path, mine in list(self.files.items()):
-            if covers(other.clock, [mine.dot]) and other.files.get(path) != mine and not (keep and path.startswith(CONFLICTS)):
+            if (
+                covers(other.clock, [mine.dot])
+                and other.files.get(path) != mine
+                and not (keep and path.startswith(CONFLICTS))
+            ):
                 self._unlink(path)
                 if keep:
                     self._set_aside(path, mine, dot)
@@ -300,7 +328,8 @@ class Catalogue(msgspec.Struct, array_like=True, dict=True):
                 self._link(path, theirs)
                 continue
             conflicts += 1
-            if rival is not None:  # a new dot: a merge the other way round has seen both, and would remove it
+            # a new dot: a merge the other way round has seen both, and would remove it
+            if rival is not None:
                 self._link(path, replace(rival, dot=dot))
             if rival is None or rival.blob != theirs.blob:
                 self._set_aside(path, theirs, dot)
@@ -320,8 +349,14 @@ def covers(clock: Clock, dots: Iterable[Dot]) -> bool:
 
 
 def _foresees(clock: Clock, dot: Dot) -> bool:
-    """Return whether a clock names later entries of this dot's history: later merges would remove their files."""
-    ours = ((len(term), term, index) for term, index in clock.items() if term[:HISTORY_BYTES] == dot[0][:HISTORY_BYTES])
+    """Return whether a clock names later entries of this dot's history: later merges would remove
+    their files.
+    """
+    ours = (
+        (len(term), term, index)
+        for term, index in clock.items()
+        if term[:HISTORY_BYTES] == dot[0][:HISTORY_BYTES]
+    )
     return any(each > (len(dot[0]), *dot) for each in ours)
 
 

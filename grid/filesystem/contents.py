@@ -49,7 +49,9 @@ class Contents:
         self._numbers = itertools.count()
         self._cached: OrderedDict[BlobId, tuple[int, float]] = OrderedDict()
 
-    async def write(self, files: Sequence[tuple[str, Path]], overwrite: bool, job: bytes) -> tuple[Outcome, int]:
+    async def write(
+        self, files: Sequence[tuple[str, Path]], overwrite: bool, job: bytes
+    ) -> tuple[Outcome, int]:
         """Take these files and name them, all or none. Return that, and the fewest copies of any.
 
         Raises OSError, StoreFull, ValueError.
@@ -65,10 +67,17 @@ class Contents:
                 named.append((path, blob))
             began_s = boot_time_s()
             await self._copy(contents, named)
-            signed = [(path, views.sign(path, blob, self._membership)) for path, blob in named if not job and views.is_view(path)]
-            write = Write(tuple(named), tuple(contents.values()), time.time(), overwrite, tuple(signed))
+            signed = [
+                (path, views.sign(path, blob, self._membership))
+                for path, blob in named
+                if not job and views.is_view(path)
+            ]
+            write = Write(
+                tuple(named), tuple(contents.values()), time.time(), overwrite, tuple(signed)
+            )
             outcome = await node.catalogue.commit(write, job)
-            if not outcome.errno and boot_time_s() - began_s > LEASE_S / 2:  # as garbage of old, they may have been freed
+            # as garbage of old, they may have been freed
+            if not outcome.errno and boot_time_s() - began_s > LEASE_S / 2:
                 await self._copy(contents, named)
             return outcome, min(len(content.holders) for content in contents.values())
         finally:
@@ -83,7 +92,9 @@ class Contents:
             await self._node.catalogue.commit(Write((), contents, 0.0), job)
 
     async def _copy(self, contents: dict[BlobId, Content], named: list[tuple[str, BlobId]]) -> None:
-        """Have copies made, on earlier holders first, and note the holders. Each peer is asked once for each."""
+        """Have copies made, on earlier holders first, and note the holders. Each peer is asked once
+        for each.
+        """
         peers = self._node.peers
         plan = Plan(statuses := await peers.recent())
         earlier = {blob: plan.kept(content) for blob, content in contents.items()}
@@ -96,36 +107,54 @@ class Contents:
 
         while True:
             for blob, content in contents.items():
-                for peer in earlier.pop(blob, None) or plan.targets(content, tried[blob])[: COPIES - len(content.holders)]:
+                for peer in (
+                    earlier.pop(blob, None)
+                    or plan.targets(content, tried[blob])[: COPIES - len(content.holders)]
+                ):
                     tried[blob].append(peer)
                     plan.add(peer, Content(blob, content.size, (peers.me,)))
             if not plan.fetch:
                 break
             await each(plan.fetch, send)
             plan.fetch.clear()
-        alone = not any(status.stores and peers.mesh.hello(peer) for peer, status in statuses.items())
+        alone = not any(
+            status.stores and peers.mesh.hello(peer) for peer, status in statuses.items()
+        )
         for path, blob in named:
             if not any(alone or peer != peers.me for peer in contents[blob].holders):
                 raise OSError(errno.ENOSPC, NO_ROOM, path)
 
-    async def read(self, blob: BlobId, size: int, offset: int, length: int, into: Path | None) -> Path:
-        """Return a file with the whole content, or `into` with this part of it. Raises OSError, StoreFull."""
+    async def read(
+        self, blob: BlobId, size: int, offset: int, length: int, into: Path | None
+    ) -> Path:
+        """Return a file with the whole content, or `into` with this part of it. Raises OSError,
+        StoreFull.
+        """
         node = self._node
         node.holdings.lend(blob)
         await node.scrubber.check(blob)
         if (path := await self._here(blob)) is not None:
             return path
         with suppress(BlobUnavailable):
-            return await self._fetch(blob, size, offset, length, into, await node.catalogue.holders(blob))
+            return await self._fetch(
+                blob, size, offset, length, into, await node.catalogue.holders(blob)
+            )
         # Every copy may be damaged, or the catalogue may be behind.
         everybody = list(await node.peers.survey())
-        await each(everybody, lambda peer: node.peers.ask(peer, Check(blob), None, ANSWER_S + size * READ_S_PER_BYTE))
+        await each(
+            everybody,
+            lambda peer: node.peers.ask(peer, Check(blob), None, ANSWER_S + size * READ_S_PER_BYTE),
+        )
         with suppress(BlobUnavailable):
-            return await self._store.path(blob) or await self._fetch(blob, size, offset, length, into, everybody)
+            return await self._store.path(blob) or await self._fetch(
+                blob, size, offset, length, into, everybody
+            )
         raise OSError(errno.EIO, UNAVAILABLE)
 
     def relinked(self, name: bytes, before_ns: int, after_ns: int) -> None:
-        """A blob's file has a new ctime only because the peer has added or removed a link: it needs no check."""
+        """A blob's file has a new ctime only because the peer has added or removed a link: it needs
+        no check.
+        """
         blob = BlobId(name)
         if (copy := self._node.holdings.copies.get(blob)) is not None and copy.stamp == before_ns:
             copy.stamp = after_ns
@@ -144,14 +173,29 @@ class Contents:
             self._cached.popitem(last=False)
         return path
 
-    async def _fetch(self, blob: BlobId, size: int, offset: int, length: int, into: Path | None, holders: list[PeerId]) -> Path:
+    async def _fetch(
+        self,
+        blob: BlobId,
+        size: int,
+        offset: int,
+        length: int,
+        into: Path | None,
+        holders: list[PeerId],
+    ) -> Path:
         fetcher, disk = self._node.fetcher, self._store.disk
         holders = [peer for peer in holders if peer != self._node.peers.me]
         if into is None or size <= CHUNK_BYTES:
             return await fetcher.fetch(blob, size, holders)
         fd = disk.open(into, os.O_WRONLY | os.O_CREAT | os.O_EXCL)
         try:
-            await fetcher.read_part(blob, size, holders, offset, length, lambda data, at: disk.run(write_all, disk, fd, data, at))
+            await fetcher.read_part(
+                blob,
+                size,
+                holders,
+                offset,
+                length,
+                lambda data, at: disk.run(write_all, disk, fd, data, at),
+            )
         except BaseException:
             disk.unlink(into)
             raise

@@ -1,4 +1,6 @@
-"""What the catalogue's log holds. Paths are relative, with "/" between their parts; "" is the root."""
+"""What the catalogue's log holds. Paths are relative, with "/" between their parts; "" is the
+root.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +31,9 @@ class Content(_Value, frozen=True):
 
 
 class Write(_Value, frozen=True, tag=1):
-    """Give names to contents, all or none. Contents that get no name are garbage. signatures: of views, by path."""
+    """Give names to contents, all or none. Contents that get no name are garbage. signatures: of
+    views, by path.
+    """
 
     files: tuple[tuple[str, BlobId], ...]
     contents: tuple[Content, ...]
@@ -46,7 +50,9 @@ class Remove(_Value, frozen=True, tag=2):
 
 
 class Rename(_Value, frozen=True, tag=3):
-    """Rename a file or a folder. overwrite: a file may replace a file. replace: a folder, a folder."""
+    """Rename a file or a folder. overwrite: a file may replace a file. replace: a folder, a
+    folder.
+    """
 
     source: str
     target: str
@@ -101,7 +107,9 @@ class Event(_Value, frozen=True):
 
 
 class Outcome(_Value, frozen=True):
-    """errno: 0, or why nothing was changed; then `path` is at fault. files: how many were affected."""
+    """errno: 0, or why nothing was changed; then `path` is at fault. files: how many were
+    affected.
+    """
 
     errno: Annotated[int, msgspec.Meta(ge=0, le=4_095)] = 0
     path: str = ""

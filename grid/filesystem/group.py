@@ -1,10 +1,12 @@
-"""This peer's part in the catalogue's group: founding, joining, going on without a majority, merging.
+"""This peer's part in the catalogue's group: founding, joining, going on without a majority,
+merging.
 
 Rules:
 - a peer keeps at most one replica;
 - the catalogue is founded at the first write, by the lowest of the peers that answer, and only if
   none of them has ever heard of one;
-- survivors of a lost majority begin a provisional branch: a history of its own, from the longest log;
+- survivors of a lost majority begin a provisional branch: a history of its own, from the longest
+  log;
 - where two histories meet, each replica of the worse one stops, has its whole log merged into the
   better one, and only then deletes its journal. So nothing that was acknowledged is lost.
 """
@@ -33,7 +35,13 @@ from grid.protocol.branches import Branch
 from grid.protocol.job import SignedSpec
 from grid.protocol.messages import Mail
 from grid.replication import aside
-from grid.replication.journal.journal import Journal, JournalDamaged, JournalTooNew, ReplicaInfo, destroy
+from grid.replication.journal.journal import (
+    Journal,
+    JournalDamaged,
+    JournalTooNew,
+    ReplicaInfo,
+    destroy,
+)
 from grid.replication.raft import effects as fx
 from grid.replication.raft.limits import SNAPSHOT_CHUNK_BYTES
 from grid.replication.raft.log import founding
@@ -50,7 +58,9 @@ LOOK_S: Final = 2.0
 CHANGING_S: Final = 0.05
 """The same while members change."""
 ALONE_S: Final = 15.0
-"""Awake and without a leader, before a branch: elections, restarts and a laptop's network take less."""
+"""Awake and without a leader, before a branch: elections, restarts and a laptop's network take
+less.
+"""
 log = logging.getLogger(__name__)
 
 
@@ -92,13 +102,20 @@ class Group:
 
     def hear(self, standing: Standing) -> None:
         """A leader has told of its history."""
-        if self.replica is not None and self.replica.history != standing.history and standing.rank < self.replica.standing.rank:
+        if (
+            self.replica is not None
+            and self.replica.history != standing.history
+            and standing.rank < self.replica.standing.rank
+        ):
             self.wake()
 
     def mail(self, peer: PeerId, mail: Mail) -> None:
         """Take a consensus message. Raises CodecError."""
         replica = self.replica
-        if replica is not None and (mail.branch, mail.to) == (replica.history, replica.raft.node.incarnation):
+        if replica is not None and (mail.branch, mail.to) == (
+            replica.history,
+            replica.raft.node.incarnation,
+        ):
             replica.loop.mail(NodeId(peer, mail.sender), mail.data)
 
     def up(self) -> None:
@@ -110,27 +127,47 @@ class Group:
 
     def down(self, peer: PeerId) -> None:
         """The connection to a peer broke."""
-        if self.replica is not None and (leader := self.replica.raft.leader) is not None and leader.peer == peer:
+        if (
+            self.replica is not None
+            and (leader := self.replica.raft.leader) is not None
+            and leader.peer == peer
+        ):
             self.replica.loop.push(fx.Disconnected(leader))
 
     # ---- the replica here ----
 
     async def load(self) -> None:
-        """Start the replica on the disk. Of two, the later one holds all of the earlier, unless it is empty."""
+        """Start the replica on the disk. Of two, the later one holds all of the earlier, unless it
+        is empty.
+        """
         self.replica, self._unread = None, True
         for place in reversed(self._places()):
             try:
                 journal = await open_journal(place, self._disk)
             except JournalDamaged as error:
-                kept = aside.move(self.home, place, f"this copy of the names in grid:// can't be read ({error})")
-                log.warning("this machine's copy of the names in grid:// is set aside in %s: %s", kept, error)
+                kept = aside.move(
+                    self.home, place, f"this copy of the names in grid:// can't be read ({error})"
+                )
+                log.warning(
+                    "this machine's copy of the names in grid:// is set aside in %s: %s",
+                    kept,
+                    error,
+                )
                 continue
             except (OSError, JournalTooNew) as error:
-                log.warning("this machine's copy of the names in grid:// can't be opened now: %s", error)
-                aside.report(self.home, place, f"this copy of the names in grid:// can't be opened ({error})")
+                log.warning(
+                    "this machine's copy of the names in grid:// can't be opened now: %s", error
+                )
+                aside.report(
+                    self.home, place, f"this copy of the names in grid:// can't be opened ({error})"
+                )
                 return
             aside.withdraw(self.home, place)
-            if self.replica is None and journal.durable.last_index and journal.info.node.peer == self._peers.me:
+            if (
+                self.replica is None
+                and journal.durable.last_index
+                and journal.info.node.peer == self._peers.me
+            ):
                 self._start(journal)
             else:
                 await journal.close()
@@ -138,23 +175,30 @@ class Group:
         self._unread = False
 
     async def found(self, anyway: bool) -> bool:
-        """Begin an empty catalogue, unless there is one or a lower peer is to. Return whether there is a replica here."""
+        """Begin an empty catalogue, unless there is one or a lower peer is to. Return whether there
+        is a replica here.
+        """
         async with self.lock:
             statuses = await self._peers.survey()
-            exists = any(status.standing or (status.knows_files and not anyway) for status in statuses.values())
+            exists = any(
+                status.standing or (status.knows_files and not anyway)
+                for status in statuses.values()
+            )
             if not (exists or self._unread) and min(statuses) == self._peers.me:
                 await self._create(Catalogue())
             return self.replica is not None
 
     async def enlist(self, history: bytes, term: int) -> NodeId | None:
         """Return this peer's name in a history's group; None while it keeps another one."""
-        if self._unread or self.lock.locked():  # perhaps to merge, which waits for the leader that asks
+        # perhaps to merge, which waits for the leader that asks
+        if self._unread or self.lock.locked():
             return None
         async with self.lock:
             replica = self.replica or await self._create(None, history)
             if replica.history != history:
                 return None
-            if replica.raft.term > term:  # it would not follow. Until it begins anew, the group lacks a voter
+            # it would not follow. Until it begins anew, the group lacks a voter
+            if replica.raft.term > term:
                 if not await self._is_replaced(replica):
                     return None
                 await self._drop(replica)
@@ -163,21 +207,40 @@ class Group:
             return replica.raft.node
 
     async def _is_replaced(self, replica: CatalogueReplica) -> bool:
-        """Return whether its history has a leader that has removed it, and lacks nothing that it may have promised."""
-        best = witnesses.best_leader(witnesses.believed(await self._peers.survey(), self._peers.may_submit))
+        """Return whether its history has a leader that has removed it, and lacks nothing that it
+        may have promised.
+        """
+        best = witnesses.best_leader(
+            witnesses.believed(await self._peers.survey(), self._peers.may_submit)
+        )
         mine = replica.standing
         if best is None or best.history != mine.history or mine.leader is not None:
             return False
         return mine.node not in best.members and best.end >= mine.end
 
     async def _create(self, state: Catalogue | None, history: bytes = b"") -> CatalogueReplica:
-        """Start a replica in place of any other: an empty one, or the only voter of a new history."""
-        node, earlier = NodeId(self._peers.me, int.from_bytes(self._entropy(8)) >> 2), self._places()
+        """Start a replica in place of any other: an empty one, or the only voter of a new
+        history.
+        """
+        node, earlier = (
+            NodeId(self._peers.me, int.from_bytes(self._entropy(8)) >> 2),
+            self._places(),
+        )
         history = history or int(time.time()).to_bytes(5) + self._rng.randbytes(5)
         place = self._folder / f"raft-{int(earlier[-1].name[5:]) + 1 if earlier else 0:09}"
-        journal = await Journal.create(place, ReplicaInfo(CATALOGUE, Branch(history), node, SignedSpec(b"", b"", ())), self._disk)
+        journal = await Journal.create(
+            place,
+            ReplicaInfo(CATALOGUE, Branch(history), node, SignedSpec(b"", b"", ())),
+            self._disk,
+        )
         if state is not None:
-            await journal.write([fx.Persist(fx.Point.PERSIST_FOUNDING, founding(config_of([node]), node, state.encode()))])
+            await journal.write(
+                [
+                    fx.Persist(
+                        fx.Point.PERSIST_FOUNDING, founding(config_of([node]), node, state.encode())
+                    )
+                ]
+            )
         replica = self._start(journal)
         for place in earlier:
             await destroy(place, self._disk)
@@ -202,7 +265,9 @@ class Group:
     async def run(self) -> None:
         """Look after the replica here, until cancelled."""
         while True:
-            changing = self.replica is not None and self.replica.leads() and not self.replica.complete
+            changing = (
+                self.replica is not None and self.replica.leads() and not self.replica.complete
+            )
             began_s = trio.current_time()  # stands still while the machine sleeps
             with trio.move_on_after(CHANGING_S if changing else LOOK_S):
                 await self._wake.wait()
@@ -221,13 +286,20 @@ class Group:
         statuses = await self._peers.survey(replica.standing if replica.leads() else None)
         mine = replica.standing
         standings = witnesses.believed(statuses, self._peers.may_submit)
-        best, doubted = witnesses.best_leader(standings), all(each.node != mine.node for each in standings)
+        best, doubted = (
+            witnesses.best_leader(standings),
+            all(each.node != mine.node for each in standings),
+        )
         async with self.lock:
             if replica is not self.replica:
                 return
             if replica.closed.is_set():
                 await self.load()
-            elif best is not None and best.history != mine.history and (doubted or best.rank < mine.rank):
+            elif (
+                best is not None
+                and best.history != mine.history
+                and (doubted or best.rank < mine.rank)
+            ):
                 await self._merge(replica, PeerId(best.node.peer))
             elif min(self._alone_s, boot_time_s() - replica.loop.heard_s) >= ALONE_S:
                 if not mine.end[1] or (best is not None and mine.node not in best.members):
@@ -235,19 +307,27 @@ class Group:
                 elif _is_to_branch(replica, standings):
                     await self._branch(replica)
         if replica.leads():
-            replica.united = all(each.standing.history == mine.history for each in statuses.values() if each.standing)
+            replica.united = all(
+                each.standing.history == mine.history for each in statuses.values() if each.standing
+            )
             replica.complete = await voters.mend(replica, self._peers, statuses)
             await self._confirm(replica, statuses)
 
     async def _branch(self, replica: CatalogueReplica) -> None:
-        log.warning("most of the machines that keep the names in grid:// are away: the others go on without them")
+        log.warning(
+            "most of the machines that keep the names in grid:// are away: the others go on without them"
+        )
         await replica.stop()
         state = replica.latest()
-        state.awaited = state.awaited or tuple(PeerId(node.peer) for node in replica.raft.log.config.voters)
+        state.awaited = state.awaited or tuple(
+            PeerId(node.peer) for node in replica.raft.log.config.voters
+        )
         await self._create(state)
 
     async def _confirm(self, replica: CatalogueReplica, statuses: dict[PeerId, Status]) -> None:
-        if replica.state.awaited and keepers.are_back(replica.state.awaited, replica.history, statuses):
+        if replica.state.awaited and keepers.are_back(
+            replica.state.awaited, replica.history, statuses
+        ):
             replica.complete = False  # so all peers hear of this group before a file is changed
             with suppress(NoAnswer):
                 await replica.commit(self.event(Confirmed()))
@@ -278,7 +358,9 @@ class Group:
 
 
 def _is_to_branch(replica: CatalogueReplica, standings: list[Standing]) -> bool:
-    """Return whether no leader can be elected, and this replica has the longest log of those that answer."""
+    """Return whether no leader can be elected, and this replica has the longest log of those that
+    answer.
+    """
     config = replica.raft.log.config
     ours = [each for each in standings if each.history == replica.history]
     if not ours or any(each.leader for each in ours):

@@ -1,8 +1,8 @@
 """The copies that this peer keeps for the file system.
 
 A copy is a pinned blob with a second hard link in `held/`. That link is the durable record of the
-promise, and it keeps a damaged file's good chunks when the store drops it. `sums/` has the hashes of
-those chunks. Rules:
+promise, and it keeps a damaged file's good chunks when the store drops it. `sums/` has the hashes
+of those chunks. Rules:
 - a copy is promised only once it is on disk, and within the quota;
 - a copy is not released if a writer has asked for it lately: the leader may not know its name yet.
 """
@@ -38,13 +38,17 @@ SHARE: Final = 0.4
 LEASE_S: Final = 16.0
 """For a writer to name what it has had stored. One that takes longer asks again afterwards."""
 TRUST_S: Final = 600.0
-"""For so long a copy that was right, and that nobody has written to, is not hashed again for a reader."""
+"""For so long a copy that was right, and that nobody has written to, is not hashed again for a
+reader.
+"""
 FETCHES_AT_ONCE: Final = 8
 """Hides the round trips of small files."""
 SYNCS_MAX: Final = 64
 """Fetched files that wait for the disk, which then takes them together."""
 BULK_BYTES: Final = 32 << 20
-"""Copies that come in larger lots leave the page cache: they would push out what this machine works on."""
+"""Copies that come in larger lots leave the page cache: they would push out what this machine works
+on.
+"""
 INVENTORY_MAX: Final = 20_000
 """Names in one answer: 700 kB."""
 log = logging.getLogger(__name__)
@@ -72,7 +76,14 @@ class _Fetched(NamedTuple):
 class Holdings:
     """copies: all, those in `damaged` too. version: changes with them."""
 
-    def __init__(self, folder: Path, fetcher: Fetcher, me: PeerId, quota_bytes: int | None, rng: random.Random) -> None:
+    def __init__(
+        self,
+        folder: Path,
+        fetcher: Fetcher,
+        me: PeerId,
+        quota_bytes: int | None,
+        rng: random.Random,
+    ) -> None:
         self.store = fetcher.store
         self.copies: dict[BlobId, Copy] = {}
         self.damaged: dict[BlobId, None] = {}
@@ -89,9 +100,13 @@ class Holdings:
         for path in sorted(folder.glob("held/*")):
             with suppress(ValueError, OSError):
                 status = path.stat()
-                self._add(blob_id_from_hex(path.name), Copy(status.st_size, boot_time_s(), -TRUST_S))
+                self._add(
+                    blob_id_from_hex(path.name), Copy(status.st_size, boot_time_s(), -TRUST_S)
+                )
         free = self.store.disk.available_bytes(self.store.root)
-        self.quota_bytes = int(SHARE * (free + self.used_bytes)) if quota_bytes is None else quota_bytes
+        self.quota_bytes = (
+            int(SHARE * (free + self.used_bytes)) if quota_bytes is None else quota_bytes
+        )
 
     def path(self, blob: BlobId, kind: str = "held") -> Path:
         """Return the file of a copy, or of its "sums"."""
@@ -103,10 +118,14 @@ class Holdings:
 
     def inventory(self, after: bytes) -> list[BlobId]:
         """Return the first good copies whose names follow this one."""
-        return sorted(blob for blob in self.copies if blob > after and blob not in self.damaged)[:INVENTORY_MAX]
+        return sorted(blob for blob in self.copies if blob > after and blob not in self.damaged)[
+            :INVENTORY_MAX
+        ]
 
     async def hold(self, contents: Sequence[Content]) -> list[BlobId]:
-        """Fetch and keep those that there is room for; return those that are on disk. Raises OSError."""
+        """Fetch and keep those that there is room for; return those that are on disk. Raises
+        OSError.
+        """
         held: list[BlobId] = []
         pins = f"hold:{self._rng.getrandbits(64)}"
         bulk = sum(content.size for content in contents) > BULK_BYTES
@@ -121,11 +140,16 @@ class Holdings:
                 held.append(blob)
                 return
             room = 0 if blob in self.copies else allocated(content.size)
-            if blob in reserved or (room and self.used_bytes + self._coming_bytes + room > self.quota_bytes):
+            if blob in reserved or (
+                room and self.used_bytes + self._coming_bytes + room > self.quota_bytes
+            ):
                 return
             reserved[blob] = room
             self._coming_bytes += room
-            cold, sources = bulk and not self.store.has(blob), [peer for peer in content.holders if peer != self._me]
+            cold, sources = (
+                bulk and not self.store.has(blob),
+                [peer for peer in content.holders if peer != self._me],
+            )
             self._rng.shuffle(sources)
             try:
                 path = await self._fetcher.fetch(blob, content.size, sources, owner=pins)
@@ -136,10 +160,18 @@ class Holdings:
 
         async def secure() -> None:
             async for first in arrived:
-                batch = [first, *(arrived.receive_nowait() for _ in range(arrived.statistics().current_buffer_used))]
+                batch = [
+                    first,
+                    *(
+                        arrived.receive_nowait()
+                        for _ in range(arrived.statistics().current_buffer_used)
+                    ),
+                ]
                 for blob, status in await self.store.disk.run(self._secure, batch, self.temp()):
                     self._coming_bytes -= reserved.pop(blob)
-                    self._add(blob, Copy(status.st_size, boot_time_s(), boot_time_s(), status.st_ctime_ns))
+                    self._add(
+                        blob, Copy(status.st_size, boot_time_s(), boot_time_s(), status.st_ctime_ns)
+                    )
                     held.append(blob)
 
         try:
@@ -153,15 +185,20 @@ class Holdings:
         return held
 
     def _secure(self, batch: list[_Fetched], temp: Path) -> list[tuple[BlobId, os.stat_result]]:
-        """Sync files and link them into `held/`; return those for which that worked. Runs in a thread."""
+        """Sync files and link them into `held/`; return those for which that worked. Runs in a
+        thread.
+        """
         disk, secured = self.store.disk, []
         for _, path, size, _ in batch:
-            if size <= CHUNK_BYTES:  # all are on their way before the first is waited for; unwritten pages stay cached
+            # all are on their way before the first is waited for; unwritten pages stay cached
+            if size <= CHUNK_BYTES:
                 uncache(path)
         for blob, path, size, cold in batch:
             try:
                 if size > CHUNK_BYTES:
-                    self.path(blob, "sums").write_bytes(files.hash_chunks(disk, path, size, 0, chunk_count(size)))
+                    self.path(blob, "sums").write_bytes(
+                        files.hash_chunks(disk, path, size, 0, chunk_count(size))
+                    )
                 files.sync_file(disk, path)
                 if cold:
                     uncache(path)
@@ -188,7 +225,9 @@ class Holdings:
         self.store.pin(OWNER, blob)
 
     def _account(self, blob: BlobId, size: int) -> None:
-        """A copy takes so many bytes from now on. They are not taken from the jobs' share of the store."""
+        """A copy takes so many bytes from now on. They are not taken from the jobs' share of the
+        store.
+        """
         more = allocated(size) - (allocated(self.copies[blob].size) if blob in self.copies else 0)
         self.used_bytes += more
         self.store.extend_quota(more)
@@ -228,7 +267,9 @@ class Holdings:
             return -1
 
     async def check(self, blob: BlobId, trust_s: float = TRUST_S) -> bool:
-        """Return whether a copy is here, right, and in the store. A damaged one leaves the store."""
+        """Return whether a copy is here, right, and in the store. A damaged one leaves the
+        store.
+        """
         copy, store = self.copies.get(blob), self.store
         if copy is None or (blob in self.damaged and trust_s):
             return False
@@ -237,7 +278,8 @@ class Holdings:
             return True
         with suppress(*BLOB_ERRORS, OSError):
             if await store.disk.run(files.hash_file, store.disk, path) == blob:
-                if not await store.intact(blob):  # its other name was deleted, or lost with the power
+                # its other name was deleted, or lost with the power
+                if not await store.intact(blob):
                     os.link(path, temp := self.temp())
                     await store.adopt(temp, durable=True, shared=True)
                 copy.stamp, copy.checked_s = stamp, boot_time_s()

@@ -1,8 +1,9 @@
-"""Who kept the confirmed catalogue when a peer last heard of it; and so, when a branch may take its place.
+"""Who kept the confirmed catalogue when a peer last heard of it; and so, when a branch may take its
+place.
 
-A branch may begin from an old log, whose voters have handed the catalogue on since. That they answer
-proves nothing. So each peer remembers the last group that it heard of, also without a replica, and a
-branch waits for a majority of each group that those whom it waits for remember.
+A branch may begin from an old log, whose voters have handed the catalogue on since. That they
+answer proves nothing. So each peer remembers the last group that it heard of, also without a
+replica, and a branch waits for a majority of each group that those whom it waits for remember.
 """
 
 from __future__ import annotations
@@ -34,8 +35,11 @@ class Keepers:
         """Remember a leader's group. What can't be saved now is saved when it speaks again."""
         if leader.provisional:
             return
-        members = self.last = tuple(PeerId(node.peer[:ID_BYTES]) for node in leader.members[:MEMBERS_MAX])
-        if members != self._saved and not self._saving.locked():  # a slow disk holds up one survey only
+        members = self.last = tuple(
+            PeerId(node.peer[:ID_BYTES]) for node in leader.members[:MEMBERS_MAX]
+        )
+        # a slow disk holds up one survey only
+        if members != self._saved and not self._saving.locked():
             async with self._saving:
                 with suppress(OSError):
                     await self._disk.run(self._save, members)
@@ -50,8 +54,14 @@ class Keepers:
 
 
 def are_back(awaited: Members, history: bytes, statuses: Mapping[PeerId, Status]) -> bool:
-    """Return whether most of a group, and of each that followed it, answer and keep no other history than this."""
-    back = {peer for peer, status in statuses.items() if status.standing is None or status.standing.history == history}
+    """Return whether most of a group, and of each that followed it, answer and keep no other
+    history than this.
+    """
+    back = {
+        peer
+        for peer, status in statuses.items()
+        if status.standing is None or status.standing.history == history
+    }
     groups = [awaited]
     for group in groups:  # grows by at most one for each peer
         if 2 * len(back.intersection(group)) <= len(group):

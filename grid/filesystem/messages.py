@@ -1,4 +1,6 @@
-"""What peers ask each other about files, and the answers. They travel inside `protocol.messages.Files`."""
+"""What peers ask each other about files, and the answers. They travel inside
+`protocol.messages.Files`.
+"""
 
 from __future__ import annotations
 
@@ -27,12 +29,15 @@ class _Value(msgspec.Struct, array_like=True, frozen=True):
 
 
 def masked(node: NodeId) -> NodeId:
-    """Return a replica's name for outsiders. Mail needs the true incarnation, which only its group knows."""
+    """Return a replica's name for outsiders. Mail needs the true incarnation, which only its group
+    knows.
+    """
     return NodeId(node.peer, int.from_bytes(blob_id(node.peer + node.incarnation.to_bytes(8))[:7]))
 
 
 class Standing(_Value, frozen=True):
-    """A replica's view of its history. leader: only while it is heard. end: term and index of its log.
+    """A replica's view of its history. leader: only while it is heard. end: term and index of its
+    log.
 
     Its nodes are `masked`.
     """
@@ -46,7 +51,9 @@ class Standing(_Value, frozen=True):
 
     @property
     def rank(self) -> tuple[bool, bool, bytes]:
-        """Where two histories meet, the lower goes on: one that is led, then a confirmed one, then the older."""
+        """Where two histories meet, the lower goes on: one that is led, then a confirmed one, then
+        the older.
+        """
         return self.leader is None, self.provisional, self.history
 
 
@@ -89,7 +96,9 @@ class Page(_Value, frozen=True):
 
 
 class Health(_Value, frozen=True):
-    """Counts of files. wanted: copies of each. only_here: those that no other than the asking peer has."""
+    """Counts of files. wanted: copies of each. only_here: those that no other than the asking peer
+    has.
+    """
 
     files: int = 0
     bytes: int = 0
@@ -108,7 +117,9 @@ class Survey(_Value, frozen=True, tag=1):
 
 
 class Found(_Value, frozen=True, tag=2):
-    """Begin a catalogue, unless there is one. anyway: also if there was one that nobody keeps now."""
+    """Begin a catalogue, unless there is one. anyway: also if there was one that nobody keeps
+    now.
+    """
 
     anyway: bool = False
 
@@ -121,7 +132,9 @@ class Enlist(_Value, frozen=True, tag=3):
 
 
 class Commit(_Value, frozen=True, tag=4):
-    """→ Outcome. job: the one that writes, if any. grants: a chain that shows that the asker works for it."""
+    """→ Outcome. job: the one that writes, if any. grants: a chain that shows that the asker works
+    for it.
+    """
 
     event: Event
     job: bytes = b""
@@ -135,7 +148,9 @@ class Query(_Value, frozen=True):
 
 
 class List(Query, frozen=True, tag=5):
-    """→ Page, without rows if there is no such path. depth: 0 itself, 1 its children, -1 all files below."""
+    """→ Page, without rows if there is no such path. depth: 0 itself, 1 its children, -1 all files
+    below.
+    """
 
     path: str = ""
     depth: int = 0
@@ -190,4 +205,18 @@ class Chunk(_Value, frozen=True, tag=13):
     index: int
 
 
-Request: TypeAlias = Survey | Found | Enlist | Commit | List | Locate | Count | Seen | Hold | Release | Inventory | Check | Chunk
+Request: TypeAlias = (
+    Survey
+    | Found
+    | Enlist
+    | Commit
+    | List
+    | Locate
+    | Count
+    | Seen
+    | Hold
+    | Release
+    | Inventory
+    | Check
+    | Chunk
+)

@@ -139,8 +139,11 @@ class FileNode:
         if leader is not None:
             self._wake()
             self.group.hear(leader)
-            if self.catalogue.leader != peer and (self.catalogue.leader is None or not leader.provisional):
-                self.catalogue.leader = peer if self.peers.may_submit(peer) else None  # then a survey tells
+            if self.catalogue.leader != peer and (
+                self.catalogue.leader is None or not leader.provisional
+            ):
+                # then a survey tells
+                self.catalogue.leader = peer if self.peers.may_submit(peer) else None
             await self._keepers.hear(leader)
         held, replica = self.holdings, self.group.replica
         return asked.Status(
@@ -160,7 +163,9 @@ class FileNode:
         replica, operation = self.group.replica, event.operation
         if replica is None:
             raise NoAnswer("this peer does not keep the catalogue")
-        await self._settle(lambda: replica.complete and (replica.united or isinstance(operation, Merge)))
+        await self._settle(
+            lambda: replica.complete and (replica.united or isinstance(operation, Merge))
+        )
         if isinstance(operation, Merge):
             event = Event(event.id, replace(operation, source=self._access.source(peer, replica)))
         try:
@@ -168,7 +173,11 @@ class FileNode:
         except ValueError:
             return Outcome(errno.E2BIG)
         if isinstance(operation, Merge) and outcome.files:
-            log.warning("peer %s has changed files while it was cut off: see grid ls grid://%s", peer.hex()[:8], CONFLICTS)
+            log.warning(
+                "peer %s has changed files while it was cut off: see grid ls grid://%s",
+                peer.hex()[:8],
+                CONFLICTS,
+            )
         return outcome
 
     async def _settle(self, ready: Callable[[], bool]) -> None:
@@ -181,7 +190,9 @@ class FileNode:
     async def _query(self, peer: PeerId, query: asked.Query) -> Any:
         statuses = await self.peers.survey() if isinstance(query, asked.Count) else {}
         replica = self.group.replica
-        await self._settle(lambda: replica is None or replica.united or isinstance(query, asked.Seen))
+        await self._settle(
+            lambda: replica is None or replica.united or isinstance(query, asked.Seen)
+        )
         if replica is None or not replica.applied or not (query.stale or replica.leads()):
             raise NoAnswer("this peer does not lead the catalogue")
         state = replica.state if replica.leads() else replica.latest()

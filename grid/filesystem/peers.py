@@ -21,7 +21,9 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 ANSWER_S: Final = 30.0
-"""For an answer that waits for disks. A peer that dies or falls silent is given up with its connection."""
+"""For an answer that waits for disks. A peer that dies or falls silent is given up with its
+connection.
+"""
 SURVEY_S: Final = 5.0
 """For an answer from memory, on a machine that is very busy."""
 RECENT_S: Final = 1.0
@@ -35,12 +37,19 @@ class NoAnswer(GridError):
 
 
 class Peers:
-    """All peers that this one knows of. may_submit: whether this peer, or a connected one, has that role."""
+    """All peers that this one knows of. may_submit: whether this peer, or a connected one, has that
+    role.
+    """
 
     answer: Callable[[PeerId, Request], Awaitable[Any]]
     """This peer's own handler of requests."""
 
-    def __init__(self, mesh: Mesh, contacts: Callable[[], Iterable[PeerId]], may_submit: Callable[[PeerId], bool]) -> None:
+    def __init__(
+        self,
+        mesh: Mesh,
+        contacts: Callable[[], Iterable[PeerId]],
+        may_submit: Callable[[PeerId], bool],
+    ) -> None:
         self.me = mesh.id
         self.mesh = mesh
         self.may_submit = may_submit
@@ -48,13 +57,17 @@ class Peers:
         self._contacts = contacts
         self._silent: dict[PeerId, float] = {}
 
-    async def ask(self, peer: PeerId, request: Request, kind: Any = None, timeout_s: float = ANSWER_S) -> Any:
+    async def ask(
+        self, peer: PeerId, request: Request, kind: Any = None, timeout_s: float = ANSWER_S
+    ) -> Any:
         """Return a peer's answer, which is of this type. Raises NoAnswer."""
         try:
             if peer == self.me:
                 await trio.lowlevel.checkpoint()
                 return await self.answer(peer, request)
-            data = await self.mesh.request(peer, messages.encode(messages.Files(codec.encode(request))), timeout_s)
+            data = await self.mesh.request(
+                peer, messages.encode(messages.Files(codec.encode(request))), timeout_s
+            )
             return codec.decode(codec.decode(data, messages.Files).data, kind)
         except (TransportError, trio.TooSlowError, codec.CodecError) as error:
             raise NoAnswer(str(error) or "no answer in time") from error
@@ -79,14 +92,24 @@ class Peers:
     async def recent(self) -> dict[PeerId, Status]:
         """Return the last survey if it is fresh and no connection has changed, else a new one."""
         at_s, connected, found = self._last
-        return found if boot_time_s() - at_s < RECENT_S and connected == self.mesh.connected() else await self.survey()
+        return (
+            found
+            if boot_time_s() - at_s < RECENT_S and connected == self.mesh.connected()
+            else await self.survey()
+        )
 
     def reachable(self) -> set[PeerId]:
         """Return the peers that probably answer, without asking them."""
-        return {self.me, *self.mesh.connected(), *(peer for peer in self._contacts() if peer not in self._silent)}
+        return {
+            self.me,
+            *self.mesh.connected(),
+            *(peer for peer in self._contacts() if peer not in self._silent),
+        }
 
 
-async def each(items: Iterable[T], act: Callable[[T], Awaitable[object]], at_once: int = AT_ONCE) -> None:
+async def each(
+    items: Iterable[T], act: Callable[[T], Awaitable[object]], at_once: int = AT_ONCE
+) -> None:
     """Act on all items, several at a time. One that gets no answer is skipped."""
     listed = list(items)
     left = iter(listed)

@@ -24,7 +24,9 @@ COPIES: Final = 3
 ROUND_BYTES: Final = 1 << 30
 """That a peer fetches before the plan is made anew: ten seconds of a gigabit."""
 IMBALANCE: Final = 1.2
-"""Copies move from a peer that is so many times as full as another. Less isn't worth the traffic."""
+"""Copies move from a peer that is so many times as full as another. Less isn't worth the
+traffic.
+"""
 
 
 class Plan:
@@ -57,7 +59,9 @@ class Plan:
     def kept(self, content: Content) -> tuple[PeerId, ...]:
         """Return the holders that answer and stay."""
         if (kept := self._kept.get(content.holders)) is None:  # many contents have the same
-            kept = self._kept[content.holders] = tuple(peer for peer in content.holders if peer in self._used)
+            kept = self._kept[content.holders] = tuple(
+                peer for peer in content.holders if peer in self._used
+            )
         return kept
 
     def repair(self, content: Content, expected: Container[PeerId]) -> None:

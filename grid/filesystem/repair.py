@@ -1,5 +1,5 @@
-"""What the catalogue's leader does for the contents: it learns who has what, has copies made and moved,
-and frees what has no name.
+"""What the catalogue's leader does for the contents: it learns who has what, has copies made and
+moved, and frees what has no name.
 
 Rules:
 - the holders' disks are the truth, and the catalogue follows them;
@@ -35,7 +35,9 @@ GONE_S: Final = 10.0
 GARBAGE_S: Final = 20.0
 """For those who have just looked up a file to fetch it, after it was removed or replaced."""
 ORPHAN_S: Final = 86_400.0
-"""Before a copy that the catalogue doesn't know is deleted: its writer died, or its history is away."""
+"""Before a copy that the catalogue doesn't know is deleted: its writer died, or its history is
+away.
+"""
 INVENTORY_PAGES_MAX: Final = 64
 """Of one peer: several times what a full catalogue needs."""
 
@@ -74,23 +76,39 @@ class Repair:
         self._settled: object = None
 
     async def round(self) -> bool:
-        """Do what is due; return whether copies were made. Raises NoAnswer when it leads no more."""
+        """Do what is due; return whether copies were made. Raises NoAnswer when it leads no
+        more.
+        """
         state = self._replica.state
         before, applied = list(state.contents.values()), self._replica.applied
         statuses = await self._peers.survey(self._replica.standing)
         now_s = trio.current_time()
-        expected = {peer: at_s for peer, at_s in self._seen_s.items() if peer not in statuses and now_s - at_s < GONE_S}
+        expected = {
+            peer: at_s
+            for peer, at_s in self._seen_s.items()
+            if peer not in statuses and now_s - at_s < GONE_S
+        }
         self._seen_s = expected | dict.fromkeys(statuses, now_s)
-        situation = applied, expected, now_s // IDLE_S, [(peer, each.version, each.stores) for peer, each in statuses.items()]
+        situation = (
+            applied,
+            expected,
+            now_s // IDLE_S,
+            [(peer, each.version, each.stores) for peer, each in statuses.items()],
+        )
         if situation == self._settled:
             return False
         known = await self._take_stock(before, statuses)
         plan = Plan(known)
-        named = sorted((state.contents[blob] for blob in state.links), key=lambda content: len(plan.kept(content)))
+        named = sorted(
+            (state.contents[blob] for blob in state.links),
+            key=lambda content: len(plan.kept(content)),
+        )
         async for part in _Parts(named):
             for content in part:
                 plan.repair(content, expected)
-        if plan.uneven and not (plan.fetch or expected or state.awaited or self._garbage_waits(now_s)):
+        if plan.uneven and not (
+            plan.fetch or expected or state.awaited or self._garbage_waits(now_s)
+        ):
             async for part in _Parts(named):
                 for content in part:
                     plan.balance(content)
@@ -102,27 +120,45 @@ class Repair:
             made.extend(await hold(self._peers, peer, plan.fetch[peer]))
 
         await each(plan.fetch, fetch)
-        pending = plan.fetch or (not state.awaited and (plan.drop or self._garbage_waits(now_s))) or len(known) < len(statuses)
+        pending = (
+            plan.fetch
+            or (not state.awaited and (plan.drop or self._garbage_waits(now_s)))
+            or len(known) < len(statuses)
+        )
         self._settled = None if pending else situation
         return bool(made)
 
     def _garbage_waits(self, now_s: float) -> bool:
         return any(now_s - since_s < GARBAGE_S for since_s in self._garbage_s.values())
 
-    async def _take_stock(self, before: list[Content], statuses: dict[PeerId, Status]) -> dict[PeerId, Status]:
-        """Record what peers have; return those that told. before: as the catalogue was before they were asked."""
+    async def _take_stock(
+        self, before: list[Content], statuses: dict[PeerId, Status]
+    ) -> dict[PeerId, Status]:
+        """Record what peers have; return those that told. before: as the catalogue was before they
+        were asked.
+        """
         known: dict[PeerId, Status] = {}
         contents, now_s = self._replica.state.contents, trio.current_time()
-        self._inventories = {peer: found for peer, found in self._inventories.items() if peer in statuses}
+        self._inventories = {
+            peer: found for peer, found in self._inventories.items() if peer in statuses
+        }
         earlier, self._orphans_s = self._orphans_s, {}
 
         async def compare(peer: PeerId) -> None:
             held = await self._inventory(peer, statuses[peer].version)
-            async for lost in _Parts([old.blob for old in before if peer in old.holders and old.blob not in held]):
+            async for lost in _Parts(
+                [old.blob for old in before if peer in old.holders and old.blob not in held]
+            ):
                 await self._replica.commit(self._group.event(Placed(peer, lost=lost)))
-            async for gained in _Parts([blob for blob in held if blob in contents and peer not in contents[blob].holders]):
+            async for gained in _Parts(
+                [blob for blob in held if blob in contents and peer not in contents[blob].holders]
+            ):
                 await self._replica.commit(self._group.event(Placed(peer, gained)))
-            self._orphans_s[peer] = {blob: earlier.get(peer, {}).get(blob, now_s) for blob in held if blob not in contents}
+            self._orphans_s[peer] = {
+                blob: earlier.get(peer, {}).get(blob, now_s)
+                for blob in held
+                if blob not in contents
+            }
             known[peer] = statuses[peer]
 
         await each(statuses, compare)
@@ -132,21 +168,45 @@ class Repair:
         if peer not in self._inventories or self._inventories[peer][0] != version:
             held: list[BlobId] = []
             for _ in range(INVENTORY_PAGES_MAX):
-                if not (page := await self._peers.ask(peer, Inventory(held[-1] if held else b""), list[BlobId])):
+                if not (
+                    page := await self._peers.ask(
+                        peer, Inventory(held[-1] if held else b""), list[BlobId]
+                    )
+                ):
                     break
                 held += page
             self._inventories[peer] = version, dict.fromkeys(held)
         return self._inventories[peer][1]
 
     async def _free(self, plan: Plan, statuses: dict[PeerId, Status], now_s: float) -> None:
-        """Delete surplus copies and garbage. All peers hear of garbage, for readers have cached it."""
+        """Delete surplus copies and garbage. All peers hear of garbage, for readers have cached
+        it.
+        """
         state = self._replica.state
-        self._garbage_s = {blob: self._garbage_s.get(blob, now_s) for blob in state.contents if blob not in state.links}
-        due = [state.contents[blob] for blob, since_s in self._garbage_s.items() if now_s - since_s >= GARBAGE_S]
-        done = [each.blob for each in due if not each.holders or now_s - self._garbage_s[each.blob] > ORPHAN_S]
-        garbage = [each.blob for each in due if not each.holders or any(peer in statuses for peer in each.holders)]
+        self._garbage_s = {
+            blob: self._garbage_s.get(blob, now_s)
+            for blob in state.contents
+            if blob not in state.links
+        }
+        due = [
+            state.contents[blob]
+            for blob, since_s in self._garbage_s.items()
+            if now_s - since_s >= GARBAGE_S
+        ]
+        done = [
+            each.blob
+            for each in due
+            if not each.holders or now_s - self._garbage_s[each.blob] > ORPHAN_S
+        ]
+        garbage = [
+            each.blob
+            for each in due
+            if not each.holders or any(peer in statuses for peer in each.holders)
+        ]
         for peer in statuses:
-            orphans = [blob for blob, at_s in self._orphans_s[peer].items() if now_s - at_s > ORPHAN_S]
+            orphans = [
+                blob for blob, at_s in self._orphans_s[peer].items() if now_s - at_s > ORPHAN_S
+            ]
             if garbage or orphans:
                 plan.drop[peer] += garbage + orphans
 
@@ -161,7 +221,9 @@ class Repair:
 
 
 class _Parts(AsyncIterator[tuple[T, ...]]):
-    """A list in parts that fit a message. Other tasks, such as heartbeats, get their turn in between."""
+    """A list in parts that fit a message. Other tasks, such as heartbeats, get their turn in
+    between.
+    """
 
     def __init__(self, items: Sequence[T]) -> None:
         self._left = (tuple(items[at : at + BLOBS_MAX]) for at in range(0, len(items), BLOBS_MAX))

@@ -1,4 +1,5 @@
-"""One replica of the catalogue: the consensus core, loop and journal of jobs' logs, over another state.
+"""One replica of the catalogue: the consensus core, loop and journal of jobs' logs, over another
+state.
 
 Rules:
 - a change is acknowledged when a majority has it on disk, and every other member that answers. So
@@ -87,7 +88,9 @@ class CatalogueReplica:
         leader = PeerId(raft.leader.peer) if raft.leader is not None and led else None
         end = raft.log.last_term, raft.log.last_index
         members = tuple(map(masked, raft.log.config.members))
-        return Standing(self.history, masked(raft.node), leader, members, end, bool(self.state.awaited))
+        return Standing(
+            self.history, masked(raft.node), leader, members, end, bool(self.state.awaited)
+        )
 
     def latest(self) -> Catalogue:
         """Return the catalogue after the last entry here, committed or not."""
@@ -102,7 +105,9 @@ class CatalogueReplica:
         return self._latest[1]
 
     async def commit(self, event: Event) -> Outcome:
-        """Return what came of an event. Raises NoAnswer if it doesn't lead; it may count all the same."""
+        """Return what came of an event. Raises NoAnswer if it doesn't lead; it may count all the
+        same.
+        """
         if not self.leads():
             raise NoAnswer("this peer does not lead the catalogue")
         term = self._own_term
@@ -120,7 +125,10 @@ class CatalogueReplica:
 
     def _awaits(self, index: int) -> bool:
         since_s = boot_time_s() - ELECTION_S
-        return any(member.match < index and member.contact_s > since_s for member in self.raft.progress.values())
+        return any(
+            member.match < index and member.contact_s > since_s
+            for member in self.raft.progress.values()
+        )
 
     async def run(self) -> None:
         """Run until `stop`. Closes the journal."""
@@ -149,7 +157,10 @@ class CatalogueReplica:
                         self._own_term = entry.term
                 self._progress.unpark_all()
             case fx.ApplySnapshot():
-                self.state, self.applied = catalogue.decode(effect.snapshot.data), effect.snapshot.index
+                self.state, self.applied = (
+                    catalogue.decode(effect.snapshot.data),
+                    effect.snapshot.index,
+                )
             case fx.SnapshotWanted():
                 self._compact = True
             case fx.SteppedDown():

@@ -1,9 +1,10 @@
 """Finding damaged copies here, and mending them.
 
 Rules:
-- a copy that was written to is hashed within seconds. Rot leaves no such trace, so all are hashed after
-  a start, once a week, and when one of them turns out to have rotted;
-- a damaged copy is fetched anew. If all others are damaged too, it is pieced together from good chunks;
+- a copy that was written to is hashed within seconds. Rot leaves no such trace, so all are hashed
+  after a start, once a week, and when one of them turns out to have rotted;
+- a damaged copy is fetched anew. If all others are damaged too, it is pieced together from good
+  chunks;
 - mending needs no leader.
 """
 
@@ -63,16 +64,25 @@ class Scrubber:
         while True:
             began_s, self._wake = boot_time_s(), trio.Event()
             since_s, copies = max(self._asked_s, began_s - SCRUB_S), list(holdings.copies.items())
-            stamps = await holdings.store.disk.run(list, (holdings.stamp(blob) for blob, _ in copies))
+            stamps = await holdings.store.disk.run(
+                list, (holdings.stamp(blob) for blob, _ in copies)
+            )
             for (blob, copy), stamp in zip(copies, stamps, strict=True):
                 if stamp != copy.stamp or copy.checked_s < since_s:
                     await self.check(blob, 0)
             if damaged := list(holdings.damaged):
                 await each(damaged, self.mend, FETCHES_AT_ONCE)
                 if mended := sum(blob not in holdings.damaged for blob in damaged):
-                    log.warning("files of grid:// were damaged on this machine's disk, and are mended: %d", mended)
+                    log.warning(
+                        "files of grid:// were damaged on this machine's disk, and are mended: %d",
+                        mended,
+                    )
             holdings.tidy()
-            self._tried_s = {blob: at_s for blob, at_s in self._tried_s.items() if began_s - at_s < SALVAGE_AGAIN_S}
+            self._tried_s = {
+                blob: at_s
+                for blob, at_s in self._tried_s.items()
+                if began_s - at_s < SALVAGE_AGAIN_S
+            }
             self._swept_s = began_s
             with trio.move_on_after(SWEEP_S):
                 await self._wake.wait()
@@ -97,14 +107,17 @@ class Scrubber:
             async with self._salvaging:
                 if blob in holdings.damaged and blob not in self._tried_s:
                     self._tried_s[blob] = boot_time_s()
-                    if not await holdings.check(blob, 0) and content.size > CHUNK_BYTES:  # a read may have failed only once
+                    # a read may have failed only once
+                    if not await holdings.check(blob, 0) and content.size > CHUNK_BYTES:
                         await self._salvage(blob)
                         await holdings.hold([content])
 
     async def chunk(self, blob: BlobId, index: int) -> bytes:
         """Return a chunk as it is on disk; nothing if it can't be read."""
         with suppress(OSError, ValueError, OverflowError):
-            return await self._holdings.store.disk.run(_read_chunk, self._holdings.path(blob), index)
+            return await self._holdings.store.disk.run(
+                _read_chunk, self._holdings.path(blob), index
+            )
         return b""
 
     async def _salvage(self, blob: BlobId) -> None:

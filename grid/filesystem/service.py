@@ -1,4 +1,5 @@
-"""What this machine's commands and jobs can ask of the file system (`grid.ipc.file_requests`), and leaving it.
+"""What this machine's commands and jobs can ask of the file system (`grid.ipc.file_requests`), and
+leaving it.
 
 Rules: a process names files only within its own staging folder; whatever goes wrong is its OSError.
 """
@@ -41,7 +42,9 @@ REASONS: Final = {
 class FileService:
     """name: what people call a machine."""
 
-    def __init__(self, node: FileNode, membership: Membership, name: Callable[[PeerId], str]) -> None:
+    def __init__(
+        self, node: FileNode, membership: Membership, name: Callable[[PeerId], str]
+    ) -> None:
         self.node = node
         self._name = name
         self._contents = Contents(node, membership)
@@ -49,23 +52,54 @@ class FileService:
         self.relinked = self._contents.relinked
 
     async def answer(self, job: bytes, staging: Exchange, request: bytes) -> str:
-        """Return JSON: the "result", or an OSError's arguments as "error". job: b"" for this machine's user."""
+        """Return JSON: the "result", or an OSError's arguments as "error". job: b"" for this
+        machine's user.
+        """
         try:
-            return json.dumps({"result": await self._do(job, staging, file_requests.decoder.decode(request))})
+            return json.dumps(
+                {"result": await self._do(job, staging, file_requests.decoder.decode(request))}
+            )
         except OSError as error:
-            return json.dumps({"error": (error.errno or errno.EIO, error.strerror or str(error), str(error.filename or ""))})
+            return json.dumps(
+                {
+                    "error": (
+                        error.errno or errno.EIO,
+                        error.strerror or str(error),
+                        str(error.filename or ""),
+                    )
+                }
+            )
         except (StoreFull, ValueError) as error:
-            return json.dumps({"error": (errno.ENOSPC if isinstance(error, StoreFull) else errno.EINVAL, str(error), "")})
+            return json.dumps(
+                {
+                    "error": (
+                        errno.ENOSPC if isinstance(error, StoreFull) else errno.EINVAL,
+                        str(error),
+                        "",
+                    )
+                }
+            )
 
     async def _do(self, job: bytes, staging: Exchange, request: file_requests.Request) -> Any:
         match request:
             case file_requests.List(path, depth, cursor):
-                page = await self.node.catalogue.ask(List(False, path, depth, bytes.fromhex(cursor)), Page) or Page()
+                page = (
+                    await self.node.catalogue.ask(
+                        List(False, path, depth, bytes.fromhex(cursor)), Page
+                    )
+                    or Page()
+                )
                 there = self.node.peers.reachable()
-                return [_row(row, there, path, self._grid) for row in page.rows], page.cursor.hex(), page.stale
+                return (
+                    [_row(row, there, path, self._grid) for row in page.rows],
+                    page.cursor.hex(),
+                    page.stale,
+                )
             case file_requests.Read(blob, size, offset, length, into):
                 part = staging.private_path() if into else None
-                found = await self._contents.read(blob_id_from_hex(blob), size, offset, length, part)
+                found = await self._contents.read(
+                    blob_id_from_hex(blob), size, offset, length, part
+                )
                 return str(staging.give(found, into) if found == part else found)
             case file_requests.Write(files, overwrite):
                 self._check_role(job)
@@ -103,13 +137,21 @@ class FileService:
                 await trio.sleep(POLL_S)
         rows = [
             {"id": peer.hex(), "name": self._name(peer), "keeps_names": status.standing is not None}
-            | {"used_bytes": status.used_bytes, "quota_bytes": status.quota_bytes, "damaged": status.damaged}
+            | {
+                "used_bytes": status.used_bytes,
+                "quota_bytes": status.quota_bytes,
+                "damaged": status.damaged,
+            }
             for peer, status in (await peers.survey()).items()
         ]
-        return msgspec.structs.asdict(await self._health()) | {"peers": sorted(rows, key=lambda row: str(row["name"]))}
+        return msgspec.structs.asdict(await self._health()) | {
+            "peers": sorted(rows, key=lambda row: str(row["name"]))
+        }
 
     async def leave(self, note: Callable[[str], Awaitable[None]], strict: bool) -> None:
-        """Hand over this peer's vote and what only it has. strict: stay and raise ControlError if that fails."""
+        """Hand over this peer's vote and what only it has. strict: stay and raise ControlError if
+        that fails.
+        """
         node = self.node
         if not node.awake:
             return
@@ -120,26 +162,44 @@ class FileService:
                 left, alone = await self._hand_over(note)
             if left and strict:
                 hint = "have another machine with room join, or lose them with: grid leave --forget --force"
-                raise ControlError("files-here", f"no other machine that answers has {left} of the files in grid://", hint)
+                raise ControlError(
+                    "files-here",
+                    f"no other machine that answers has {left} of the files in grid://",
+                    hint,
+                )
             if left:
-                await note(f"no other machine {'that answers has' if alone else 'took'} {left} of the files in grid://")
+                await note(
+                    f"no other machine {'that answers has' if alone else 'took'} {left} of the files in grid://"
+                )
         except BaseException:
             node.leaving = False
             raise
 
     async def _hand_over(self, note: Callable[[str], Awaitable[None]]) -> tuple[int, bool]:
-        """Return how many files are here alone in the end, and whether there is nobody to take them."""
+        """Return how many files are here alone in the end, and whether there is nobody to take
+        them.
+        """
         peers, before, moved_s = self.node.peers, None, 0.0
         while True:
             others = [status for status in (await peers.survey()).values() if not status.leaving]
             health = await self._health()
-            standings = [status.standing for status in others if status.standing is not None and status.standing.leader]
-            votes = not standings or any(node.peer == peers.me for each in standings for node in each.members)
+            standings = [
+                status.standing
+                for status in others
+                if status.standing is not None and status.standing.leader
+            ]
+            votes = not standings or any(
+                node.peer == peers.me for each in standings for node in each.members
+            )
             if before is None and health.only_here and others:
                 await note(f"handing over {health.only_here} of the files in grid://")
             if (progress := [status.used_bytes for status in others]) != before:
                 before, moved_s = progress, trio.current_time()
-            if not others or not (votes or health.only_here) or trio.current_time() - moved_s > STALLED_S:
+            if (
+                not others
+                or not (votes or health.only_here)
+                or trio.current_time() - moved_s > STALLED_S
+            ):
                 return health.only_here, not others
             await trio.sleep(POLL_S)
 
@@ -154,5 +214,7 @@ def _row(row: Row, there: set[PeerId], asked: str, grid: bytes) -> tuple[Any, ..
 
 def _check(outcome: Outcome) -> int:
     if outcome.errno:
-        raise OSError(outcome.errno, REASONS.get(outcome.errno) or os.strerror(outcome.errno), outcome.path)
+        raise OSError(
+            outcome.errno, REASONS.get(outcome.errno) or os.strerror(outcome.errno), outcome.path
+        )
     return outcome.files

@@ -1,7 +1,7 @@
 """Signatures on views, which say to which server a password is sent. No I/O.
 
-The peer at which a view is typed signs its path and content, and the peer that uses it checks that. So
-no job and no replica of the catalogue can make one up. A view outlives its author's membership.
+The peer at which a view is typed signs its path and content, and the peer that uses it checks that.
+So no job and no replica of the catalogue can make one up. A view outlives its author's membership.
 """
 
 from __future__ import annotations
@@ -23,7 +23,9 @@ def is_view(path: str) -> bool:
 
 def sign(path: str, blob: bytes, author: Membership) -> bytes:
     """Return the author's signature and certificates."""
-    return codec.encode((author.identity.sign(VIEW_DOMAIN, codec.encode((author.grid, path, blob))), author.chain))
+    return codec.encode(
+        (author.identity.sign(VIEW_DOMAIN, codec.encode((author.grid, path, blob))), author.chain)
+    )
 
 
 def is_signed(path: str, blob: bytes, signed: bytes, grid: bytes) -> bool:

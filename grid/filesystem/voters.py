@@ -1,7 +1,7 @@
 """Who keeps the catalogue: its leader makes voters of up to five peers, and replaces those that go.
 
-Rules: one change at a time; a newcomer is a learner until it has caught up; a silent voter is removed
-only for a replacement, or where more than three are left, since it may come back as it was.
+Rules: one change at a time; a newcomer is a learner until it has caught up; a silent voter is
+removed only for a replacement, or where more than three are left, since it may come back as it was.
 """
 
 from __future__ import annotations
@@ -32,7 +32,9 @@ async def mend(replica: CatalogueReplica, peers: Peers, statuses: dict[PeerId, S
     for node, progress in raft.progress.items():
         status = statuses.get(PeerId(node.peer))
         replaceable = status is not None or spare or node in learners or len(voters) > 3
-        if (status is not None and status.leaving) or (replaceable and boot_time_s() - progress.contact_s > SILENT_S):
+        if (status is not None and status.leaving) or (
+            replaceable and boot_time_s() - progress.contact_s > SILENT_S
+        ):
             replica.loop.push(fx.Change(config_of(voters - {node}, learners - {node})))
             return False
     for node in config.learners:
@@ -51,10 +53,14 @@ async def mend(replica: CatalogueReplica, peers: Peers, statuses: dict[PeerId, S
     return True
 
 
-def _newcomers(replica: CatalogueReplica, peers: Peers, statuses: dict[PeerId, Status]) -> list[PeerId]:
+def _newcomers(
+    replica: CatalogueReplica, peers: Peers, statuses: dict[PeerId, Status]
+) -> list[PeerId]:
     started = {
         peer: placement.started_s(hello.info, float("inf"))
         for peer, status in statuses.items()
         if not status.leaving and (hello := peers.mesh.hello(peer)) is not None
     }
-    return placement.newcomers(started, (PeerId(node.peer) for node in replica.raft.log.config.members))
+    return placement.newcomers(
+        started, (PeerId(node.peer) for node in replica.raft.log.config.members)
+    )

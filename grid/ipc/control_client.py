@@ -60,7 +60,9 @@ class NoPeer(ControlError):
 
 OUT = "out"
 """A file in the home of a peer that is no member any more. It says why."""
-OUT_HINT = "to come back, ask for a new invite and paste it here. To forget the grid: grid leave --forget"
+OUT_HINT = (
+    "to come back, ask for a new invite and paste it here. To forget the grid: grid leave --forget"
+)
 DISPLACED = "displaced"
 """A file in the home of a peer that stopped because another machine has its identity."""
 DISPLACED_TEXT = (
@@ -120,7 +122,9 @@ def socket_address(home: str | os.PathLike[str]) -> contextlib.AbstractContextMa
 
 
 def _address_of_peer(home: str | os.PathLike[str]) -> contextlib.AbstractContextManager[str]:
-    """Provide the address at which the home's peer listens, whatever its release. Raises OSError."""
+    """Provide the address at which the home's peer listens, whatever its release. Raises
+    OSError.
+    """
     if not os.path.exists(os.path.join(home, SOCKET_NAME)):
         with contextlib.suppress(OSError, ValueError):
             path = Path(home, POINTER_NAME).read_text(encoding="utf-8").strip()
@@ -148,10 +152,14 @@ class Client:
                 connection.connect(address)
         except TimeoutError:
             connection.close()
-            raise NoPeer(f"the peer in {home} does not answer", "is it stopped? look with: grid doctor") from None
+            raise NoPeer(
+                f"the peer in {home} does not answer", "is it stopped? look with: grid doctor"
+            ) from None
         except PermissionError:
             connection.close()
-            raise NoPeer(f"the home {home} is another user's", "set GRID_HOME to a folder of your own") from None
+            raise NoPeer(
+                f"the home {home} is another user's", "set GRID_HOME to a folder of your own"
+            ) from None
         except OSError:
             connection.close()
             known = os.path.exists(os.path.join(os.fspath(home), "membership"))
@@ -161,8 +169,13 @@ class Client:
                         raise NoPeer(why.read(), OUT_HINT) from None
                 if os.path.exists(os.path.join(home, DISPLACED)):
                     raise NoPeer(*DISPLACED_TEXT) from None
-                raise NoPeer("this machine's peer isn't running", "start it: grid join -d") from None
-            raise NoPeer("this machine isn't on a grid", "start one: grid join. Join one: grid join - <<<INVITE") from None
+                raise NoPeer(
+                    "this machine's peer isn't running", "start it: grid join -d"
+                ) from None
+            raise NoPeer(
+                "this machine isn't on a grid",
+                "start one: grid join. Join one: grid join - <<<INVITE",
+            ) from None
         connection.settimeout(None)
         return cls(connection)
 
@@ -194,7 +207,9 @@ class Client:
         return self._version
 
     def _probe(self, method: str) -> Reply | None:
-        """Return the reply to a method that sends no events, or None if the peer doesn't know it."""
+        """Return the reply to a method that sends no events, or None if the peer doesn't know
+        it.
+        """
         self._last_id += 1
         self._send(Request(self._last_id, method))
         self._wait_for_answer()
@@ -208,7 +223,9 @@ class Client:
     def _wait_for_answer(self) -> None:
         if not self._channel.ready(ANSWER_TIMEOUT_S):
             self.close()
-            raise ConnectionLost(f"this machine's peer did not answer within {ANSWER_TIMEOUT_S:.0f} s")
+            raise ConnectionLost(
+                f"this machine's peer did not answer within {ANSWER_TIMEOUT_S:.0f} s"
+            )
 
     def attach(self, **params: Any) -> tuple[socket.socket, list[str]]:
         """Ask to drive a job. Return a socket that speaks wire.py's protocol, and notes."""
@@ -229,7 +246,8 @@ class Client:
         if len(frames.encode(request)) > REQUEST_BYTES_MAX:
             message = f"the request {request.method!r} is over {REQUEST_BYTES_MAX >> 20} MiB"
             raise ControlError("too-large", message, "are its arguments that long?")
-        with contextlib.suppress(ChannelClosed):  # a peer that hung up may have said why: `receive` finds out
+        # a peer that hung up may have said why: `receive` finds out
+        with contextlib.suppress(ChannelClosed):
             self._channel.send(request)
 
     def receive(self) -> tuple[Any, bytearray]:
@@ -239,7 +257,9 @@ class Client:
         except ChannelClosed:
             raise ConnectionLost from None
         except frames.FrameError as error:
-            raise ConnectionLost(f"this machine's peer speaks another control protocol ({error})") from None
+            raise ConnectionLost(
+                f"this machine's peer speaks another control protocol ({error})"
+            ) from None
 
 
 def _too_old(code: str, version: str, method: str) -> ControlError:

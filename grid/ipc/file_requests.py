@@ -12,7 +12,9 @@ class _Request(msgspec.Struct, array_like=True, frozen=True):
 
 
 class List(_Request, frozen=True, tag=1):
-    """→ rows, the next cursor, whether they may be stale. depth: 0 itself, 1 its children, -1 all files below."""
+    """→ rows, the next cursor, whether they may be stale. depth: 0 itself, 1 its children, -1 all
+    files below.
+    """
 
     path: str
     depth: int
@@ -20,7 +22,9 @@ class List(_Request, frozen=True, tag=1):
 
 
 class Read(_Request, frozen=True, tag=2):
-    """→ the path of a file with the whole blob, or of the staged file `into` with this part of it."""
+    """→ the path of a file with the whole blob, or of the staged file `into` with this part of
+    it.
+    """
 
     blob: str
     size: int

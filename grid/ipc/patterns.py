@@ -49,7 +49,9 @@ def plain_name(name: str) -> str:
 
 
 def matcher(pattern: str, whole: bool = False) -> Callable[[str], bool]:
-    """Return a function that tells whether a plain name, or (unless `whole`) a folder above it, matches."""
+    """Return a function that tells whether a plain name, or (unless `whole`) a folder above it,
+    matches.
+    """
     text = pattern if pattern.startswith("/") else posixpath.normpath(pattern)
     if text == ".":
         return lambda name: not name.startswith(("/", "../"))
@@ -61,7 +63,9 @@ def _fits(names: Sequence[str], parts: Sequence[str], whole: bool) -> bool:
     if not parts:
         return not (whole and names)
     if parts[0] == "**":
-        return "" not in names and any(_fits(names[at:], parts[1:], whole) for at in range(len(names)))
+        return "" not in names and any(
+            _fits(names[at:], parts[1:], whole) for at in range(len(names))
+        )
     return bool(names) and fnmatchcase(names[0], parts[0]) and _fits(names[1:], parts[1:], whole)
 
 
@@ -81,7 +85,9 @@ Skipped: TypeAlias = Callable[[str, str], None]
 """Told of what a walk leaves out: relative path, reason."""
 
 
-def walk(folder: str, skipped: Skipped | None = None, without: Container[str] = ()) -> Iterator[tuple[str, os.DirEntry[str]]]:
+def walk(
+    folder: str, skipped: Skipped | None = None, without: Container[str] = ()
+) -> Iterator[tuple[str, os.DirEntry[str]]]:
     """Yield (path relative to the folder with "/", entry) of all regular files below it, links
     followed.
 

@@ -6,9 +6,9 @@ requests work all the same, and the user is told in one line to restart the peer
 the old peer would misread is refused before it is sent, because a peer ignores parameters that it
 doesn't know.
 
-A peer's new workers load the package that is on disk, so they can be newer than the peer. That works
-as long as `wire.py` only grows. The peer itself imports a few modules late, and may fail on a new
-one, so a fault in an older peer comes with the advice to restart it.
+A peer's new workers load the package that is on disk, so they can be newer than the peer. That
+works as long as `wire.py` only grows. The peer itself imports a few modules late, and may fail on a
+new one, so a fault in an older peer comes with the advice to restart it.
 
 The two releases before 0.2.0 both call themselves 0.1.0 and don't know the method `release`. They
 are told apart by whether they know the method `files`.
@@ -57,12 +57,17 @@ def would_misread(version: str, method: str, parameters: Iterable[str]) -> bool:
 
 
 def difference(version: str) -> tuple[str, str] | None:
-    """Return how the running peer's version differs from this program's and what to type, if it does."""
+    """Return how the running peer's version differs from this program's and what to type, if it
+    does.
+    """
     runs = f"this machine's peer runs peergrid {version}"
     if is_older(version):
         return f"{runs}, which is older than the installed {grid.__version__}", RESTART_HINT
     if order(version) > order(grid.__version__):
-        return f"{runs}, which is newer than this program's {grid.__version__}", "update peergrid in this environment"
+        return (
+            f"{runs}, which is newer than this program's {grid.__version__}",
+            "update peergrid in this environment",
+        )
     return None
 
 

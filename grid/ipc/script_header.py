@@ -71,16 +71,22 @@ class Header(msgspec.Struct, rename={"requires_python": "requires-python"}):
 
 def read(path: Path, text: str) -> Header:
     """Return the header in a script's text. Raises PackError when it is malformed."""
-    blocks = [match for match in BLOCK.finditer(text.replace("\r\n", "\n")) if match["type"] == "script"]
+    blocks = [
+        match for match in BLOCK.finditer(text.replace("\r\n", "\n")) if match["type"] == "script"
+    ]
     if not blocks:
         return Header()
     if len(blocks) > 1:
         raise PackError(f"{path} has {len(blocks)} headers ('# /// script')", "keep one")
     lines = blocks[0]["content"].splitlines(keepends=True)
     try:
-        header = msgspec.toml.decode("".join(line[2:] if line.startswith("# ") else line[1:] for line in lines), type=Header)
+        header = msgspec.toml.decode(
+            "".join(line[2:] if line.startswith("# ") else line[1:] for line in lines), type=Header
+        )
     except msgspec.ValidationError:
-        kinds = "requires-python is a string, dependencies a list of strings and [tool.grid] a table"
+        kinds = (
+            "requires-python is a string, dependencies a list of strings and [tool.grid] a table"
+        )
         raise PackError(f"in the header of {path}, {kinds}") from None
     except msgspec.DecodeError as error:
         raise PackError(f"the header of {path} is not TOML: {error}") from None
@@ -106,7 +112,9 @@ def options_of(script: str) -> dict[str, Any]:
 
 
 def seeds_generator(text: str) -> bool:
-    """Return whether a statement at the script's top level calls `random.seed` or `numpy.random.seed`."""
+    """Return whether a statement at the script's top level calls `random.seed` or
+    `numpy.random.seed`.
+    """
     if "seed" not in text:  # most scripts need not be parsed
         return False
     import ast
@@ -117,7 +125,10 @@ def seeds_generator(text: str) -> bool:
     except (SyntaxError, ValueError, RecursionError):
         return False
     calls = (each.value for each in statements if isinstance(each, ast.Expr))
-    return any(isinstance(call, ast.Call) and f".{ast.unparse(call.func)}".endswith(".random.seed") for call in calls)
+    return any(
+        isinstance(call, ast.Call) and f".{ast.unparse(call.func)}".endswith(".random.seed")
+        for call in calls
+    )
 
 
 def _option(path: Path, name: str, value: Any) -> tuple[str, Any]:
@@ -126,7 +137,9 @@ def _option(path: Path, name: str, value: Any) -> tuple[str, Any]:
     key = ALIASES.get(key, key)
     if key not in OPTIONS:
         known = ", ".join(sorted(OPTIONS))
-        raise PackError(f"in the header of {path}, [tool.grid] has no option {name!r}", f"it knows {known}")
+        raise PackError(
+            f"in the header of {path}, [tool.grid] has no option {name!r}", f"it knows {known}"
+        )
     try:
         value = msgspec.convert(value, OPTIONS[key])
         if key == "verify":
@@ -137,7 +150,9 @@ def _option(path: Path, name: str, value: Any) -> tuple[str, Any]:
             value = [value] if isinstance(value, str) else value
         elif OPTIONS[key] is not str and isinstance(value, str):
             value = parse_size(value) if key == "memory" else parse_duration(value)
-        return key, dict(map(_variable, value)) if key == "env" and isinstance(value, list) else value
+        return key, dict(map(_variable, value)) if key == "env" and isinstance(
+            value, list
+        ) else value
     except ValueError as error:
         raise PackError(f"in the header of {path}, {name}: {error}") from None
 

@@ -39,5 +39,9 @@ def machine() -> str:
 
 
 def tags(home: str | os.PathLike[str], peer: str) -> frozenset[str]:
-    """Return the tags that the peer of this home has without being given them. peer: its id, hex."""
-    return frozenset({f"peer:{peer[:16]}", f"machine:{machine()}", *(f"secret:{name}" for name in names(home))})
+    """Return the tags that the peer of this home has without being given them. peer: its id,
+    hex.
+    """
+    return frozenset(
+        {f"peer:{peer[:16]}", f"machine:{machine()}", *(f"secret:{name}" for name in names(home))}
+    )

@@ -46,7 +46,9 @@ class Record:
                     self._stages[stage.name, stage.ordered].append(stage)
 
     def take(self, name: str, ordered: bool) -> deque[int]:
-        """Return how many tasks the segments of the next stage of this key had, if that is known."""
+        """Return how many tasks the segments of the next stage of this key had, if that is
+        known.
+        """
         try:
             return deque(self._stages[name, ordered].popleft().counts)
         except IndexError:

@@ -81,7 +81,8 @@ class SharedMemory:
             self._spares.append(block)
             if not self._sweeping:
                 self._sweeping = True
-                with contextlib.suppress(RuntimeError):  # Python is shutting down, which frees the spares.
+                # Python is shutting down, which frees the spares.
+                with contextlib.suppress(RuntimeError):
                     threading.Thread(target=self._sweep, name="grid-shared", daemon=True).start()
 
     def _take(self, size: int) -> _Block | None:

@@ -39,10 +39,12 @@ class TemporaryFolder:
         place = _roomy_place()
         os.makedirs(place, mode=0o700, exist_ok=True)
         self.path = Path(tempfile.mkdtemp(prefix=PREFIX, dir=place))
-        # The lock file gets its name only when it is locked, or another process could remove it all.
+        # The lock file gets its name only when it is locked, or another process could remove it
+        # all.
         fd, unnamed = tempfile.mkstemp(dir=self.path)
         self._lock = open(fd, "rb")  # noqa: SIM115 - it is held until `remove`
-        with contextlib.suppress(OSError):  # a file system without locks: nobody else will remove it
+        # a file system without locks: nobody else will remove it
+        with contextlib.suppress(OSError):
             fcntl.flock(fd, fcntl.LOCK_EX)
             os.rename(unnamed, self.path / _lock_name())
 
@@ -61,7 +63,9 @@ class TemporaryFolder:
 def remove_abandoned() -> None:
     """Remove this user's temporary folders whose processes have ended."""
     for place in _places():
-        for lock in glob.glob(os.path.join(glob.escape(place), f"{PREFIX}*", glob.escape(_lock_name()))):
+        for lock in glob.glob(
+            os.path.join(glob.escape(place), f"{PREFIX}*", glob.escape(_lock_name()))
+        ):
             folder = os.path.dirname(lock)
             with contextlib.suppress(OSError):  # above all BlockingIOError: it is in use
                 status = os.lstat(folder)
@@ -82,7 +86,9 @@ def _places() -> list[str]:
     usual = []
     with contextlib.suppress(FileNotFoundError):  # all that it tries are full or read-only
         usual = [tempfile.gettempdir()]
-    return [place for place in dict.fromkeys([*usual, *ALTERNATIVES, cache]) if os.path.isabs(place)]
+    return [
+        place for place in dict.fromkeys([*usual, *ALTERNATIVES, cache]) if os.path.isabs(place)
+    ]
 
 
 def _roomy_place() -> str:
@@ -101,17 +107,22 @@ def _free_bytes(place: str) -> int:
     if not os.access(existing, os.W_OK | os.X_OK):
         return 0
     free = status.f_bavail * status.f_frsize
-    return min(free, status.f_favail * FILE_BYTES) if status.f_files else free  # btrfs counts no inodes
+    # btrfs counts no inodes
+    return min(free, status.f_favail * FILE_BYTES) if status.f_files else free
 
 
 def _remove(folder: str) -> None:
-    """Remove a folder, also its read-only parts. The lock goes last, so that a kill leaves no orphan."""
+    """Remove a folder, also its read-only parts. The lock goes last, so that a kill leaves no
+    orphan.
+    """
     with contextlib.suppress(OSError, RecursionError):
         for parent, folders, _ in os.walk(folder):
             for path in (os.path.join(parent, name) for name in folders):
                 if not os.path.islink(path) and not os.access(path, os.R_OK | os.W_OK | os.X_OK):
                     os.chmod(path, 0o700)
-        for path in (os.path.join(folder, name) for name in os.listdir(folder) if name != _lock_name()):
+        for path in (
+            os.path.join(folder, name) for name in os.listdir(folder) if name != _lock_name()
+        ):
             if stat.S_ISDIR(os.lstat(path).st_mode):
                 shutil.rmtree(path, ignore_errors=True)
             else:

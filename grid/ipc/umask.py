@@ -1,8 +1,8 @@
 """Gives a job its submitter's umask, and its files the umask of the user who fetches them.
 
 Every process of a job runs with the submitter's umask, so modes don't depend on the machine that
-happened to run a task. The leader records the mode that the script asked for: 0o666 or 0o777 where a
-file has exactly what the umask leaves of these, and otherwise the mode itself, such as 0o600. The
+happened to run a task. The leader records the mode that the script asked for: 0o666 or 0o777 where
+a file has exactly what the umask leaves of these, and otherwise the mode itself, such as 0o600. The
 command that fetches the file passes that mode to open(2), and so the kernel applies that user's
 umask or the folder's default ACL, as it would for a plain Python script.
 """

@@ -33,5 +33,7 @@ def parse_duration(text: str) -> float:
         position = match.end()
         parts += 1
     if position != len(rest) or not parts or not 0 < total_s < 1e9:
-        raise ValueError(f"{text!r} is not a duration: write a number with a unit, such as 90s, 15m or 24h")
+        raise ValueError(
+            f"{text!r} is not a duration: write a number with a unit, such as 90s, 15m or 24h"
+        )
     return total_s

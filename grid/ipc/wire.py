@@ -25,7 +25,9 @@ from grid.ipc.frames import Buffer as Buffer
 INLINE_BYTES_MAX = 1 << 20
 """A body above this is written to the spool folder and named by `path` instead."""
 NAMES_SUFFIX = ".names"
-"""After a blob's hex name: the folder in the spool where children link it under its files' names."""
+"""After a blob's hex name: the folder in the spool where children link it under its files'
+names.
+"""
 
 PROGRESS = struct.Struct("<qqqq")
 """A worker's progress cell in shared memory: the running task or -1, its start (monotonic ns), its
@@ -48,8 +50,10 @@ Read = tuple[int, str, int, bool, tuple[str, ...]]
 """A task, a blob's hex name, how many of its bytes the task reads, whether those are all, and hex
 ids of peers that have it."""
 RESERVED_BYTES = 1 << 44
-"""Added to the kernel's limit on memory, which counts address space: allocators and threads reserve several times
-what they use, and Rust aborts when it is refused. The peer still holds the worker to what it really uses."""
+"""Added to the kernel's limit on memory, which counts address space: allocators and threads reserve
+several times what they use, and Rust aborts when it is refused. The peer still holds the worker to
+what it really uses.
+"""
 
 
 class Message(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -107,12 +111,15 @@ class Setup(ToChild, tag=1, frozen=True):
     name: str = ""  # the peer's name
     replay: str = ""  # file: how an earlier run cut its maps (grid.ipc.segment_hints)
     code: str = ""  # this process's own copy of the job's files; "": it works in the user's folders
-    picture: str = ""  # what is copied to `code`; for a connected driver: its folder's name in there
+    # what is copied to `code`; for a connected driver: its folder's name in there
+    picture: str = ""
     shared_bytes: int = 0  # memory that a driver may share with the workers for large pages
     left: tuple[str, ...] = ()  # folders that were not sent, relative to `workdir`
     inherited: bytes = b""  # under `python job.py`: settings of the script's process
-    logged: bool = True  # the peer keeps prints; else it only shows those of long tasks while they run
-    unsent: str = ""  # file: names of what lies beside the script at home and was not sent (JSON), relative to `code`
+    # the peer keeps prints; else it only shows those of long tasks while they run
+    logged: bool = True
+    # file: names of what lies beside the script at home and was not sent (JSON), relative to `code`
+    unsent: str = ""
     away: bool = False  # this is another machine than the submitter's
     origin: str = ""  # hex: the peer that the job was submitted to
     home: str = ""  # of this peer; "": it is an embedded one
@@ -158,7 +165,8 @@ class Run(ToChild, tag=3, frozen=True):
     path: str = ""
     timed: bool = False  # a task's time is limited: the progress cell must say when each began
     shared: bool = False  # path is shared memory: answer Unmapped, too
-    reserved: int = -1  # this field and the next are unused, and keep the later ones in their places
+    # this field and the next are unused, and keep the later ones in their places
+    reserved: int = -1
     reserved_too: int = 0
     threads: int = 0  # that numerical libraries may start for a task; 0: any number
     probe: bool = False  # results have differed: report what the tasks read that varies
@@ -384,7 +392,8 @@ class Fetch(FromChild, tag=32, frozen=True):
     """Make this blob readable here; Reply.path is a read-only file that stays for the job.
 
     With `into`, only `length` bytes from `offset` on are wanted. Unless the whole blob is at hand,
-    they are written to that new file in the spool folder, which Reply.path then names and the child owns.
+    they are written to that new file in the spool folder, which Reply.path then names and the child
+    owns.
     """
 
     id: int
@@ -490,4 +499,6 @@ class Unlink(FromChild, tag=48, frozen=True):
 
 
 to_child_decoder: msgpack.Decoder[ToChild] = msgpack.Decoder(reduce(or_, ToChild.__subclasses__()))
-from_child_decoder: msgpack.Decoder[FromChild] = msgpack.Decoder(reduce(or_, FromChild.__subclasses__()))
+from_child_decoder: msgpack.Decoder[FromChild] = msgpack.Decoder(
+    reduce(or_, FromChild.__subclasses__())
+)

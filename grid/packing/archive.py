@@ -23,7 +23,12 @@ class FolderSnapshot:
     """The files and folders of a job."""
 
     def __init__(
-        self, folders: Iterable[Path], files: Iterable[Path], empty: Iterable[Path], left: list[str], unsent: Iterable[str] = ()
+        self,
+        folders: Iterable[Path],
+        files: Iterable[Path],
+        empty: Iterable[Path],
+        left: list[str],
+        unsent: Iterable[str] = (),
     ) -> None:
         """folders: keep their places towards each other; the working folder comes first.
 
@@ -33,7 +38,9 @@ class FolderSnapshot:
         self._root = Path(os.path.commonpath(folders)).parent
         self.files = {*files}
         self.left = left
-        """Folders that are left out though the script may read them, relative to the working folder."""
+        """Folders that are left out though the script may read them, relative to the working
+        folder.
+        """
         self.unsent = [*unsent]
         """Absolute paths of what else lies in these folders."""
         self._folders = {folders[0], *empty}
@@ -58,7 +65,9 @@ class FolderSnapshot:
 
 
 def refuse_key(fd: int, path: str | Path) -> None:
-    """Raise PackError if an open file is a recovery key: every member can read what a job brings."""
+    """Raise PackError if an open file is a recovery key: every member can read what a job
+    brings.
+    """
     if os.pread(fd, len(RECOVERY_KEY), 0) == RECOVERY_KEY.encode():
         message = f"{path} would be sent with the job, but it is a recovery key: whoever has it is an admin of the grid"
         raise PackError(message, "move it off this machine, or at least out of this folder")

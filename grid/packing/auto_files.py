@@ -108,7 +108,9 @@ class FileCollector:
                     self.outside[path] = None
             self._take_folder(os.path.dirname(text), near)
             if _is_hidden(text.lstrip(ROOTED)):
-                self.hidden.update(dict.fromkeys(path for path in self._places(text, near) if os.path.isfile(path)))
+                self.hidden.update(
+                    dict.fromkeys(path for path in self._places(text, near) if os.path.isfile(path))
+                )
         return bool(found)
 
     def _add(self, path: str, is_input: bool = False) -> Group:
@@ -120,7 +122,11 @@ class FileCollector:
 
     def _read(self, path: str) -> None:
         """Pack what a packed configuration, list of files or shell script mentions."""
-        if path.endswith(".py") or not os.path.isfile(path) or os.path.getsize(path) > TEXT_BYTES_MAX:
+        if (
+            path.endswith(".py")
+            or not os.path.isfile(path)
+            or os.path.getsize(path) > TEXT_BYTES_MAX
+        ):
             return  # `references` reads Python, with more care
         text = Path(path).read_text("utf-8", "replace")
         if "\0" in text:
@@ -134,7 +140,11 @@ class FileCollector:
     def take_folder(self, text: str, near: Path) -> bool:
         """Have this folder exist on each peer if it exists here; return whether it does."""
         path = os.path.expanduser(fixed(text))
-        if text.startswith(("/", "~")) and not path.startswith(SYSTEMS) and os.access(path, os.W_OK):
+        if (
+            text.startswith(("/", "~"))
+            and not path.startswith(SYSTEMS)
+            and os.access(path, os.W_OK)
+        ):
             self.elsewhere[fixed(text)] = None
         return self._take_folder(text, near)
 
@@ -163,9 +173,16 @@ class FileCollector:
     def _places(self, text: str, near: Path) -> list[str]:
         if text.startswith(ROOTED):
             return [os.path.normpath(text[1:])]
-        if text.startswith(("/", "~")) or "\n" in text or len(text) > os.pathconf("/", "PC_PATH_MAX"):
+        if (
+            text.startswith(("/", "~"))
+            or "\n" in text
+            or len(text) > os.pathconf("/", "PC_PATH_MAX")
+        ):
             return []
-        return [os.path.normpath(os.path.join(folder, text)) for folder in dict.fromkeys((self.cwd, near, self.script.parent))]
+        return [
+            os.path.normpath(os.path.join(folder, text))
+            for folder in dict.fromkeys((self.cwd, near, self.script.parent))
+        ]
 
     def _search(self, text: str, near: Path) -> list[str]:
         """Return the absolute paths and patterns that a text leads to."""
@@ -177,7 +194,12 @@ class FileCollector:
         words = WORDS.split(text) if not text.startswith(ROOTED) else []
         if not 1 < len(words) <= WORDS_MAX:
             return []
-        return [path for word in words if "." in word.strip(".") or "/" in word for path in self._search(word, near)[:1]]
+        return [
+            path
+            for word in words
+            if "." in word.strip(".") or "/" in word
+            for path in self._search(word, near)[:1]
+        ]
 
     def _is_there(self, path: str, is_path: bool) -> bool:
         head = fixed(path)
@@ -192,18 +214,29 @@ class FileCollector:
             return True
         if UNKNOWN in rest:  # a file name has to be told from any other composed string
             known = rest if rest.startswith(ANYWHERE) else rest.split("/")[0]
-            if not known.strip(UNKNOWN + "*./") or not (is_path or SUFFIXED.search(rest)) or rest.endswith(".py"):
+            if (
+                not known.strip(UNKNOWN + "*./")
+                or not (is_path or SUFFIXED.search(rest))
+                or rest.endswith(".py")
+            ):
                 return False
         return self._matching(head, rest) != {}
 
     def _is_outside(self, path: str) -> bool:
-        within = any(Path(path).is_relative_to(folder) for folder in (self.cwd, self.script.parent, *self.asked))
+        within = any(
+            Path(path).is_relative_to(folder)
+            for folder in (self.cwd, self.script.parent, *self.asked)
+        )
         return not within and not self._is_above(path) and os.path.exists(path)
 
     def _note_link(self, path: str) -> None:
         for folder in (self.cwd, self.script.parent) if os.path.exists(path) else ():
             for step in reversed((Path(path), *Path(path).parents)):
-                if folder in step.parents and step.is_symlink() and not step.resolve().is_relative_to(folder.resolve()):
+                if (
+                    folder in step.parents
+                    and step.is_symlink()
+                    and not step.resolve().is_relative_to(folder.resolve())
+                ):
                     if not _is_hidden(os.path.relpath(path, folder)) and not self._allowed(path):
                         self.links[str(step)] = None
                     return
@@ -213,7 +246,10 @@ class FileCollector:
         folder, pattern = os.path.split(path)
         if not patterns.has_magic(pattern) or not self._is_above(folder) or self._allowed(folder):
             return False
-        return any(self._is_outside(os.path.join(folder, name)) for name in glob.iglob(pattern, root_dir=folder))
+        return any(
+            self._is_outside(os.path.join(folder, name))
+            for name in glob.iglob(pattern, root_dir=folder)
+        )
 
     def _is_above(self, path: str) -> bool:
         """Return whether the path is the working folder, the script's, or above one of them."""
@@ -224,26 +260,46 @@ class FileCollector:
             if Path(path).is_relative_to(folder):
                 behind = os.path.realpath(path)
                 home = os.path.realpath(folder)
-                if _is_hidden(os.path.relpath(path, folder)) or not Path(behind).is_relative_to(home):
+                if _is_hidden(os.path.relpath(path, folder)) or not Path(behind).is_relative_to(
+                    home
+                ):
                     return False
                 if not os.access(path, os.R_OK):
                     return False
-                return not _is_hidden(os.path.relpath(behind, home)) and not _is_secret(behind, home)
+                return not _is_hidden(os.path.relpath(behind, home)) and not _is_secret(
+                    behind, home
+                )
         return False
 
     # ---- measuring ----
 
     def _group(self, path: str, is_input: bool) -> Group:
-        label = os.path.relpath(path.removesuffix("**"), self.cwd).replace(UNKNOWN, "*") + "/" * path.endswith("/**")
+        label = os.path.relpath(path.removesuffix("**"), self.cwd).replace(
+            UNKNOWN, "*"
+        ) + "/" * path.endswith("/**")
         head = fixed(path)
         if head != path:
-            exact = Group(path, label, self._matching(head, os.path.relpath(path, head)), None, is_input)
+            exact = Group(
+                path, label, self._matching(head, os.path.relpath(path, head)), None, is_input
+            )
             if self._is_above(head):
                 return exact
-            return Group(head, os.path.relpath(head, self.cwd) + "/", self._matching(head, "**"), exact, is_input)
+            return Group(
+                head,
+                os.path.relpath(head, self.cwd) + "/",
+                self._matching(head, "**"),
+                exact,
+                is_input,
+            )
         if os.path.isdir(path):
             return Group(path, label + "/", self._matching(path, "**"), None, is_input)
-        return Group(path, label, {path: os.stat(path).st_size} if os.path.isfile(path) else {}, None, is_input)
+        return Group(
+            path,
+            label,
+            {path: os.stat(path).st_size} if os.path.isfile(path) else {},
+            None,
+            is_input,
+        )
 
     def _matching(self, folder: str, pattern: str) -> dict[str, int] | None:
         """Return the files that match, or whose folder does; None when they are too many."""
@@ -259,7 +315,9 @@ class FileCollector:
             if listed is None:
                 return None
             matches = patterns.matcher(pattern)
-            matching: Iterable[tuple[str, int]] = ((path, size) for relative, path, size in listed if matches(relative))
+            matching: Iterable[tuple[str, int]] = (
+                (path, size) for relative, path, size in listed if matches(relative)
+            )
         else:
             matching = _matching(folder, pattern)
         for looked_at, (path, size) in enumerate(matching):
@@ -280,8 +338,16 @@ class FileCollector:
         if folder not in self._listings:
             entries = itertools.islice(patterns.walk(folder), LOOKED_AT_MAX + 1)
             listed = [(relative, entry.path, entry.stat().st_size) for relative, entry in entries]
-            environments = tuple(path.removesuffix("pyvenv.cfg") for _, path, _ in listed if path.endswith("/pyvenv.cfg"))
-            kept = [row for row in listed if not row[1].startswith(environments)] if environments else listed
+            environments = tuple(
+                path.removesuffix("pyvenv.cfg")
+                for _, path, _ in listed
+                if path.endswith("/pyvenv.cfg")
+            )
+            kept = (
+                [row for row in listed if not row[1].startswith(environments)]
+                if environments
+                else listed
+            )
             self._listings[folder] = kept if len(listed) <= LOOKED_AT_MAX else None
         return self._listings[folder]
 
@@ -297,7 +363,10 @@ class FileCollector:
         chosen: list[str] = []
         went: list[Group] = []
         stayed: list[Group] = []
-        waiting = sorted(self.groups.values(), key=lambda group: (len(group.files or ()) != 1, group.size, group.label))
+        waiting = sorted(
+            self.groups.values(),
+            key=lambda group: (len(group.files or ()) != 1, group.size, group.label),
+        )
         for group in waiting:
             pick: Group | None = group
             while pick is not None:
@@ -321,7 +390,11 @@ def _matching(folder: str, pattern: str) -> Iterator[tuple[str, int]]:
         path = os.path.join(folder, name)
         if os.path.isfile(path):
             yield path, os.path.getsize(path)
-        elif os.path.isdir(path) and os.path.basename(path) != "__pycache__" and not os.path.exists(f"{path}/pyvenv.cfg"):
+        elif (
+            os.path.isdir(path)
+            and os.path.basename(path) != "__pycache__"
+            and not os.path.exists(f"{path}/pyvenv.cfg")
+        ):
             yield from ((entry.path, entry.stat().st_size) for _, entry in patterns.walk(path))
 
 
@@ -333,7 +406,9 @@ def listed(groups: Sequence[Group]) -> str:
         if group.files is None:
             shown.append(f"{group.label} (more than {FILES_MAX} files)")
         elif count == 1 and not group.label.endswith("/"):
-            shown.append(group.label if group.size < SMALL_BYTES else f"{group.label} ({_size(group.size)})")
+            shown.append(
+                group.label if group.size < SMALL_BYTES else f"{group.label} ({_size(group.size)})"
+            )
         else:
             shown.append(f"{group.label} ({count} file{'s' * (count != 1)}, {_size(group.size)})")
     more = len(groups) - SHOWN_MAX

@@ -20,17 +20,26 @@ _CONVERTS = re.compile(r"\.to_(pandas|polars)\(")
 
 
 def requirements(modules: Iterable[Path]) -> list[Requirement]:
-    """Return what these files of a job need for `grid.sql` and its results. Raises PackError for a table's password."""
-    sources = {path: path.read_text("utf-8", "replace") for path in modules if path.suffix in (".py", "")}
+    """Return what these files of a job need for `grid.sql` and its results. Raises PackError for a
+    table's password.
+    """
+    sources = {
+        path: path.read_text("utf-8", "replace") for path in modules if path.suffix in (".py", "")
+    }
     code = "\n".join(sources.values())
     names = "|".join(["grid", *_ALIAS.findall(code)])
     if not (re.search(rf"\b({names})\.sql\b", code) or _IMPORTS_SQL.search(code)):
         return []
-    return [Requirement(text) for text in (*sql.REQUIREMENTS, *sorted({*_CONVERTS.findall(code)}), *_readers(sources))]
+    return [
+        Requirement(text)
+        for text in (*sql.REQUIREMENTS, *sorted({*_CONVERTS.findall(code)}), *_readers(sources))
+    ]
 
 
 def _readers(sources: dict[Path, str]) -> list[str]:
-    """Return the packages for the databases and lake tables that any string may name, also through views."""
+    """Return the packages for the databases and lake tables that any string may name, also through
+    views.
+    """
     from grid.data.sql import text
     from grid.data.sql.errors import SqlError
     from grid.data.sql.sources import places, views
@@ -46,10 +55,12 @@ def _readers(sources: dict[Path, str]) -> list[str]:
                         places.refuse_password(place)
                     except SqlError as error:
                         raise PackError(f"{path.name}: {error}") from None
-                if scheme := _SCHEMES.get(place.partition("://")[0]):  # also of f"postgresql://{host}/…"
+                # also of f"postgresql://{host}/…"
+                if scheme := _SCHEMES.get(place.partition("://")[0]):
                     kinds.add(scheme)
                 for each in (place, str(path.parent / place)):
-                    with contextlib.suppress(SqlError, OSError, ValueError, ControlError):  # if it is a table, the query says so
+                    # if it is a table, the query says so
+                    with contextlib.suppress(SqlError, OSError, ValueError, ControlError):
                         kinds.add(places.parse(each.partition("?")[0]).kind)
             with contextlib.suppress(SqlError, OSError, ControlError):
                 kinds |= views.kinds(string, ()) if is_query else set()
@@ -59,5 +70,9 @@ def _readers(sources: dict[Path, str]) -> list[str]:
 def _strings(code: str) -> set[str]:
     with contextlib.suppress(SyntaxError, ValueError):
         nodes = ast.walk(ast.parse(code))
-        return {node.value for node in nodes if isinstance(node, ast.Constant) and isinstance(node.value, str)}
+        return {
+            node.value
+            for node in nodes
+            if isinstance(node, ast.Constant) and isinstance(node.value, str)
+        }
     return set()

@@ -102,7 +102,8 @@ def walk(script: Path, tree: ast.Module, collector: FileCollector) -> Imports:
         found = _Walk(collector, search).run(tree)
         if len(found.search) == len(search):
             return found
-        search = found.search  # the source adds folders to sys.path: modules that seemed foreign may be there
+        # the source adds folders to sys.path: modules that seemed foreign may be there
+        search = found.search
 
 
 def local_modules(script: Path, tree: ast.Module) -> list[Path]:
@@ -148,7 +149,9 @@ class _Walk:
         while self._queue:
             path, tree, package = self._queue.pop()
             for name, line in _imports(tree, package):
-                self._import(name, f"{os.path.relpath(path, self._collector.script.parent)}:{line}", strict)
+                self._import(
+                    name, f"{os.path.relpath(path, self._collector.script.parent)}:{line}", strict
+                )
             self._names(path, tree)
 
     def _import(self, name: str, where: str, strict: bool) -> None:
@@ -192,12 +195,18 @@ class _Walk:
                 self._found.search.append(folder)
         for text in named.modules:
             match = MODULE.match(text)
-            if match and (match[2] or named.imports_by_name) and match[1] in self._beside - sys.stdlib_module_names:
+            if (
+                match
+                and (match[2] or named.imports_by_name)
+                and match[1] in self._beside - sys.stdlib_module_names
+            ):
                 with contextlib.suppress(PackError):
                     self._local(match[1])
         for group in [*self._collector.groups.values()][self._groups :]:
             self._groups += 1
-            self._later += [Path(file) for file in group.files or () if file.endswith(".py")][:FOLLOWED_MAX]
+            self._later += [Path(file) for file in group.files or () if file.endswith(".py")][
+                :FOLLOWED_MAX
+            ]
 
     def _package(self, path: Path) -> str:
         for folder in self._folders:
@@ -224,10 +233,13 @@ def _check_grid(folder: Path) -> None:
     for path in (folder / "grid.py", folder / "grid" / "__init__.py"):
         if path.exists() and not path.samefile(Path(__file__).parents[1] / "__init__.py"):
             shown = path if path.name == "grid.py" else path.parent
-            raise PackError(f"{shown} is in the way of the grid package that the script imports", "rename it")
+            raise PackError(
+                f"{shown} is in the way of the grid package that the script imports", "rename it"
+            )
 
 
-# ---- reading imports -------------------------------------------------------------------------------------------------
+# ---- reading imports
+# -------------------------------------------------------------------------------------------------
 
 
 def _imports(tree: ast.Module, package: str) -> Iterator[tuple[str, int]]:
@@ -243,11 +255,15 @@ def _imports(tree: ast.Module, package: str) -> Iterator[tuple[str, int]]:
         elif isinstance(node, ast.Try | ast.TryStar):
             catches = any(_catches_import_error(handler.type) for handler in node.handlers)
             queue += ((child, guarded or catches) for child in node.body)
-            queue += ((child, guarded or catches) for handler in node.handlers for child in handler.body)
+            queue += (
+                (child, guarded or catches) for handler in node.handlers for child in handler.body
+            )
             queue += ((child, guarded) for child in (*node.orelse, *node.finalbody))
         elif isinstance(node, ast.If) and _is_type_checking(node.test):
             queue += ((child, guarded) for child in node.orelse)
-        elif isinstance(node, ast.With) and any(_suppresses(item.context_expr) for item in node.items):
+        elif isinstance(node, ast.With) and any(
+            _suppresses(item.context_expr) for item in node.items
+        ):
             queue += ((child, True) for child in node.body)
         else:
             queue += ((child, guarded) for child in ast.iter_child_nodes(node))
@@ -273,7 +289,12 @@ def _catches_import_error(handler: ast.expr | None) -> bool:
         return True
     if isinstance(handler, ast.Tuple):
         return any(map(_catches_import_error, handler.elts))
-    return _last_name(handler) in ("ImportError", "ModuleNotFoundError", "Exception", "BaseException")
+    return _last_name(handler) in (
+        "ImportError",
+        "ModuleNotFoundError",
+        "Exception",
+        "BaseException",
+    )
 
 
 def _suppresses(expression: ast.expr) -> bool:
@@ -289,10 +310,17 @@ def _is_type_checking(test: ast.expr) -> bool:
 
 
 def _last_name(node: ast.expr) -> str:
-    return node.id if isinstance(node, ast.Name) else node.attr if isinstance(node, ast.Attribute) else ""
+    return (
+        node.id
+        if isinstance(node, ast.Name)
+        else node.attr
+        if isinstance(node, ast.Attribute)
+        else ""
+    )
 
 
-# ---- local modules ---------------------------------------------------------------------------------------------------
+# ---- local modules
+# ---------------------------------------------------------------------------------------------------
 
 
 def _local(folder: Path, name: str) -> list[tuple[Path, str]] | None:
@@ -313,7 +341,11 @@ def _local(folder: Path, name: str) -> list[tuple[Path, str]] | None:
             break
         elif _extensions(here, part):
             break
-        elif (here / part).is_dir() and _has_python(here / part) and (files or part not in sys.stdlib_module_names):
+        elif (
+            (here / part).is_dir()
+            and _has_python(here / part)
+            and (files or part not in sys.stdlib_module_names)
+        ):
             here = here / part
         elif position == 0:
             return None
@@ -328,13 +360,17 @@ def _has_python(folder: Path) -> bool:
 
 
 def _extensions(folder: Path, name: str) -> list[Path]:
-    return [path for path in (*folder.glob(f"{name}.*.so"), folder / f"{name}.so") if path.is_file()]
+    return [
+        path for path in (*folder.glob(f"{name}.*.so"), folder / f"{name}.so") if path.is_file()
+    ]
 
 
 def module_files(folder: Path, top: str) -> list[Path]:
     """Return all files of a local module, its data included. Raises PackError if too many."""
     if not (folder / top).is_dir():
-        return [path for path in (folder / f"{top}.py", *_extensions(folder, top)) if path.is_file()]
+        return [
+            path for path in (folder / f"{top}.py", *_extensions(folder, top)) if path.is_file()
+        ]
     if (folder / f"{top}.py").is_file() and not (folder / top / "__init__.py").is_file():
         return [folder / f"{top}.py"]
     files = []
@@ -346,21 +382,32 @@ def module_files(folder: Path, top: str) -> list[Path]:
             files.append(path)
         if len(files) > FILES_MAX:
             raise PackError(
-                f"the local package {top} holds more than {FILES_MAX} files", "move data out of it and send it with --file"
+                f"the local package {top} holds more than {FILES_MAX} files",
+                "move data out of it and send it with --file",
             )
     return files
 
 
-# ---- foreign modules -------------------------------------------------------------------------------------------------
+# ---- foreign modules
+# -------------------------------------------------------------------------------------------------
 
 
 def candidates(name: str) -> set[str]:
     """Return the canonical names of distributions that may provide a module."""
     parts = name.split(".")
     top = parts[0]
-    names: set[str] = {canonicalize_name("-".join(parts[: count + 1])) for count in range(len(parts))}
+    names: set[str] = {
+        canonicalize_name("-".join(parts[: count + 1])) for count in range(len(parts))
+    }
     plain = canonicalize_name(top)
-    names |= {f"python-{plain}", f"py-{plain}", f"py{plain}", f"{plain}-python", f"{plain}-py", f"{plain}-binary"}
+    names |= {
+        f"python-{plain}",
+        f"py-{plain}",
+        f"py{plain}",
+        f"{plain}-python",
+        f"{plain}-py",
+        f"{plain}-binary",
+    }
     names.update(DISTRIBUTIONS.get(top, "").split())
     names.update(map(canonicalize_name, _installed().get(top, ())))
     return names
@@ -387,15 +434,25 @@ def check_before(script: Path, found: Imports, requirements: Collection[Requirem
         _complain(script, found.foreign)
 
 
-def check_after(script: Path, found: Imports, requirements: Iterable[Requirement], lock: str) -> None:
+def check_after(
+    script: Path, found: Imports, requirements: Iterable[Requirement], lock: str
+) -> None:
     """Raise PackError if no declared package or dependency of one provides a module."""
     declared = {canonicalize_name(requirement.name) for requirement in requirements}
-    locked = declared | {canonicalize_name(name) for name in re.findall(r"(?m)^([A-Za-z0-9][\w.-]*)\s*(?:==|@)", lock)}
-    missing = {name: where for name, where in found.foreign.items() if not candidates(name) & locked}
+    locked = declared | {
+        canonicalize_name(name)
+        for name in re.findall(r"(?m)^([A-Za-z0-9][\w.-]*)\s*(?:==|@)", lock)
+    }
+    missing = {
+        name: where for name, where in found.foreign.items() if not candidates(name) & locked
+    }
     provided = {name.partition(".")[0] for name in found.foreign if name not in missing}
-    missing = {name: where for name, where in missing.items() if name.partition(".")[0] not in provided}
+    missing = {
+        name: where for name, where in missing.items() if name.partition(".")[0] not in provided
+    }
     used = set().union(*(candidates(name) for name in found.foreign if name not in missing), set())
-    if missing and declared <= used:  # else one of the declared may provide it under a name we don't know
+    # else one of the declared may provide it under a name we don't know
+    if missing and declared <= used:
         _complain(script, missing)
 
 

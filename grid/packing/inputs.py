@@ -1,8 +1,9 @@
 """Input files → packs and a manifest, streamed into the staging folder.
 
-Small files share packs of about PACK_BYTES, in the order of their names, so that files which are read together travel
-together. What is written is what was read: a file that changes meanwhile is consistent with its entry. Links are followed,
-dotfiles never taken, what is no regular file is left out with a note. Names are `grid.api.files`'s.
+Small files share packs of about PACK_BYTES, in the order of their names, so that files which are
+read together travel together. What is written is what was read: a file that changes meanwhile is
+consistent with its entry. Links are followed, dotfiles never taken, what is no regular file is left
+out with a note. Names are `grid.api.files`'s.
 """
 
 from __future__ import annotations
@@ -42,7 +43,8 @@ class Staged:
 
 
 def find(specs: Iterable[tuple[str, Path]], home: Path, notes: list[str]) -> dict[str, str]:
-    """Return name → path of what the specs name: (path, folder or pattern, folder that it is relative to). Raises PackError.
+    """Return name → path of what the specs name: (path, folder or pattern, folder that it is
+    relative to). Raises PackError.
 
     `home`: the script's folder, which names are relative to.
     """
@@ -53,14 +55,21 @@ def find(specs: Iterable[tuple[str, Path]], home: Path, notes: list[str]) -> dic
             matched = True
             found[patterns.manifest_name(_plain_name(path, spec, home))] = path
             if len(found) > FILES_MAX:
-                raise PackError(f"more than {FILES_MAX} input files", "put them into fewer, larger files")
+                raise PackError(
+                    f"more than {FILES_MAX} input files", "put them into fewer, larger files"
+                )
         if not matched:
-            raise PackError(f"no file matches --file {spec}", "a pattern or path is relative to the folder you are in")
+            raise PackError(
+                f"no file matches --file {spec}",
+                "a pattern or path is relative to the folder you are in",
+            )
     return found
 
 
 def placed(found: dict[str, str]) -> dict[str, int]:
-    """Return path → bytes of the files whose place on a peer follows from the script's: those not given by an absolute path."""
+    """Return path → bytes of the files whose place on a peer follows from the script's: those not
+    given by an absolute path.
+    """
     return {path: os.stat(path).st_size for name, path in found.items() if _has_place(name)}
 
 
@@ -69,8 +78,14 @@ def _has_place(name: str) -> bool:
 
 
 def stage(found: dict[str, str], archived: Container[Path], staging: Path) -> Staged:
-    """Stage the files that the job's archive doesn't bring to their places: none is uploaded twice. Raises PackError."""
-    found = {name: path for name, path in found.items() if not (_has_place(name) and Path(path) in archived)}
+    """Stage the files that the job's archive doesn't bring to their places: none is uploaded twice.
+    Raises PackError.
+    """
+    found = {
+        name: path
+        for name, path in found.items()
+        if not (_has_place(name) and Path(path) in archived)
+    }
     folder = staging / "packs"
     folder.mkdir(parents=True, exist_ok=True)
     writer = _PackWriter(folder)
@@ -86,11 +101,16 @@ def stage(found: dict[str, str], archived: Container[Path], staging: Path) -> St
 def _exact(entries: list[Entry], found: dict[str, str]) -> list[tuple[Any, ...]]:
     """Return the rows of the manifest, with modes and times."""
     states = {name: os.stat(found[name]) for name, *_ in entries}
-    return [(*entry, (states[entry[0]].st_mode & 0o777, max(0.0, states[entry[0]].st_mtime))) for entry in entries]
+    return [
+        (*entry, (states[entry[0]].st_mode & 0o777, max(0.0, states[entry[0]].st_mtime)))
+        for entry in entries
+    ]
 
 
 def _plain_name(path: str, spec: str, home: Path) -> str:
-    """The name of a file: relative to the script's folder, or absolute if it lies elsewhere and was given so."""
+    """The name of a file: relative to the script's folder, or absolute if it lies elsewhere and was
+    given so.
+    """
     if spec.startswith(patterns.STDLIB):
         return f"{patterns.STDLIB}/{os.path.relpath(path, patterns.library_folder())}"
     relative = os.path.relpath(path, home)
@@ -107,13 +127,22 @@ def expand(spec: str, base: Path, notes: list[str]) -> Iterator[str]:
     spec = os.path.expanduser(spec)
     target = os.path.normpath(os.path.join(base.absolute(), spec))
     if os.path.isdir(target):
-        yield from (os.path.join(target, relative) for relative, _ in patterns.walk(target, _noter(notes, target)))
+        yield from (
+            os.path.join(target, relative)
+            for relative, _ in patterns.walk(target, _noter(notes, target))
+        )
     elif os.path.isfile(target):
         if os.path.basename(target).startswith("."):
-            raise PackError(f"{spec} is a dotfile, and those never travel", "copy it to another name")
+            raise PackError(
+                f"{spec} is a dotfile, and those never travel", "copy it to another name"
+            )
         yield target
     elif os.path.lexists(target) and not patterns.has_magic(spec):
-        raise PackError(f"{spec} is not a regular file" if os.path.exists(target) else f"{spec} is a broken link")
+        raise PackError(
+            f"{spec} is not a regular file"
+            if os.path.exists(target)
+            else f"{spec} is a broken link"
+        )
     elif patterns.has_magic(spec):
         root, pattern = patterns.split(target)
         matches = patterns.matcher(pattern)
@@ -181,7 +210,9 @@ class _PackWriter:
         try:
             path.write_bytes(data)
         except OSError as error:
-            raise PackError(f"can't write to {self._folder}: {error.strerror}", "free some space on that disk") from None
+            raise PackError(
+                f"can't write to {self._folder}: {error.strerror}", "free some space on that disk"
+            ) from None
         self._publish(path, blake3(data).hexdigest(), self._names)
         self._parts, self._names, self._size = [], [], 0
 

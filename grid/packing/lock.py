@@ -29,7 +29,14 @@ CACHE_S = 24 * 3600.0
 """A day: then new releases of packages without a version are taken up."""
 CACHE_FILES_MAX = 500
 OWN_NAME = "peergrid"
-_INDEX_VARIABLES = ("UV_INDEX", "UV_INDEX_URL", "UV_DEFAULT_INDEX", "UV_EXTRA_INDEX_URL", "UV_FIND_LINKS", "UV_EXCLUDE_NEWER")
+_INDEX_VARIABLES = (
+    "UV_INDEX",
+    "UV_INDEX_URL",
+    "UV_DEFAULT_INDEX",
+    "UV_EXTRA_INDEX_URL",
+    "UV_FIND_LINKS",
+    "UV_EXCLUDE_NEWER",
+)
 
 
 def check_python(path: Path, requires: str) -> None:
@@ -39,7 +46,9 @@ def check_python(path: Path, requires: str) -> None:
     try:
         fits = SpecifierSet(requires).contains(platform.python_version(), prereleases=True)
     except InvalidSpecifier:
-        raise PackError(f"in the header of {path}, requires-python {requires!r} is no version specifier") from None
+        raise PackError(
+            f"in the header of {path}, requires-python {requires!r} is no version specifier"
+        ) from None
     if not fits:
         raise PackError(
             f"{path} requires Python {requires}, this grid runs {platform.python_version()}",
@@ -59,20 +68,33 @@ def requirements(script: Path, texts: Iterable[str]) -> list[Requirement]:
                 hint = "a package on this disk can't travel: put its modules beside the script"
             raise PackError(f"{text!r} is no requirement", hint) from None
         if requirement.url is not None and requirement.url.startswith("file:"):
-            raise PackError(f"{text!r} is on this disk, other machines can't install it", "put its modules beside the script")
+            raise PackError(
+                f"{text!r} is on this disk, other machines can't install it",
+                "put its modules beside the script",
+            )
         if canonicalize_name(requirement.name) != OWN_NAME:
             found.append(requirement)
     return found
 
 
-def resolve(wanted: list[Requirement], python: str, cache: Path | None = None, *, complete: bool = False) -> str:
+def resolve(
+    wanted: list[Requirement], python: str, cache: Path | None = None, *, complete: bool = False
+) -> str:
     """Return the lock of these requirements for a minor version of Python. Raises PackError.
 
     complete: the requirements are all that is to be installed; their dependencies are ignored.
     """
     text = "\n".join(sorted(map(str, wanted))) + "\n"
     uv = _find_uv()
-    key = "\0".join((text, python, uv, "complete" * complete, *(os.environ.get(name, "") for name in _INDEX_VARIABLES)))
+    key = "\0".join(
+        (
+            text,
+            python,
+            uv,
+            "complete" * complete,
+            *(os.environ.get(name, "") for name in _INDEX_VARIABLES),
+        )
+    )
     folder = cache if cache is not None else _cache_folder()
     path = folder / f"{hashlib.sha256(os.fsencode(key)).hexdigest()[:32]}.txt"
     known = _cached(path)
@@ -117,23 +139,43 @@ def _find_uv() -> str:
     except (ImportError, FileNotFoundError):
         found = shutil.which("uv")
         if found is None:
-            raise PackError("uv is not installed, and the script declares dependencies", "pip install uv") from None
+            raise PackError(
+                "uv is not installed, and the script declares dependencies", "pip install uv"
+            ) from None
         return found
 
 
 def _compile(uv: str, text: str, python: str, *options: str) -> str:
     command = [uv, "pip", "compile", "--universal", "--generate-hashes", "--python-version", python]
-    command += ["--no-header", "--no-annotate", "--quiet", "--color", "never", "--python", sys.executable, *options, "-"]
+    command += [
+        "--no-header",
+        "--no-annotate",
+        "--quiet",
+        "--color",
+        "never",
+        "--python",
+        sys.executable,
+        *options,
+        "-",
+    ]
     environment = {**os.environ, "UV_PYTHON_DOWNLOADS": "never", "UV_NO_PROGRESS": "1"}
     environment.pop("VIRTUAL_ENV", None)
-    environment["UV_PROJECT"] = "/"  # a job may have left a uv.toml or pyproject.toml in this folder
+    # a job may have left a uv.toml or pyproject.toml in this folder
+    environment["UV_PROJECT"] = "/"
     try:
         done = subprocess.run(
-            command, input=text, capture_output=True, text=True, timeout=RESOLVE_S_MAX, env=environment, check=False
+            command,
+            input=text,
+            capture_output=True,
+            text=True,
+            timeout=RESOLVE_S_MAX,
+            env=environment,
+            check=False,
         )
     except subprocess.TimeoutExpired:
         raise PackError(
-            f"resolving the dependencies took more than {RESOLVE_S_MAX:.0f} s", "is the package index reachable?"
+            f"resolving the dependencies took more than {RESOLVE_S_MAX:.0f} s",
+            "is the package index reachable?",
         ) from None
     except OSError as error:
         raise PackError(f"uv can't be started ({uv}): {error.strerror}") from None

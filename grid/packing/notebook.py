@@ -54,7 +54,9 @@ def pack(path: Sequence[str], python: str, archive: Path, *, alone: bool) -> tup
     return lock, notes
 
 
-def _distributions(sites: Sequence[str]) -> tuple[dict[str, metadata.Distribution], list[metadata.Distribution]]:
+def _distributions(
+    sites: Sequence[str],
+) -> tuple[dict[str, metadata.Distribution], list[metadata.Distribution]]:
     """Return the distributions that an index should have, and those that came from elsewhere."""
     wanted: dict[str, metadata.Distribution] = {}
     own = []
@@ -70,11 +72,16 @@ def _distributions(sites: Sequence[str]) -> tuple[dict[str, metadata.Distributio
 
 
 def _lock(
-    wanted: dict[str, metadata.Distribution], own: list[metadata.Distribution], python: str, notes: list[str]
+    wanted: dict[str, metadata.Distribution],
+    own: list[metadata.Distribution],
+    python: str,
+    notes: list[str],
 ) -> str:
     """Return the lock. Distributions that no index has are moved from `wanted` to `own`."""
     for _ in range(UNKNOWN_MAX):
-        requirements = [Requirement(f"{name}=={distribution.version}") for name, distribution in wanted.items()]
+        requirements = [
+            Requirement(f"{name}=={distribution.version}") for name, distribution in wanted.items()
+        ]
         if not requirements:
             return ""
         try:
@@ -82,11 +89,17 @@ def _lock(
         except PackError as error:
             why = error.message
         said = why.rpartition("can't be resolved:")[2]
-        unknown = [name for name in wanted if re.search(rf"(?<![\w.-]){re.escape(name)}(?![\w.-]*\w)", said)]
+        unknown = [
+            name
+            for name in wanted
+            if re.search(rf"(?<![\w.-]){re.escape(name)}(?![\w.-]*\w)", said)
+        ]
         if not unknown:
             break
         own += [wanted.pop(name) for name in unknown]
-    notes.append(f"other peers can't take part, this session's packages are not to be had there: {why}")
+    notes.append(
+        f"other peers can't take part, this session's packages are not to be had there: {why}"
+    )
     return f"{REFUSED}the session's packages could not be locked\n"
 
 
@@ -97,7 +110,9 @@ def _add_folder(modules: dict[str, Path], folder: Path, notes: list[str]) -> Non
     known = {name.partition("/")[0] for name in modules}
     for entry in sorted(folder.iterdir()):
         top = entry.name.partition(".")[0]
-        is_module = entry.suffix in (".py", ".so") or (entry.is_dir() and (entry / "__init__.py").exists())
+        is_module = entry.suffix in (".py", ".so") or (
+            entry.is_dir() and (entry / "__init__.py").exists()
+        )
         if not top.isidentifier() or not is_module or entry.name in known:
             continue
         try:
@@ -122,13 +137,22 @@ def _add_distribution(modules: dict[str, Path], distribution: metadata.Distribut
 
 def _add_mapped(modules: dict[str, Path], finder: Path) -> None:
     """Add the packages that an editable install's finder (setuptools') maps to."""
-    found = re.search(r"^MAPPING[^=]*= (\{.*\})$", finder.read_text(encoding="utf-8", errors="replace"), re.MULTILINE)
+    found = re.search(
+        r"^MAPPING[^=]*= (\{.*\})$",
+        finder.read_text(encoding="utf-8", errors="replace"),
+        re.MULTILINE,
+    )
     for name, place in ast.literal_eval(found[1]).items() if found else ():
         path = Path(place) if Path(place).exists() else Path(f"{place}.py")
         if path.exists():
             top = name.replace(".", "/")
             files = imports.module_files(path.parent, path.stem)
-            modules.update({f"{top}{file.as_posix()[len(str(path.with_suffix(''))):]}": file for file in files})
+            modules.update(
+                {
+                    f"{top}{file.as_posix()[len(str(path.with_suffix(''))) :]}": file
+                    for file in files
+                }
+            )
 
 
 def _write(modules: dict[str, Path], archive: Path, notes: list[str]) -> None:
@@ -138,7 +162,9 @@ def _write(modules: dict[str, Path], archive: Path, notes: list[str]) -> None:
     for name, path in sorted(modules.items(), key=lambda item: (item[1].stat().st_size, item[0])):
         room -= path.stat().st_size
         if room < 0:
-            notes.append(f"{path} and larger files of this session's modules are not sent to other peers")
+            notes.append(
+                f"{path} and larger files of this session's modules are not sent to other peers"
+            )
             break
         taken.append((name, path))
     with tarfile.open(archive, "w", format=tarfile.PAX_FORMAT) as tar:

@@ -1,8 +1,10 @@
-"""From a script to a submission: everything a job takes along, staged as files for the peer to adopt.
+"""From a script to a submission: everything a job takes along, staged as files for the peer to
+adopt.
 
 Runs in the command's process. Rules this file keeps:
 
-- whatever is wrong with the script, its options or its imports is said before anything is sent, in one line;
+- whatever is wrong with the script, its options or its imports is said before anything is sent, in
+  one line;
 - the same script, options and inputs give the same archive and packs, byte for byte;
 - inputs are streamed: memory does not grow with them.
 """
@@ -39,7 +41,9 @@ GIVEN_VARIABLES = ("PATH", "HOME", "USER", "LOGNAME", "SHELL", "TMPDIR", "PWD")
 """What each peer's processes have of their own."""
 PREFIX_MIN = 3
 """Characters of a word such as "APP_" that stands for all variables which begin so."""
-PARSERS = re.compile(r"\bparse_args|\b(?:import|from)\b.*\b(?:click|typer|fire|docopt|getopt|absl|hydra|tyro|cyclopts)\b")
+PARSERS = re.compile(
+    r"\bparse_args|\b(?:import|from)\b.*\b(?:click|typer|fire|docopt|getopt|absl|hydra|tyro|cyclopts)\b"
+)
 """In a source that itself refuses the options that it doesn't know."""
 LISTS_THAT_ADD_UP = ("files", "with")
 
@@ -71,9 +75,13 @@ class Submission:
     left: list[str] = dataclasses.field(default_factory=list)
     """Folders that the script may read and that were too large, relative to `cwd`."""
     unsent: str | None = None
-    """Path of the list of what lies beside the script and does not go along. None: nothing, or the script never asks."""
+    """Path of the list of what lies beside the script and does not go along. None: nothing, or the
+    script never asks.
+    """
     lay_out: bool = False
-    """Whether each peer fetches all inputs before its first task; else it fetches those that a task is given as `grid.File`."""
+    """Whether each peer fetches all inputs before its first task; else it fetches those that a task
+    is given as `grid.File`.
+    """
 
 
 def pack(
@@ -87,9 +95,9 @@ def pack(
 ) -> Submission:
     """Check the script, resolve what it needs, stage what it takes along. Raises PackError.
 
-    `options`: the command line's; they beat the script's header, but "files" and "with" add up and "env" is merged.
-    `cache`: where resolved dependencies are remembered (default: this user's cache folder).
-    `option_names`: all that the command has, such as "--verify".
+    `options`: the command line's; they beat the script's header, but "files" and "with" add up and
+    "env" is merged. `cache`: where resolved dependencies are remembered (default: this user's cache
+    folder). `option_names`: all that the command has, such as "--verify".
     """
     path = Path(script)
     text, tree = _read(path)
@@ -129,10 +137,17 @@ def pack(
         home = "files in a sandbox's /tmp or ~ come home in grid-outside/, others only by a relative path"
         notes.append(f"each machine has its own {places}: {home}")
     given = {*merged.get("env", {}), *locale.variables(), *GIVEN_VARIABLES}
-    named = [name for word in collector.variables for name in sorted(os.environ) if name == word or _begins(word, name)]
+    named = [
+        name
+        for word in collector.variables
+        for name in sorted(os.environ)
+        if name == word or _begins(word, name)
+    ]
     if unsent := [name for name in dict.fromkeys(named) if name not in given]:
         ask = " ".join(f"--env {name}" for name in unsent)
-        notes.append(f"the script reads {', '.join(unsent)}, set here but not for the job: to send it, add {ask}")
+        notes.append(
+            f"the script reads {', '.join(unsent)}, set here but not for the job: to send it, add {ask}"
+        )
     snapshot = _snapshot(collector, found.files, placed, notes)
     snapshot.write(staging / "code.tar")
     staged = pack_inputs.stage(input_files, snapshot.files, staging) if inputs else None
@@ -159,7 +174,12 @@ def _write_unsent(snapshot: archive.FolderSnapshot, staging: Path) -> str | None
     if not snapshot.unsent:
         return None
     path = staging / "unsent.json"
-    path.write_text(json.dumps([snapshot.name(Path(name)) + "/" * name.endswith("/") for name in snapshot.unsent]), "ascii")
+    path.write_text(
+        json.dumps(
+            [snapshot.name(Path(name)) + "/" * name.endswith("/") for name in snapshot.unsent]
+        ),
+        "ascii",
+    )
     return str(path)
 
 
@@ -168,7 +188,9 @@ def _begins(word: str, name: str) -> bool:
 
 
 def _check_hidden(collector: FileCollector, env: Mapping[str, str], notes: list[str]) -> None:
-    """Tell what is named but not sent for its name. Raises PackError where the script would go on without a word."""
+    """Tell what is named but not sent for its name. Raises PackError where the script would go on
+    without a word.
+    """
     names = [os.path.relpath(path, collector.cwd) for path in collector.hidden]
     if any(os.path.basename(name) == ".env" for name in names) and not env:
         raise PackError(
@@ -176,7 +198,9 @@ def _check_hidden(collector: FileCollector, env: Mapping[str, str], notes: list[
             f"give those that the job needs: grid submit --env NAME=VALUE {os.path.relpath(collector.script)}",
         )
     if names:
-        notes.append(f"not sent, for its name begins with a dot: {', '.join(names)}: copy it to another name to have it sent")
+        notes.append(
+            f"not sent, for its name begins with a dot: {', '.join(names)}: copy it to another name to have it sent"
+        )
 
 
 def _check_outside(collector: FileCollector, inputs: Mapping[str, int], notes: list[str]) -> None:
@@ -184,26 +208,42 @@ def _check_outside(collector: FileCollector, inputs: Mapping[str, int], notes: l
     for head in collector.outside:
         name = os.path.relpath(head, collector.cwd)
         if not any(Path(sent).is_relative_to(head) or fnmatch(sent, head) for sent in inputs):
-            notes.append(f"not sent, for it lies outside the script's folder: {name}; to send it, add --file {shlex.quote(name)}")
-    links = (link for link in collector.links if link not in inputs and not any(sent.startswith(f"{link}/") for sent in inputs))
+            notes.append(
+                f"not sent, for it lies outside the script's folder: {name}; to send it, add --file {shlex.quote(name)}"
+            )
+    links = (
+        link
+        for link in collector.links
+        if link not in inputs and not any(sent.startswith(f"{link}/") for sent in inputs)
+    )
     for link in islice(links, file_collector.SHOWN_MAX):
         name = os.path.relpath(link, collector.cwd)
-        notes.append(f"not sent, for it is a link out of the script's folder: {name}; to send it, add --file {shlex.quote(name)}")
+        notes.append(
+            f"not sent, for it is a link out of the script's folder: {name}; to send it, add --file {shlex.quote(name)}"
+        )
 
 
 def _check_misplaced(options: list[str], modules: Iterable[Path], notes: list[str]) -> None:
-    """Tell of the command's options among the script's arguments, unless the script may know them."""
+    """Tell of the command's options among the script's arguments, unless the script may know
+    them.
+    """
     if options:
-        code = "\n".join(path.read_text("utf-8", "replace") for path in modules if path.suffix in (".py", ""))
+        code = "\n".join(
+            path.read_text("utf-8", "replace") for path in modules if path.suffix in (".py", "")
+        )
         unknown = [option for option in options if not re.search(f"[\"']{option}[\"'=]", code)]
         if unknown and not PARSERS.search(code):
-            notes.append(f"warning: {', '.join(unknown)} went to the script, not to the grid: put options before the script")
+            notes.append(
+                f"warning: {', '.join(unknown)} went to the script, not to the grid: put options before the script"
+            )
 
 
 def _snapshot(
     collector: FileCollector, modules: Iterable[Path], inputs: Mapping[str, int], notes: list[str]
 ) -> archive.FolderSnapshot:
-    """What is laid out on each peer: all modules, then of inputs and of what is named as much as there is room for."""
+    """What is laid out on each peer: all modules, then of inputs and of what is named as much as
+    there is room for.
+    """
     code = {collector.script, *(path for path in modules if path.suffix in CODE)}
     room = archive.BYTES_MAX - sum(path.stat().st_size for path in code)
     if room < 0:
@@ -225,12 +265,23 @@ def _snapshot(
                 f"grid submit --file {shlex.quote(group.label.rstrip('/'))} {os.path.relpath(collector.script)}",
             )
     for path in sorted({*modules} - {*map(Path, known)} - {*map(Path, inputs)}):
-        stayed.append(Group(str(path), os.path.relpath(path, collector.cwd), {str(path): path.stat().st_size}))
+        stayed.append(
+            Group(str(path), os.path.relpath(path, collector.cwd), {str(path): path.stat().st_size})
+        )
     if stayed:
-        ask = " ".join(f"--file {shlex.quote(group.label.rstrip('/'))}" for group in stayed[: file_collector.SHOWN_MAX])
-        notes.append(f"too large to go along by itself: {file_collector.listed(stayed)}; to send it, add {ask}")
+        ask = " ".join(
+            f"--file {shlex.quote(group.label.rstrip('/'))}"
+            for group in stayed[: file_collector.SHOWN_MAX]
+        )
+        notes.append(
+            f"too large to go along by itself: {file_collector.listed(stayed)}; to send it, add {ask}"
+        )
     files = [Path(path) for path in (*known, *chosen)]
-    folders = [collector.cwd, collector.script.parent, *(path.parent for path in (*files, *map(Path, inputs)))]
+    folders = [
+        collector.cwd,
+        collector.script.parent,
+        *(path.parent for path in (*files, *map(Path, inputs))),
+    ]
     left = sorted({Path(group.path) for group in stayed if os.path.isdir(group.path)})
     left_names = [os.path.relpath(path, collector.cwd) for path in left]
     unsent: list[str] = []
@@ -239,7 +290,9 @@ def _snapshot(
         sent = [*map(str, (*files, *collector.folders)), *inputs]
         told = {*map(str, left), *(path for group in stayed for path in group.files or ())}
         unsent, empty = unsent_files.unsent((collector.cwd, collector.script.parent), sent, told)
-    return archive.FolderSnapshot(folders, files, {*collector.folders, *left, *empty}, left_names, unsent)
+    return archive.FolderSnapshot(
+        folders, files, {*collector.folders, *left, *empty}, left_names, unsent
+    )
 
 
 def _smallest(sizes: Mapping[str, int], room: int) -> tuple[list[str], int]:
@@ -253,7 +306,9 @@ def _smallest(sizes: Mapping[str, int], room: int) -> tuple[list[str], int]:
     return taken, room
 
 
-def _read_plainly(snapshot: archive.FolderSnapshot, collector: FileCollector, inputs: Mapping[str, int]) -> bool:
+def _read_plainly(
+    snapshot: archive.FolderSnapshot, collector: FileCollector, inputs: Mapping[str, int]
+) -> bool:
     """Whether inputs that are not in the archive may be read by other means than `grid.files`."""
     large = [path for path in inputs if Path(path) not in snapshot.files]
     through_grid = [path for path, group in collector.groups.items() if group.is_input]
@@ -263,14 +318,19 @@ def _read_plainly(snapshot: archive.FolderSnapshot, collector: FileCollector, in
         return path == named or path.startswith(file_collector.fixed(named) + "/")
 
     return any(
-        not any(covers(named, path) for named in through_grid) or any(covers(named, path) for named in plainly) for path in large
+        not any(covers(named, path) for named in through_grid)
+        or any(covers(named, path) for named in plainly)
+        for path in large
     )
 
 
 def _read(path: Path) -> tuple[str, ast.Module]:
     """The script's text and syntax tree."""
     if not path.exists():
-        raise PackError(f"no such script: {path}", "the script comes after the options: grid submit [OPTIONS] job.py [ARGS]")
+        raise PackError(
+            f"no such script: {path}",
+            "the script comes after the options: grid submit [OPTIONS] job.py [ARGS]",
+        )
     if not path.is_file():
         raise PackError(f"{path} is not a file", "name the script itself")
     return imports.parse(path)

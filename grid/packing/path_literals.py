@@ -28,18 +28,52 @@ VALUES_MAX = 64
 DEPTH_MAX = 40
 """Nested expressions; generated code has deeper ones."""
 SAME = frozenset(
-    {"str", "fspath", "abspath", "realpath", "normpath", "expanduser", "resolve", "absolute", "as_posix", "fsencode", "fsdecode"}
+    {
+        "str",
+        "fspath",
+        "abspath",
+        "realpath",
+        "normpath",
+        "expanduser",
+        "resolve",
+        "absolute",
+        "as_posix",
+        "fsencode",
+        "fsdecode",
+    }
 )
 """Calls that return the path that they were given."""
 LISTING = frozenset({"listdir", "scandir", "walk", "fwalk", "iterdir", "copytree"})
 GLOBBING = frozenset({"glob", "iglob", "rglob"})
 WRITING = frozenset(
-    {"save", "savefig", "imwrite", "imsave", "savez", "savez_compressed", "savetxt", "makedirs", "mkdir", "rmtree", "output"}
+    {
+        "save",
+        "savefig",
+        "imwrite",
+        "imsave",
+        "savez",
+        "savez_compressed",
+        "savetxt",
+        "makedirs",
+        "mkdir",
+        "rmtree",
+        "output",
+    }
 )
 """Calls that only write to the path that they are called on, or are given first."""
 ASKING = frozenset({"exists", "isdir", "is_dir", "isfile", "is_file"})
 IMPORTING = frozenset(
-    {"import_module", "__import__", "run_module", "reload", "find_spec", "get_data", "files", "PackageLoader", "iter_modules"}
+    {
+        "import_module",
+        "__import__",
+        "run_module",
+        "reload",
+        "find_spec",
+        "get_data",
+        "files",
+        "PackageLoader",
+        "iter_modules",
+    }
 )
 ENVIRONMENT = frozenset({"environ", "environb", "getenv"})
 SHELL_VARIABLE = re.compile(r"\$\{?([A-Za-z_]\w*)")
@@ -87,16 +121,26 @@ def read(tree: ast.Module, path: Path, finder: Finder) -> References:
 
 def join(left: str, right: str) -> str:
     """Return two strings joined as os.path.join does."""
-    return right if right.startswith((ROOTED, "/")) or left in ("", ".") else f"{left.rstrip('/')}/{right}"
+    return (
+        right
+        if right.startswith((ROOTED, "/")) or left in ("", ".")
+        else f"{left.rstrip('/')}/{right}"
+    )
 
 
 def _paths_of_table(place: str) -> list[str]:
-    """Return what a table of `grid.sql` is read from: of a SQLite file also its log, of a snapshot the whole folder."""
-    if found := re.fullmatch(r"(?:sqlite:/{0,3})?(.*\.(?:sqlite3?|db3?))(?:/[^/]+)?|sqlite:/{0,3}(.*)/[^/]+", place):
+    """Return what a table of `grid.sql` is read from: of a SQLite file also its log, of a snapshot
+    the whole folder.
+    """
+    if found := re.fullmatch(
+        r"(?:sqlite:/{0,3})?(.*\.(?:sqlite3?|db3?))(?:/[^/]+)?|sqlite:/{0,3}(.*)/[^/]+", place
+    ):
         file = found[1] or found[2]
         if not os.path.isdir(file):  # a warehouse has folders such as sales.db/
             return [file, file + "-wal"]
-    return [re.sub(r"(/metadata/[^/]*\.metadata\.json)?(\?(version|snapshot|as_of)=.*)?$", "", place)]
+    return [
+        re.sub(r"(/metadata/[^/]*\.metadata\.json)?(\?(version|snapshot|as_of)=.*)?$", "", place)
+    ]
 
 
 class _Reader:
@@ -116,10 +160,16 @@ class _Reader:
 
     def _read_variables(self, tree: ast.Module) -> None:
         """Report environment variables: "$NAME" in strings, or any word if the module reads all."""
-        texts = [node.value for node in ast.walk(tree) if isinstance(node, ast.Constant) and isinstance(node.value, str)]
+        texts = [
+            node.value
+            for node in ast.walk(tree)
+            if isinstance(node, ast.Constant) and isinstance(node.value, str)
+        ]
         reads = not ENVIRONMENT.isdisjoint(_last(node) for node in ast.walk(tree))
         for pattern in (SHELL_VARIABLE, re.compile(r"\w+"))[: 1 + reads]:
-            self._finder.variables.update(dict.fromkeys(name for text in texts for name in pattern.findall(text)))
+            self._finder.variables.update(
+                dict.fromkeys(name for text in texts for name in pattern.findall(text))
+            )
 
     # ---- names ----
 
@@ -130,7 +180,10 @@ class _Reader:
             case ast.Assign(targets=targets, value=value):
                 for target in targets:
                     self._bind_target(target, [value])
-            case ast.AnnAssign(target=target, value=value) | ast.NamedExpr(target=target, value=value):
+            case (
+                ast.AnnAssign(target=target, value=value)
+                | ast.NamedExpr(target=target, value=value)
+            ):
                 self._bind_target(target, [value])
             case ast.AugAssign(target=target):
                 self._bind_target(target, [None])
@@ -190,11 +243,19 @@ class _Reader:
                 return [text for bound in self._bound.get(name, [None]) for text in values(bound)]
             case ast.Attribute(value=inner, attr="parent"):
                 return map(_parent, values(inner))
-            case ast.Subscript(value=ast.Attribute(value=inner, attr="parents"), slice=ast.Constant(value=int(ups))):
+            case ast.Subscript(
+                value=ast.Attribute(value=inner, attr="parents"), slice=ast.Constant(value=int(ups))
+            ):
                 return [_parent(text, ups + 1) for text in values(inner)]
-            case ast.Subscript(value=ast.Attribute(value=ast.Name(id="sys"), attr="path"), slice=ast.Constant(value=0)):
+            case ast.Subscript(
+                value=ast.Attribute(value=ast.Name(id="sys"), attr="path"),
+                slice=ast.Constant(value=0),
+            ):
                 return (ROOTED + str(self._script.parent),)
-            case ast.Subscript(value=ast.Attribute(value=ast.Name(id="sys"), attr="argv"), slice=ast.Constant(value=0)):
+            case ast.Subscript(
+                value=ast.Attribute(value=ast.Name(id="sys"), attr="argv"),
+                slice=ast.Constant(value=0),
+            ):
                 return (ROOTED + str(self._script),)
             case ast.Starred(value=many):
                 return self._elements(many, depth)
@@ -205,33 +266,62 @@ class _Reader:
     def _elements(self, many: ast.expr | None, depth: int) -> Iterable[str]:
         """Return what iterating over the expression may give."""
         match many:
-            case ast.List(elts=parts) | ast.Tuple(elts=parts) | ast.Set(elts=parts) | ast.Dict(keys=parts):
+            case (
+                ast.List(elts=parts)
+                | ast.Tuple(elts=parts)
+                | ast.Set(elts=parts)
+                | ast.Dict(keys=parts)
+            ):
                 return [text for part in parts for text in self._values(part, depth)]
             case ast.Name(id=name) if depth < DEPTH_MAX:
-                return [text for bound in self._bound.get(name, [None]) for text in self._elements(bound, depth + 1)]
-            case ast.Call(func=function, args=[inner, *_]) if _last(function) in ("sorted", "list", "tuple", "set", "reversed"):
+                return [
+                    text
+                    for bound in self._bound.get(name, [None])
+                    for text in self._elements(bound, depth + 1)
+                ]
+            case ast.Call(func=function, args=[inner, *_]) if _last(function) in (
+                "sorted",
+                "list",
+                "tuple",
+                "set",
+                "reversed",
+            ):
                 return self._elements(inner, depth + 1)
             case ast.Call(func=function) if _last(function) in GLOBBING:
                 return self._values(many, depth)
         return (UNKNOWN,)
 
     def _call(self, call: ast.Call, depth: int) -> Iterable[str]:
-        name, on = _last(call.func), call.func.value if isinstance(call.func, ast.Attribute) else None
-        arguments = [(UNKNOWN,) if isinstance(word, ast.Starred) else self._values(word, depth) for word in call.args]
+        name, on = (
+            _last(call.func),
+            call.func.value if isinstance(call.func, ast.Attribute) else None,
+        )
+        arguments = [
+            (UNKNOWN,) if isinstance(word, ast.Starred) else self._values(word, depth)
+            for word in call.args
+        ]
         module = _last(on) if on is not None else ""
         if name in ("cwd", "getcwd", "getcwdb"):
             return (self._here,)
         if name == "home" and module.endswith("Path"):
             return ("~",)
-        if name in ("Path", "PurePath", "PosixPath") or (name == "join" and (on is None or module.endswith("path"))):
+        if name in ("Path", "PurePath", "PosixPath") or (
+            name == "join" and (on is None or module.endswith("path"))
+        ):
             return self._joined(arguments or [(".",)])
         if name in LISTING or name in GLOBBING:
-            is_function = on is None or (isinstance(on, ast.Name) and on.id in ("os", "glob", "shutil"))
+            is_function = on is None or (
+                isinstance(on, ast.Name) and on.id in ("os", "glob", "shutil")
+            )
             start = [] if is_function else [self._values(on, depth)]
             if name in LISTING:
                 return self._joined([(self._here,), *(start or arguments[:1]), ("**",)])
-            start = start or [self._values(word.value, depth) for word in call.keywords if word.arg == "root_dir"]
-            return self._joined([(self._here,), *start, *([("**",)] if name == "rglob" else []), *arguments[:1]])
+            start = start or [
+                self._values(word.value, depth) for word in call.keywords if word.arg == "root_dir"
+            ]
+            return self._joined(
+                [(self._here,), *start, *([("**",)] if name == "rglob" else []), *arguments[:1]]
+            )
         if name == "dirname" and arguments:
             return map(_parent, arguments[0])
         if name in SAME:
@@ -240,7 +330,9 @@ class _Reader:
             return self._method(name, self._values(on, depth), arguments)
         return (UNKNOWN,)
 
-    def _method(self, name: str, on: tuple[str, ...], arguments: list[tuple[str, ...]]) -> Iterable[str]:
+    def _method(
+        self, name: str, on: tuple[str, ...], arguments: list[tuple[str, ...]]
+    ) -> Iterable[str]:
         if name == "joinpath":
             return self._joined([on, *arguments])
         if name == "format":
@@ -253,7 +345,10 @@ class _Reader:
 
     @staticmethod
     def _together(parts: list[tuple[str, ...]]) -> Iterable[str]:
-        return (re.sub(f"{UNKNOWN}+", UNKNOWN, "".join(combination)) for combination in _combinations(parts))
+        return (
+            re.sub(f"{UNKNOWN}+", UNKNOWN, "".join(combination))
+            for combination in _combinations(parts)
+        )
 
     @staticmethod
     def _joined(parts: list[tuple[str, ...]]) -> Iterator[str]:
@@ -270,10 +365,17 @@ class _Reader:
         match node:
             case ast.Expr(value=ast.Constant()):
                 return []  # a docstring
-            case ast.Assign(targets=[ast.Name(id=name)], value=value) if self._path == self._script and name in self._loaded:
-                if self._settled(value) and any(self._finder.leads(text, self._path.parent) for text in self._values(value)):
+            case ast.Assign(targets=[ast.Name(id=name)], value=value) if (
+                self._path == self._script and name in self._loaded
+            ):
+                if self._settled(value) and any(
+                    self._finder.leads(text, self._path.parent) for text in self._values(value)
+                ):
                     return []  # what counts is what is made of the name
-            case ast.Assign(targets=[target], value=value) | ast.AugAssign(target=target, value=value) if _is_search_path(target):
+            case (
+                ast.Assign(targets=[target], value=value)
+                | ast.AugAssign(target=target, value=value)
+            ) if _is_search_path(target):
                 self._add_search(value)
             case ast.Call():
                 if (rest := self._visit_call(node)) is not None:
@@ -295,18 +397,27 @@ class _Reader:
 
     def _visit_call(self, call: ast.Call) -> list[ast.AST] | None:
         """Report what a call refers to. Returns what is left to visit; None: nothing is special."""
-        name, on = _last(call.func), call.func.value if isinstance(call.func, ast.Attribute) else None
-        if name in ("append", "insert", "extend", "addsitedir") and (name == "addsitedir" or _is_search_path(on)):
+        name, on = (
+            _last(call.func),
+            call.func.value if isinstance(call.func, ast.Attribute) else None,
+        )
+        if name in ("append", "insert", "extend", "addsitedir") and (
+            name == "addsitedir" or _is_search_path(on)
+        ):
             for word in call.args:
                 self._add_search(word)
             return []
         if name == "files" and (on is None or _last(on) == "grid"):
             for text in self._values(call.args[0]) if call.args else ("**",):
-                self._finder.take(join(ROOTED + str(self._script.parent), text), self._path.parent, is_input=True)
+                self._finder.take(
+                    join(ROOTED + str(self._script.parent), text), self._path.parent, is_input=True
+                )
             return []
         if name == "sql" and on is not None and _last(on) == "grid":
             given = [*call.args, *(word.value for word in call.keywords)]
-            for text in (text for word in given for text in self._values(word) if text.strip(UNKNOWN)):
+            for text in (
+                text for word in given for text in self._values(word) if text.strip(UNKNOWN)
+            ):
                 for place in re.findall("'([^']+)'", text) or [text]:
                     for path in _paths_of_table(place):
                         self._finder.take(path, self._path.parent, is_input=True)
@@ -315,18 +426,34 @@ class _Reader:
             self._finder.take(".env", self._path.parent)
         target = self._written(call, name, on)
         if name in ASKING:
-            looked_at = self._values(on if on is not None and self._settled(on) else call.args[0] if call.args else None)
+            looked_at = self._values(
+                on if on is not None and self._settled(on) else call.args[0] if call.args else None
+            )
             if not name.endswith("file") and [
-                text for text in looked_at if UNKNOWN not in text and self._finder.take_folder(text, self._path.parent)
+                text
+                for text in looked_at
+                if UNKNOWN not in text and self._finder.take_folder(text, self._path.parent)
             ]:
                 return []
-            composed = [text for text in looked_at if UNKNOWN in text and text.strip(UNKNOWN + "/.")]
-            self._take(join(self._here, join(ANYWHERE if text.startswith(UNKNOWN) else "", text)) for text in composed)
+            composed = [
+                text for text in looked_at if UNKNOWN in text and text.strip(UNKNOWN + "/.")
+            ]
+            self._take(
+                join(self._here, join(ANYWHERE if text.startswith(UNKNOWN) else "", text))
+                for text in composed
+            )
         if target is None:
             return None
         for text in self._values(target):
-            self._finder.take_folder(text if name in ("makedirs", "mkdir", "rmtree") else _parent(text), self._path.parent)
-        return [part for part in (*([on] if on is not None else []), *call.args, *call.keywords) if part is not target]
+            self._finder.take_folder(
+                text if name in ("makedirs", "mkdir", "rmtree") else _parent(text),
+                self._path.parent,
+            )
+        return [
+            part
+            for part in (*([on] if on is not None else []), *call.args, *call.keywords)
+            if part is not target
+        ]
 
     def _written(self, call: ast.Call, name: str, on: ast.expr | None) -> ast.expr | None:
         """Return the path that the call only writes to."""
@@ -351,14 +478,20 @@ class _Reader:
             if isinstance(part, ast.List | ast.Tuple):
                 self._add_search(part)
             else:
-                self.named.search.update(dict.fromkeys(text for text in self._values(part) if UNKNOWN not in text))
+                self.named.search.update(
+                    dict.fromkeys(text for text in self._values(part) if UNKNOWN not in text)
+                )
 
 
 def _combinations(parts: list[tuple[str, ...]]) -> Iterable[tuple[str, ...]]:
     count = 1
     for part in parts:
         count *= len(part)
-    return product(*parts) if count <= VALUES_MAX else product(*(part if len(part) == 1 else (UNKNOWN,) for part in parts))
+    return (
+        product(*parts)
+        if count <= VALUES_MAX
+        else product(*(part if len(part) == 1 else (UNKNOWN,) for part in parts))
+    )
 
 
 def _parent(text: str, ups: int = 1) -> str:
@@ -368,7 +501,13 @@ def _parent(text: str, ups: int = 1) -> str:
 
 
 def _last(node: ast.AST | None) -> str:
-    return node.id if isinstance(node, ast.Name) else node.attr if isinstance(node, ast.Attribute) else ""
+    return (
+        node.id
+        if isinstance(node, ast.Name)
+        else node.attr
+        if isinstance(node, ast.Attribute)
+        else ""
+    )
 
 
 def _is_search_path(node: ast.AST | None) -> bool:

@@ -1,8 +1,8 @@
-"""What lies beside a script and does not go along: a peer tells a script that asks for it, instead of
-answering that there is nothing.
+"""What lies beside a script and does not go along: a peer tells a script that asks for it, instead
+of answering that there is nothing.
 
-Only names travel, and only those that begin with no dot. Scripts that never ask what files there are
-don't have their folders looked through.
+Only names travel, and only those that begin with no dot. Scripts that never ask what files there
+are don't have their folders looked through.
 """
 
 from __future__ import annotations
@@ -19,7 +19,9 @@ from grid.ipc.patterns import PEER_HOME
 
 NAMES_MAX = 5_000
 """Of folders beyond these only their own names are known."""
-ASKING = re.compile(rb"\b(?:exists|is_?file|is_?dir|get[acm]time|getsize|stat|listdir|scandir|iterdir|f?walk|r?i?glob)\b")
+ASKING = re.compile(
+    rb"\b(?:exists|is_?file|is_?dir|get[acm]time|getsize|stat|listdir|scandir|iterdir|f?walk|r?i?glob)\b"
+)
 """In a source that asks what files there are."""
 
 
@@ -28,11 +30,14 @@ def asks(sources: Iterable[Path]) -> bool:
     return any(path.suffix == ".py" and ASKING.search(path.read_bytes()) for path in sources)
 
 
-def unsent(folders: Iterable[Path], sent: Iterable[str], known: Container[str]) -> tuple[list[str], list[Path]]:
-    """Return the absolute paths of what is below these folders and is not sent, and all empty folders.
+def unsent(
+    folders: Iterable[Path], sent: Iterable[str], known: Container[str]
+) -> tuple[list[str], list[Path]]:
+    """Return the absolute paths of what is below these folders and is not sent, and all empty
+    folders.
 
-    A path that ends in "/" is a folder of which nothing more is known. sent: files and folders that a
-    peer has; known: those that the user has been told of.
+    A path that ends in "/" is a folder of which nothing more is known. sent: files and folders that
+    a peer has; known: those that the user has been told of.
     """
     there = {str(folder) for path in sent for folder in (Path(path), *Path(path).parents)}
     queue = deque(dict.fromkeys(map(str, folders)))
@@ -65,7 +70,11 @@ def unsent(folders: Iterable[Path], sent: Iterable[str], known: Container[str]) 
 def _entries(folder: str) -> list[os.DirEntry[str]]:
     with contextlib.suppress(OSError), os.scandir(folder) as found:
         entries = sorted(islice(found, NAMES_MAX + 1), key=lambda entry: entry.name)
-        return [entry for entry in entries if not entry.name.startswith((".", "__pycache__")) and _is_plain(entry)]
+        return [
+            entry
+            for entry in entries
+            if not entry.name.startswith((".", "__pycache__")) and _is_plain(entry)
+        ]
     return []
 
 
@@ -77,4 +86,6 @@ def _is_plain(entry: os.DirEntry[str]) -> bool:
 
 def _is_private(folder: str) -> bool:
     """Whether a folder never goes along: a virtual environment, a peer's home."""
-    return os.path.exists(f"{folder}/pyvenv.cfg") or all(os.path.exists(f"{folder}/{name}") for name in PEER_HOME)
+    return os.path.exists(f"{folder}/pyvenv.cfg") or all(
+        os.path.exists(f"{folder}/{name}") for name in PEER_HOME
+    )

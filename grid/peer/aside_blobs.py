@@ -50,6 +50,9 @@ def _blob_ids(paths: list[Path]) -> dict[BlobId, None]:
         for file in (path, *sorted(path.rglob("*"))):
             with suppress(OSError, ValueError):  # An empty file can't be mapped.
                 if file.is_file():
-                    with file.open("rb") as source, mmap.mmap(source.fileno(), 0, access=mmap.ACCESS_READ) as data:
+                    with (
+                        file.open("rb") as source,
+                        mmap.mmap(source.fileno(), 0, access=mmap.ACCESS_READ) as data,
+                    ):
                         found.update(dict.fromkeys(map(BlobId, _BLOB_ID.findall(data))))
     return found

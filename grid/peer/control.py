@@ -25,7 +25,16 @@ import trio
 import grid
 from dht.supervision import contained, log_fault
 from grid.ipc import frames
-from grid.ipc.control_client import REQUEST_BYTES_MAX, ControlError, Error, Event, Reply, Request, request_decoder, socket_address
+from grid.ipc.control_client import (
+    REQUEST_BYTES_MAX,
+    ControlError,
+    Error,
+    Event,
+    Reply,
+    Request,
+    request_decoder,
+    socket_address,
+)
 from grid.peer.home import ConfigError, Home
 from grid.peer.params import Params
 from grid.platform.sockets import peer_uid
@@ -53,7 +62,9 @@ class Call:
         self.method = request.method
         self.params = Params(request.params)
 
-    async def event(self, name: str, data: Mapping[str, Any] | None = None, body: bytes = b"") -> None:
+    async def event(
+        self, name: str, data: Mapping[str, Any] | None = None, body: bytes = b""
+    ) -> None:
         """Send an event; return once the kernel took it. body: at most frames.BODY_BYTES_MAX."""
         assert not self._answered, "events come before the reply"
         await self._client.send(Event(self._id, name, dict(data or {})), body)
@@ -73,7 +84,9 @@ class Call:
         """Answer with an error, unless there was an answer."""
         if not self._answered:
             self._answered = True
-            await self._client.send(Reply(self._id, None, Error(error.code, error.message, error.hint)))
+            await self._client.send(
+                Reply(self._id, None, Error(error.code, error.message, error.hint))
+            )
 
     async def finish(self, result: Any) -> None:
         """Answer with the handler's return value, unless there was an answer."""
@@ -99,7 +112,10 @@ class _Client:
     async def serve(self) -> None:
         """Serve until the client disconnects or breaks the protocol."""
         async with self._stream, trio.open_nursery() as nursery:
-            with self._reading, contextlib.suppress(trio.BrokenResourceError, trio.ClosedResourceError):
+            with (
+                self._reading,
+                contextlib.suppress(trio.BrokenResourceError, trio.ClosedResourceError),
+            ):
                 await self._read(nursery)
             self._stopped_reading.set()
             if not self._taken:
@@ -112,13 +128,17 @@ class _Client:
                 for request, body in self._reader.feed(data):
                     self._buffered_bytes = 0
                     if body or self._open_requests >= REQUESTS_PER_CLIENT_MAX:
-                        raise frames.FrameError("too many requests at once, or a request with a body")
+                        raise frames.FrameError(
+                            "too many requests at once, or a request with a body"
+                        )
                     self._open_requests += 1
                     nursery.start_soon(self._run, Call(self, request), nursery.cancel_scope)
                 if self._buffered_bytes > REQUEST_BYTES_MAX:
                     raise frames.FrameError(f"the request is over {REQUEST_BYTES_MAX >> 20} MiB")
             except frames.FrameError as error:
-                await _dismiss(self._stream, Error("protocol", f"not a request this peer understands: {error}"))
+                await _dismiss(
+                    self._stream, Error("protocol", f"not a request this peer understands: {error}")
+                )
                 return
 
     async def _run(self, call: Call, connection: trio.CancelScope) -> None:
@@ -138,7 +158,9 @@ class _Client:
         handler = _release if method == "release" else self._handlers.get(method)
         if handler is None:
             hint = "is it another version than this command? restart it: grid leave, grid join -d"
-            raise ControlError("unknown-method", f"this machine's peer knows no {method[:100]!r}", hint)
+            raise ControlError(
+                "unknown-method", f"this machine's peer knows no {method[:100]!r}", hint
+            )
         return handler
 
     async def send(self, message: Reply | Event, body: bytes = b"") -> None:
@@ -171,13 +193,18 @@ class Control:
         self._clients = 0
 
     async def serve(
-        self, handlers: Mapping[str, Handler], *, task_status: trio.TaskStatus[str] = trio.TASK_STATUS_IGNORED
+        self,
+        handlers: Mapping[str, Handler],
+        *,
+        task_status: trio.TaskStatus[str] = trio.TASK_STATUS_IGNORED,
     ) -> None:
         """Serve until cancelled; started with the socket's path. Raises ConfigError."""
         listener = _listen(self._home)
         try:
             async with trio.open_nursery() as nursery:
-                await nursery.start(trio.serve_listeners, functools.partial(self._connection, handlers), [listener])
+                await nursery.start(
+                    trio.serve_listeners, functools.partial(self._connection, handlers), [listener]
+                )
                 task_status.started(str(self._home.control))
         finally:
             with contextlib.suppress(OSError):
@@ -188,7 +215,11 @@ class Control:
         if not _same_user(stream.socket):
             refusal = Error("foreign-user", "this peer serves only the user who runs it")
         elif self._clients >= CLIENTS_MAX:
-            refusal = Error("busy", f"this machine's peer already serves {CLIENTS_MAX} commands", "end some of them")
+            refusal = Error(
+                "busy",
+                f"this machine's peer already serves {CLIENTS_MAX} commands",
+                "end some of them",
+            )
         if refusal is not None:
             await _dismiss(stream, refusal)
             return
@@ -223,7 +254,11 @@ def _for_people(method: str, error: BaseException) -> ControlError:
     if isinstance(found, ControlError):
         return found
     log_fault(f"the command {method!r}", error)
-    return ControlError("internal", f"{method} failed inside the peer: {type(found).__name__}: {found}", "see its log")
+    return ControlError(
+        "internal",
+        f"{method} failed inside the peer: {type(found).__name__}: {found}",
+        "see its log",
+    )
 
 
 def _listen(home: Home) -> trio.SocketListener:
@@ -238,7 +273,9 @@ def _listen(home: Home) -> trio.SocketListener:
     except OSError as error:
         sock.close()
         message = f"can't open the control socket {home.control}: {error.strerror}"
-        raise ConfigError("home-unusable", message, "set GRID_HOME to a folder on a local disk") from None
+        raise ConfigError(
+            "home-unusable", message, "set GRID_HOME to a folder on a local disk"
+        ) from None
     return trio.SocketListener(trio.socket.from_stdlib_socket(sock))
 
 

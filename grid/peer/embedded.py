@@ -69,7 +69,11 @@ class OnlyRunner(TaskRunner):
         """Have the script's calls raise the reason."""
         self.closed = True
         with contextlib.suppress(ChildGone):
-            self.driver.post(wire.Broken(f"{error}; to run tasks in the script's own process, set GRID_IN_PROCESS=1"))
+            self.driver.post(
+                wire.Broken(
+                    f"{error}; to run tasks in the script's own process, set GRID_IN_PROCESS=1"
+                )
+            )
 
 
 async def run(connection: socket.socket, origin: dict[str, Any]) -> None:
@@ -92,7 +96,11 @@ async def _serve(
     job = JobId(secrets.token_bytes(32))
     store = BlobStore(folder / "blobs", int(shutil.disk_usage(folder).free * STORE_SHARE))
     pool = WorkerPool(keeps_spares=False)
-    slots = Slots(pool, int(os.environ.get("GRID_SLOTS") or capacity.cpus()), memory_bytes=resources.machine_bytes()[0])
+    slots = Slots(
+        pool,
+        int(os.environ.get("GRID_SLOTS") or capacity.cpus()),
+        memory_bytes=resources.machine_bytes()[0],
+    )
     slots.tags = EveryTag()
     await nursery.start(pool.run)
     nursery.start_soon(slots.watch)
@@ -120,10 +128,14 @@ async def _serve(
         cpus=options.get("cpus", 1),
         memory_bytes=options.get("memory", 0),
     )
-    scheduler = Scheduler(job, PeerId(bytes(20)), defaults, spool, functools.partial(_print, origin["terminal"]))
+    scheduler = Scheduler(
+        job, PeerId(bytes(20)), defaults, spool, functools.partial(_print, origin["terminal"])
+    )
     driver = Child("driver", connection, None)
     nursery.start_soon(driver.write)
-    environment = Environment.caller(sys.executable, origin["path"], sys.prefix, origin["flags"], origin["started_with"])
+    environment = Environment.caller(
+        sys.executable, origin["path"], sys.prefix, origin["flags"], origin["started_with"]
+    )
     try:
         processes = await pool.open_job(setup=setup, environment=environment)
     except WorkerStartError as error:
@@ -137,13 +149,20 @@ async def _serve(
     data.count_slots = count_slots
 
     fetch = functools.partial(fetch_segment, data)
-    runner = scheduler.runner = OnlyRunner(slots, processes, spool, scheduler, nursery, fetch, data.serve)
+    runner = scheduler.runner = OnlyRunner(
+        slots, processes, spool, scheduler, nursery, fetch, data.serve
+    )
     runner.driver = driver
     slots.runners.append(runner)
     for _ in range(min(PRESTARTED, slots.total)):
         runner.start_worker()
-    with contextlib.suppress(ChildGone):  # The script was interrupted meanwhile, so its frames end at once.
-        driver.post(msgspec.structs.replace(setup, role="driver", inherited=b"", shared_bytes=shared_bytes()))
+    # The script was interrupted meanwhile, so its frames end at once.
+    with contextlib.suppress(ChildGone):
+        driver.post(
+            msgspec.structs.replace(
+                setup, role="driver", inherited=b"", shared_bytes=shared_bytes()
+            )
+        )
     place = Workspace(job, folder, spool, data, processes, runner, setup)
     nursery.start_soon(scheduler.watch)
     broken = await serve_driver(driver, scheduler, place, nursery)

@@ -47,7 +47,8 @@ class ConfigError(ControlError):
     """The home, or an option, can't be used as it is. Code "usage": the value typed is wrong."""
 
 
-# ---- values people type ----------------------------------------------------------------------------------------------
+# ---- values people type
+# ----------------------------------------------------------------------------------------------
 
 
 def parse_size(text: str) -> int:
@@ -70,7 +71,11 @@ def _parsed(parse: Callable[[str], float], text: str) -> float:
 
 def parse_address(text: str) -> tuple[str, int]:
     """Return (host, port) of "HOST:PORT", "[V6]:PORT", "HOST" or ":PORT". Raises ConfigError."""
-    wrong = ConfigError("usage", f"{text!r} is not an address", "write HOST:PORT, such as 0.0.0.0:4743 or 127.0.0.1:0")
+    wrong = ConfigError(
+        "usage",
+        f"{text!r} is not an address",
+        "write HOST:PORT, such as 0.0.0.0:4743 or 127.0.0.1:0",
+    )
     match = re.fullmatch(r"(?:\[([0-9a-fA-F:.%\w]+)\]|([^:\[\]\s/]*))(?::(\d{1,5}))?", text.strip())
     if match is None or not text.strip():
         raise wrong
@@ -86,7 +91,8 @@ def format_address(address: tuple[str, int]) -> str:
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
-# ---- settings --------------------------------------------------------------------------------------------------------
+# ---- settings
+# --------------------------------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True)
@@ -111,19 +117,31 @@ class JoinOptions:
     discovery: bool | None = None  # whether to find members on the local network
     allow_network: bool | None = None  # whether to run jobs that ask for the network
     trust: tuple[str, ...] = ()  # as for `grid trust`, which remembers them
-    next_invite: bool = False  # whether to report a new invite after one was used: only if somebody will see it
+    # whether to report a new invite after one was used: only if somebody will see it
+    next_invite: bool = False
     throwaway: bool = False  # lives as long as the command that started it; nothing of it is kept
 
 
 SAVED = (
     *("scratch_bytes", "processes", "cores"),
-    *("listen", "advertise", "slots", "memory_bytes", "storage_bytes", "tags", "name", "no_work", "discovery"),
+    *(
+        "listen",
+        "advertise",
+        "slots",
+        "memory_bytes",
+        "storage_bytes",
+        "tags",
+        "name",
+        "no_work",
+        "discovery",
+    ),
     *("allow_network", "shares", "keep_s"),
 )
 """What a home remembers from its joins, so that a plain `grid join` starts the same peer again."""
 
 
-# ---- the folder ------------------------------------------------------------------------------------------------------
+# ---- the folder
+# ------------------------------------------------------------------------------------------------------
 
 
 class Home:
@@ -133,9 +151,11 @@ class Home:
         self.path = path
         self.format = path / "format"  # one decimal number
         self.identity = path / "identity"  # the ed25519 seed, mode 0600
-        self.membership = path / "membership"  # its certificate chain; exists once the peer has joined a grid
+        # its certificate chain; exists once the peer has joined a grid
+        self.membership = path / "membership"
         self.roster = path / "roster"  # signed admissions, extensions and revocations
-        self.invites = path / "invites"  # what this peer's invites allow; not the invites themselves
+        # what this peer's invites allow; not the invites themselves
+        self.invites = path / "invites"
         self.machines = path / "machines"  # those that this peer has met
         self.out = path / OUT
         self.contacts = path / "contacts"
@@ -177,9 +197,13 @@ class Home:
         except FileNotFoundError:
             return UNNUMBERED_FORMAT
         except OSError as error:
-            raise ConfigError("home-damaged", f"{self.format} can't be read: {error.strerror}", hint) from None
+            raise ConfigError(
+                "home-damaged", f"{self.format} can't be read: {error.strerror}", hint
+            ) from None
         if not re.fullmatch(rb"[1-9]\d{0,17}", text.strip()):
-            raise ConfigError("home-damaged", f"{self.format} is damaged: it holds no format number", hint)
+            raise ConfigError(
+                "home-damaged", f"{self.format} is damaged: it holds no format number", hint
+            )
         if (number := int(text)) > FORMAT:
             raise ConfigError(
                 "home-newer",
@@ -205,7 +229,9 @@ class Home:
             if not self._machine.exists():
                 if any(self.path.iterdir()):
                     message = f"{self.path} holds something else than a grid home"
-                    raise ConfigError("home-taken", message, "name an empty or new folder as GRID_HOME")
+                    raise ConfigError(
+                        "home-taken", message, "name an empty or new folder as GRID_HOME"
+                    )
                 self._check_owner()
                 self.path.chmod(0o700)
                 write_file(self._machine, json.dumps({"machine": machine_id(), **_host()}).encode())
@@ -214,12 +240,16 @@ class Home:
                 folder.mkdir(mode=0o700, exist_ok=True)
         except OSError as error:
             message = f"can't make the home {self.path}: {error.strerror}"
-            raise ConfigError("home-unusable", message, "set GRID_HOME to a folder you can write to") from None
+            raise ConfigError(
+                "home-unusable", message, "set GRID_HOME to a folder you can write to"
+            ) from None
 
     def _check_owner(self) -> None:
         found = self.path.stat()
         if not stat.S_ISDIR(found.st_mode):
-            raise ConfigError("home-unusable", f"{self.path} is not a folder", "set GRID_HOME to a folder")
+            raise ConfigError(
+                "home-unusable", f"{self.path} is not a folder", "set GRID_HOME to a folder"
+            )
         if found.st_uid != os.getuid():
             message = f"the home {self.path} is another user's"
             raise ConfigError("home-foreign", message, "set GRID_HOME to a folder of your own")
@@ -240,7 +270,12 @@ class Home:
             return
         host = _host()
         cards = set(recorded.get("cards", ()))
-        cloned = bool(cards and host["cards"] and cards.isdisjoint(host["cards"]) and recorded.get("host") != host["host"])
+        cloned = bool(
+            cards
+            and host["cards"]
+            and cards.isdisjoint(host["cards"])
+            and recorded.get("host") != host["host"]
+        )
         if recorded.get("machine") != machine_id() or cloned:
             raise ConfigError(
                 "home-foreign",
@@ -261,7 +296,9 @@ class Home:
             found = _try_reading(self.settings, _decode_settings)
         saved = found or {}
         known: dict[str, Any] = {name: saved[name] for name in SAVED if saved.get(name) is not None}
-        known.update({name: value for name in SAVED if (value := getattr(options, name)) is not None})
+        known.update(
+            {name: value for name in SAVED if (value := getattr(options, name)) is not None}
+        )
         if existed and found is None:
             known.setdefault("keep_s", KEEP_UNKNOWN_S)
         if save and known != saved:
@@ -277,7 +314,9 @@ class Home:
     def damaged_json(self) -> list[Path]:
         """Return those of settings.json and machine.json that exist but can't be read."""
         files = (self.settings, _decode_settings), (self._machine, _decode_object)
-        return [path for path, decode in files if path.exists() and _try_reading(path, decode) is None]
+        return [
+            path for path, decode in files if path.exists() and _try_reading(path, decode) is None
+        ]
 
     @property
     def last_port(self) -> int:

@@ -68,7 +68,8 @@ class HostedJob:
         for fd, length in enumerate(same, start=1):
             self.output.log(fd).shorten(length)
         self.history = branch
-        with contextlib.suppress(OSError):  # after a restart the output would be fetched from others
+        # after a restart the output would be fetched from others
+        with contextlib.suppress(OSError):
             write_file(self.folder / HISTORY, branch)
 
     @property
@@ -91,7 +92,9 @@ class HostedJob:
                 "stages": stages_of(self.replica.job_state),
                 "peers": peers_of(self.replica.job_state),
             }
-        return describe(self.job, self.spec, self.state, self.output.outcome, known | (self.shown or {}))
+        return describe(
+            self.job, self.spec, self.state, self.output.outcome, known | (self.shown or {})
+        )
 
 
 KnownJob: TypeAlias = JobRun | ArchivedJob | HostedJob
@@ -119,7 +122,9 @@ class JobRegistry:
         """Wakes those who wait for `is_open` to turn false."""
         self.why_leaderless: Callable[[JobId], str] = lambda job: ""
         """Returns why a hosted job has no leader, for people; "": nothing special."""
-        self.names: Callable[[Iterable[PeerId]], str] = lambda peers: " and ".join(peer.hex()[:8] for peer in peers)
+        self.names: Callable[[Iterable[PeerId]], str] = lambda peers: " and ".join(
+            peer.hex()[:8] for peer in peers
+        )
         """Returns the names of machines for people."""
 
     # ---- keeping ----
@@ -134,7 +139,9 @@ class JobRegistry:
                 self.board.hear(job, folders.read_spec(folder)[1], end, trio.current_time())
 
     def _settle(self, folder: Path) -> bool:
-        """Deal with a folder that lacks a spec or an outcome. Return whether its job has ended now."""
+        """Deal with a folder that lacks a spec or an outcome. Return whether its job has ended
+        now.
+        """
         try:
             job = folders.read_spec(str(folder))[0] if (folder / "spec").exists() else None
             if any(folder.glob(JOURNALS)):
@@ -160,7 +167,9 @@ class JobRegistry:
         write_file(run.folder / "spec", codec.encode(signed))
         self.led[job] = run
 
-    def host(self, job: JobId, signed: SignedSpec, spec: JobSpec, lineage: Lineage = ()) -> HostedJob:
+    def host(
+        self, job: JobId, signed: SignedSpec, spec: JobSpec, lineage: Lineage = ()
+    ) -> HostedJob:
         """Return the job as hosted here, from now on if it was not yet."""
         hosted = self.hosted.get(job)
         if hosted is None:
@@ -195,7 +204,11 @@ class JobRegistry:
         known = self.archived.get(job)
         if known is not None and shown.get("leader") != self.me.hex():  # who led it knows more
             return
-        shown = {**shown, "leader": shown.get("leader") or self.me.hex(), "errors": self._errors(job)}
+        shown = {
+            **shown,
+            "leader": shown.get("leader") or self.me.hex(),
+            "errors": self._errors(job),
+        }
         folder = self.folder / job.hex()
         folder.mkdir(parents=True, exist_ok=True)
         try:
@@ -206,7 +219,11 @@ class JobRegistry:
             log.warning("the folder of %s can't be written: %s", spec.name, error)
         source = run or hosted or known
         self._write_end(job)
-        self.archived.add(ArchivedJob(job, spec, outcome, folder, shown, source.output if source is not None else None))
+        self.archived.add(
+            ArchivedJob(
+                job, spec, outcome, folder, shown, source.output if source is not None else None
+            )
+        )
 
     def keep_end(self, job: JobId) -> None:
         """Keep the announcement of a job's end, to compare it with others after a restart."""
@@ -215,7 +232,11 @@ class JobRegistry:
 
     def _write_end(self, job: JobId) -> bool:
         entry, folder = self.board.get(job), self.folder / job.hex()
-        if entry is None or entry.announcement.state not in FINAL or not (folder / "outcome").exists():
+        if (
+            entry is None
+            or entry.announcement.state not in FINAL
+            or not (folder / "outcome").exists()
+        ):
             return False
         end = codec.encode(entry.announcement)
         if end == _read(folder / END):
@@ -244,7 +265,9 @@ class JobRegistry:
     def running(self, job: JobId) -> JobRun | None:
         """Return the run that this peer leads; None for one that was abandoned."""
         run = self.led.get(job)
-        return run if run is not None and not (run.abandoned and run.output.outcome is None) else None
+        return (
+            run if run is not None and not (run.abandoned and run.output.outcome is None) else None
+        )
 
     def is_open(self, job: JobId) -> bool:
         """Return whether a run or a replica here may still write to the job's folder."""
@@ -264,32 +287,47 @@ class JobRegistry:
             found["kept_until_s"] = self.archived.kept_until_s(job, source.output.outcome.ended_s)
         if entry is not None and entry.conflict is not None:
             found["conflicts"] = [
-                {"branch": each.branch.hex(), "state": each.state, "leader": each.leader.hex()} for each in entry.conflicts
+                {"branch": each.branch.hex(), "state": each.state, "leader": each.leader.hex()}
+                for each in entry.conflicts
             ]
         return found
 
     def credentials(self, job: JobId) -> bytes:
         """Return the encoded pair of a job's SignedSpec and this peer's Lineage."""
         folder = self.folder / job.hex()
-        return codec.encode([msgspec.Raw(_read(folder / name) or codec.encode(())) for name in ("spec", LINEAGE)])
+        return codec.encode(
+            [msgspec.Raw(_read(folder / name) or codec.encode(())) for name in ("spec", LINEAGE)]
+        )
 
     def error_of(self, job: JobId, stage: int, index: int) -> str:
         """Return the traceback of a task that failed; "" if it didn't, or if that isn't known."""
         if (ended := self.archived.get(job)) is not None:
             return ended.errors.get(f"{stage}:{index}", "")
-        failure = next((each.failures.get(index) for number, each in self._stages(job) if number == stage), None)
+        failure = next(
+            (each.failures.get(index) for number, each in self._stages(job) if number == stage),
+            None,
+        )
         return _text_of(failure) if failure is not None else ""
 
     def _errors(self, job: JobId) -> dict[str, str]:
         """Return what to keep of a job's errors after its end."""
         if (ended := self.archived.get(job)) is not None:
             return ended.errors
-        failures = (failure for _, stage in self._stages(job) for failure in stage.failures.values())
-        return {f"{each.stage}:{each.index}": _text_of(each) for each in islice(failures, ERRORS_KEPT_MAX)}
+        failures = (
+            failure for _, stage in self._stages(job) for failure in stage.failures.values()
+        )
+        return {
+            f"{each.stage}:{each.index}": _text_of(each)
+            for each in islice(failures, ERRORS_KEPT_MAX)
+        }
 
     def _stages(self, job: JobId) -> Iterable[tuple[int, StageRecord]]:
         hosted = self.hosted.get(job)
-        return hosted.replica.job_state.stages.items() if hosted is not None and hosted.replica is not None else ()
+        return (
+            hosted.replica.job_state.stages.items()
+            if hosted is not None and hosted.replica is not None
+            else ()
+        )
 
     def known(self, also: Iterable[JobId] = ()) -> dict[JobId, dict[str, Any]]:
         """Return the lines of `grid jobs`, the newest first.
@@ -300,10 +338,18 @@ class JobRegistry:
         for job, entry in self.board.entries():
             told = entry.announcement
             holders = max(told.proof.voters, entry.spec.replicas, key=len)
-            heard = {"epoch": told.epoch, "leader": entry.leader.hex(), "replicas": [peer.hex() for peer in holders]}
+            heard = {
+                "epoch": told.epoch,
+                "leader": entry.leader.hex(),
+                "replicas": [peer.hex() for peer in holders],
+            }
             table[job] = summary(describe(job, entry.spec, told.state, None, heard))
-            table[job]["reachable"] = not entry.live or trio.current_time() - entry.heard_s <= limits.JOB_FORGET_S
-        table |= self.archived.rows(dict.fromkeys((*table, *self.archived.newest(RECENT_JOBS), *also)))
+            table[job]["reachable"] = (
+                not entry.live or trio.current_time() - entry.heard_s <= limits.JOB_FORGET_S
+            )
+        table |= self.archived.rows(
+            dict.fromkeys((*table, *self.archived.newest(RECENT_JOBS), *also))
+        )
         for job in dict.fromkeys((*self.hosted, *self.led)):
             source = self.get(job)
             if source is None:
@@ -317,19 +363,27 @@ class JobRegistry:
         for job, row in table.items():
             known = self.board.get(job)
             row["conflict"] = known is not None and known.conflict is not None
-        sound = [(job, row) for job, row in table.items() if answers.is_row(row)]  # they are made of other peers' words
+        # they are made of other peers' words
+        sound = [(job, row) for job, row in table.items() if answers.is_row(row)]
         return dict(sorted(sound, key=lambda item: -item[1]["submitted_s"]))
 
     def counted(self, job: JobId) -> tuple[int, int]:
         """Return how many tasks of a job are done, and of how many; zeros if unknown."""
-        known = self.hosted.get(job) or self.get(job)  # the log knows more than a leader that has just begun
+        # the log knows more than a leader that has just begun
+        known = self.hosted.get(job) or self.get(job)
         stages = known.describe()["stages"] if known is not None else ()
         return sum(stage["done"] for stage in stages), sum(stage["total"] for stage in stages)
 
     def stranded(self) -> tuple[list[JobRun], list[JobRun]]:
         """Return the runs kept on this machine alone, and those driven by a process of it."""
-        runs = [run for run in self.led.values() if run.output.outcome is None and not run.abandoned]
-        alone = [run for run in runs if run.replica is not None and all(peer == self.me for peer in run.replica.voters)]
+        runs = [
+            run for run in self.led.values() if run.output.outcome is None and not run.abandoned
+        ]
+        alone = [
+            run
+            for run in runs
+            if run.replica is not None and all(peer == self.me for peer in run.replica.voters)
+        ]
         return alone, [run for run in runs if run.replica is None]
 
 

@@ -1,7 +1,8 @@
 """A peer, the daemon on each machine. `Peer` builds its parts and runs them in one nursery.
 
 Parts know each other only through what is handed to them here. A fault in a part's work ends that
-work alone (`dht.supervision`). When `serve` returns, every task, process and socket of the peer is gone.
+work alone (`dht.supervision`). When `serve` returns, every task, process and socket of the peer is
+gone.
 """
 
 from __future__ import annotations
@@ -101,10 +102,12 @@ async def serve(options: JoinOptions, report: Report, network: Network | None = 
     logging.getLogger("kademlia").setLevel(logging.WARNING)  # it logs each step of each lookup
     home = Home.open(options.home, create=True)
     with home.lock():
-        migrate(home, lambda done, total: None)  # `grid join` has done this already, and shown progress.
+        # `grid join` has done this already, and shown progress.
+        migrate(home, lambda done, total: None)
         (home.path / DISPLACED).unlink(missing_ok=True)
         aside.reset_reports(home.path)
-        aside.read(home.path, home.contacts, decode_contacts)  # The DHT would overwrite a damaged file.
+        # The DHT would overwrite a damaged file.
+        aside.read(home.path, home.contacts, decode_contacts)
         await Peer(home, home.settle(options, save=False), report, network or RealNetwork()).run()
 
 
@@ -112,7 +115,12 @@ class Peer:
     """One machine's peer. `run` it once."""
 
     def __init__(
-        self, home: Home, options: JoinOptions, report: Report, network: Network, machine: Machine | None = None
+        self,
+        home: Home,
+        options: JoinOptions,
+        report: Report,
+        network: Network,
+        machine: Machine | None = None,
     ) -> None:
         """report: called with each event that the user is told of: ready, invite, news."""
         self.identity = identity_of(home)
@@ -140,17 +148,35 @@ class Peer:
     retention: Retention
 
     async def run(self) -> None:
-        """Serve until cancelled or `stop` is. Raises ControlError: it can't join, or has no place."""
+        """Serve until cancelled or `stop` is. Raises ControlError: it can't join, or has no
+        place.
+        """
         home, options, machine = self._home, self._options, self._machine
-        membership, bootstrap = await enrol(home, options.invite, self.identity, self._network, options.name or "")
+        membership, bootstrap = await enrol(
+            home, options.invite, self.identity, self._network, options.name or ""
+        )
         quota = max(STORE_BYTES_MIN, int(shutil.disk_usage(home.blobs).free * STORE_SHARE))
         store = BlobStore(home.blobs, quota)
         total = 0 if options.no_work else (options.slots or 1)
-        given = Limits(options.name or "", options.memory_bytes, options.scratch_bytes, options.processes, options.cores)
+        given = Limits(
+            options.name or "",
+            options.memory_bytes,
+            options.scratch_bytes,
+            options.processes,
+            options.cores,
+        )
         allowed = machine.limit(given)
         pool = machine.pool(keeps_spares=total > 0)
-        slots = Slots(pool, total, options.tags or (), options.memory_bytes or resources.machine_bytes()[0])
-        self.jobs = JobRegistry(home.jobs, self.identity.id, self.board, functools.partial(delete_pinned, store), store.pin)
+        slots = Slots(
+            pool, total, options.tags or (), options.memory_bytes or resources.machine_bytes()[0]
+        )
+        self.jobs = JobRegistry(
+            home.jobs,
+            self.identity.id,
+            self.board,
+            functools.partial(delete_pinned, store),
+            store.pin,
+        )
         self.jobs.archived.keep_s = options.keep_s or KEEP_S
         trust = TrustList(home.trusted, membership, machine.probe(), bool(options.allow_network))
         self._profile = Profile(options, membership, slots, self.jobs, self._started_s, trust)
@@ -161,9 +187,20 @@ class Peer:
                 node = await self._listen(nursery, membership, bootstrap)
                 self.board.needs.own = self._profile.hello().features
                 self.access = Access(membership, lambda: trust.policy, self.mesh, self.jobs)
-                fetcher = Fetcher(store, self.mesh.read_blob, request=self.mesh.request, me=self.identity.id)
+                fetcher = Fetcher(
+                    store, self.mesh.read_blob, request=self.mesh.request, me=self.identity.id
+                )
                 self.files = await open_files(
-                    home, options, membership, node, self.mesh, fetcher, self.access, machine, self._rng, overseer
+                    home,
+                    options,
+                    membership,
+                    node,
+                    self.mesh,
+                    fetcher,
+                    self.access,
+                    machine,
+                    self._rng,
+                    overseer,
                 )
                 self.services = Services(
                     self.identity.id,
@@ -205,7 +242,9 @@ class Peer:
         node.polite = False  # what it said would be taken for the other machine's word
         self.stop.cancel()
 
-    async def _listen(self, nursery: trio.Nursery, membership: Membership, bootstrap: list[Address]) -> Node:
+    async def _listen(
+        self, nursery: trio.Nursery, membership: Membership, bootstrap: list[Address]
+    ) -> Node:
         """Start the mesh and the DHT on one port number. Raises ConfigError if it is taken."""
         options, machine = self._options, self._machine
         listen = parse_address(options.listen or "")
@@ -225,7 +264,9 @@ class Peer:
             entropy=machine.entropy,
         )
         try:
-            address = self._profile.listening = await nursery.start(self.mesh.run, await self._same_port(listen))
+            address = self._profile.listening = await nursery.start(
+                self.mesh.run, await self._same_port(listen)
+            )
             node = machine.node(
                 membership=membership,
                 network=self._network,
@@ -263,15 +304,27 @@ class Peer:
         return last
 
     async def _start_parts(
-        self, nursery: trio.Nursery, overseer: Overseer, membership: Membership, bootstrap: list[Address], node: Node
+        self,
+        nursery: trio.Nursery,
+        overseer: Overseer,
+        membership: Membership,
+        bootstrap: list[Address],
+        node: Node,
     ) -> None:
         """Build and start the parts that talk to other peers, and at last serve the user."""
-        home, machine, services, mesh, jobs = self._home, self._machine, self.services, self.mesh, self.jobs
+        home, machine, services, mesh, jobs = (
+            self._home,
+            self._machine,
+            self.services,
+            self.mesh,
+            self.jobs,
+        )
         store, rng, access, trust = services.store, self._rng, self.access, self._profile.trust
         jobs.load()
         disk = shutil.disk_usage(home.jobs)
         self.retention = Retention(jobs.archived, jobs.is_open, store, disk.total, disk.free)
-        store.extend_quota(int(STORE_SHARE * self.retention.blob_bytes))  # kept files are not in the free space
+        # kept files are not in the free space
+        store.extend_quota(int(STORE_SHARE * self.retention.blob_bytes))
 
         def check(chain: Chain) -> Certificate:
             return membership.check(chain, time.time())
@@ -281,22 +334,55 @@ class Peer:
             led.down(peer)
 
         outgoing = OutgoingQueue(mesh, overseer, lost)
-        presence = Presence(self._profile.name, node, mesh, jobs, lambda text: self._report({"event": "news", "text": text}))
+        presence = Presence(
+            self._profile.name,
+            node,
+            mesh,
+            jobs,
+            lambda text: self._report({"event": "news", "text": text}),
+        )
         jobs.names = presence.names
         helper = self._helper = Helper(
-            services, self.identity, self.board, mesh, outgoing, overseer, rng, lambda job: job in jobs.led
+            services,
+            self.identity,
+            self.board,
+            mesh,
+            outgoing,
+            overseer,
+            rng,
+            lambda job: job in jobs.led,
         )
         self._profile.idle_because = helper.idle_because
         self.files.node.catalogue.grants = helper.grants
         assert services.fetcher is not None
-        copy_holder = CopyHolder(jobs.me, store, services.fetcher, outgoing.post, int(KEPT_SHARE * store.quota_bytes))
-        witnesses = Witnesses(jobs.me, self.board, lambda *asked: self.replicas.survey(*asked), overseer)
-        gossip = Gossip(
-            jobs.me, membership.grid, self.board, node, mesh, outgoing, check, rng, lambda *news: hosted.heard(*news), witnesses
+        copy_holder = CopyHolder(
+            jobs.me, store, services.fetcher, outgoing.post, int(KEPT_SHARE * store.quota_bytes)
         )
-        quarantine = Quarantine(home.path / "quarantine", membership, machine.wall_s, outgoing.post, mesh.connected)
+        witnesses = Witnesses(
+            jobs.me, self.board, lambda *asked: self.replicas.survey(*asked), overseer
+        )
+        gossip = Gossip(
+            jobs.me,
+            membership.grid,
+            self.board,
+            node,
+            mesh,
+            outgoing,
+            check,
+            rng,
+            lambda *news: hosted.heard(*news),
+            witnesses,
+        )
+        quarantine = Quarantine(
+            home.path / "quarantine", membership, machine.wall_s, outgoing.post, mesh.connected
+        )
         verification = Verification(
-            membership, mesh, node, quarantine, presence.names, lambda chain: self.members.sync.roster.origin(chain)
+            membership,
+            mesh,
+            node,
+            quarantine,
+            presence.names,
+            lambda chain: self.members.sync.roster.origin(chain),
         )
 
         def may_run(peer: PeerId, spec: JobSpec) -> bool:
@@ -394,7 +480,9 @@ class Peer:
             **dict.fromkeys((messages.Enlist, messages.Survey, messages.Endorse), replicas.request),
         }
         job_list = JobList(jobs, node, mesh, presence)
-        submissions = Submissions(membership, store, node, mesh, replicas.choose, rng, access, verification.check_owners)
+        submissions = Submissions(
+            membership, store, node, mesh, replicas.choose, rng, access, verification.check_owners
+        )
         releases = Releases(node, mesh, self._profile, presence, members.directory, overseer)
         releases.start()
         on_grid = GridCommands(
@@ -411,10 +499,14 @@ class Peer:
             self.files.leave,
             self._leave,
             self.stop.cancel,
-            lambda: refusals(datagrams=node.counters, connections=mesh.counters, messages=router.counters),
+            lambda: refusals(
+                datagrams=node.counters, connections=mesh.counters, messages=router.counters
+            ),
             releases,
         )
-        on_jobs = Commands(queries, job_list, submissions, hosted, led, presence, services, node, owner_requests)
+        on_jobs = Commands(
+            queries, job_list, submissions, hosted, led, presence, services, node, owner_requests
+        )
         on_files = route_files(self.files, router, home)
         await on_jobs.secrets_changed()
         await nursery.start(replicas.run)
@@ -424,7 +516,11 @@ class Peer:
         for run in (helper.run, gossip.run, presence.run, self._announce):
             overseer.keep(run)
         if self._options.discovery and not is_loopback(self._profile.listening[0]):
-            overseer.keep(Discovery(membership.grid, self._profile.listening, node, self.mesh.look_for_twin).run)
+            overseer.keep(
+                Discovery(
+                    membership.grid, self._profile.listening, node, self.mesh.look_for_twin
+                ).run
+            )
         commands = on_grid.table() | on_jobs.table() | on_files | members.commands
         commands["explain"] = releases.with_updates(commands["explain"])
         await nursery.start(machine.control(home).serve, commands)
@@ -467,7 +563,9 @@ class Peer:
             return ""
 
     async def _announce(self) -> None:
-        """Announce jobs led here once more, and release jobs, copies and blobs that nobody needs."""
+        """Announce jobs led here once more, and release jobs, copies and blobs that nobody
+        needs.
+        """
         while True:
             await trio.sleep(limits.ANNOUNCE_S)
             with suppress(OSError):
@@ -483,7 +581,11 @@ class Peer:
         self._profile.leaving = True
         with trio.move_on_after(HAND_OVER_S):
             for run in list(self.jobs.led.values()):
-                if run.replica is not None and len(run.replica.voters) > 1 and run.output.state not in FINAL:
+                if (
+                    run.replica is not None
+                    and len(run.replica.voters) > 1
+                    and run.output.state not in FINAL
+                ):
                     await note(f"handing over {run.spec.name}")
             self.replicas.hand_over()
             await self._hosted.given_up()
@@ -505,5 +607,6 @@ async def _end_restart(store: BlobStore, aside_blobs: AsideBlobs) -> None:
     """Release the blobs of an earlier run, except those that jobs or unreadable data refer to."""
     while True:
         await trio.sleep(RESTART_S)
-        await aside_blobs.refresh()  # This is repeated because data is also set aside, and deleted, later.
+        # This is repeated because data is also set aside, and deleted, later.
+        await aside_blobs.refresh()
         store.unpin("restart")

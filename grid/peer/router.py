@@ -59,7 +59,20 @@ if TYPE_CHECKING:
     from grid.transport.outgoing import OutgoingQueue
     from grid.worker.helper import Helper
 
-ABOUT_JOBS = (Accepted, Beat, Claims, Completed, Drop, GrantChain, GrantTaken, Have, Needs, Printed, Relay, RelayClosed)
+ABOUT_JOBS = (
+    Accepted,
+    Beat,
+    Claims,
+    Completed,
+    Drop,
+    GrantChain,
+    GrantTaken,
+    Have,
+    Needs,
+    Printed,
+    Relay,
+    RelayClosed,
+)
 """The messages that `JobMessages` delivers."""
 BAD = (RefusedError, BadSignature, CodecError, MembershipError, GridError)
 Handler: TypeAlias = Callable[[PeerId, Any], Any]
@@ -119,7 +132,8 @@ class MessageRouter:
             log.debug("a message of %s was dropped: %s", peer.hex()[:8], error)
         except OSError as error:  # this machine's disk, or the job has ended here meanwhile
             log.warning("a message of %s came to nothing: %s", peer.hex()[:8], error)
-        except Exception as error:  # ours: it costs this message, for the next one may be about another job
+        # ours: it costs this message, for the next one may be about another job
+        except Exception as error:
             self.counters["faults"] += 1
             log_fault(f"a message of {peer.hex()[:8]}", error)
 
@@ -154,7 +168,9 @@ class JobMessages:
     def deliver(self, peer: PeerId, message: Any) -> None:
         """Handle a message. Raises what the run or the helper does."""
         completed = isinstance(message, Completed)
-        job = JobId(codec.decode(message.signed.payload, Completion).job if completed else message.job)
+        job = JobId(
+            codec.decode(message.signed.payload, Completion).job if completed else message.job
+        )
         run = self.jobs.led.get(job)
         if isinstance(message, Needs):
             self.helper.needed(peer, message)
@@ -173,7 +189,8 @@ class JobMessages:
         elif isinstance(message, Claims | Completed) and job in self.jobs.archived:
             entry = self.jobs.board.get(job)
             if entry is not None:
-                self.outgoing.post(peer, entry.announcement)  # it has not heard that the job is over
+                # it has not heard that the job is over
+                self.outgoing.post(peer, entry.announcement)
 
     async def steal(self, peer: PeerId, message: Steal) -> Message:
         """Return tasks for an idle peer, or who may have some."""
@@ -186,7 +203,11 @@ class JobMessages:
         needs = self.jobs.board.needs.of(known.spec) if known is not None else ()
         answer = await self._steal(job, peer, message)
         # Only the leader asks for bare ranges, and it knows the needs.
-        return Needs(job, needs, answer) if needs and isinstance(answer, Give) and not message.bare else answer
+        return (
+            Needs(job, needs, answer)
+            if needs and isinstance(answer, Give) and not message.bare
+            else answer
+        )
 
     async def _steal(self, job: JobId, peer: PeerId, message: Steal) -> Message:
         run, helped = self.jobs.led.get(job), self.helper.jobs.get(job)

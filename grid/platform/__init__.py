@@ -15,7 +15,11 @@ import sys
 
 # This runs before any module of ours imports `fcntl` or `resource`, which Windows lacks.
 if sys.platform == "win32":
-    raise SystemExit("grid does not run on Windows itself: install WSL2 with `wsl --install` and use grid there")
+    raise SystemExit(
+        "grid does not run on Windows itself: install WSL2 with `wsl --install` and use grid there"
+    )
 
 ENVIRONMENT_AT_IMPORT = dict(os.environb)
-"""See `processes.initial_environment`. Other modules here are imported only when they are needed."""
+"""See `processes.initial_environment`. Other modules here are imported only when they are
+needed.
+"""

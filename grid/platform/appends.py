@@ -37,7 +37,9 @@ from typing import Final, NamedTuple
 from grid.platform.features import HAS_PROC, c_function
 
 KERNEL_MIN: Final = (5, 9)
-"""Older kernels can't let a call continue, or don't say when the last user of a filter has ended."""
+"""Older kernels can't let a call continue, or don't say when the last user of a filter has
+ended.
+"""
 PATH_BYTES_MAX: Final = 4096
 
 
@@ -50,7 +52,10 @@ class _Abi(NamedTuple):
     open: int
 
 
-_ABI: Final = {"x86_64": _Abi(0xC000003E, 317, 257, 2), "aarch64": _Abi(0xC00000B7, 277, 56, 0xFFFFFFFF)}.get(os.uname().machine)
+_ABI: Final = {
+    "x86_64": _Abi(0xC000003E, 317, 257, 2),
+    "aarch64": _Abi(0xC00000B7, 277, 56, 0xFFFFFFFF),
+}.get(os.uname().machine)
 _LOAD, _AND, _JUMP, _EQUAL, _RETURN = 0x20, 0x54, 0x05, 0x15, 0x06  # instructions of classic BPF
 _NUMBER_AT, _ARCHITECTURE_AT, _ARGUMENTS_AT = 0, 4, 16  # offsets in struct seccomp_data
 _ALLOW, _NOTIFY = 0x7FFF0000, 0x7FC00000
@@ -103,20 +108,33 @@ def _install_filter() -> int:
     """Return the descriptor of the new filter's listener, or -1 if there can be none here."""
     system_call = c_function("syscall")
     version = tuple(map(int, re.findall(r"\d+", os.uname().release)[:2]))
-    if not HAS_PROC or system_call is None or _ABI is None or sys.maxsize < 1 << 32 or version < KERNEL_MIN:
+    if (
+        not HAS_PROC
+        or system_call is None
+        or _ABI is None
+        or sys.maxsize < 1 << 32
+        or version < KERNEL_MIN
+    ):
         return -1
     instructions = _instructions(_ABI)
-    code = ctypes.create_string_buffer(b"".join(struct.pack("=HBBI", *each) for each in instructions))
+    code = ctypes.create_string_buffer(
+        b"".join(struct.pack("=HBBI", *each) for each in instructions)
+    )
     program = struct.pack("HP", len(instructions), ctypes.addressof(code))
-    for extra in (_WAIT_KILLABLE, 0):  # since Linux 5.19, it keeps signals from interrupting a call that is being read
-        numbers = map(ctypes.c_long, (_ABI.seccomp, _SET_MODE_FILTER, _NEW_LISTENER | _SPEC_ALLOW | extra))
+    # since Linux 5.19, it keeps signals from interrupting a call that is being read
+    for extra in (_WAIT_KILLABLE, 0):
+        numbers = map(
+            ctypes.c_long, (_ABI.seccomp, _SET_MODE_FILTER, _NEW_LISTENER | _SPEC_ALLOW | extra)
+        )
         if (listener := int(system_call(*numbers, program))) >= 0:
             return listener
     return -1
 
 
 def _instructions(abi: _Abi) -> list[tuple[int, int, int, int]]:
-    """Return the filter. An instruction has a code, how many to skip if true and if false, and a value."""
+    """Return the filter. An instruction has a code, how many to skip if true and if false, and a
+    value.
+    """
     wanted = os.O_APPEND | os.O_CREAT
     return [
         (_LOAD, 0, 0, _ARCHITECTURE_AT),
@@ -174,7 +192,8 @@ class AppendMonitor:
         fcntl.ioctl(listener, _RECEIVE, notification)
         identifier, pid, _, number, _, _, *arguments = _NOTIFICATION.unpack(notification)
         root, log = self._listeners[listener]
-        with contextlib.suppress(OSError, OverflowError):  # a bad argument is for the call itself to report
+        # a bad argument is for the call itself to report
+        with contextlib.suppress(OSError, OverflowError):
             is_openat = _ABI is not None and number == _ABI.openat
             path = _read_path(pid, *(arguments[:2] if is_openat else (_AT_FDCWD, arguments[0])))
             # A file that has content was there before the task, or was first opened in another way.
@@ -198,5 +217,8 @@ def _read_path(pid: int, folder: int, address: int) -> str:
         path = os.fsdecode(os.pread(memory.fileno(), PATH_BYTES_MAX, address).partition(b"\0")[0])
     if not os.path.isabs(path):
         folder = ctypes.c_int(folder).value
-        path = os.path.join(os.readlink(f"/proc/{pid}/cwd" if folder == _AT_FDCWD else f"/proc/{pid}/fd/{folder}"), path)
+        path = os.path.join(
+            os.readlink(f"/proc/{pid}/cwd" if folder == _AT_FDCWD else f"/proc/{pid}/fd/{folder}"),
+            path,
+        )
     return path

@@ -24,7 +24,11 @@ def cpus() -> int:
 def memory_bytes() -> int:
     """Return the machine's memory, or the limit of this process's cgroup if that is lower."""
     names = "memory.max", "memory.limit_in_bytes"  # cgroup v2 and v1
-    limits = [read_kernel_file(f"{folder}/{name}").strip() for folder in _cgroups("memory") for name in names]
+    limits = [
+        read_kernel_file(f"{folder}/{name}").strip()
+        for folder in _cgroups("memory")
+        for name in names
+    ]
     return min([physical_bytes(), *(int(limit) for limit in limits if limit.isdigit())])
 
 
@@ -55,13 +59,16 @@ def _cpu_quotas() -> Iterator[float]:
         # Version 2 has "QUOTA PERIOD" in one file, and version 1 has a file for each number.
         # Without a limit, the quota is "max" or -1.
         words = read_kernel_file(f"{folder}/cpu.max").split()
-        words = words or [read_kernel_file(f"{folder}/cpu.cfs_{name}_us").strip() for name in ("quota", "period")]
+        words = words or [
+            read_kernel_file(f"{folder}/cpu.cfs_{name}_us").strip() for name in ("quota", "period")
+        ]
         if len(words) == 2 and all(word.isdigit() and int(word) for word in words):
             yield int(words[0]) / int(words[1])
 
 
 def _cgroups(controller: str) -> list[str]:
-    """Return the folders of this process's cgroup and its visible ancestors, whose limits all apply.
+    """Return the folders of this process's cgroup and its visible ancestors, whose limits all
+    apply.
 
     A machine may have both versions of cgroups at once. Version 2 has a single hierarchy, named ""
     here, and version 1 has a hierarchy for each controller.
@@ -76,16 +83,21 @@ def _cgroups(controller: str) -> list[str]:
         below = os.path.relpath(own.get(hierarchy) or "/", root).split("/")
         if below[0] in (".", ".."):
             below = []
-        folders |= dict.fromkeys("/".join([mount_point, *below[:depth]]) for depth in range(len(below) + 1))
+        folders |= dict.fromkeys(
+            "/".join([mount_point, *below[:depth]]) for depth in range(len(below) + 1)
+        )
     return list(folders)
 
 
 def _mounts(controller: str) -> Iterator[tuple[str, str, str]]:
     """Yield the hierarchy, the root within it and the mount point of each mount that may count."""
-    yield "", "/", "/sys/fs/cgroup"  # the usual places, where runtimes that emulate cgroups put them
+    # the usual places, where runtimes that emulate cgroups put them
+    yield "", "/", "/sys/fs/cgroup"
     yield controller, "/", f"/sys/fs/cgroup/{controller}"
     table = os.fsdecode(read_kernel_file("/proc/self/mountinfo"))
-    for root, mount_point, kind, options in re.findall(r"(?m)^\S+ \S+ \S+ (/\S*) (\S+) .* - (cgroup2?) \S+ (\S+)$", table):
+    for root, mount_point, kind, options in re.findall(
+        r"(?m)^\S+ \S+ \S+ (/\S*) (\S+) .* - (cgroup2?) \S+ (\S+)$", table
+    ):
         if kind == "cgroup2" or controller in options.split(","):
             yield "" if kind == "cgroup2" else controller, _unescape(root), _unescape(mount_point)
 

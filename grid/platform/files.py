@@ -10,7 +10,9 @@ import struct
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from io import FileIO
-from os import listdir  # Every map calls this, so it is bound before the grid patches it or a script mocks it.
+
+# Every map calls this, so it is bound before the grid patches it or a script mocks it.
+from os import listdir
 from typing import Final
 
 from grid.platform.features import HAS_PROC, optional
@@ -20,7 +22,9 @@ COPY_BYTES: Final = 1 << 20
 SCANNED_DESCRIPTORS_MAX: Final = 8192
 """If the system has no folder of open descriptors, all numbers below this one are tried."""
 _DESCRIPTORS: Final = "/proc/self/fd" if HAS_PROC else "/dev/fd"
-_CANT_COPY_HERE: Final = frozenset({errno.EXDEV, errno.ENOSYS, errno.EINVAL, errno.EOPNOTSUPP, errno.EPERM})
+_CANT_COPY_HERE: Final = frozenset(
+    {errno.EXDEV, errno.ENOSYS, errno.EINVAL, errno.EOPNOTSUPP, errno.EPERM}
+)
 
 
 def sync(fd: int) -> None:
@@ -31,7 +35,8 @@ def sync(fd: int) -> None:
             fcntl.fcntl(fd, full_sync)
             return
         except OSError as error:
-            if error.errno not in (errno.ENOTSUP, errno.ENOTTY, errno.EINVAL):  # a network disk lacks it
+            # a network disk lacks it
+            if error.errno not in (errno.ENOTSUP, errno.ENOTTY, errno.EINVAL):
                 raise
     os.fsync(fd)
 
@@ -59,7 +64,8 @@ def copy_some(source: int, target: int, offset: int, length: int) -> int:
 
 
 def grant_rights(folder: int, name: str, kind: int, rights: int) -> None:
-    """Add `rights` to the mode of an entry in a folder, if it is of this kind (`stat.S_IFDIR`, say).
+    """Add `rights` to the mode of an entry in a folder, if it is of this kind (`stat.S_IFDIR`,
+    say).
 
     On Linux no link is followed, even if a job swaps one in meanwhile. The fallback can't promise
     that, but it runs only where there is no sandbox, so that jobs have the user's rights anyway.
@@ -89,7 +95,11 @@ def shared_lock(path: str, start: int, length: int) -> Iterator[None]:
         yield
         return
     with FileIO(path) as file:
-        fcntl.fcntl(file, fcntl.F_OFD_SETLK, struct.pack("hhqqi4x", fcntl.F_RDLCK, os.SEEK_SET, start, length, 0))
+        fcntl.fcntl(
+            file,
+            fcntl.F_OFD_SETLK,
+            struct.pack("hhqqi4x", fcntl.F_RDLCK, os.SEEK_SET, start, length, 0),
+        )
         yield
 
 

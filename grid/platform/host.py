@@ -34,8 +34,11 @@ def machine_id() -> str:
         if get_uuid(found, no_timeout) == 0:
             return found.raw.hex()
     card = uuid.getnode()
-    stable_card = "" if card >> 40 & 1 else f"{card:x}"  # the multicast bit says that getnode made it up
-    return hashlib.blake2b(f"{socket.gethostname()}/{stable_card}".encode(), digest_size=16).hexdigest()
+    # the multicast bit says that getnode made it up
+    stable_card = "" if card >> 40 & 1 else f"{card:x}"
+    return hashlib.blake2b(
+        f"{socket.gethostname()}/{stable_card}".encode(), digest_size=16
+    ).hexdigest()
 
 
 def network_cards() -> list[str]:
@@ -45,5 +48,11 @@ def network_cards() -> list[str]:
     """
     cards: list[str] = []
     with contextlib.suppress(OSError):
-        cards = [f"/sys/class/net/{name}" for name in os.listdir("/sys/class/net")] if HAS_PROC else []
-    return sorted(read_kernel_file(f"{card}/address").decode().strip() for card in cards if os.path.exists(f"{card}/device"))
+        cards = (
+            [f"/sys/class/net/{name}" for name in os.listdir("/sys/class/net")] if HAS_PROC else []
+        )
+    return sorted(
+        read_kernel_file(f"{card}/address").decode().strip()
+        for card in cards
+        if os.path.exists(f"{card}/device")
+    )

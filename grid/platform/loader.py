@@ -21,7 +21,11 @@ _NEEDED_TO_START: Final = "LD_", "DYLD_", "PYTHONHOME"
 
 def started_with() -> dict[str, str]:
     """Return this process's first environment, without what the interpreter was told to ignore."""
-    found = {os.fsdecode(name): os.fsdecode(value) for name, value in initial_environment().items() if name}
+    found = {
+        os.fsdecode(name): os.fsdecode(value)
+        for name, value in initial_environment().items()
+        if name
+    }
     if sys.flags.ignore_environment:
         return {name: value for name, value in found.items() if not name.startswith("PYTHON")}
     return found
@@ -32,8 +36,12 @@ def restarting_environment() -> dict[str, str]:
 
     A script may have replaced or removed them since, for the programs that it runs.
     """
-    now = {name: value for name, value in os.environ.items() if not name.startswith(_NEEDED_TO_START)}
-    return now | {name: value for name, value in started_with().items() if name.startswith(_NEEDED_TO_START)}
+    now = {
+        name: value for name, value in os.environ.items() if not name.startswith(_NEEDED_TO_START)
+    }
+    return now | {
+        name: value for name, value in started_with().items() if name.startswith(_NEEDED_TO_START)
+    }
 
 
 def library_path() -> tuple[str, ...]:

@@ -34,13 +34,15 @@ def has_memfd() -> bool:
 def anonymous_file(name: str, fixed_size: int = 0) -> int:
     """Return the descriptor of a new file that has no name in any folder. Raises OSError.
 
-    `name` only helps with debugging. With `fixed_size` the file has that size, and a memfd is sealed
-    so that no process can change it: reading a mapping whose file was shortened kills the reader.
-    The fallback is a temporary file, which can't be sealed.
+    `name` only helps with debugging. With `fixed_size` the file has that size, and a memfd is
+    sealed so that no process can change it: reading a mapping whose file was shortened kills the
+    reader. The fallback is a temporary file, which can't be sealed.
     """
     if has_memfd():
         # The C library has this call even where Python was built without it.
-        fd: int = c_function("memfd_create")(name.encode(), _MFD_CLOEXEC | (_MFD_ALLOW_SEALING if fixed_size else 0))
+        fd: int = c_function("memfd_create")(
+            name.encode(), _MFD_CLOEXEC | (_MFD_ALLOW_SEALING if fixed_size else 0)
+        )
         if fd < 0:
             raise _last_error()
     else:
@@ -74,7 +76,10 @@ def open_shared(path: str, bytes_max: int, pid: int | None = None) -> int:
     if named is not None and has_memfd():
         handle = os.open(path if pid is None else f"/proc/{pid}/fd/{named[1]}", os.O_PATH)
         try:
-            if os.readlink(f"/proc/self/fd/{handle}").startswith("/memfd:") and os.fstat(handle).st_size <= bytes_max:
+            if (
+                os.readlink(f"/proc/self/fd/{handle}").startswith("/memfd:")
+                and os.fstat(handle).st_size <= bytes_max
+            ):
                 return os.open(f"/proc/self/fd/{handle}", os.O_RDONLY | os.O_NONBLOCK)
         finally:
             os.close(handle)

@@ -34,8 +34,14 @@ class Notifications:
         self._polled = ctypes.create_string_buffer(struct.pack("ihh", self._fd, select.POLLIN, 0))
 
     def watch(self, folder: str, kinds: int) -> int | None:
-        """Watch a folder for these kinds of event. Return the watch's number, or None on failure."""
-        number = c_function("inotify_add_watch")(self._fd, os.fsencode(folder), kinds) if self.active else -1
+        """Watch a folder for these kinds of event. Return the watch's number, or None on
+        failure.
+        """
+        number = (
+            c_function("inotify_add_watch")(self._fd, os.fsencode(folder), kinds)
+            if self.active
+            else -1
+        )
         return number if number >= 0 else None
 
     def quiet(self) -> bool:

@@ -34,7 +34,9 @@ def _prctl(option: int, value: int) -> None:
 
 
 def children(pid: int) -> list[int]:
-    """Return the children of a process's first thread, oldest first, or [] if /proc doesn't tell."""
+    """Return the children of a process's first thread, oldest first, or [] if /proc doesn't
+    tell.
+    """
     return [int(word) for word in read_kernel_file(f"/proc/{pid}/task/{pid}/children").split()]
 
 
@@ -45,7 +47,9 @@ def inner_pid(pid: int) -> int:
 
 
 def may_have_children() -> bool:
-    """Return False if this process certainly has no children. No child's exit status is consumed."""
+    """Return False if this process certainly has no children. No child's exit status is
+    consumed.
+    """
     try:
         if wait := optional(os, "waitid"):
             wait(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
@@ -76,7 +80,9 @@ def reap(clean_up: Callable[[int], None]) -> tuple[int, int] | None:
     return pid, os.waitstatus_to_exitcode(status)
 
 
-def limit_allocations(size: int, set_limit: Callable[[int, tuple[int, int]], None] = resource.setrlimit) -> None:
+def limit_allocations(
+    size: int, set_limit: Callable[[int, tuple[int, int]], None] = resource.setrlimit
+) -> None:
     """Have the kernel refuse this process more than `size` bytes of data; 0 lifts the limit.
 
     Not every kernel enforces this for mapped memory, so the peer also watches what a worker uses.
@@ -87,8 +93,14 @@ def limit_allocations(size: int, set_limit: Callable[[int, tuple[int, int]], Non
 
 
 def initial_environment() -> dict[bytes, bytes]:
-    """Return the variables that this process was started with, or else had when it imported grid."""
-    entries = [entry.partition(b"=") for entry in read_kernel_file("/proc/self/environ").split(b"\0") if entry]
+    """Return the variables that this process was started with, or else had when it imported
+    grid.
+    """
+    entries = [
+        entry.partition(b"=")
+        for entry in read_kernel_file("/proc/self/environ").split(b"\0")
+        if entry
+    ]
     return {name: value for name, _, value in entries} or dict(ENVIRONMENT_AT_IMPORT)
 
 

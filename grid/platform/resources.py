@@ -34,7 +34,9 @@ def tree(pid: int) -> Iterator[int]:
     if not HAS_PROC:
         yield pid
         with suppress(psutil.Error):
-            yield from [child.pid for child in psutil.Process(pid).children(recursive=True)][: PROCESSES_MAX - 1]
+            yield from [child.pid for child in psutil.Process(pid).children(recursive=True)][
+                : PROCESSES_MAX - 1
+            ]
         return
     pending = [pid]
     for _ in range(PROCESSES_MAX):
@@ -50,7 +52,14 @@ def own_bytes(pid: int) -> int:
     """Return the resident memory of one process, without mapped files where the system can tell."""
     if HAS_PROC:
         lines = read_kernel_file(f"/proc/{pid}/status").splitlines()
-        return sum(int(line.split()[1]) for line in lines if line.startswith((b"RssAnon:", b"RssShmem:"))) << 10
+        return (
+            sum(
+                int(line.split()[1])
+                for line in lines
+                if line.startswith((b"RssAnon:", b"RssShmem:"))
+            )
+            << 10
+        )
     with suppress(psutil.Error):
         memory = psutil.Process(pid).memory_info()
         return int(memory.rss - getattr(memory, "shared", 0))
@@ -72,12 +81,18 @@ def proportional_bytes(pids: Iterable[int]) -> tuple[int, int]:
         return sum(map(_unique_bytes, pids)), 0
     sizes = {}
     for pid, thread in living(pids):
-        text = read_kernel_file(f"/proc/{thread}/status") + read_kernel_file(f"/proc/{thread}/smaps_rollup")
+        text = read_kernel_file(f"/proc/{thread}/status") + read_kernel_file(
+            f"/proc/{thread}/smaps_rollup"
+        )
         sizes[pid] = {key: int(number) for key, number in _NUMBER.findall(text)}
     own = mapped = 0
     for pid, _ in living(sizes):  # the share of one that has ended meanwhile went to the others
         kib = sizes[pid]
-        own += kib.get(b"Pss_Anon", kib.get(b"RssAnon", 0)) + kib.get(b"SwapPss", kib.get(b"VmSwap", 0)) + kib.get(b"VmPTE", 0)
+        own += (
+            kib.get(b"Pss_Anon", kib.get(b"RssAnon", 0))
+            + kib.get(b"SwapPss", kib.get(b"VmSwap", 0))
+            + kib.get(b"VmPTE", 0)
+        )
         mapped += kib.get(b"Pss_Shmem", kib.get(b"RssShmem", 0))
     return own << 10, mapped << 10
 

@@ -40,7 +40,8 @@ def short_address(folder: str | os.PathLike[str], name: str) -> Iterator[str]:
     else:
         import tempfile
 
-        with tempfile.TemporaryDirectory(prefix="grid-", dir="/tmp") as short:  # TMPDIR may be deep too
+        # TMPDIR may be deep too
+        with tempfile.TemporaryDirectory(prefix="grid-", dir="/tmp") as short:
             os.symlink(os.path.abspath(folder), f"{short}/link")
             yield f"{short}/link/{name}"
 
@@ -50,5 +51,7 @@ def peer_uid(connection: Connected) -> int | None:
     option = optional(socket, "SO_PEERCRED")
     if option is None:
         return None
-    _pid, uid, _gid = _CREDENTIALS.unpack(connection.getsockopt(socket.SOL_SOCKET, option, _CREDENTIALS.size))
+    _pid, uid, _gid = _CREDENTIALS.unpack(
+        connection.getsockopt(socket.SOL_SOCKET, option, _CREDENTIALS.size)
+    )
     return int(uid)

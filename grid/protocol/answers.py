@@ -212,11 +212,15 @@ def is_row(row: Any) -> bool:
 
 
 def _check_plain(value: Any, depth: int = 0) -> None:
-    """Raise ValueError for what Python reads as JSON, but msgpack or other readers of JSON can't take."""
+    """Raise ValueError for what Python reads as JSON, but msgpack or other readers of JSON can't
+    take.
+    """
     if isinstance(value, list | dict):
         if depth >= DEPTH_MAX:
             raise ValueError("it is nested too deeply")
         for each in value.values() if isinstance(value, dict) else value:
             _check_plain(each, depth + 1)
-    elif (isinstance(value, int) and value.bit_length() > 63) or (isinstance(value, float) and not math.isfinite(value)):
+    elif (isinstance(value, int) and value.bit_length() > 63) or (
+        isinstance(value, float) and not math.isfinite(value)
+    ):
         raise ValueError("a number is out of range")

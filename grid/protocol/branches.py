@@ -1,10 +1,10 @@
 """Who may lead a job, for peers that hold no replica of it.
 
 A *branch* is one history of a job's log. The root branch has no name. Survivors that lost their
-majority open another one, which knows its ancestors. It is named by what it is based on: of two, the
-one that has more of their parent's log has the lower name.
-Epochs compare only within a branch. A *leader proof* is the signatures of a majority of a branch's
-voters for one leader in one epoch. Only signatures and counts are checked here, never a claim.
+majority open another one, which knows its ancestors. It is named by what it is based on: of two,
+the one that has more of their parent's log has the lower name. Epochs compare only within a branch.
+A *leader proof* is the signatures of a majority of a branch's voters for one leader in one epoch.
+Only signatures and counts are checked here, never a claim.
 """
 
 from __future__ import annotations
@@ -33,8 +33,9 @@ RANK_BYTES: Final = 8
 class Branch(msgspec.Struct, array_like=True, frozen=True):
     """name b"": the root. base_epoch, base_version: the newest announcement of the parent that was
     known when it was opened. bases: of the parent's ancestors, root first, when the branches after
-    them were opened. shown: the place in its path of the last branch that was confirmed, itself or an
-    ancestor."""
+    them were opened. shown: the place in its path of the last branch that was confirmed, itself or
+    an ancestor.
+    """
 
     name: bytes = b""
     ancestors: tuple[bytes, ...] = ()  # the root's b"" first
@@ -47,18 +48,25 @@ class Branch(msgspec.Struct, array_like=True, frozen=True):
         """Return (epoch, version) at which the history left this ancestor. Raises ValueError."""
         bases = (*self.bases, (self.base_epoch, self.base_version))
         at = self.ancestors.index(ancestor)
-        return bases[at] if len(bases) == len(self.ancestors) else bases[-1]  # who sent it may have left some out
+        # who sent it may have left some out
+        return bases[at] if len(bases) == len(self.ancestors) else bases[-1]
 
     def lacks(self, ancestor: bytes, term: int, index: int) -> bool:
         """Return whether this history left an ancestor's before this entry of its log."""
         names = (*self.ancestors, self.name)
-        return ancestor in self.ancestors and names[names.index(ancestor) + 1][:RANK_BYTES] > _rank(term, index)
+        return ancestor in self.ancestors and names[names.index(ancestor) + 1][:RANK_BYTES] > _rank(
+            term, index
+        )
 
-    def child(self, last_term: int, last_index: int, state: bytes, opener: bytes, epoch: int, version: int) -> Branch:
+    def child(
+        self, last_term: int, last_index: int, state: bytes, opener: bytes, epoch: int, version: int
+    ) -> Branch:
         """Return the branch that `opener` opens here. Raises RefusedError when it is too deep."""
         if len(self.ancestors) >= DEPTH_MAX:
             raise RefusedError("the job lost its majority too often")
-        digest = blake3(codec.encode((self.name, last_term, last_index, blake3(state).digest(), opener))).digest(12)
+        digest = blake3(
+            codec.encode((self.name, last_term, last_index, blake3(state).digest(), opener))
+        ).digest(12)
         name = _rank(last_term, last_index) + digest
         bases = (*self.bases, (self.base_epoch, self.base_version)) if self.ancestors else ()
         return Branch(name, (*self.ancestors, self.name), epoch, version, bases, self.shown)
@@ -89,17 +97,31 @@ def _statement(job: bytes, branch: bytes, epoch: int, leader: bytes) -> bytes:
 
 def endorse(job: bytes, branch: bytes, epoch: int, leader: PeerId, voter: Identity) -> Endorsement:
     """A voter's word for the leader it follows in this epoch."""
-    return Endorsement(voter.public, voter.sign(ENDORSEMENT_DOMAIN, _statement(job, branch, epoch, leader)))
+    return Endorsement(
+        voter.public, voter.sign(ENDORSEMENT_DOMAIN, _statement(job, branch, epoch, leader))
+    )
 
 
-def check_endorsement(endorsement: Endorsement, job: bytes, branch: bytes, epoch: int, leader: PeerId) -> PeerId:
+def check_endorsement(
+    endorsement: Endorsement, job: bytes, branch: bytes, epoch: int, leader: PeerId
+) -> PeerId:
     """Whose word for the leader it is. Raises BadSignature."""
-    verify(endorsement.key, ENDORSEMENT_DOMAIN, _statement(job, branch, epoch, leader), endorsement.signature)
+    verify(
+        endorsement.key,
+        ENDORSEMENT_DOMAIN,
+        _statement(job, branch, epoch, leader),
+        endorsement.signature,
+    )
     return peer_id(endorsement.key)
 
 
 def check_leader_proof(
-    proof: LeaderProof, job: bytes, branch: bytes, epoch: int, leader: PeerId, known: Iterable[bytes]
+    proof: LeaderProof,
+    job: bytes,
+    branch: bytes,
+    epoch: int,
+    leader: PeerId,
+    known: Iterable[bytes],
 ) -> None:
     """Raises RefusedError, BadSignature unless a majority of the voters endorsed the leader, one
     that is `known` among them.
@@ -118,10 +140,17 @@ def check_leader_proof(
         voter = peer_id(endorsement.key)
         if voter not in voters or voter in endorsed:
             raise RefusedError("an endorsement by nobody, or twice by one")
-        verify(endorsement.key, ENDORSEMENT_DOMAIN, _statement(job, branch, epoch, leader), endorsement.signature)
+        verify(
+            endorsement.key,
+            ENDORSEMENT_DOMAIN,
+            _statement(job, branch, epoch, leader),
+            endorsement.signature,
+        )
         endorsed.add(voter)
     if 2 * len(endorsed) <= len(voters):
-        raise RefusedError(f"{len(endorsed)} of {len(voters)} voters endorse the leader: that is no majority")
+        raise RefusedError(
+            f"{len(endorsed)} of {len(voters)} voters endorse the leader: that is no majority"
+        )
     if endorsed.isdisjoint(known):
         raise RefusedError("nobody who is known to hold the job endorses the leader")
 
@@ -162,11 +191,13 @@ def _parent_wins(parent: Standing, child: Branch) -> bool:
 def precedes(a: Branch, b: Branch) -> bool:
     """Return whether `a` goes on where two branches meet of which neither comes from the other.
 
-    It does if only its output has been shown since their histories parted; else the lower name there
-    decides, which is that of the branch with more of their parent's log.
+    It does if only its output has been shown since their histories parted; else the lower name
+    there decides, which is that of the branch with more of their parent's log.
     """
     path_a, path_b = path(a), path(b)
-    parted = next((at for at, (one, other) in enumerate(zip(path_a, path_b, strict=False)) if one != other), 0)
+    parted = next(
+        (at for at, (one, other) in enumerate(zip(path_a, path_b, strict=False)) if one != other), 0
+    )
     shown = a.shown >= parted
     return path_a < path_b if shown == (b.shown >= parted) else shown
 

@@ -37,7 +37,8 @@ def decode(data: bytes | bytearray | memoryview, type_: type[T]) -> T:
     """Return the value of `type_` that `data` holds. Raises `CodecError` for anything else.
 
     Signed values can't be migrated. A type that was once signed in another layout therefore has a
-    class method `from_earlier_layout(data)`, which returns None if the data isn't in that one either.
+    class method `from_earlier_layout(data)`, which returns None if the data isn't in that one
+    either.
     """
     decoder = _decoder(type_)  # type: ignore[arg-type]  # a type that can't be decoded is the caller's fault
     try:

@@ -53,6 +53,16 @@ def in_one_line(error: BaseException) -> str:
     cause = cause_of(error)
     text = " ".join(str(cause).split())
     if isinstance(cause, OSError):
-        return f"{cause.strerror}: {cause.filename}" if cause.strerror and cause.filename else cause.strerror or text
+        return (
+            f"{cause.strerror}: {cause.filename}"
+            if cause.strerror and cause.filename
+            else cause.strerror or text
+        )
     is_ours = type(cause).__module__.startswith(("grid.", "dht."))
-    return text if is_ours and text else f"{type(cause).__name__}: {text}" if text else type(cause).__name__
+    return (
+        text
+        if is_ours and text
+        else f"{type(cause).__name__}: {text}"
+        if text
+        else type(cause).__name__
+    )

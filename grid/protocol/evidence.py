@@ -1,4 +1,5 @@
-"""Signed words on results: a peer's receipt for its own, and the evidence that one of them was wrong.
+"""Signed words on results: a peer's receipt for its own, and the evidence that one of them was
+wrong.
 
 Evidence holds only if the accused has signed another hash for the same task, function and arguments
 than its judge and a further witness have. It has hashes alone, no results. No I/O.
@@ -41,7 +42,9 @@ class Receipt(msgspec.Struct, array_like=True, frozen=True):
 
 
 class Verdict(msgspec.Struct, array_like=True, frozen=True):
-    """Receipts that cover `task`: the accused's, the judge's, and another witness's. at_s: unix time."""
+    """Receipts that cover `task`: the accused's, the judge's, and another witness's. at_s: unix
+    time.
+    """
 
     task: int
     receipts: tuple[Signed, Signed, Signed]
@@ -49,7 +52,9 @@ class Verdict(msgspec.Struct, array_like=True, frozen=True):
 
 
 class Finding(NamedTuple):
-    """What evidence shows. owner: the judge's, whose jobs shun the peer until `until_s` (unix time)."""
+    """What evidence shows. owner: the judge's, whose jobs shun the peer until `until_s` (unix
+    time).
+    """
 
     peer: PeerId
     owner: bytes
@@ -57,15 +62,21 @@ class Finding(NamedTuple):
     until_s: int
 
 
-def check_evidence(evidence: Evidence, check: Callable[[Chain], Certificate], now_s: float) -> Finding:
-    """Return what it shows. Raises RefusedError, BadSignature, CodecError, and what `check` raises."""
+def check_evidence(
+    evidence: Evidence, check: Callable[[Chain], Certificate], now_s: float
+) -> Finding:
+    """Return what it shows. Raises RefusedError, BadSignature, CodecError, and what `check`
+    raises.
+    """
     if len(evidence.verdict.payload) > VERDICT_BYTES_MAX:
         raise RefusedError("a verdict beyond measure")
     certificate = check(evidence.chain)
     judge, verdict = open_signed(evidence.verdict, VERDICT_DOMAIN, Verdict)
     if not now_s - QUARANTINE_S < verdict.at_s < now_s + CLOCK_SKEW_S_MAX:
         raise RefusedError("a verdict that has run out, or is from the future")
-    peers, receipts = zip(*(open_signed(each, RECEIPT_DOMAIN, Receipt) for each in verdict.receipts), strict=True)
+    peers, receipts = zip(
+        *(open_signed(each, RECEIPT_DOMAIN, Receipt) for each in verdict.receipts), strict=True
+    )
     if not judge == peers[1] == peer_id(certificate.key) or len({*peers}) < len(peers):
         raise RefusedError("a verdict without its judge's own result, or without another witness")
     if len({(each.job, each.stage, each.function, each.segment) for each in receipts}) > 1:

@@ -14,10 +14,14 @@ PREPARE: Final = "prepare"
 """The peer answers `Prepare`, and passes on a job that it leads but can't start."""
 
 NEEDS: Final = "needs"
-"""The peer understands the message `Needs` and the event `Needed` (`grid.protocol.gossip.needs`)."""
+"""The peer understands the message `Needs` and the event `Needed`
+(`grid.protocol.gossip.needs`).
+"""
 
 FORGET: Final = "forget"
-"""The peer answers the methods "forget" and "fetched" of `Ask`: see grid/peer/jobs/owner_requests.py."""
+"""The peer answers the methods "forget" and "fetched" of `Ask`: see
+grid/peer/jobs/owner_requests.py.
+"""
 
 FORMAT_1: Final = "format-1"
 """The peer reads the specs that the release 19180a6 signed (`JobSpec.from_earlier_layout`)."""
@@ -28,11 +32,15 @@ ABILITIES: Final[dict[str, str]] = {
     NEEDS: "take part in jobs that use later features",
     FORMAT_1: "run jobs left by the first release",
 }
-"""Each feature of this release, with the words that complete "this machine can't ..." for people."""
+"""Each feature of this release, with the words that complete "this machine can't ..." for
+people.
+"""
 
 SUPPORTED: Final = tuple(ABILITIES)
 
 NEEDS_MAX: Final = 64
 """A job may need this many features, which is far more than there are."""
-Names: TypeAlias = Annotated[tuple[Annotated[str, msgspec.Meta(max_length=64)], ...], msgspec.Meta(max_length=NEEDS_MAX)]
+Names: TypeAlias = Annotated[
+    tuple[Annotated[str, msgspec.Meta(max_length=64)], ...], msgspec.Meta(max_length=NEEDS_MAX)
+]
 """The features that a job needs, as they are sent and stored."""

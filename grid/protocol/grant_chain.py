@@ -2,7 +2,8 @@
 
 Rules:
 - a chain begins with a grant by the leader of the epoch that the grant names;
-- any other grant passes on only what its signer was granted, with the arguments that a leader named;
+- any other grant passes on only what its signer was granted, with the arguments that a leader
+  named;
 - a grant outlasts its epoch, so that work which is under way survives a takeover. No I/O.
 """
 
@@ -23,7 +24,9 @@ from grid.protocol.signed import GRANT_DOMAIN, Grant, Signed, open_signed
 LINKS_MAX: Final = 128
 """Grants in a chain: 10 ms to verify. Each steal halves a range, so few have more than ten."""
 CHAIN_BYTES_MAX: Final = 128 << 10
-"""Tasks with a longer chain are not passed on: it has to fit into a message beside their arguments."""
+"""Tasks with a longer chain are not passed on: it has to fit into a message beside their
+arguments.
+"""
 LEADERS_MAX: Final = 32
 """Earlier leaders whose grants still count. Tasks that have outlasted more run again."""
 RANGES_KEPT_MAX: Final = 1024
@@ -42,12 +45,16 @@ class Link(NamedTuple):
 
     def touches(self, tasks: Mapping[int, RangeSet]) -> bool:
         """Return whether it grants any of these tasks, which are given by stage."""
-        return any(stage in tasks and tasks[stage].touches(lo, hi) for stage, lo, hi in self.grant.works)
+        return any(
+            stage in tasks and tasks[stage].touches(lo, hi) for stage, lo, hi in self.grant.works
+        )
 
 
 def fits(chain: Sequence[Signed]) -> bool:
     """Return whether a chain is within its bounds."""
-    return len(chain) <= LINKS_MAX and sum(len(signed.payload) for signed in chain) <= CHAIN_BYTES_MAX
+    return (
+        len(chain) <= LINKS_MAX and sum(len(signed.payload) for signed in chain) <= CHAIN_BYTES_MAX
+    )
 
 
 def open_chain(chain: Sequence[Signed], job: bytes) -> list[Link]:
@@ -56,7 +63,9 @@ def open_chain(chain: Sequence[Signed], job: bytes) -> list[Link]:
         raise RefusedError("too long a chain of grants")
     links = [Link(*open_signed(signed, GRANT_DOMAIN, Grant), signed) for signed in chain]
     for link in links:
-        if link.grant.job != job or not all(0 <= lo < hi <= limits.TASKS_MAX for _, lo, hi in link.grant.works):
+        if link.grant.job != job or not all(
+            0 <= lo < hi <= limits.TASKS_MAX for _, lo, hi in link.grant.works
+        ):
             raise RefusedError("a grant of another job, or of no range of tasks")
     return links
 
@@ -92,14 +101,23 @@ class GrantTable:
         """Return whether the peer was granted all of [lo, hi), and that is some task."""
         return self.parts(peer, stage, lo, hi) == [(lo, hi)]
 
-    def prove(self, peer: bytes, links: Iterable[Link], is_root: Callable[[Link, int], bool]) -> None:
-        """Add what a chain grants to the peer. is_root: whether a link is a leader's word on a stage."""
+    def prove(
+        self, peer: bytes, links: Iterable[Link], is_root: Callable[[Link, int], bool]
+    ) -> None:
+        """Add what a chain grants to the peer. is_root: whether a link is a leader's word on a
+        stage.
+        """
         passed = GrantTable()  # apart, or a chain could fill this table with peers that it invents
         for link in links:
             for stage, lo, hi in link.grant.works:
-                held = [*self.parts(link.signer, stage, lo, hi), *passed.parts(link.signer, stage, lo, hi)]
+                held = [
+                    *self.parts(link.signer, stage, lo, hi),
+                    *passed.parts(link.signer, stage, lo, hi),
+                ]
                 parts = [(lo, hi)] if is_root(link, stage) else held
-                (self if link.grant.to == peer else passed).add(link.grant.to, ((stage, *part) for part in parts))
+                (self if link.grant.to == peer else passed).add(
+                    link.grant.to, ((stage, *part) for part in parts)
+                )
 
     def forget(self, is_over: Callable[[int], bool]) -> None:
         """Forget the stages that are over."""
@@ -116,21 +134,38 @@ class GrantTable:
 
 
 def check_chain(links: Sequence[Link], leaders: Container[Leadership]) -> None:
-    """Raise RefusedError unless the tasks and arguments of the last grant go back to these leaders."""
+    """Raise RefusedError unless the tasks and arguments of the last grant go back to these
+    leaders.
+    """
     grant, table = links[-1].grant, GrantTable()
-    table.prove(links[-1].signer, links[:-1], lambda link, stage: (link.signer, link.grant.epoch) in leaders)
+    table.prove(
+        links[-1].signer, links[:-1], lambda link, stage: (link.signer, link.grant.epoch) in leaders
+    )
     if not all(table.covers(links[-1].signer, *work) for work in grant.works):
         raise RefusedError("a grant of tasks that its giver was not granted")
-    named = {ref for link in links if (link.signer, link.grant.epoch) in leaders for ref in link.grant.segments}
+    named = {
+        ref
+        for link in links
+        if (link.signer, link.grant.epoch) in leaders
+        for ref in link.grant.segments
+    }
     if not named.issuperset(grant.segments):
         raise RefusedError("a grant with arguments that no leader has named")
 
 
-def was_granted(peer: PeerId, chain: Sequence[Signed], job: bytes, leaders: Container[Leadership]) -> bool:
-    """Return whether a chain of true signatures brings some task from one of these leaders to the peer."""
+def was_granted(
+    peer: PeerId, chain: Sequence[Signed], job: bytes, leaders: Container[Leadership]
+) -> bool:
+    """Return whether a chain of true signatures brings some task from one of these leaders to the
+    peer.
+    """
     table = GrantTable()
     with suppress(RefusedError, BadSignature, CodecError):
-        table.prove(peer, open_chain(chain, job), lambda link, stage: (link.signer, link.grant.epoch) in leaders)
+        table.prove(
+            peer,
+            open_chain(chain, job),
+            lambda link, stage: (link.signer, link.grant.epoch) in leaders,
+        )
     return peer in table
 
 
@@ -150,7 +185,8 @@ class HeldChains:
         self._latest = links
 
     def show(self, rng: random.Random) -> tuple[Signed, ...]:
-        """Return a chain, at random since one may begin with a leader that died before the log named it.
+        """Return a chain, at random since one may begin with a leader that died before the log
+        named it.
 
         If no task is held, return the latest: one that was taken away may still run.
         """
@@ -162,7 +198,9 @@ class HeldChains:
         self._chains = [links for links in self._chains if links[-1].touches(held)]
 
     def behind(self, works: Iterable[TaskRange]) -> tuple[Signed, ...]:
-        """Return what proves that these tasks were granted to this peer: the latest chain of each."""
+        """Return what proves that these tasks were granted to this peer: the latest chain of
+        each.
+        """
         left = by_stage(works)
         found: list[Signed] = []
         for links in reversed(self._chains):

@@ -60,12 +60,14 @@ class JobOptions(msgspec.Struct, array_like=True, frozen=True):
     memory_bytes: int = 0
     tags: tuple[str, ...] = ()
     replicas: int = 5
-    """Under the worst churn measured, 3 % of groups of five long-running replicas lose their majority
-    within 24 hours. With three random ones it is 60 %."""
+    """Under the worst churn measured, 3 % of groups of five long-running replicas lose their
+    majority within 24 hours. With three random ones it is 60 %.
+    """
     strict: bool = False
     alone_after_s: float = 120.0
     """When a majority of the replicas can't be reached, output waits so long for them: they may be
-    going on with the job, and show something else. A laptop that wakes has its network back by then.
+    going on with the job, and show something else. A laptop that wakes has its network back by
+    then.
     """
     network: bool = False
     verify: Annotated[str, msgspec.Meta(max_length=32)] = ""
@@ -94,9 +96,12 @@ class JobSpec(msgspec.Struct, array_like=True, frozen=True):
     replicas: tuple[bytes, ...] = ()
     owner_name: str = ""
     cwd: str = ""  # path inside the archive of the folder in which the script starts
-    left: tuple[str, ...] = ()  # folders that the script may read and that did not come along, relative to `cwd`
-    lay_out: bool = False  # all inputs are fetched before the first task; else where a task is given one
-    unsent: BlobRef | None = None  # names of what else lies beside the script, as in the archive (JSON)
+    # folders that the script may read and that did not come along, relative to `cwd`
+    left: tuple[str, ...] = ()
+    # all inputs are fetched before the first task; else where a task is given one
+    lay_out: bool = False
+    # names of what else lies beside the script, as in the archive (JSON)
+    unsent: BlobRef | None = None
     sealed_env: bytes = b""  # `--env`: see grid/protocol/sealing.py
     needs: features.Names = ()  # features without which a peer may not run the job; see `sign_spec`
 
@@ -112,7 +117,11 @@ class JobSpec(msgspec.Struct, array_like=True, frozen=True):
             fields = codec.decode(payload, list[Any])
             options = fields[cls.__struct_fields__.index("options")]
             place = JobOptions.__struct_fields__.index("alone_after_s")
-            if len(fields) != FORMAT_1_FIELDS or not isinstance(options, list) or not isinstance(options[place], str):
+            if (
+                len(fields) != FORMAT_1_FIELDS
+                or not isinstance(options, list)
+                or not isinstance(options[place], str)
+            ):
                 return None
             options[place] = JobOptions().alone_after_s
             spec = codec.decode(codec.encode(fields), cls)
@@ -148,7 +157,9 @@ def sign_spec(spec: JobSpec, identity: Identity, chain: Chain) -> SignedSpec:
     return SignedSpec(payload, identity.sign(SPEC_DOMAIN, payload), chain)
 
 
-def open_spec(signed: SignedSpec, check: Callable[[Chain], Certificate], grid: bytes) -> tuple[JobId, JobSpec]:
+def open_spec(
+    signed: SignedSpec, check: Callable[[Chain], Certificate], grid: bytes
+) -> tuple[JobId, JobSpec]:
     """Verify and decode. Raises RefusedError, BadSignature, and what `check` raises."""
     spec = codec.decode(signed.payload, JobSpec)
     if spec.grid != grid:

@@ -104,8 +104,9 @@ OUTPUT_FILE_BYTES_MAX: Final = 2 << 30
 """Files that a driver leaves, together: more is an error that says so."""
 OUTPUT_FILES_MAX: Final = 1_000_000
 OUTPUT_NAME_CHARS_MAX: Final = 256_000_000
-"""The number of those files, and the length of their paths together. The leader and the command that
-fetches the files hold all paths in memory."""
+"""The number of those files, and the length of their paths together. The leader and the command
+that fetches the files hold all paths in memory.
+"""
 LOG_BYTES_MAX: Final = 1 << 30
 """A driver's stdout or stderr on the leader's disk."""
 FREE_BYTES_MIN: Final = 32 << 20

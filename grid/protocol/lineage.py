@@ -1,7 +1,8 @@
 """How a peer proves that it was made a replica of a job, to peers that never heard of that.
 
-The spec names the first replicas. A leader that enlists another peer signs that, and hands it over with
-its own lineage. So each replica has a chain of signatures back to the spec, and nobody else has. No I/O.
+The spec names the first replicas. A leader that enlists another peer signs that, and hands it over
+with its own lineage. So each replica has a chain of signatures back to the spec, and nobody else
+has. No I/O.
 """
 
 from __future__ import annotations
@@ -17,7 +18,9 @@ from grid.protocol.signed import Signed, open_signed, sign
 
 ENLISTMENT_DOMAIN: Final = "grid/enlistment/1"
 LINEAGE_MAX: Final = 1_024
-"""Different machines that led a job, each enlisted by the one before: 160 kB, and 0.1 s to verify."""
+"""Different machines that led a job, each enlisted by the one before: 160 kB, and 0.1 s to
+verify.
+"""
 
 Lineage: TypeAlias = Annotated[tuple[Signed, ...], msgspec.Meta(max_length=LINEAGE_MAX)]
 """Enlistments, the oldest first. Empty for a peer that the spec names."""

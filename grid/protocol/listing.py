@@ -10,8 +10,8 @@ format. Such a peer drops unknown fields when it stores an outcome, but it keeps
 Its own commands refuse the stand-ins' name, which is an absolute path. They print that name, which
 tells the user to upgrade, and fail.
 
-A stand-in has `size` 0. Its `start` is the number of files on the page, or 0 if its blob is no page.
-Peers never read pages; only the command that fetches the files does. This module does no I/O.
+A stand-in has `size` 0. Its `start` is the number of files on the page, or 0 if its blob is no
+page. Peers never read pages; only the command that fetches the files does. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -37,8 +37,8 @@ ROW_BYTES: Final = 70
 """The size of a page's row at most, without the name."""
 
 _Count = Annotated[int, msgspec.Meta(ge=0)]
-_page: Final[msgpack.Decoder[list[tuple[str, tuple[bytes, int], int, int, int, int]]]] = msgpack.Decoder(
-    list[tuple[str, tuple[bytes, _Count], _Count, _Count, _Count, _Count]]
+_page: Final[msgpack.Decoder[list[tuple[str, tuple[bytes, int], int, int, int, int]]]] = (
+    msgpack.Decoder(list[tuple[str, tuple[bytes, _Count], _Count, _Count, _Count, _Count]])
 )
 
 
@@ -50,7 +50,9 @@ def count(files: Sequence[OutputFile]) -> int:
 
 def entry_of(file: OutputFile) -> dict[str, Any]:
     """Return a file as peers describe it to commands (`grid.protocol.answers.File`)."""
-    return _entry(file.name, (file.blob.id, file.blob.size), file.mode, file.start, file.size, file.time_ns)
+    return _entry(
+        file.name, (file.blob.id, file.blob.size), file.mode, file.start, file.size, file.time_ns
+    )
 
 
 def pack_page(files: Sequence[OutputFile]) -> bytes:
@@ -61,10 +63,23 @@ def pack_page(files: Sequence[OutputFile]) -> bytes:
 def unpack_page(data: bytes) -> list[dict[str, Any]]:
     """Return the files on a page, each as `entry_of` describes it. Raises ValueError."""
     try:
-        return [_entry(*row) for row in _page.decode(zlib.decompressobj().decompress(data, PAGE_BYTES_MAX))]
+        return [
+            _entry(*row)
+            for row in _page.decode(zlib.decompressobj().decompress(data, PAGE_BYTES_MAX))
+        ]
     except zlib.error as error:
         raise ValueError(f"a page of {len(data)} bytes can't be unpacked: {error}") from None
 
 
-def _entry(name: str, blob: tuple[bytes, int], mode: int, start: int, size: int, time_ns: int) -> dict[str, Any]:
-    return {"name": name, "size": size, "mode": mode, "time_ns": time_ns, "blob": blob[0].hex(), "start": start, "whole": blob[1]}
+def _entry(
+    name: str, blob: tuple[bytes, int], mode: int, start: int, size: int, time_ns: int
+) -> dict[str, Any]:
+    return {
+        "name": name,
+        "size": size,
+        "mode": mode,
+        "time_ns": time_ns,
+        "blob": blob[0].hex(),
+        "start": start,
+        "whole": blob[1],
+    }

@@ -41,8 +41,9 @@ class Announcement(Message, tag=1, frozen=True):
     Passed on once.
 
     Epochs compare only within a branch; `proof` shows that its replicas know this leader (empty in
-    epoch 1 of the root). `key` is the leader's (b"": the submitter's). `lineage`: the leader's, for who
-    knows none of the leader proof's voters. `leaders`: who has led by the job's log; their grants count.
+    epoch 1 of the root). `key` is the leader's (b"": the submitter's). `lineage`: the leader's, for
+    who knows none of the leader proof's voters. `leaders`: who has led by the job's log; their
+    grants count.
     """
 
     spec: SignedSpec
@@ -101,8 +102,8 @@ class Give(Message, tag=11, frozen=True):
 class Needs(Message, tag=64, frozen=True):
     """The features that a job needs. Only peers with the feature `NEEDS` understand this message.
 
-    The leader sends it to its helpers when a need arises. Later, each grant of the job is wrapped in
-    one (`give`), so that no peer can hold a task, and pass it on, without knowing what it needs.
+    The leader sends it to its helpers when a need arises. Later, each grant of the job is wrapped
+    in one (`give`), so that no peer can hold a task, and pass it on, without knowing what it needs.
     """
 
     job: bytes
@@ -111,7 +112,9 @@ class Needs(Message, tag=64, frozen=True):
 
 
 class GrantChain(Message, tag=90, frozen=True):
-    """To the leader, before any word on their tasks: grants that lead from a leader to the sender."""
+    """To the leader, before any word on their tasks: grants that lead from a leader to the
+    sender.
+    """
 
     job: bytes
     chain: tuple[Signed, ...]
@@ -209,7 +212,9 @@ class Have(Message, tag=24, frozen=True):
 
 
 class Evidence(Message, tag=91, frozen=True):
-    """A peer has signed a wrong result: a verdict (`grid.protocol.evidence`), and its judge's certificates."""
+    """A peer has signed a wrong result: a verdict (`grid.protocol.evidence`), and its judge's
+    certificates.
+    """
 
     verdict: Signed
     chain: Chain
@@ -340,7 +345,8 @@ class Enlist(Message, tag=50, frozen=True):
 
     spec: SignedSpec
     branch: Branch
-    blobs: tuple[tuple[bytes, int], ...] = ()  # (blob, size) the job needs wherever it is led: fetched in the background
+    # (blob, size) the job needs wherever it is led: fetched in the background
+    blobs: tuple[tuple[bytes, int], ...] = ()
     key: bytes = b""  # the job's: see grid/protocol/sealing.py
     lineage: Lineage = ()  # the sender's, extended to the receiver
 
@@ -372,8 +378,8 @@ class Dismissed(Message, tag=53, frozen=True):
 class Survey(Message, tag=54, frozen=True):
     """Request: what do you have of this job? Asked when no leader was heard for a while.
 
-    term, index: of the last entry that the sender knows to be final. incarnation: the receiver's, as
-    the sender knows it.
+    term, index: of the last entry that the sender knows to be final. incarnation: the receiver's,
+    as the sender knows it.
     """
 
     job: bytes
@@ -441,8 +447,8 @@ class Fetching(Message, tag=60, frozen=True):
 
 
 class Chunks(Message, tag=61, frozen=True):
-    """size: of the blob; 0: there is nothing of it here. here, coming: a bit for each chunk, the lowest
-    one first: whether it is here, or on its way here. peers: others that fetch the blob.
+    """size: of the blob; 0: there is nothing of it here. here, coming: a bit for each chunk, the
+    lowest one first: whether it is here, or on its way here. peers: others that fetch the blob.
     """
 
     size: int = 0

@@ -1,8 +1,8 @@
 """May this peer run this job, and if not, why not?
 
 One answer serves helpers, replicas, leaders and messages to people. A peer tells others its policy,
-so that they ask it only for what it will do; what it runs is decided by its own copy. Roles are taken
-from certificates alone. No I/O.
+so that they ask it only for what it will do; what it runs is decided by its own copy. Roles are
+taken from certificates alone. No I/O.
 """
 
 from __future__ import annotations
@@ -60,7 +60,9 @@ class Refusal(enum.Enum):
 
 def has_role(member: Certificate, spec: JobSpec | None) -> bool:
     """Return whether a member's role lets it take part in a job; None: in one that isn't known."""
-    return bool(member.roles & Role.WORK.value) or (spec is not None and spec.submitter == member.key)
+    return bool(member.roles & Role.WORK.value) or (
+        spec is not None and spec.submitter == member.key
+    )
 
 
 def trusts(member: Certificate, policy: Policy, spec: JobSpec) -> bool:

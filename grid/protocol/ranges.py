@@ -93,7 +93,8 @@ class RangeSet:
         added = self.gaps(lo, hi)
         if not added:
             return added
-        # All ranges that touch [lo, hi), also those that merely end at lo or begin at hi, become one.
+        # All ranges that touch [lo, hi), also those that merely end at lo or begin at hi, become
+        # one.
         first = bisect_left(self._highs, lo)
         last = bisect_right(self._lows, hi)
         if first < last:

@@ -2,7 +2,8 @@
 
 The job's key is random. It goes only with work (`Give`) and to replicas (`Enlist`), on connections
 that are encrypted from end to end. Helpers keep it in memory; a replica's journal has it encrypted
-under the peer's identity, and is deleted when the job is over. b"" is the key of a job without values.
+under the peer's identity, and is deleted when the job is over. b"" is the key of a job without
+values.
 """
 
 from __future__ import annotations

@@ -58,7 +58,9 @@ class StageOptions(msgspec.Struct, array_like=True, frozen=True):
 
     def fits(self, tags: frozenset[str], memory_bytes: int) -> bool:
         """Return whether a peer with these tags and memory (0: no bound) can run the stage."""
-        return tags.issuperset(self.tags) and (not memory_bytes or self.memory_bytes <= memory_bytes)
+        return tags.issuperset(self.tags) and (
+            not memory_bytes or self.memory_bytes <= memory_bytes
+        )
 
 
 class Declaration(msgspec.Struct, array_like=True, frozen=True):
@@ -95,9 +97,11 @@ class Grant(msgspec.Struct, array_like=True, frozen=True):
     works: tuple[tuple[int, int, int], ...]
     segments: tuple[SegmentRef, ...]
     attempts: tuple[tuple[int, int, int], ...] = ()  # (stage, index, attempt) where not 0
-    pace_us: tuple[tuple[int, int], ...] = ()  # (stage, microseconds a task) as the giver measured it
+    # (stage, microseconds a task) as the giver measured it
+    pace_us: tuple[tuple[int, int], ...] = ()
     stay_ms: int = 0  # their data is with the thief: so long it passes none of them on
-    probed: tuple[tuple[int, int, int], ...] = ()  # ranges whose results have differed (`wire.Run.probe`)
+    # ranges whose results have differed (`wire.Run.probe`)
+    probed: tuple[tuple[int, int, int], ...] = ()
 
 
 class ResultRange(msgspec.Struct, array_like=True, frozen=True):
@@ -112,7 +116,8 @@ class ResultRange(msgspec.Struct, array_like=True, frozen=True):
     blob: bytes  # b"" when inline
     size: int
     elapsed_us: int
-    segment: bytes = b""  # `segment_name` of the arguments: a later leader may have declared other ones, or elsewhere
+    # `segment_name` of the arguments: a later leader may have declared other ones, or elsewhere
+    segment: bytes = b""
     receipt: bytes = b""  # with --verify: the signature of their `grid.protocol.evidence.Receipt`
 
 
@@ -163,7 +168,9 @@ def check_declaration(signed: Signed, job: bytes, epoch: int, leader: PeerId) ->
     return declaration
 
 
-def check_grant(signed: Signed, giver: PeerId, to: PeerId, job: bytes, epoch: int) -> tuple[Grant, list[TaskRange]]:
+def check_grant(
+    signed: Signed, giver: PeerId, to: PeerId, job: bytes, epoch: int
+) -> tuple[Grant, list[TaskRange]]:
     """Return the grant and its ranges. Raises RefusedError unless `giver` signed it for `to`."""
     signer, grant = open_signed(signed, GRANT_DOMAIN, Grant)
     if signer != giver or grant.to != to:
@@ -174,7 +181,11 @@ def check_grant(signed: Signed, giver: PeerId, to: PeerId, job: bytes, epoch: in
         raise FencedError(f"the grant is of epoch {grant.epoch}, not {epoch}")
     covered: dict[int, list[tuple[int, int]]] = {}
     for segment in sorted(grant.segments, key=lambda s: (s.stage, s.first)):
-        if segment.count <= 0 or segment.first < 0 or segment.first + segment.count > limits.TASKS_MAX:
+        if (
+            segment.count <= 0
+            or segment.first < 0
+            or segment.first + segment.count > limits.TASKS_MAX
+        ):
             raise RefusedError("a segment without tasks")
         ranges = covered.setdefault(segment.stage, [])
         if ranges and segment.first < ranges[-1][1]:

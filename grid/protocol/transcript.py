@@ -40,7 +40,11 @@ class Transcript:
 
     def spans(self) -> list[Span]:
         """Return what was shown, as at most one span."""
-        return [(self.fd, self._first, self.at, self._hash.hexdigest())] if self.at > self._first >= 0 else []
+        return (
+            [(self.fd, self._first, self.at, self._hash.hexdigest())]
+            if self.at > self._first >= 0
+            else []
+        )
 
 
 def digest(data: bytes) -> str:

@@ -20,7 +20,9 @@ FEATURES_MAX: Final = 64
 """Features that are read of one machine. Each release adds a few."""
 NAMED_MAX: Final = 8
 """Machines or features that one sentence names. The rest are counted."""
-HINT: Final = "install the newest peergrid there, then restart its peer: grid leave, then grid join -d"
+HINT: Final = (
+    "install the newest peergrid there, then restart its peer: grid leave, then grid join -d"
+)
 
 
 @dataclass(frozen=True)
@@ -42,12 +44,26 @@ def updates(own: Release, others: Sequence[Release]) -> list[dict[str, Any]]:
     """Return an entry for each machine that should be updated, this one first."""
     machines = [own, *sorted(others, key=lambda each: (each.name, each.id))]
     newest = max(machines, key=lambda each: each.order)
-    offered = list(dict.fromkeys(name for each in machines for name in each.features or ()))[:FEATURES_MAX]
+    offered = list(dict.fromkeys(name for each in machines for name in each.features or ()))[
+        :FEATURES_MAX
+    ]
     found = []
     for machine in machines:
-        missing = [] if machine.features is None else [name for name in offered if name not in machine.features]
-        unreachable = [each.name for each in (machines if machine is own else [own]) if each.protocol > machine.protocol]
-        runs = f"it runs peergrid {machine.version}" if machine.version else "it runs an older peergrid"
+        missing = (
+            []
+            if machine.features is None
+            else [name for name in offered if name not in machine.features]
+        )
+        unreachable = [
+            each.name
+            for each in (machines if machine is own else [own])
+            if each.protocol > machine.protocol
+        ]
+        runs = (
+            f"it runs peergrid {machine.version}"
+            if machine.version
+            else "it runs an older peergrid"
+        )
         if unreachable:
             reason = f"{runs}, which is too old to talk to {_listed(unreachable)}"
         elif machine.protocol > own.protocol:

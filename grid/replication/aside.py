@@ -86,7 +86,9 @@ def read(home: Path, path: Path, decode: Callable[[bytes], T]) -> T | None:
         return None
     except (OSError, ValueError, RecursionError) as error:
         kept = move(home, path, f"{UNREADABLE} ({error})")
-        log.warning("%s can't be read, so this machine goes on without it. It is kept in %s", path, kept)
+        log.warning(
+            "%s can't be read, so this machine goes on without it. It is kept in %s", path, kept
+        )
         return None
 
 
@@ -95,7 +97,9 @@ def set_aside(folder: Path, reason: str = UNREADABLE) -> Path:
     return move(folder.parent.parent, folder, reason)
 
 
-def failed(folder: Path, reason: str = "the job's files are damaged or of an unknown version") -> None:
+def failed(
+    folder: Path, reason: str = "the job's files are damaged or of an unknown version"
+) -> None:
     """Record that a job's folder, which nobody has open now, has made this peer fail.
 
     The first failure may be chance (memory ran out, say), so the job is loaded again at the next
@@ -112,7 +116,11 @@ def failed(folder: Path, reason: str = "the job's files are damaged or of an unk
         log.warning("the folder of job %s can't be set aside: %s", folder.name[:8], error)
         report(folder.parent.parent, folder, reason)
     else:
-        log.warning("job %s made this peer fail twice and is not loaded again; its files are in %s", folder.name[:8], aside)
+        log.warning(
+            "job %s made this peer fail twice and is not loaded again; its files are in %s",
+            folder.name[:8],
+            aside,
+        )
 
 
 # ---- reporting ----
@@ -141,14 +149,23 @@ def unreadable(home: Path) -> list[Unreadable]:
     """Return everything in the home that was found unreadable and still exists, sorted by path."""
     # Earlier releases wrote no notes, and renamed a damaged catalogue within its folder.
     moved = (*home.glob(f"{FOLDER}/*"), *home.glob("files/*/damaged-*"))
-    notes = {path: _Note(path, "", "it was set aside") for path in (str(each.relative_to(home)) for each in moved)}
+    notes = {
+        path: _Note(path, "", "it was set aside")
+        for path in (str(each.relative_to(home)) for each in moved)
+    }
     notes.update((note.path, note) for note in _notes(home) if os.path.lexists(home / note.path))
-    return [Unreadable(str(home / note.path), note.reason, _hint(home, note)) for note in sorted(notes.values()) if note.reason]
+    return [
+        Unreadable(str(home / note.path), note.reason, _hint(home, note))
+        for note in sorted(notes.values())
+        if note.reason
+    ]
 
 
 def _hint(home: Path, note: _Note) -> str:
     if note.path == note.origin:
-        return "repair it or restore it from a backup, then restart the peer: grid leave; grid join -d"
+        return (
+            "repair it or restore it from a backup, then restart the peer: grid leave; grid join -d"
+        )
     if not note.origin:
         return "copy what you need from it, then delete it"
     return f"repair it and move it back to {home / note.origin} while the peer is stopped, or delete it if you don't need it"
@@ -167,7 +184,8 @@ def _write_note(home: Path, note: _Note) -> None:
 def _notes(home: Path) -> list[_Note]:
     notes = []
     for file in home.glob(f"{NOTES}/*.json"):
-        with suppress(OSError, ValueError, TypeError, KeyError):  # Its item is then listed without a reason.
+        # Its item is then listed without a reason.
+        with suppress(OSError, ValueError, TypeError, KeyError):
             fields = json.loads(file.read_bytes())
             notes.append(_Note(*(str(fields[name]) for name in _Note._fields)))
     return notes

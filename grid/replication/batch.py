@@ -48,7 +48,8 @@ class Batch:
         self.issued = 0
         self.committed = 0
         self.pending_bytes = 0
-        self._lost: list[tuple[int, int]] = []  # (after, up to): their fate is unknown; one for each leadership that ended early
+        # (after, up to): their fate is unknown; one for each leadership that ended early
+        self._lost: list[tuple[int, int]] = []
         self._waiting: deque[tuple[int, bytes]] = deque()  # (sequence, encoded event)
         self._waiting_bytes = 0
         self._flying: deque[tuple[int, int, int]] = deque()  # (entry's index, last sequence, bytes)
@@ -94,7 +95,11 @@ class Batch:
         """Return when to call `entries` next."""
         if not self._waiting:
             return math.inf
-        return -math.inf if (self._urgent and not self._flying) or self._waiting_bytes >= BATCH_BYTES else self._due_s
+        return (
+            -math.inf
+            if (self._urgent and not self._flying) or self._waiting_bytes >= BATCH_BYTES
+            else self._due_s
+        )
 
     def entries(self) -> list[tuple[bytes, int]]:
         """Return (payload, last sequence) of all waiting events, as entries.

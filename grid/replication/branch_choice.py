@@ -24,13 +24,17 @@ from grid.replication.replica import Replica
 from grid.replication.survey import RECOVERY_S
 
 ORPHANED_S: Final = RECOVERY_S - 1.0
-"""Without a leader. Who opens a branch has waited RECOVERY_S, but may have missed the last heartbeats."""
+"""Without a leader. Who opens a branch has waited RECOVERY_S, but may have missed the last
+heartbeats.
+"""
 
 
 class BranchChoice:
     """One peer's."""
 
-    def __init__(self, me: PeerId, client: ReplicaClient, knowledge: Knowledge, clock: Callable[[], float]) -> None:
+    def __init__(
+        self, me: PeerId, client: ReplicaClient, knowledge: Knowledge, clock: Callable[[], float]
+    ) -> None:
         self._me = me
         self._client = client
         self._knowledge = knowledge
@@ -38,18 +42,24 @@ class BranchChoice:
         self._in_doubt: set[Replica] = set()
 
     def may_end(self, peer: PeerId, replica: Replica) -> bool:
-        """Return whether a peer may end a living replica here: its leader may, and its other members
-        once no leader has been heard for long.
+        """Return whether a peer may end a living replica here: its leader may, and its other
+        members once no leader has been heard for long.
         """
         if peer == replica.leader or self._is_announced(peer, replica.job, replica.branch):
             return True
-        return replica.knows(peer) and (replica.empty or peer == first_leader(replica.spec) or self._is_orphaned(replica))
+        return replica.knows(peer) and (
+            replica.empty or peer == first_leader(replica.spec) or self._is_orphaned(replica)
+        )
 
     def may_write(self, peer: PeerId, replica: Replica) -> bool:
-        """Return whether a peer's mail is taken. Without a leader anybody's is who knows the replica's
-        incarnation: it may be a member of which this log has not heard yet.
+        """Return whether a peer's mail is taken. Without a leader anybody's is who knows the
+        replica's incarnation: it may be a member of which this log has not heard yet.
         """
-        return peer in replica.members or not replica.loop.hears_leader() or self.may_end(peer, replica)
+        return (
+            peer in replica.members
+            or not replica.loop.hears_leader()
+            or self.may_end(peer, replica)
+        )
 
     def _is_announced(self, peer: PeerId, job: JobId, branch: Branch) -> bool:
         known = self._knowledge.standing(job)
@@ -59,7 +69,9 @@ class BranchChoice:
         return not replica.loop.was_led or self._clock() - replica.loop.heard_s >= ORPHANED_S
 
     def check_first_enlist(self, peer: PeerId, job: JobId) -> None:
-        """Raise RefusedError if a peer may not have this one hold a job of which it has nothing yet."""
+        """Raise RefusedError if a peer may not have this one hold a job of which it has nothing
+        yet.
+        """
         known = self._knowledge.standing(job)
         if known is not None and known[1] != peer and known[2] < RECOVERY_S:
             raise RefusedError("another peer leads the job")
@@ -75,11 +87,19 @@ class BranchChoice:
                 raise RefusedError("only its leader may replace the replica here")
         elif replica.loop.hears_leader():
             raise RefusedError("this peer hears the leader of another branch of the job")
-        elif not (self._is_announced(peer, replica.job, branch) or (replica.knows(peer) and self._is_orphaned(replica))):
-            raise RefusedError("only a member may open a branch, and only when the job has lost its leader")
+        elif not (
+            self._is_announced(peer, replica.job, branch)
+            or (replica.knows(peer) and self._is_orphaned(replica))
+        ):
+            raise RefusedError(
+                "only a member may open a branch, and only when the job has lost its leader"
+            )
         elif branch.lacks(replica.branch.name, *replica.final_end):
             raise RefusedError("the branch lacks entries that are final here")
-        elif replica.branch.name not in branch.ancestors and self._clock() - replica.loop.heard_s < RECOVERY_S:
+        elif (
+            replica.branch.name not in branch.ancestors
+            and self._clock() - replica.loop.heard_s < RECOVERY_S
+        ):
             raise RefusedError("another branch of the job is here and may get a leader soon")
 
     def settle(self, replica: Replica, held: Iterable[Replica]) -> None:
@@ -105,13 +125,15 @@ class BranchChoice:
         return wins(news, standing(replica, self._knowledge))
 
     async def is_overtaken(self, replica: Replica) -> bool:
-        """Return whether others went on with the job while this history had no leader, and have shown
-        what came of it.
+        """Return whether others went on with the job while this history had no leader, and have
+        shown what came of it.
         """
         found: list[Surveyed] = []
 
         async def ask(peer: PeerId) -> None:
-            answer = await self._client.survey(peer, Survey(replica.job, replica.branch.name), SURVEY_TIMEOUT_S)
+            answer = await self._client.survey(
+                peer, Survey(replica.job, replica.branch.name), SURVEY_TIMEOUT_S
+            )
             if answer is not None and answer.overtaken:
                 found.append(answer)
 
@@ -124,12 +146,21 @@ class BranchChoice:
     async def give_way(self, replica: Replica, news: Standing) -> None:
         """End the replica if the branch that won is alive."""
         known = self._knowledge.standing(replica.job)
-        if replica in self._in_doubt or known is None or known[0][0].name != news[0].name or known[1] == self._me:
+        if (
+            replica in self._in_doubt
+            or known is None
+            or known[0][0].name != news[0].name
+            or known[1] == self._me
+        ):
             return
         self._in_doubt.add(replica)
         try:
-            answer = await self._client.survey(known[1], Survey(replica.job, news[0].name), SURVEY_TIMEOUT_S)
-            alive = answer is not None and (answer.final if news[3] else answer.led and answer.incarnation != 0)
+            answer = await self._client.survey(
+                known[1], Survey(replica.job, news[0].name), SURVEY_TIMEOUT_S
+            )
+            alive = answer is not None and (
+                answer.final if news[3] else answer.led and answer.incarnation != 0
+            )
             if alive and self.beats(news, replica):
                 replica.stop("superseded")
         finally:
@@ -142,8 +173,16 @@ def surveyed(held: Collection[Replica], asked: Survey, final: bool, steady: bool
     """
     branch = asked.branch
     replica = next((each for each in held if each.branch.name == branch), None)
-    of_branch = [each for each in held if branch in (each.branch.name, *each.branch.ancestors) and each.loop.hears_leader()]
-    confirmed = [each for each in of_branch if each is not replica and not each.empty and each.job_state.provisional is None]
+    of_branch = [
+        each
+        for each in held
+        if branch in (each.branch.name, *each.branch.ancestors) and each.loop.hears_leader()
+    ]
+    confirmed = [
+        each
+        for each in of_branch
+        if each is not replica and not each.empty and each.job_state.provisional is None
+    ]
     about = Surveyed(
         0,
         led=any(not each.branch.lacks(branch, asked.term, asked.index) for each in of_branch),

@@ -18,7 +18,19 @@ from grid.protocol.branches import Endorsement, LeaderProof, check_endorsement, 
 from grid.protocol.codec import CodecError
 from grid.protocol.job import JobSpec, job_id
 from grid.protocol.lineage import extend
-from grid.protocol.messages import Dismissed, Endorse, Endorsed, Enlist, Enlisted, Mail, Message, Survey, Surveyed, decode, encode
+from grid.protocol.messages import (
+    Dismissed,
+    Endorse,
+    Endorsed,
+    Enlist,
+    Enlisted,
+    Mail,
+    Message,
+    Survey,
+    Surveyed,
+    decode,
+    encode,
+)
 from grid.replication import placement
 from grid.replication.raft.messages import NodeId
 from grid.transport.errors import TransportError
@@ -94,7 +106,9 @@ class ReplicaClient:
         now_s = self._clock()
         if now_s < self._dismissed_s.get(node, now_s):
             return
-        self._dismissed_s = {each: until_s for each, until_s in self._dismissed_s.items() if now_s < until_s}
+        self._dismissed_s = {
+            each: until_s for each, until_s in self._dismissed_s.items() if now_s < until_s
+        }
         self._dismissed_s[node] = now_s + DISMISS_AGAIN_S
         self._links.post(PeerId(node.peer), encode(Dismissed(job, branch, node.incarnation)))
 
@@ -153,8 +167,12 @@ class ReplicaClient:
         answer = await self.request(peer, survey, timeout_s)
         return answer if isinstance(answer, Surveyed) else None
 
-    async def enlist(self, peer: PeerId, enlist: Enlist, timeout_s: float = ENLIST_LATE_S) -> int | None:
-        """Return the incarnation under which a peer now holds a replica, or None. enlist: with this peer's lineage."""
+    async def enlist(
+        self, peer: PeerId, enlist: Enlist, timeout_s: float = ENLIST_LATE_S
+    ) -> int | None:
+        """Return the incarnation under which a peer now holds a replica, or None. enlist: with this
+        peer's lineage.
+        """
         lineage = extend(enlist.lineage, job_id(enlist.spec.payload), peer, self._identity)
         answer = await self.request(peer, replace(enlist, lineage=lineage), timeout_s)
         return answer.incarnation if isinstance(answer, Enlisted) else None
@@ -187,7 +205,9 @@ class ReplicaClient:
         return members
 
 
-async def collect_endorsements(identity: Identity, client: ReplicaClient, replica: Replica, term: int) -> None:
+async def collect_endorsements(
+    identity: Identity, client: ReplicaClient, replica: Replica, term: int
+) -> None:
     """Have a majority of its voters endorse a new leader, then let it take over, or renew its
     proof.
 
@@ -210,11 +230,18 @@ async def collect_endorsements(identity: Identity, client: ReplicaClient, replic
         nonlocal told
         if 2 * len(found) > len(voters) and len(found) > told and replica.voters == voters:
             told = len(found)
-            replica.take_over(term, LeaderProof(tuple(sorted(voters)), tuple(found[peer] for peer in sorted(found))))
+            replica.take_over(
+                term,
+                LeaderProof(tuple(sorted(voters)), tuple(found[peer] for peer in sorted(found))),
+            )
 
     async def ask(peer: PeerId) -> None:
-        answer = await client.request(peer, Endorse(replica.job, replica.branch.name, term), ENDORSE_S)
-        if isinstance(answer, Endorsed) and _holds(replica, term, identity.id, peer, answer.endorsement):
+        answer = await client.request(
+            peer, Endorse(replica.job, replica.branch.name, term), ENDORSE_S
+        )
+        if isinstance(answer, Endorsed) and _holds(
+            replica, term, identity.id, peer, answer.endorsement
+        ):
             found[peer] = answer.endorsement
             if not told:
                 tell()
@@ -231,9 +258,13 @@ async def collect_endorsements(identity: Identity, client: ReplicaClient, replic
         await trio.sleep(ENDORSE_AGAIN_S)
 
 
-def _holds(replica: Replica, term: int, leader: PeerId, voter: PeerId, endorsement: Endorsement) -> bool:
+def _holds(
+    replica: Replica, term: int, leader: PeerId, voter: PeerId, endorsement: Endorsement
+) -> bool:
     """Return whether it is this voter's endorsement of this leader."""
     try:
-        return check_endorsement(endorsement, replica.job, replica.branch.name, term, leader) == voter
+        return (
+            check_endorsement(endorsement, replica.job, replica.branch.name, term, leader) == voter
+        )
     except BadSignature:
         return False

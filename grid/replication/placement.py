@@ -60,7 +60,9 @@ def choose(me: PeerId, started: Mapping[PeerId, float], count: int) -> list[Peer
     return [me, *others[: max(0, count - 1)]]
 
 
-def newcomers(started: Mapping[PeerId, float], members: Iterable[PeerId], not_now: Iterable[PeerId] = ()) -> list[PeerId]:
+def newcomers(
+    started: Mapping[PeerId, float], members: Iterable[PeerId], not_now: Iterable[PeerId] = ()
+) -> list[PeerId]:
     """Return who may join a group of these members, best first."""
     out = {*members, *not_now}
     return [peer for peer in by_age(started) if peer not in out]

@@ -49,7 +49,13 @@ class RaftLoop:
     """
 
     def __init__(
-        self, raft: Raft, first: list[fx.Effect], journal: Journal, batch: Batch, post: Post, clock: Callable[[], float]
+        self,
+        raft: Raft,
+        first: list[fx.Effect],
+        journal: Journal,
+        batch: Batch,
+        post: Post,
+        clock: Callable[[], float],
     ) -> None:
         """first: the effects with which the core began. batch: the events that this member
         proposes.
@@ -74,7 +80,10 @@ class RaftLoop:
         raft = self.raft
         if raft.role is Role.LEADER:
             return self._clock() < raft.quorum_until_s()
-        return raft.leader is not None and self._clock() < raft.leader_heard_s + ELECTION_S + ELECTION_SPREAD_S
+        return (
+            raft.leader is not None
+            and self._clock() < raft.leader_heard_s + ELECTION_S + ELECTION_SPREAD_S
+        )
 
     def mail(self, sender: NodeId, data: bytes) -> None:
         """Take a message from another member. Raises CodecError.
@@ -103,7 +112,10 @@ class RaftLoop:
         """Run until cancelled. take: gets each effect that is neither a write nor a message."""
         effects = self._first
         while True:
-            first = next((at for at, effect in enumerate(effects) if isinstance(effect, fx.Persist)), len(effects))
+            first = next(
+                (at for at, effect in enumerate(effects) if isinstance(effect, fx.Persist)),
+                len(effects),
+            )
             for effect in effects[:first]:
                 await self._do(effect, take)
             if persists := [effect for effect in effects[first:] if isinstance(effect, fx.Persist)]:
@@ -129,7 +141,10 @@ class RaftLoop:
 
     def _send(self, to: NodeId, data: bytes) -> None:
         info = self._journal.info
-        self._post(PeerId(to.peer), Mail(info.job, info.branch.name, info.node.incarnation, to.incarnation, data))
+        self._post(
+            PeerId(to.peer),
+            Mail(info.job, info.branch.name, info.node.incarnation, to.incarnation, data),
+        )
 
     async def _until_due(self) -> None:
         """Return when something is to be done.
@@ -161,11 +176,17 @@ class RaftLoop:
             effects += self._propose(now_s)
         if self.hears_leader():
             self.led_term, self.was_led = self.raft.term, True
-            self.heard_s = now_s if self.raft.role is Role.LEADER else max(self.heard_s, self.raft.leader_heard_s)
+            self.heard_s = (
+                now_s
+                if self.raft.role is Role.LEADER
+                else max(self.heard_s, self.raft.leader_heard_s)
+            )
         return effects
 
     def _propose(self, now_s: float) -> list[fx.Effect]:
-        """Propose the waiting events. If this member leads no more, they are lost with its leadership."""
+        """Propose the waiting events. If this member leads no more, they are lost with its
+        leadership.
+        """
         entries = self._batch.entries()
         effects = self.raft.handle(fx.Propose(tuple(payload for payload, _ in entries)), now_s)
         for effect in effects:

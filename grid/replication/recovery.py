@@ -42,7 +42,9 @@ EMPTY_S: Final = 45.0
 """A replica that nothing ever reached is forgotten: its group was never founded, or goes on without
 it."""
 STEADY_S: Final = 60.0
-"""After a gap, a replica denies no branch for so long: those who went on meanwhile are yet to be heard."""
+"""After a gap, a replica denies no branch for so long: those who went on meanwhile are yet to be
+heard.
+"""
 log = logging.getLogger(__name__)
 
 
@@ -70,7 +72,9 @@ class QuorumRecovery:
         replica: Replica,
         clock: Callable[[], float],
         ask: Callable[[PeerId, Survey, float], Awaitable[Surveyed | None]],
-        open_branch: Callable[[Replica, Branch, bytes, tuple[bytes, ...], list[PeerId]], Awaitable[None]],
+        open_branch: Callable[
+            [Replica, Branch, bytes, tuple[bytes, ...], list[PeerId]], Awaitable[None]
+        ],
         knowledge: Knowledge,
         found: bool,
     ) -> None:
@@ -80,8 +84,9 @@ class QuorumRecovery:
         self.waiting = ""
         """What a job without a leader waits for, for people."""
         self.missed_news = found
-        """Others may have gone on without this replica's group: it had no leader for a while, or this
-        machine slept."""
+        """Others may have gone on without this replica's group: it had no leader for a while, or
+        this machine slept.
+        """
         self._replica = replica
         self._clock = clock
         self._ask = ask
@@ -120,7 +125,11 @@ class QuorumRecovery:
         if replica.empty:
             if silent_s > EMPTY_S:
                 replica.stop("empty")
-        elif silent_s < RECOVERY_S or replica.job_state.outcome is not None or replica.loop.hears_leader():
+        elif (
+            silent_s < RECOVERY_S
+            or replica.job_state.outcome is not None
+            or replica.loop.hears_leader()
+        ):
             self.waiting = ""
             if replica.leader != replica.node.peer and replica.loop.hears_leader():
                 self.missed_news = False
@@ -135,7 +144,11 @@ class QuorumRecovery:
         member known here.
         """
         known = self._knowledge.standing(self._replica.job)
-        return known is not None and known[0][3] and await self._knowledge.learn_outcome(self._replica, [known[1]])
+        return (
+            known is not None
+            and known[0][3]
+            and await self._knowledge.learn_outcome(self._replica, [known[1]])
+        )
 
     async def _survey(self) -> None:
         replica = self._replica
@@ -160,15 +173,23 @@ class QuorumRecovery:
         end = raft_log.last_term, raft_log.last_index
         verdict = judge(replica.node, end, raft_log.config, answers, replica.spec.options.strict)
         self.waiting = _what_for(replica, verdict)
-        log.debug("job %s: no leader: %s; %s", replica.job.hex()[:8], verdict.step.value, self.waiting)
+        log.debug(
+            "job %s: no leader: %s; %s", replica.job.hex()[:8], verdict.step.value, self.waiting
+        )
         if verdict.step is Step.FINAL:
             keepers = [PeerId(node.peer) for node, answer in answers.items() if answer.final]
             if await self._knowledge.learn_outcome(replica, keepers):
                 replica.stop("final")
             else:
                 await trio.sleep(SURVEY_S)
-        elif verdict.step is Step.OPEN and self._clock() >= self._open_after_s and not self._led_elsewhere():
-            await self._branch([PeerId(node.peer) for node, answer in answers.items() if answer.incarnation])
+        elif (
+            verdict.step is Step.OPEN
+            and self._clock() >= self._open_after_s
+            and not self._led_elsewhere()
+        ):
+            await self._branch(
+                [PeerId(node.peer) for node, answer in answers.items() if answer.incarnation]
+            )
         else:
             await trio.sleep(SURVEY_S)
 
@@ -184,7 +205,9 @@ class QuorumRecovery:
     async def _branch(self, survivors: list[PeerId]) -> None:
         replica = self._replica
         raft_log = replica.raft.log
-        provisional = replica.job_state.branched(tuple(node.peer for node in raft_log.config.voters))
+        provisional = replica.job_state.branched(
+            tuple(node.peer for node in raft_log.config.voters)
+        )
         state, payloads = encode_state(replica.job_state, provisional), replica.uncommitted()
         epoch, version = base(replica, self._knowledge)
         try:

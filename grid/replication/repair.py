@@ -76,7 +76,11 @@ class GroupRepair:
     """
 
     def __init__(
-        self, replica: Replica, clock: Callable[[], float], client: ReplicaClient, revoked: Callable[[], Iterable[bytes]]
+        self,
+        replica: Replica,
+        clock: Callable[[], float],
+        client: ReplicaClient,
+        revoked: Callable[[], Iterable[bytes]],
     ) -> None:
         self._revoked = revoked
         self._replica = replica
@@ -114,7 +118,8 @@ class GroupRepair:
     def _confirm(self, provisional: Provisional) -> None:
         replica = self._replica
         if replica.leads() and (
-            provisional.met(replica.voters, self._revoked()) or self._alone_s >= replica.spec.options.alone_after_s
+            provisional.met(replica.voters, self._revoked())
+            or self._alone_s >= replica.spec.options.alone_after_s
         ):
             with suppress(NotLeadingError):
                 replica.propose([Confirmed()])
@@ -138,7 +143,9 @@ class GroupRepair:
         self._dropped = None
         if replica.needs.missing(replica.spec, replica.needs.own):
             return False  # This leader only keeps the log until it has found a successor.
-        if unfit := [node for node in config.members if node != replica.node and self._may_lack(node, needs)]:
+        if unfit := [
+            node for node in config.members if node != replica.node and self._may_lack(node, needs)
+        ]:
             await self._replace(config, unfit)
             return True
         self._replacing_since_s = None
@@ -187,7 +194,8 @@ class GroupRepair:
         self._dropped = node
         self._change(config, remove=node)
 
-    # ---- members -----------------------------------------------------------------------------------------------------
+    # ---- members
+    # -----------------------------------------------------------------------------------------------------
 
     async def _mend(self) -> None:
         """Make the one change that is due, if any."""
@@ -221,13 +229,19 @@ class GroupRepair:
         """
         connected = self._client.ages()
         for node in silent:
-            if node in config.learners or PeerId(node.peer) in connected or self._client.has_left(PeerId(node.peer)):
+            if (
+                node in config.learners
+                or PeerId(node.peer) in connected
+                or self._client.has_left(PeerId(node.peer))
+            ):
                 return node
         smaller = (len(config.voters) - len(silent)) // 2 + 1 < config.quorum
         return silent[0] if silent and (smaller or self._newcomers()) else None
 
     def _change(self, config: Config, remove: NodeId) -> None:
-        self._replica.change(config_of(set(config.voters) - {remove}, set(config.learners) - {remove}))
+        self._replica.change(
+            config_of(set(config.voters) - {remove}, set(config.learners) - {remove})
+        )
 
     def _promote(self, config: Config, learner: NodeId) -> None:
         self._replica.change(config_of((*config.voters, learner), set(config.learners) - {learner}))
@@ -235,7 +249,9 @@ class GroupRepair:
     def _newcomers(self) -> list[PeerId]:
         now_s = self._clock()
         shunned = [peer for peer, until_s in self._shunned.items() if now_s < until_s]
-        found = newcomers(self._client.candidates(self._replica.spec), self._replica.members, shunned)
+        found = newcomers(
+            self._client.candidates(self._replica.spec), self._replica.members, shunned
+        )
         return sorted(found, key=lambda peer: peer != self._replica.recruit)
 
     def _can_recruit(self) -> bool:
@@ -252,13 +268,23 @@ class GroupRepair:
         incarnation = await self._client.enlist(found[0], enlist)
         raft = self._replica.raft
         config = raft.log.config
-        if self._replica.needs.missing(self._replica.spec, self._client.features_of(found[0]) or ()):
+        if self._replica.needs.missing(
+            self._replica.spec, self._client.features_of(found[0]) or ()
+        ):
             return  # A need has arisen meanwhile. Its replica is still empty, and ends by itself.
-        if incarnation is not None and self._replica.leads() and self._settled() and found[0] not in self._replica.members:
-            self._replica.change(config_of(config.voters, (*config.learners, NodeId(found[0], incarnation))))
+        if (
+            incarnation is not None
+            and self._replica.leads()
+            and self._settled()
+            and found[0] not in self._replica.members
+        ):
+            self._replica.change(
+                config_of(config.voters, (*config.learners, NodeId(found[0], incarnation)))
+            )
             del self._shunned[found[0]]
 
-    # ---- the end -----------------------------------------------------------------------------------------------------
+    # ---- the end
+    # -----------------------------------------------------------------------------------------------------
 
     def _dissolve(self) -> None:
         """End the group: the outcome is applied here."""
@@ -273,7 +299,9 @@ class GroupRepair:
             self._complete_s = None
         elif self._complete_s is None:
             self._complete_s = now_s
-        done = self._complete_s is not None and now_s - self._complete_s >= (TOLD_S if raft.progress else 0)
+        done = self._complete_s is not None and now_s - self._complete_s >= (
+            TOLD_S if raft.progress else 0
+        )
         if done or now_s - self._ended_s > FAREWELL_S:
             for node in raft.log.config.members:
                 if node != raft.node:

@@ -160,7 +160,13 @@ class Replica:
             self.raft, first = Raft.restart(self.node, journal.durable, rng, clock())
         else:
             self.raft, first = Raft.found(
-                self.node, found.config, self.node, rng, clock(), found.state, payloads=found.payloads
+                self.node,
+                found.config,
+                self.node,
+                rng,
+                clock(),
+                found.state,
+                payloads=found.payloads,
             )
         self.loop = RaftLoop(self.raft, first, journal, self._batch, post, clock)
         self._journal = journal
@@ -168,7 +174,8 @@ class Replica:
     def __repr__(self) -> str:
         return f"<{self.job.hex()[:8]} {self.raft!r}>"
 
-    # ---- what it is --------------------------------------------------------------------------------------------------
+    # ---- what it is
+    # --------------------------------------------------------------------------------------------------
 
     @property
     def job(self) -> JobId:
@@ -235,9 +242,14 @@ class Replica:
         act.
         """
         raft = self.raft
-        return raft.role is Role.LEADER and self._own_term == raft.term and self._clock() < raft.quorum_until_s()
+        return (
+            raft.role is Role.LEADER
+            and self._own_term == raft.term
+            and self._clock() < raft.quorum_until_s()
+        )
 
-    # ---- what a leader does ------------------------------------------------------------------------------------------
+    # ---- what a leader does
+    # ------------------------------------------------------------------------------------------
 
     @property
     def pending_bytes(self) -> int:
@@ -280,8 +292,8 @@ class Replica:
             await self.progress.park()
 
     def resign(self, among: Sequence[PeerId] = ()) -> None:
-        """Stop leading, if it does, so that the job's script starts anew in another epoch, elsewhere if
-        there are other voters. among: those to choose from; by default all.
+        """Stop leading, if it does, so that the job's script starts anew in another epoch,
+        elsewhere if there are other voters. among: those to choose from; by default all.
         """
         self.loop.push(fx.Resign(tuple(among)))
 
@@ -304,7 +316,8 @@ class Replica:
         self.progress.unpark_all()
         self.loop.wake()
 
-    # ---- what happens to it ------------------------------------------------------------------------------------------
+    # ---- what happens to it
+    # ------------------------------------------------------------------------------------------
 
     def disconnected(self, peer: PeerId) -> None:
         """The connection to a peer broke.
@@ -333,7 +346,11 @@ class Replica:
                     await self.loop.run(self._take)
                 nursery.cancel_scope.cancel()
         except* InvariantError as broken:
-            log.exception("job %s: its replica here broke a rule and is given up", self.job.hex()[:8], exc_info=broken)
+            log.exception(
+                "job %s: its replica here broke a rule and is given up",
+                self.job.hex()[:8],
+                exc_info=broken,
+            )
             self.fate = "broken"
         finally:
             self.closed.set()
@@ -358,7 +375,8 @@ class Replica:
             case _:
                 pass
 
-    # ---- the state machine -------------------------------------------------------------------------------------------
+    # ---- the state machine
+    # -------------------------------------------------------------------------------------------
 
     async def _apply(self, entries: tuple[Entry, ...]) -> None:
         """Apply final entries. Other tasks get their turn between two of them, when the state is
@@ -375,7 +393,11 @@ class Replica:
                     self._hooks.applied(self, event)
             self.applied_index = entry.index
             self._batch.applied(entry.index)
-            if entry.kind is Kind.NOOP and entry.term == self.raft.term and self.raft.role is Role.LEADER:
+            if (
+                entry.kind is Kind.NOOP
+                and entry.term == self.raft.term
+                and self.raft.role is Role.LEADER
+            ):
                 self._own_term = entry.term
                 self._collect(self, entry.term)
             elif entry.kind is Kind.CONFIG and self.leads():
@@ -388,10 +410,15 @@ class Replica:
         A leader logs a need only when all members have the feature, so a member lacks it only if
         an earlier release was installed on its machine since. The journal is kept.
         """
-        with suppress(RefusedError):  # The table is full of other names, so the job is barred anyway.
+        # The table is full of other names, so the job is barred anyway.
+        with suppress(RefusedError):
             self.needs.add(self.spec, needs)
         if missing := [name for name in needs if name not in self.needs.own]:
-            log.warning("job %s needs %s: update peergrid on this machine", self.job.hex()[:8], in_words(missing))
+            log.warning(
+                "job %s needs %s: update peergrid on this machine",
+                self.job.hex()[:8],
+                in_words(missing),
+            )
             self.stop(aside.FAILED)
             await trio.sleep_forever()  # `stop` has cancelled this task.
 
@@ -399,7 +426,9 @@ class Replica:
         try:
             job_state = decode_state(snapshot.data) if snapshot.data else JobState()
         except CodecError as error:
-            raise InvariantError(f"{self!r}: a snapshot that no job's state made: {error}") from error
+            raise InvariantError(
+                f"{self!r}: a snapshot that no job's state made: {error}"
+            ) from error
         await self._take_needs(job_state.needs)
         self.job_state, self.applied_index = job_state, snapshot.index
         self._hooks.restored(self)
@@ -409,7 +438,11 @@ class Replica:
     def _snapshot(self) -> None:
         data = encode_state(self.job_state)
         if len(data) > SNAPSHOT_BYTES_MAX // 2:
-            log.warning("job %s: its log can't be shortened, because its state takes %d MB", self.job.hex()[:8], len(data) >> 20)
+            log.warning(
+                "job %s: its log can't be shortened, because its state takes %d MB",
+                self.job.hex()[:8],
+                len(data) >> 20,
+            )
             return
         self._hooks.compacting(self)
         self.loop.push(fx.Compacted(self.applied_index, data))
@@ -419,7 +452,9 @@ class Replica:
         replica.
         """
         configs = self.raft.log.configs_from(self.raft.log.snapshot.index)
-        return peer == self._enlister or any(node.peer == peer for config in configs for node in config.members)
+        return peer == self._enlister or any(
+            node.peer == peer for config in configs for node in config.members
+        )
 
     def uncommitted(self) -> tuple[bytes, ...]:
         """Return the payloads in this member's log that are not applied, whether final or not.
@@ -431,10 +466,14 @@ class Replica:
             return ()
         entries = raft_log.slice(self.applied_index + 1, raft_log.last_index)
         told = (events_of(entry) for entry in entries if entry.kind is Kind.DATA)
-        kept = ([event for event in each if not isinstance(event, events.Confirmed | events.Ended)] for each in told)
+        kept = (
+            [event for event in each if not isinstance(event, events.Confirmed | events.Ended)]
+            for each in told
+        )
         return tuple(events.encode(each) for each in kept if each)
 
-    # ---- leadership --------------------------------------------------------------------------------------------------
+    # ---- leadership
+    # --------------------------------------------------------------------------------------------------
 
     async def _watch_lease(self) -> None:
         """Announce the end of a leadership that the core can't announce while it waits for the

@@ -32,11 +32,28 @@ from grid.protocol.errors import GridError, RefusedError
 from grid.protocol.gossip.needs import NeedTable, in_words
 from grid.protocol.job import JobId, JobSpec, SignedSpec, job_id
 from grid.protocol.lineage import prove
-from grid.protocol.messages import Dismissed, Endorse, Endorsed, Enlist, Enlisted, Mail, Message, Survey, Surveyed
+from grid.protocol.messages import (
+    Dismissed,
+    Endorse,
+    Endorsed,
+    Enlist,
+    Enlisted,
+    Mail,
+    Message,
+    Survey,
+    Surveyed,
+)
 from grid.replication import aside, placement
 from grid.replication.branch_choice import BranchChoice, surveyed
 from grid.replication.client import Links, ReplicaClient, collect_endorsements
-from grid.replication.journal.journal import FaultHook, Journal, JournalDamaged, JournalTooNew, ReplicaInfo, no_fault
+from grid.replication.journal.journal import (
+    FaultHook,
+    Journal,
+    JournalDamaged,
+    JournalTooNew,
+    ReplicaInfo,
+    no_fault,
+)
 from grid.replication.raft.log import InvariantError
 from grid.replication.raft.messages import NodeId, config_of
 from grid.replication.recovery import SURVEY_TIMEOUT_S, Knowledge, QuorumRecovery
@@ -90,8 +107,8 @@ class ReplicaManager:
         clock: Callable[[], float] = boot_time_s,
         at: FaultHook = no_fault,
     ) -> None:
-        """check: `open_spec` of the grid. clock: counts suspend. wall: unix time. has_left:
-        whether a peer that is gone has said goodbye. runs: whether a peer may run a job. revoked: returns
+        """check: `open_spec` of the grid. clock: counts suspend. wall: unix time. has_left: whether
+        a peer that is gone has said goodbye. runs: whether a peer may run a job. revoked: returns
         the peers that were thrown out. at: for simulations.
         """
         self.me = identity.id
@@ -112,11 +129,13 @@ class ReplicaManager:
         self._branches = BranchChoice(self.me, self._client, knowledge, clock)
         self._recoveries: dict[Replica, QuorumRecovery] = {}
         self._busy: dict[JobId, trio.Lock] = {}
-        self._given_up: deque[tuple[bytes, bytes, int]] = deque(maxlen=GIVEN_UP_MAX)  # foundings: job, branch, own incarnation
+        # foundings: job, branch, own incarnation
+        self._given_up: deque[tuple[bytes, bytes, int]] = deque(maxlen=GIVEN_UP_MAX)
         self._loaded = trio.Event()
         self._nursery: Overseer | None = None
 
-    # ---- life --------------------------------------------------------------------------------------------------------
+    # ---- life
+    # --------------------------------------------------------------------------------------------------------
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Run the replicas found on the disk, and those that come, until cancelled."""
@@ -144,7 +163,9 @@ class ReplicaManager:
         except OSError as error:
             log.warning("%s can't be read now: %s", place, error)
             if self._store.holds_data(place):
-                aside.report(self._store.folder.parent, place, f"the job's journal can't be opened ({error})")
+                aside.report(
+                    self._store.folder.parent, place, f"the job's journal can't be opened ({error})"
+                )
             self._running.start_soon(self._load_later, place)
 
     def _set_aside(self, place: Path, reason: str) -> None:
@@ -158,7 +179,11 @@ class ReplicaManager:
 
     async def _load_later(self, place: Path) -> None:
         await trio.sleep(LOAD_RETRY_S)
-        if not any(self._store.place(job, branch) == place for job, held in self._held.items() for branch in held):
+        if not any(
+            self._store.place(job, branch) == place
+            for job, held in self._held.items()
+            for branch in held
+        ):
             await self._load(place)
 
     async def _forget(self, place: Path) -> None:
@@ -175,7 +200,11 @@ class ReplicaManager:
         return self._nursery
 
     async def _start(
-        self, journal: Journal, found: Founding | None = None, enlister: PeerId | None = None, loaded: bool = False
+        self,
+        journal: Journal,
+        found: Founding | None = None,
+        enlister: PeerId | None = None,
+        loaded: bool = False,
     ) -> Replica:
         """Run a replica. loaded: it was on the disk.
 
@@ -214,7 +243,9 @@ class ReplicaManager:
     async def _run(self, replica: Replica, loaded: bool) -> None:
         """Run one replica, with what looks after it, to its end."""
         repair = GroupRepair(replica, self._clock, self._client, self._revoked)
-        recovery = QuorumRecovery(replica, self._clock, self._client.survey, self._open_branch, self._knowledge, loaded)
+        recovery = QuorumRecovery(
+            replica, self._clock, self._client.survey, self._open_branch, self._knowledge, loaded
+        )
         self._recoveries[replica] = recovery
         try:
             async with trio.open_nursery() as nursery:
@@ -247,7 +278,9 @@ class ReplicaManager:
             log.debug("job %s: this peer holds it no more: %s", replica.job.hex()[:8], replica.fate)
             await self._forget(place)
         self._remove(replica)
-        self._client.release({*replica.members} - {peer for other in self.all() for peer in other.members})
+        self._client.release(
+            {*replica.members} - {peer for other in self.all() for peer in other.members}
+        )
         if replica.fate not in UNTOLD_FATES:
             self._hooks.gone(replica)
         if replica.fate == aside.FAILED:
@@ -263,7 +296,8 @@ class ReplicaManager:
         if not held:
             self._held.pop(replica.job, None)
 
-    # ---- what is held ------------------------------------------------------------------------------------------------
+    # ---- what is held
+    # ------------------------------------------------------------------------------------------------
 
     def all(self) -> list[Replica]:
         """Return every replica here."""
@@ -276,7 +310,11 @@ class ReplicaManager:
     def get(self, job: JobId) -> Replica | None:
         """Return the job's replica here: of several, the youngest of those that have a state."""
         held = self._held.get(job, {}).values()
-        return max(held, key=lambda replica: (not replica.empty, len(replica.branch.ancestors)), default=None)
+        return max(
+            held,
+            key=lambda replica: (not replica.empty, len(replica.branch.ancestors)),
+            default=None,
+        )
 
     def waiting(self, job: JobId) -> str:
         """Return what a job without a leader waits for, for people; "" if it has one or is not held
@@ -294,7 +332,8 @@ class ReplicaManager:
         """Return the peers that are to hold a job submitted here: this one, then the oldest."""
         return placement.choose(self.me, self._client.candidates(spec), spec.options.replicas)
 
-    # ---- founding ----------------------------------------------------------------------------------------------------
+    # ---- founding
+    # ----------------------------------------------------------------------------------------------------
 
     async def found(
         self,
@@ -318,10 +357,14 @@ class ReplicaManager:
         others = [peer for peer in candidates if peer != self.me]
         wrapped = sealing.wrap(key, job, self._identity)
         for asked in (others, others, []):
-            replica = await self._found(ReplicaInfo(job, Branch(), self._new_node(), signed, tuple(blobs), wrapped), asked)
+            replica = await self._found(
+                ReplicaInfo(job, Branch(), self._new_node(), signed, tuple(blobs), wrapped), asked
+            )
             if await self._stands(replica):
                 return replica
-        raise GridError("the job's log can't be created", "see this peer's messages: its disk may be full")
+        raise GridError(
+            "the job's log can't be created", "see this peer's messages: its disk may be full"
+        )
 
     async def _stands(self, replica: Replica) -> bool:
         """Return whether a majority has the founding on disk in time; if not, nothing is left of
@@ -358,12 +401,18 @@ class ReplicaManager:
         replica.stop(fate)
 
     async def _found(
-        self, info: ReplicaInfo, candidates: Sequence[PeerId], state: bytes = b"", payloads: tuple[bytes, ...] = ()
+        self,
+        info: ReplicaInfo,
+        candidates: Sequence[PeerId],
+        state: bytes = b"",
+        payloads: tuple[bytes, ...] = (),
     ) -> Replica:
         """Enlist members, which begin empty and get everything from the log; then begin to lead."""
         enlist = Enlist(info.signed, info.branch, info.blobs, self._key(info), info.lineage)
         members = await self._client.gather(candidates, enlist)
-        config = config_of([info.node, *(NodeId(peer, incarnation) for peer, incarnation in members.items())])
+        config = config_of(
+            [info.node, *(NodeId(peer, incarnation) for peer, incarnation in members.items())]
+        )
         journal = await self._store.create(info)
         return await self._start(journal, Founding(config, state, payloads))
 
@@ -375,14 +424,28 @@ class ReplicaManager:
         return NodeId(self.me, int.from_bytes(self._entropy(8), "big") >> 2)
 
     async def _open_branch(
-        self, parent: Replica, branch: Branch, state: bytes, payloads: tuple[bytes, ...], survivors: list[PeerId]
+        self,
+        parent: Replica,
+        branch: Branch,
+        state: bytes,
+        payloads: tuple[bytes, ...],
+        survivors: list[PeerId],
     ) -> None:
         """Go on without the majority, with the peers that can be reached."""
         wanted = max(1, parent.spec.options.replicas)
         # The branch goes on with the entries that are not final here, and so with their needs.
-        pending = (event for payload in payloads for event in events.decode(payload) if isinstance(event, events.Needed))
+        pending = (
+            event
+            for payload in payloads
+            for event in events.decode(payload)
+            if isinstance(event, events.Needed)
+        )
         self._needs.add(parent.spec, (name for event in pending for name in event.needs))
-        survivors = [peer for peer in survivors if not self._needs.missing(parent.spec, self._client.features_of(peer) or ())]
+        survivors = [
+            peer
+            for peer in survivors
+            if not self._needs.missing(parent.spec, self._client.features_of(peer) or ())
+        ]
         others = placement.newcomers(self._client.candidates(parent.spec), [self.me, *survivors])
         info = replace(parent.info, branch=branch, node=self._new_node())
         async with self._lock(parent.job):
@@ -391,21 +454,33 @@ class ReplicaManager:
             try:
                 await self._found(info, [*survivors, *others][: wanted - 1], state, payloads)
             except OSError as error:
-                log.warning("job %s can't continue on this machine: %s", parent.job.hex()[:8], error)
+                log.warning(
+                    "job %s can't continue on this machine: %s", parent.job.hex()[:8], error
+                )
 
     def _lock(self, job: JobId) -> trio.Lock:
         """Return the job's lock: its replicas are made one at a time."""
-        for idle in [each for each, lock in self._busy.items() if each not in self._held and not lock.locked()]:
+        for idle in [
+            each
+            for each, lock in self._busy.items()
+            if each not in self._held and not lock.locked()
+        ]:
             del self._busy[idle]
         return self._busy.setdefault(job, trio.Lock())
 
     def _endorse(self, peer: PeerId, request: Endorse) -> Endorsed:
         replica = self._held.get(JobId(request.job), {}).get(request.branch)
-        if replica is None or replica.term != request.epoch or replica.leader != peer or self.me not in replica.voters:
+        if (
+            replica is None
+            or replica.term != request.epoch
+            or replica.leader != peer
+            or self.me not in replica.voters
+        ):
             raise RefusedError("this peer does not know the asker as the job's leader")
         return Endorsed(endorse(request.job, request.branch, request.epoch, peer, self._identity))
 
-    # ---- messages ----------------------------------------------------------------------------------------------------
+    # ---- messages
+    # ----------------------------------------------------------------------------------------------------
 
     async def handle(self, peer: PeerId, message: Message) -> None:
         """Take a Mail or a Dismissed. Raises CodecError, RefusedError."""
@@ -417,7 +492,8 @@ class ReplicaManager:
                 if replica is not None and replica.node.incarnation == incarnation:
                     if self._branches.may_end(peer, replica):
                         replica.stop("dismissed")
-                    elif not replica.knows(peer):  # a leader that isn't known here as such says it again
+                    # a leader that isn't known here as such says it again
+                    elif not replica.knows(peer):
                         raise RefusedError("only members of its group may dismiss a replica")
             case _:
                 raise RefusedError(f"{type(message).__name__} is no message to replicas")
@@ -430,7 +506,11 @@ class ReplicaManager:
                 self._client.dismiss(mail.job, mail.branch, sender)
             return
         raft_log = replica.raft.log
-        if replica.leads() and sender not in raft_log.config.members and raft_log.config_index <= replica.raft.commit:
+        if (
+            replica.leads()
+            and sender not in raft_log.config.members
+            and raft_log.config_index <= replica.raft.commit
+        ):
             self._client.dismiss(mail.job, mail.branch, sender)
         elif self._branches.may_write(peer, replica):
             replica.loop.mail(sender, mail.data)
@@ -450,7 +530,11 @@ class ReplicaManager:
 
     async def survey(self, peer: PeerId, survey: Survey) -> Surveyed | None:
         """Return what a peer, which may be this one, has of a job; None if it doesn't say."""
-        return self._surveyed(survey) if peer == self.me else await self._client.survey(peer, survey, SURVEY_TIMEOUT_S)
+        return (
+            self._surveyed(survey)
+            if peer == self.me
+            else await self._client.survey(peer, survey, SURVEY_TIMEOUT_S)
+        )
 
     def _surveyed(self, survey: Survey) -> Surveyed:
         job = JobId(survey.job)
@@ -482,15 +566,21 @@ class ReplicaManager:
                     replica.stop("replaced")
                     while replica in self.all():
                         await self.changed.park()
-            info = ReplicaInfo(job, enlist.branch, self._new_node(), enlist.spec, enlist.blobs, wrapped, lineage)
-            with trio.CancelScope(shield=True):  # the asker gets an answer, or there is nothing here
+            info = ReplicaInfo(
+                job, enlist.branch, self._new_node(), enlist.spec, enlist.blobs, wrapped, lineage
+            )
+            # the asker gets an answer, or there is nothing here
+            with trio.CancelScope(shield=True):
                 try:
                     await self._start(await self._store.create(info), enlister=peer)
                 except OSError as error:
-                    raise GridError(f"this machine's disk can't take a replica: {error.strerror or error}") from error
+                    raise GridError(
+                        f"this machine's disk can't take a replica: {error.strerror or error}"
+                    ) from error
         return Enlisted(info.node.incarnation)
 
-    # ---- what is heard -----------------------------------------------------------------------------------------------
+    # ---- what is heard
+    # -----------------------------------------------------------------------------------------------
 
     def down(self, peer: PeerId) -> None:
         """The connection to a peer broke: if it leads, an election may be due."""

@@ -37,9 +37,14 @@ class ReplicaStore:
         """Return the folders of all replicas, whole or not."""
         found: list[Path] = []
         with suppress(FileNotFoundError):
-            for job in os.listdir(self.folder):  # There may be 10,000 ended jobs, for which `glob` is slow.
+            # There may be 10,000 ended jobs, for which `glob` is slow.
+            for job in os.listdir(self.folder):
                 with suppress(OSError):
-                    found += [self.folder / job / name for name in os.listdir(f"{self.folder}/{job}") if name.startswith("raft-")]
+                    found += [
+                        self.folder / job / name
+                        for name in os.listdir(f"{self.folder}/{job}")
+                        if name.startswith("raft-")
+                    ]
         return sorted(found)
 
     async def create(self, info: ReplicaInfo) -> Journal:
@@ -49,11 +54,17 @@ class ReplicaStore:
         """
         place = self.place(info.job, info.branch.name)
         if self.holds_data(place):
-            aside.move(self.folder.parent, place, "the job's journal could not be opened, and its group replaced it")
+            aside.move(
+                self.folder.parent,
+                place,
+                "the job's journal could not be opened, and its group replaced it",
+            )
         return await Journal.create(place, info, self.disk, self.at)
 
     def holds_data(self, place: Path) -> bool:
-        """Return True if the folder has more than a crash leaves while a journal is made or removed."""
+        """Return True if the folder has more than a crash leaves while a journal is made or
+        removed.
+        """
         return any(path.name not in (NEW_NAME, MARK_NAME) for path in place.glob("*"))
 
     def set_aside(self, place: Path, reason: str) -> Path:

@@ -23,7 +23,8 @@ NEWS_SLACK: Final = 3
 newer by more than this proves that the parent still has a majority. A parent that lives proves it
 within a few announcements."""
 
-# ---- the survey --------------------------------------------------------------------------------------------------------
+# ---- the survey
+# --------------------------------------------------------------------------------------------------------
 
 
 class Step(enum.Enum):
@@ -47,17 +48,30 @@ class Verdict:
     missing: tuple[NodeId, ...] = ()
 
 
-def judge(me: NodeId, log_end: tuple[int, int], config: Config, answers: Mapping[NodeId, Surveyed], strict: bool) -> Verdict:
+def judge(
+    me: NodeId,
+    log_end: tuple[int, int],
+    config: Config,
+    answers: Mapping[NodeId, Surveyed],
+    strict: bool,
+) -> Verdict:
     """Return what follows from the other members' answers. log_end: this member's (last_term,
     last_index).
     """
-    holders = {node: answer for node, answer in answers.items() if answer.incarnation == node.incarnation}
-    ends = {node: (answer.last_term, answer.last_index) for node, answer in holders.items()} | {me: log_end}
+    holders = {
+        node: answer for node, answer in answers.items() if answer.incarnation == node.incarnation
+    }
+    ends = {node: (answer.last_term, answer.last_index) for node, answer in holders.items()} | {
+        me: log_end
+    }
     opener = min(ends, key=lambda node: (-ends[node][0], -ends[node][1], node.peer))
     missing = tuple(node for node in config.voters if node not in ends)
     if any(answer.final for answer in answers.values()):
         return Verdict(Step.FINAL, opener, missing)
-    if any(answer.led for answer in answers.values()) or len(config.voters) - len(missing) >= config.quorum:
+    if (
+        any(answer.led for answer in answers.values())
+        or len(config.voters) - len(missing) >= config.quorum
+    ):
         return Verdict(Step.WAIT, opener, missing)
     if strict:
         return Verdict(Step.STRICT, opener, missing)

@@ -55,7 +55,9 @@ class Checkpoints:
     files: RecordedFiles | None = None
     """What the script has asked of grid://, which a checkpoint drops, too."""
 
-    def __init__(self, scheduler: Scheduler, place: Workspace, copies: CopyManager | None = None) -> None:
+    def __init__(
+        self, scheduler: Scheduler, place: Workspace, copies: CopyManager | None = None
+    ) -> None:
         self._scheduler = scheduler
         self._place = place
         self._copies = copies
@@ -64,7 +66,12 @@ class Checkpoints:
         self._blobs: list[bytes] = []
         """The stages and blobs that were there when the loop began."""
 
-    async def serve(self, post: Callable[[wire.ToChild], None], message: wire.Resume | wire.Checkpoint, body: bytes) -> None:
+    async def serve(
+        self,
+        post: Callable[[wire.ToChild], None],
+        message: wire.Resume | wire.Checkpoint,
+        body: bytes,
+    ) -> None:
         """Answer the script, unless another peer leads by then."""
         with contextlib.suppress(NotLeadingError):
             try:
@@ -74,13 +81,23 @@ class Checkpoints:
                     await self._checkpoint(message, body)
                     post(wire.Reply(message.id))
             except (OSError, StoreFull) as error:
-                post(wire.Reply(message.id, error=f"the job's checkpoint can't be kept here: {in_one_line(error)}"))
+                post(
+                    wire.Reply(
+                        message.id,
+                        error=f"the job's checkpoint can't be kept here: {in_one_line(error)}",
+                    )
+                )
 
     async def _resume(self, request: int) -> wire.Reply:
         data = self._place.data
         self._loop += 1
-        self._stages = RangeSet((stage.index, stage.index + 1) for stage in self._scheduler.ledger.stages)
-        self._blobs = [*data.store.pinned_by(data.owner), *(self._copies.watched() if self._copies is not None else ())]
+        self._stages = RangeSet(
+            (stage.index, stage.index + 1) for stage in self._scheduler.ledger.stages
+        )
+        self._blobs = [
+            *data.store.pinned_by(data.owner),
+            *(self._copies.watched() if self._copies is not None else ()),
+        ]
         return wire.Reply(request)
 
     async def _checkpoint(self, message: wire.Checkpoint, body: bytes) -> None:
@@ -127,16 +144,23 @@ class LoggedCheckpoints(Checkpoints):
             self._copies.add(blob, size, vital=True)
         await self._output.drain()
         self._output.skip_to(saved.lengths)
-        return wire.Reply(request, text=wire.SAVES, path=self._place.spool.write("state", saved.state).path)
+        return wire.Reply(
+            request, text=wire.SAVES, path=self._place.spool.write("state", saved.state).path
+        )
 
     async def _fetch(self, stored: Stored) -> None:
-        """Wait until the blob is here. The job can't go on without it, so only the user gives up."""
+        """Wait until the blob is here. The job can't go on without it, so only the user gives
+        up.
+        """
         for looks in itertools.count():
             if (body := await self._copies.fetch(stored)) is not None:
                 payloads.release(body)
                 return
             if looks == QUIET_LOOKS_MAX:
-                self._recorder.tell("resume", "the job waits for a machine that has its checkpoint: switch the missing ones on")
+                self._recorder.tell(
+                    "resume",
+                    "the job waits for a machine that has its checkpoint: switch the missing ones on",
+                )
             await trio.sleep(AGAIN_S)
 
     async def _checkpoint(self, message: wire.Checkpoint, body: bytes) -> None:
@@ -146,28 +170,39 @@ class LoggedCheckpoints(Checkpoints):
         if self._output.behind or max(self._replica.job_state.checkpoints, default=0) > self._loop:
             return  # an earlier run has got further, and what it has shown follows from the record
         sizes, store = self._copies.watched(), self._place.data.store
-        blobs = {blob: size for blob in message.blobs if (size := sizes.get(blob, store.size(BlobId(blob)))) is not None}
+        blobs = {
+            blob: size
+            for blob in message.blobs
+            if (size := sizes.get(blob, store.size(BlobId(blob)))) is not None
+        }
         if why := await self._secure(blobs, len(message.blobs)):
-            recorder.tell("checkpoint", f"a checkpoint was left out, so the job's record grows: {why}")
+            recorder.tell(
+                "checkpoint", f"a checkpoint was left out, so the job's record grows: {why}"
+            )
             return
         if scheduler.ledger.next_stage != next_stage:
             return  # another thread has made calls meanwhile
         lengths = recorder.length[1], recorder.length[2]
         self._output.skip_to(lengths)
         scheduler.retire(self._stages)
-        await recorder.checkpoint(Checkpointed(self._loop, tuple(self._stages), lengths, body, tuple(blobs.items())))
+        await recorder.checkpoint(
+            Checkpointed(self._loop, tuple(self._stages), lengths, body, tuple(blobs.items()))
+        )
         self.files.forget()
         state = self._replica.job_state
         if state.provisional is None and scheduler.ledger.next_stage == next_stage:
             self._release([*message.used, *(stored.blob for stored in state.blobs())])
 
     async def _secure(self, blobs: dict[bytes, int], count: int) -> str:
-        """Have a majority of the replicas keep a checkpoint's `count` blobs. Return why not, or ""."""
+        """Have a majority of the replicas keep a checkpoint's `count` blobs. Return why not, or
+        "".
+        """
         if self._loop >= limits.LOOPS_MAX:
             return f"the script has called grid.resume more than {limits.LOOPS_MAX} times"
         if max(count, sum(1 for _ in self._stages)) > limits.CHECKPOINT_BLOBS_MAX:
             return f"it has more than {limits.CHECKPOINT_BLOBS_MAX} files and stored objects"
-        if len(blobs) < count and len(self._copies.watched()) >= BLOBS_MAX:  # else they were discarded, or aren't the job's
+        # else they were discarded, or aren't the job's
+        if len(blobs) < count and len(self._copies.watched()) >= BLOBS_MAX:
             return f"the job has stored more than {BLOBS_MAX} objects"
         for blob, size in blobs.items():
             self._copies.add(blob, size, vital=True)

@@ -15,7 +15,10 @@ if TYPE_CHECKING:
 
 
 def discard_everywhere(
-    copies: CopyManager | None, helpers: Helpers | None, recorder: EventRecorder | None, freed: Mapping[bytes, Sequence[Task]]
+    copies: CopyManager | None,
+    helpers: Helpers | None,
+    recorder: EventRecorder | None,
+    freed: Mapping[bytes, Sequence[Task]],
 ) -> list[bytes]:
     """Have all copies deleted, except of the job's inputs, and return of which blobs.
 

@@ -43,7 +43,9 @@ async def start_driver(place: Workspace, stdin: BlobRef | None) -> tuple[Child, 
         pipes = [os.pipe(), os.pipe()]
         theirs += [write for _, write in pipes]
         setup = msgspec.structs.replace(place.setup, shared_bytes=shared_bytes())
-        child = await place.processes.start_driver(setup, stdin=source, stdout=pipes[0][1], stderr=pipes[1][1])
+        child = await place.processes.start_driver(
+            setup, stdin=source, stdout=pipes[0][1], stderr=pipes[1][1]
+        )
         return child, [read for read, _ in pipes]
     finally:
         for descriptor in theirs:
@@ -51,7 +53,11 @@ async def start_driver(place: Workspace, stdin: BlobRef | None) -> tuple[Child, 
 
 
 async def serve_driver(
-    driver: Child, scheduler: Scheduler, place: Workspace, nursery: trio.Nursery, checkpoints: Checkpoints | None = None
+    driver: Child,
+    scheduler: Scheduler,
+    place: Workspace,
+    nursery: trio.Nursery,
+    checkpoints: Checkpoints | None = None,
 ) -> str:
     """Serve the script's process until it closes its channel. Return what went wrong, or ""."""
 
@@ -65,7 +71,9 @@ async def serve_driver(
         post(wire.Released(path, reusable))
 
     checkpoints = checkpoints or Checkpoints(scheduler, place)
-    producer = Producer(scheduler, partial(post_body, place.spool, post), nested=False, replayer=scheduler.replayer)
+    producer = Producer(
+        scheduler, partial(post_body, place.spool, post), nested=False, replayer=scheduler.replayer
+    )
     try:
         async for message, data in driver.frames:
             match message:
@@ -74,13 +82,26 @@ async def serve_driver(
                 case wire.Page(path=path, shared=shared):
                     pid = driver.pid if place.setup.lent else None
                     try:
-                        body = place.spool.share(path, release, pid) if shared else place.spool.take(path)
+                        body = (
+                            place.spool.share(path, release, pid)
+                            if shared
+                            else place.spool.take(path)
+                        )
                     except OSError as error:
-                        raise RefusedError(f"a page's file can't be taken: {error.strerror}") from None
+                        raise RefusedError(
+                            f"a page's file can't be taken: {error.strerror}"
+                        ) from None
                     producer.handle(message, body)
                 case wire.Files() if checkpoints.files is not None:
                     nursery.start_soon(checkpoints.files.serve, post, message, bytes(data))
-                case wire.Put() | wire.Fetch() | wire.OpenInput() | wire.ListInputs() | wire.CountSlots() | wire.Files():
+                case (
+                    wire.Put()
+                    | wire.Fetch()
+                    | wire.OpenInput()
+                    | wire.ListInputs()
+                    | wire.CountSlots()
+                    | wire.Files()
+                ):
                     nursery.start_soon(place.data.serve, post, message, data)
                 case wire.Discard():
                     place.data.discard(message)
@@ -104,7 +125,11 @@ async def serve_driver(
         return f"the job's data can't be kept: {error.strerror or error}"
     finally:
         producer.close()
-    return "the driver broke the protocol: it sent what is no frame" if driver.why == "protocol" else ""
+    return (
+        "the driver broke the protocol: it sent what is no frame"
+        if driver.why == "protocol"
+        else ""
+    )
 
 
 def killed(driver: Child, machine: str) -> str:
@@ -121,9 +146,11 @@ def killed(driver: Child, machine: str) -> str:
     return f"on {machine}, where it used {driver.used_bytes / 1e9:.1f} of {total / 1e9:.1f} GB of memory{why}"
 
 
-async def start_again(replica: Replica, recorder: EventRecorder | None, what: str, why: str, times_max: int) -> None:
-    """Have the script start anew from the log, elsewhere if there is another machine. Return only if
-    that would be the last time of `times_max`. why: for the user, who needn't know if it is "".
+async def start_again(
+    replica: Replica, recorder: EventRecorder | None, what: str, why: str, times_max: int
+) -> None:
+    """Have the script start anew from the log, elsewhere if there is another machine. Return only
+    if that would be the last time of `times_max`. why: for the user, who needn't know if it is "".
     """
     times = 1 + sum(key.startswith(what) for key in replica.job_state.told)
     if recorder is not None and times < times_max:
@@ -136,7 +163,8 @@ async def start_again(replica: Replica, recorder: EventRecorder | None, what: st
 
 def shared_bytes() -> int:
     """Return how much memory a driver may share with this peer. Pages beyond that go to disk."""
-    if not has_memfd():  # a process that calls `grid.connect` may have memfds although this peer can't open them
+    # a process that calls `grid.connect` may have memfds although this peer can't open them
+    if not has_memfd():
         return 0
     _, available = resources.machine_bytes()
     return min(limits.SHARED_BYTES_MAX, int(available * limits.SHARED_SHARE))

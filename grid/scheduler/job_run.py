@@ -26,7 +26,16 @@ from grid.ipc import segment_hints
 from grid.protocol import codec, limits
 from grid.protocol.codec import CodecError
 from grid.protocol.errors import GridError, NotLeadingError, cause_of, in_one_line
-from grid.protocol.job import FAILED, FINISHED, RUNNING, JobId, JobSpec, Outcome, OutputFile, first_leader
+from grid.protocol.job import (
+    FAILED,
+    FINISHED,
+    RUNNING,
+    JobId,
+    JobSpec,
+    Outcome,
+    OutputFile,
+    first_leader,
+)
 from grid.protocol.signed import StageOptions
 from grid.scheduler.checkpoints import LoggedCheckpoints
 from grid.scheduler.discards import discard_everywhere
@@ -58,8 +67,9 @@ OUTCOME_COPIES_S = 120.0
 EARLY_MESSAGES_MAX = 10_000
 """Messages held until the workspace is ready. What is lost is sent again."""
 LEFT_S = 600.0
-"""At most this long is spent on keeping the files of a job that is ended early. A million files take
-about a minute."""
+"""At most this long is spent on keeping the files of a job that is ended early. A million files
+take about a minute.
+"""
 LOST_MAX = 10
 """Then a task fails that needs what other tasks have stored and nobody has any more."""
 KILLED_MAX = 3
@@ -89,7 +99,9 @@ class JobRun:
         job: JobId,
         spec: JobSpec,
         services: Services,
-        reach: Callable[[JobRun, Workspace, trio.Nursery], Helpers | None] = lambda lead, place, nursery: None,
+        reach: Callable[
+            [JobRun, Workspace, trio.Nursery], Helpers | None
+        ] = lambda lead, place, nursery: None,
         epoch: int = 1,
         replica: Replica | None = None,
         output: JobOutput | None = None,
@@ -122,7 +134,8 @@ class JobRun:
         self._scope = trio.CancelScope()
         self._ending: tuple[str, int | None, str, str] | None = None
         self._driver: Child | None = None
-        self._last = trio.CancelScope()  # around keeping files and the outcome, which only `abandon` ends
+        # around keeping files and the outcome, which only `abandon` ends
+        self._last = trio.CancelScope()
         self.announce: Callable[[], None] = lambda: None
 
     @property
@@ -171,17 +184,22 @@ class JobRun:
         """Whether it was ended: its script runs no more, whatever the log says yet."""
         return self._ending is not None
 
-    async def _conclude(self, place: Workspace, scheduler: Scheduler, nursery: trio.Nursery) -> Outcome:
+    async def _conclude(
+        self, place: Workspace, scheduler: Scheduler, nursery: trio.Nursery
+    ) -> Outcome:
         """Run the script. Tell the outcome before folders are removed, unless the disk is full."""
         outcome = Outcome(FAILED, None, "the peer that led the job stopped", code="leader-stopped")
         try:
             outcome = await self._drive(place, scheduler, nursery)
         except BaseException:  # Cancelled, as a rule in a group
             ending = self._ending if self._scope.cancel_called and not self.abandoned else None
-            if ending is None or ending[3] in ("disk", "limit"):  # which the place's end gives room again
+            # which the place's end gives room again
+            if ending is None or ending[3] in ("disk", "limit"):
                 raise
             files: tuple[OutputFile, ...] = ()
-            lost = f"the files that the script left are lost: keeping them took more than {LEFT_S:g} s"
+            lost = (
+                f"the files that the script left are lost: keeping them took more than {LEFT_S:g} s"
+            )
             with trio.CancelScope(deadline=trio.current_time() + LEFT_S, shield=True) as self._last:
                 files, lost = await self._keep_files(place)
             if lost and self._recorder is not None:
@@ -214,7 +232,11 @@ class JobRun:
             with trio.CancelScope(shield=True) as self._last:
                 if recorder is None:  # it ended before its place was open
                     recorder = EventRecorder(
-                        self.job, self._services.me, self.replica, self._services.store, payloads.Spool(self.folder / "spool")
+                        self.job,
+                        self._services.me,
+                        self.replica,
+                        self._services.store,
+                        payloads.Spool(self.folder / "spool"),
                     )
                 outcome = self._final(outcome, recorder.length)
                 if self.copies is not None and outcome.files:
@@ -234,7 +256,16 @@ class JobRun:
             write_file(self.folder / "outcome", codec.encode(outcome))
         except OSError as error:  # it would be another after a restart
             why = f"the job's outcome can't be written: {in_one_line(error)}"
-            outcome = Outcome(FAILED, None, why, outcome.ended_s, (), outcome.stdout_bytes, outcome.stderr_bytes, code="disk")
+            outcome = Outcome(
+                FAILED,
+                None,
+                why,
+                outcome.ended_s,
+                (),
+                outcome.stdout_bytes,
+                outcome.stderr_bytes,
+                code="disk",
+            )
         output.finish(outcome)
         self.announce()
 
@@ -264,7 +295,11 @@ class JobRun:
     async def _run(self) -> Outcome:
         spec, options = self.spec, self.spec.options
         defaults = StageOptions(
-            options.retries, options.task_timeout_s, options.cpus, options.memory_bytes, options.tags
+            options.retries,
+            options.task_timeout_s,
+            options.cpus,
+            options.memory_bytes,
+            options.tags,
         )
         job_state = self.replica.job_state if self.replica is not None else None
         recorded = None
@@ -285,7 +320,16 @@ class JobRun:
             try:
                 data = JobData(self.job, self._services.store, self._services.fetcher, self.find)
                 async with open_workspace(
-                    self.job, spec, self._services, scheduler, data, self.epoch, nursery, self.caller, leads=True, key=self.key
+                    self.job,
+                    spec,
+                    self._services,
+                    scheduler,
+                    data,
+                    self.epoch,
+                    nursery,
+                    self.caller,
+                    leads=True,
+                    key=self.key,
                 ) as place:
                     scheduler.runner = place.runner
                     scheduler.spool = place.spool
@@ -294,7 +338,9 @@ class JobRun:
                     if self.replica is not None:
                         self._record(self.replica, recorded, scheduler, place, nursery)
                     self.helpers = self._reach(self, place, nursery)
-                    data.discarded = partial(discard_everywhere, self.copies, self.helpers, self._recorder)
+                    data.discarded = partial(
+                        discard_everywhere, self.copies, self.helpers, self._recorder
+                    )
                     if self.helpers is not None:
                         self.helpers.on_blocked = self._tell_blocked
                         nursery.start_soon(self.helpers.run)
@@ -314,12 +360,22 @@ class JobRun:
         self.end(FAILED, None, str(error), error.code)
 
     def _record(
-        self, replica: Replica, recorded: Recorded | None, scheduler: Scheduler, place: Workspace, nursery: trio.Nursery
+        self,
+        replica: Replica,
+        recorded: Recorded | None,
+        scheduler: Scheduler,
+        place: Workspace,
+        nursery: trio.Nursery,
     ) -> None:
         """Write what happens to the log, and replay what it says already."""
         copies = self.copies
         recorder = scheduler.recorder = EventRecorder(
-            self.job, self._services.me, replica, self._services.store, place.spool, copies.made if copies is not None else None
+            self.job,
+            self._services.me,
+            replica,
+            self._services.store,
+            place.spool,
+            copies.made if copies is not None else None,
         )
         place.data.stored = partial(recorder.stored, self._services.me)
         nursery.start_soon(recorder.run)
@@ -328,13 +384,22 @@ class JobRun:
         scheduler.ledger.dropped = dropped.first, dropped.done, dropped.failed
         scheduler.tallies |= {PeerId(peer): PeerTally(done) for peer, done in dropped.tallies}
         if recorded is not None:
-            scheduler.replayer = Replayer(recorded, scheduler, recorder, copies, nursery, place.data.counts)
+            scheduler.replayer = Replayer(
+                recorded, scheduler, recorder, copies, nursery, place.data.counts
+            )
             path = place.spool.path("cuts")
             segment_hints.write(path, recorded.cuts)
             place.setup = msgspec.structs.replace(place.setup, replay=path)
         if copies is not None:
             restart = partial(start_again, replica, recorder, why="", times_max=LOST_MAX)
-            self.lost_blobs = LostBlobs(replica.job_state, scheduler.ledger, copies, restart, place.data.counts, recorder.flushed)
+            self.lost_blobs = LostBlobs(
+                replica.job_state,
+                scheduler.ledger,
+                copies,
+                restart,
+                place.data.counts,
+                recorder.flushed,
+            )
             nursery.start_soon(self.lost_blobs.run)
             place.data.recover = self.lost_blobs.recover
 
@@ -361,7 +426,9 @@ class JobRun:
         return [peer for peer in dict.fromkeys(found) if peer != self._services.me]
 
     def runs_again(self, task: tuple[int, int], blob: bytes) -> bool:
-        """A task on another peer wants a blob that nobody has. Return whether it is to run again."""
+        """A task on another peer wants a blob that nobody has. Return whether it is to run
+        again.
+        """
         if self.replica is None or self.abandoned or self.lost_blobs is None:
             return self.replica is not None  # then whoever leads next gives it out
         return self.lost_blobs.runs_again(task, blob)
@@ -383,7 +450,9 @@ class JobRun:
 
     # ---- the driver ----
 
-    async def _drive(self, place: Workspace, scheduler: Scheduler, nursery: trio.Nursery) -> Outcome:
+    async def _drive(
+        self, place: Workspace, scheduler: Scheduler, nursery: trio.Nursery
+    ) -> Outcome:
         spec = self.spec
         if spec.options.timeout_s:
             gone_s = max(0.0, time.time() - spec.created_s) if self.epoch > 1 else 0.0
@@ -398,8 +467,18 @@ class JobRun:
         assert replica is not None
         assert recorder is not None
         written = DriverOutput(pipes, recorder, replica.job_state, self.output, self.disk_failed)
-        checkpoints = LoggedCheckpoints(scheduler, place, self.copies, replica, recorder, written) if self.copies else None
-        nursery.start_soon(warn_of_limits, place, Path(driver.root or place.setup.code), driver.exited, recorder.tell)
+        checkpoints = (
+            LoggedCheckpoints(scheduler, place, self.copies, replica, recorder, written)
+            if self.copies
+            else None
+        )
+        nursery.start_soon(
+            warn_of_limits,
+            place,
+            Path(driver.root or place.setup.code),
+            driver.exited,
+            recorder.tell,
+        )
         async with trio.open_nursery() as output:
             for fd in (1, 2):
                 output.start_soon(written.copy, fd)
@@ -417,7 +496,9 @@ class JobRun:
             return Outcome(FAILED, exit_code, broken, files=files)
         if error:
             return Outcome(FAILED, exit_code or 1, error, files=files)
-        return Outcome(FINISHED if exit_code == 0 else FAILED, exit_code, files=files, signal=max(0, -status))
+        return Outcome(
+            FINISHED if exit_code == 0 else FAILED, exit_code, files=files, signal=max(0, -status)
+        )
 
     async def _killed(self, how: str) -> Outcome:
         """Have the script start anew on another machine, if there is one. Return an outcome only if
@@ -426,7 +507,12 @@ class JobRun:
         why = f"the script's process was ended by SIGKILL {how}"
         assert self.replica is not None
         await start_again(self.replica, self._recorder, "killed", why, KILLED_MAX)
-        return Outcome(FAILED, 128 + signal.SIGKILL, f"{why}, as it was {KILLED_MAX - 1} times before", code="killed")
+        return Outcome(
+            FAILED,
+            128 + signal.SIGKILL,
+            f"{why}, as it was {KILLED_MAX - 1} times before",
+            code="killed",
+        )
 
     async def _keep_files(self, place: Workspace) -> tuple[tuple[OutputFile, ...], str]:
         """Keep the files that the script has left. Return them, and why some are missing."""
@@ -439,11 +525,18 @@ class JobRun:
 
     def _tell_blocked(self, peer: PeerId, reason: str) -> None:
         if self._recorder is not None:  # each reason is told once, however many peers have it
-            self._recorder.tell(f"idle:{reason[:64]}", f"peer {peer.hex()[:8]} can't help: {reason}")
+            self._recorder.tell(
+                f"idle:{reason[:64]}", f"peer {peer.hex()[:8]} can't help: {reason}"
+            )
 
     async def _time_out(self, timeout_s: float) -> None:
         await trio.sleep(timeout_s)
-        self.end(FAILED, EXIT_TIMEOUT, f"the job ran longer than its time limit of {timeout_s:g} s", "timeout")
+        self.end(
+            FAILED,
+            EXIT_TIMEOUT,
+            f"the job ran longer than its time limit of {timeout_s:g} s",
+            "timeout",
+        )
 
     # ---- what it tells ----
 
@@ -453,11 +546,20 @@ class JobRun:
         return self.job in self._services.installing
 
     def describe(self, stages_max: int | None = None) -> dict[str, Any]:
-        """Return the object of `grid show --json`, without the schema. It may omit all but the last `stages_max` stages."""
-        known: dict[str, Any] = {"epoch": self.epoch, "leader": self._services.me.hex(), "needs": self.needs}
+        """Return the object of `grid show --json`, without the schema. It may omit all but the last
+        `stages_max` stages.
+        """
+        known: dict[str, Any] = {
+            "epoch": self.epoch,
+            "leader": self._services.me.hex(),
+            "needs": self.needs,
+        }
         if self.replica is not None:
             known["needs"] = self.replica.job_state.needs
-            known |= {"replicas": [peer.hex() for peer in self.replica.voters], "branch": self.replica.branch.name.hex()}
+            known |= {
+                "replicas": [peer.hex() for peer in self.replica.voters],
+                "branch": self.replica.branch.name.hex(),
+            }
             known["uncopied_bytes"] = self.copies.uncopied_bytes if self.copies is not None else 0
         if self.scheduler is not None:
             known |= progress_of(self.scheduler, stages_max)

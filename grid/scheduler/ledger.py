@@ -111,7 +111,9 @@ class Ledger:
     ) -> StageState:
         """Return a new stage. index: if an earlier leader opened it. Raises RefusedError."""
         if len(self._stages) >= limits.STAGES_MAX:
-            raise RefusedError(f"a job can have {limits.STAGES_MAX} stages between two calls of grid.checkpoint")
+            raise RefusedError(
+                f"a job can have {limits.STAGES_MAX} stages between two calls of grid.checkpoint"
+            )
         if index is None:
             index = self.next_stage
             self.next_stage += 1
@@ -121,7 +123,9 @@ class Ledger:
         self._stages[index] = self._live[index] = stage
         return stage
 
-    def add_segments(self, index: int, first: int, pieces: list[tuple[int, int, tuple[bytes, ...]]]) -> tuple[int, int]:
+    def add_segments(
+        self, index: int, first: int, pieces: list[tuple[int, int, tuple[bytes, ...]]]
+    ) -> tuple[int, int]:
         """Declare segments (count, size, refs) from task `first` on. Return their range [lo,
         hi)."""
         stage = self.stage(index)
@@ -144,8 +148,12 @@ class Ledger:
     def close_stage(self, index: int, total: int) -> None:
         """No task follows. Closing twice with the same total is allowed. Raises RefusedError."""
         stage = self.stage(index)
-        if total != stage.declared or (stage.total is not None and stage.total != total and not stage.cancelled):
-            raise RefusedError(f"stage {index} was declared with {stage.declared} tasks, not {total}")
+        if total != stage.declared or (
+            stage.total is not None and stage.total != total and not stage.cancelled
+        ):
+            raise RefusedError(
+                f"stage {index} was declared with {stage.declared} tasks, not {total}"
+            )
         stage.total = total
 
     def complete(self, index: int, function: bytes, lo: int, hi: int) -> list[tuple[int, int]]:
@@ -210,5 +218,9 @@ def _forget_failures(stage: StageState, lo: int, hi: int) -> None:
     """Forget how often settled tasks have failed, so that the tables stay small."""
     for table in (stage.attempts, stage.lost):
         if table:
-            for task in range(lo, hi) if hi - lo <= len(table) else [task for task in table if lo <= task < hi]:
+            for task in (
+                range(lo, hi)
+                if hi - lo <= len(table)
+                else [task for task in table if lo <= task < hi]
+            ):
                 table.pop(task, None)

@@ -44,8 +44,8 @@ class LostBlobs:
         counts: StoredBlobs,
         flushed: Callable[[], Awaitable[None]],
     ) -> None:
-        """restart: has the script start anew, for a reason that the log keeps. Returns only if it did
-        so too often. flushed: waits until `job_state` has all that has happened.
+        """restart: has the script start anew, for a reason that the log keeps. Returns only if it
+        did so too often. flushed: waits until `job_state` has all that has happened.
         """
         self._counts = counts
         self._flushed = flushed
@@ -60,7 +60,8 @@ class LostBlobs:
         self._wake = trio.lowlevel.ParkingLot()
 
     def _stored(self, blob: bytes) -> Stored | None:
-        if blob in self._counts.freed:  # in this run: a second copy of a finished task wants it, or the script is wrong
+        # in this run: a second copy of a finished task wants it, or the script is wrong
+        if blob in self._counts.freed:
             return None
         found = (stored for stored in self._job_state.blobs() if stored.blob == blob)
         return min(found, key=lambda stored: stored.size, default=None)
@@ -88,7 +89,11 @@ class LostBlobs:
         stage = next((stage for stage in self._ledger.stages if stage.index == task[0]), None)
         if stage is None or stage.declared <= task[1]:
             return True  # an earlier leader gave it out
-        if self._hopeless or task[1] in stage.settled or not (self._counts.from_task(blob) or self._stored(blob)):
+        if (
+            self._hopeless
+            or task[1] in stage.settled
+            or not (self._counts.from_task(blob) or self._stored(blob))
+        ):
             return False
         self._wanted[blob] = None
         self._wake.unpark_all()

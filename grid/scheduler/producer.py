@@ -34,7 +34,9 @@ DIGEST_THREADS_BYTES = 1 << 20
 class Producer:
     """One process's stages. `post` sends to the process without waiting."""
 
-    def __init__(self, scheduler: Dispatcher, post: Post, nested: bool, replayer: Replayer | None = None) -> None:
+    def __init__(
+        self, scheduler: Dispatcher, post: Post, nested: bool, replayer: Replayer | None = None
+    ) -> None:
         """replayer: finds the stages in the record of an earlier leader."""
         self._scheduler = scheduler
         self._post = post
@@ -60,13 +62,17 @@ class Producer:
         if self._replayer is not None and not self._nested:
             self._replayer.frames += 1
         match message:
-            case wire.Page() | wire.Cancel() | wire.Consumed() if message.stage <= self._removed and self._lacks(message.stage):
+            case wire.Page() | wire.Cancel() | wire.Consumed() if (
+                message.stage <= self._removed and self._lacks(message.stage)
+            ):
                 payloads.release(body)
             case wire.Page():
                 self._page(message, body)
             case wire.Define(fn, name, same):
                 if payloads.size_of(body) > limits.FUNCTION_BYTES_MAX:
-                    raise RefusedError(f"the function {name} is over {limits.FUNCTION_BYTES_MAX >> 20} MiB with what it captured")
+                    raise RefusedError(
+                        f"the function {name} is over {limits.FUNCTION_BYTES_MAX >> 20} MiB with what it captured"
+                    )
                 digest = payloads.hash_of(body)
                 self._functions[fn] = Function(same or digest, digest, body, name)
             case wire.Stage():
@@ -108,7 +114,9 @@ class Producer:
         self._removed = max(self._removed, number)
 
     def checkpointed(self) -> None:
-        """The driver defines its functions anew. Its other threads may still name the latest ones."""
+        """The driver defines its functions anew. Its other threads may still name the latest
+        ones.
+        """
         for fn in self._stale:
             del self._functions[fn]
         self._stale = list(self._functions)
@@ -126,7 +134,11 @@ class Producer:
         return stage
 
     def _open(self, message: wire.Stage) -> None:
-        if message.fn not in self._functions or message.stage in self._stages or message.stage in self._unopened:
+        if (
+            message.fn not in self._functions
+            or message.stage in self._stages
+            or message.stage in self._unopened
+        ):
             raise RefusedError("a stage without its function, or opened twice")
         if self._replayer is not None:  # its first segment tells which recorded stage it is
             self._unopened[message.stage] = message
@@ -140,8 +152,12 @@ class Producer:
         name = message.name or function.name
         index, submitted = None, message.kind == wire.CALLS
         if self._replayer is not None:
-            index = self._replayer.open(function.same, name, message.ordered, parent, options, first)
-        stage = self._scheduler.open_stage(self, function, name, message.ordered, options, parent, index, submitted)
+            index = self._replayer.open(
+                function.same, name, message.ordered, parent, options, first
+            )
+        stage = self._scheduler.open_stage(
+            self, function, name, message.ordered, options, parent, index, submitted
+        )
         if self._replayer is not None and index is None:
             self._replayer.opened(stage)
         self._stages[message.stage] = stage
@@ -150,9 +166,15 @@ class Producer:
         return stage
 
     def _page(self, message: wire.Page, body: Payload) -> None:
-        if len(message.counts) != len(message.lengths) or sum(message.lengths) != payloads.size_of(body):
+        if len(message.counts) != len(message.lengths) or sum(message.lengths) != payloads.size_of(
+            body
+        ):
             raise RefusedError("a page whose table doesn't match its bytes")
-        refs = [tuple(map(bytes.fromhex, names)) for names in message.refs] if message.refs else [()] * len(message.counts)
+        refs = (
+            [tuple(map(bytes.fromhex, names)) for names in message.refs]
+            if message.refs
+            else [()] * len(message.counts)
+        )
         if len(refs) != len(message.counts):
             raise RefusedError("a page whose table doesn't match its bytes")
         pieces = list(zip(message.counts, message.lengths, refs, strict=True))
@@ -163,14 +185,18 @@ class Producer:
             self._scheduler.will_read(stage.index, message.reads)
         self._scheduler.add_page(stage, message.first, pieces, body, digests, declare)
         if message.final:
-            recorded = self._replayer is not None and self._replayer.is_closed(stage.index, stage.declared)
+            recorded = self._replayer is not None and self._replayer.is_closed(
+                stage.index, stage.declared
+            )
             self._scheduler.close_stage(stage, stage.declared, recorded)
         self._throttle(stage)
 
     def _digests(self, lengths: Sequence[int], body: Payload) -> list[bytes]:
         """Return the BLAKE3 of each segment of a page, or nothing if nobody needs it now."""
         one = len(lengths) == 1
-        if not self._scheduler.recorder.keeps or (self._replayer is None and one and isinstance(body, FileSlice)):
+        if not self._scheduler.recorder.keeps or (
+            self._replayer is None and one and isinstance(body, FileSlice)
+        ):
             return []
         if one:
             return [payloads.hash_of(body)]
@@ -213,7 +239,9 @@ class Producer:
         else:
             self.deliver(stage.index, lo, hi, item)
 
-    def compare(self, number: int, index: int, first: int, count: int, old: bytes, new: bytes) -> bool:
+    def compare(
+        self, number: int, index: int, first: int, count: int, old: bytes, new: bytes
+    ) -> bool:
         """Ask the driver which items of two segments are equal. Return whether it can be asked."""
         if self.closed or self._nested:
             return False
@@ -245,7 +273,14 @@ class Producer:
             elif item.failure is not None:
                 failure = item.failure
                 self._post(
-                    wire.Failure(number, lo, failure.kind, failure.type_name, failure.message, failure.traceback),
+                    wire.Failure(
+                        number,
+                        lo,
+                        failure.kind,
+                        failure.type_name,
+                        failure.message,
+                        failure.traceback,
+                    ),
                     item.exception,
                 )
             else:
@@ -258,7 +293,9 @@ class Producer:
         data: list[bytes] = []
         items: list[Item] = []
         total = 0
-        for item in (item for delivery in reversed(self._deliveries.values()) for item in delivery.waiting()):
+        for item in (
+            item for delivery in reversed(self._deliveries.values()) for item in delivery.waiting()
+        ):
             if isinstance(item.body, bytes) and item.body:
                 items.append(item)
                 data.append(item.body)
@@ -298,17 +335,28 @@ def merged(defaults: StageOptions, options: wire.Options) -> StageOptions:
     """Return a stage's options, with the job's where it has none."""
     return StageOptions(
         retries=defaults.retries if options.retries is None else max(0, options.retries),
-        task_timeout_s=defaults.task_timeout_s if options.task_timeout_s is None else max(0.0, options.task_timeout_s),
+        task_timeout_s=defaults.task_timeout_s
+        if options.task_timeout_s is None
+        else max(0.0, options.task_timeout_s),
         cpus=defaults.cpus if options.cpus is None else max(1, options.cpus),
-        memory_bytes=defaults.memory_bytes if options.memory_bytes is None else max(0, options.memory_bytes),
+        memory_bytes=defaults.memory_bytes
+        if options.memory_bytes is None
+        else max(0, options.memory_bytes),
         tags=tuple(sorted({*defaults.tags, *options.tags})),
         pure=options.pure,
     )
 
 
-def post_body(spool: payloads.Spool, post: Callable[[wire.ToChild, bytes], None], message: wire.ToChild, body: Payload) -> None:
+def post_body(
+    spool: payloads.Spool,
+    post: Callable[[wire.ToChild, bytes], None],
+    message: wire.ToChild,
+    body: Payload,
+) -> None:
     """Send a frame to a process on this machine, a long body as a file that it owns then."""
-    if payloads.size_of(body) <= wire.INLINE_BYTES_MAX and not (isinstance(body, FileSlice) and body.whole):
+    if payloads.size_of(body) <= wire.INLINE_BYTES_MAX and not (
+        isinstance(body, FileSlice) and body.whole
+    ):
         post(message, payloads.read(body))
         payloads.release(body)
         return

@@ -80,7 +80,15 @@ OUTPUT_CHECK_BYTES: Final = 1 << 20
 """Output between two looks at the disk: it must still have room for the job's outcome."""
 BLOBS_NAMED_MAX: Final = 1 << 16
 """Blobs that tasks stored, named in one epoch's events. Later ones can't be made again."""
-PATIENT: Final = (StageOpened, SegmentsCut, StageClosed, RangeDone, TaskFailed, RangeCancelled, Noted)
+PATIENT: Final = (
+    StageOpened,
+    SegmentsCut,
+    StageClosed,
+    RangeDone,
+    TaskFailed,
+    RangeCancelled,
+    Noted,
+)
 """Events that nobody waits for: the next event that is urgent takes them along."""
 Kept = Callable[[bytes, int, float, list[PeerId]], None]
 log = logging.getLogger(__name__)
@@ -98,7 +106,9 @@ class Recorder:
     def stage(self, stage: StageState, submitted: bool) -> None:
         """A stage was opened."""
 
-    def segments(self, stage: int, first: int, pieces: Sequence[tuple[int, int, bytes]], data: bytes | None) -> None:
+    def segments(
+        self, stage: int, first: int, pieces: Sequence[tuple[int, int, bytes]], data: bytes | None
+    ) -> None:
         """Segments (count, size, BLAKE3) from task `first` on. data: their bytes, if at hand."""
 
     def large_segment(self, stage: int, held: HeldSegment) -> None:
@@ -213,9 +223,21 @@ class EventRecorder(Recorder):
 
     def stage(self, stage: StageState, submitted: bool) -> None:
         function = stage.function, stage.function_size
-        self._say(StageOpened(stage.index, *function, stage.name, stage.ordered, stage.options, stage.parent, submitted))
+        self._say(
+            StageOpened(
+                stage.index,
+                *function,
+                stage.name,
+                stage.ordered,
+                stage.options,
+                stage.parent,
+                submitted,
+            )
+        )
 
-    def segments(self, stage: int, first: int, pieces: Sequence[tuple[int, int, bytes]], data: bytes | None) -> None:
+    def segments(
+        self, stage: int, first: int, pieces: Sequence[tuple[int, int, bytes]], data: bytes | None
+    ) -> None:
         short = tuple((count, size, digest[:DIGEST_BYTES]) for count, size, digest in pieces)
         alone = all(count == 1 for count, _, _ in pieces)  # whose digests tell them apart
         if data is None or alone or self._argument_bytes + len(data) > ARGUMENTS_KEPT_BYTES_MAX:
@@ -226,7 +248,11 @@ class EventRecorder(Recorder):
         if where is not None:
             self._say(SegmentsCut(stage, first, short, where))
         else:
-            self._say(_Unstored(data, len(data), 0.0, lambda stored: SegmentsCut(stage, first, short, stored)))
+            self._say(
+                _Unstored(
+                    data, len(data), 0.0, lambda stored: SegmentsCut(stage, first, short, stored)
+                )
+            )
 
     def large_segment(self, stage: int, held: HeldSegment) -> None:
         assert isinstance(held.body, FileSlice)
@@ -250,7 +276,9 @@ class EventRecorder(Recorder):
         index, size, made_s = stage.index, payloads.size_of(body), elapsed_us / 1e6
 
         stored_by = self._blobs.get(index, {})
-        blobs = tuple((task - lo, tuple(stored_by.pop(task))) for task in list(stored_by) if lo <= task < hi)
+        blobs = tuple(
+            (task - lo, tuple(stored_by.pop(task))) for task in list(stored_by) if lo <= task < hi
+        )
 
         def event(where: Where) -> RangeDone:
             return RangeDone(index, lo, hi, first, where, peer, elapsed_us, blobs=blobs)
@@ -262,7 +290,12 @@ class EventRecorder(Recorder):
             self._say(event(None))
         elif stored is not None:
             self._store.pin(self.owner, stored.blob)  # type: ignore[arg-type]
-            self._kept(stored.blob, stored.blob_size, made_s, [PeerId(holder) for holder in stored.peers if holder != self._me])
+            self._kept(
+                stored.blob,
+                stored.blob_size,
+                made_s,
+                [PeerId(holder) for holder in stored.peers if holder != self._me],
+            )
             self._say(event(stored))
         else:
             if isinstance(body, FileSlice):
@@ -274,7 +307,9 @@ class EventRecorder(Recorder):
             self._kept(blob, size, math.inf, [])
         if self._blob_count < BLOBS_NAMED_MAX and 0 <= size <= BLOB_BYTES_MAX:
             self._blob_count += 1
-            self._blobs.setdefault(task[0], {}).setdefault(task[1], []).append(Stored(blob, size, 0, size, (peer,)))
+            self._blobs.setdefault(task[0], {}).setdefault(task[1], []).append(
+                Stored(blob, size, 0, size, (peer,))
+            )
 
     def succeed(self, first: PeerId, epoch: int) -> list[Leadership]:
         """Note that this peer leads `epoch`, and return who has led. first: who led epoch 1."""
@@ -288,9 +323,23 @@ class EventRecorder(Recorder):
         self._say(event)
 
     def failed(self, stage: int, failure: wire.Failed, exception: bytes, peer: PeerId) -> None:
-        message, traceback = failure.message[: limits.TEXT_MAX], failure.traceback[-limits.TEXT_MAX :]
+        message, traceback = (
+            failure.message[: limits.TEXT_MAX],
+            failure.traceback[-limits.TEXT_MAX :],
+        )
         exception = exception if len(exception) <= limits.EXCEPTION_BYTES_MAX else b""
-        self._say(TaskFailed(stage, failure.index, failure.kind, failure.type_name, message, traceback, exception, peer))
+        self._say(
+            TaskFailed(
+                stage,
+                failure.index,
+                failure.kind,
+                failure.type_name,
+                message,
+                traceback,
+                exception,
+                peer,
+            )
+        )
 
     def cancelled(self, stage: int, lo: int, hi: int) -> None:
         self._say(RangeCancelled(stage, lo, hi))
@@ -308,7 +357,10 @@ class EventRecorder(Recorder):
         """The script wrote this. Waits while too much is on its way. Raises OSError: no room."""
         if self.length[fd] + len(data) > limits.LOG_BYTES_MAX:
             raise OSError(errno.EFBIG, f"it is more than {limits.LOG_BYTES_MAX >> 20} MiB")
-        is_due = self.length[fd] // OUTPUT_CHECK_BYTES < (self.length[fd] + len(data)) // OUTPUT_CHECK_BYTES
+        is_due = (
+            self.length[fd] // OUTPUT_CHECK_BYTES
+            < (self.length[fd] + len(data)) // OUTPUT_CHECK_BYTES
+        )
         if is_due and self._store.leave_free(limits.FREE_BYTES_MIN) < limits.FREE_BYTES_MIN:
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
         for at in range(0, len(data), OUTPUT_BYTES_MAX):
@@ -319,7 +371,9 @@ class EventRecorder(Recorder):
             await self._replica.room()
 
     async def checkpoint(self, event: Checkpointed) -> None:
-        """Return once the checkpoint is committed; the budgets begin anew. Raises NotLeadingError."""
+        """Return once the checkpoint is committed; the budgets begin anew. Raises
+        NotLeadingError.
+        """
         self._say(event)
         self._blobs, self._blob_count, self._argument_bytes = {}, 0, 0
         await self.flushed()
@@ -412,7 +466,9 @@ class EventRecorder(Recorder):
             payloads.release(unnamed.body)
         unnamed.held.digest = digest
         segment = unnamed.held.segment
-        return SegmentsCut(unnamed.stage, segment.first, ((segment.count, segment.size, digest[:DIGEST_BYTES]),))
+        return SegmentsCut(
+            unnamed.stage, segment.first, ((segment.count, segment.size, digest[:DIGEST_BYTES]),)
+        )
 
     async def _store_items(self, items: list[_Unstored]) -> list[Stored | None]:
         total = sum(item.size for item in items)
@@ -421,7 +477,11 @@ class EventRecorder(Recorder):
                 raise StoreFull(self._store.root, total, "the job has had its share")
             if len(items) == 1 and isinstance(body := items[0].body, FileSlice) and body.whole:
                 name = Path(self._spool.link(body.file.path))
-                blob = bytes(await self._store.adopt(name, owner=self.owner, guard=self._spool.exchange.hostile, shared=True))
+                blob = bytes(
+                    await self._store.adopt(
+                        name, owner=self.owner, guard=self._spool.exchange.hostile, shared=True
+                    )
+                )
             else:
                 parts = [payloads.read(item.body) for item in items]
                 blob = bytes(await self._store.put(*parts, durable=True, owner=self.owner))
@@ -471,5 +531,6 @@ def recorded_leaders(replica: Replica, first: PeerId) -> list[Leadership]:
     noted = replica.job_state.notes.get("leaders")
     try:
         return codec.decode(noted, list[Leadership])[-LEADERS_MAX:] if noted else [(first, 1)]
-    except codec.CodecError:  # an earlier leader's nonsense must not keep this one from announcing the job
+    # an earlier leader's nonsense must not keep this one from announcing the job
+    except codec.CodecError:
         return []

@@ -66,7 +66,9 @@ class Scheduler(Dispatcher):
         if self.replayer is not None:
             self.replayer.stop()
             self.replayer = None
-        self._retired = {stage.index: None for stage in self.ledger.stages if stage.index not in kept} | self._retired
+        self._retired = {
+            stage.index: None for stage in self.ledger.stages if stage.index not in kept
+        } | self._retired
         for listener in self.retired_listeners:
             listener()
 
@@ -76,8 +78,15 @@ class Scheduler(Dispatcher):
         return stage < self.ledger.next_stage and stage not in self.ledger and not recorded
 
     def _remove_retired(self) -> None:
-        busy = {*(work.stage for pending in self.pending for work in pending()), *(stage.index for stage in self.ledger.live)}
-        over = [index for index in self._retired if index not in busy and not self._owners[index].owes(index)]
+        busy = {
+            *(work.stage for pending in self.pending for work in pending()),
+            *(stage.index for stage in self.ledger.live),
+        }
+        over = [
+            index
+            for index in self._retired
+            if index not in busy and not self._owners[index].owes(index)
+        ]
         for index in self.runner.remove(over):
             self._owners.pop(index).remove(index)
             self.ledger.remove(index)
@@ -96,7 +105,9 @@ class Scheduler(Dispatcher):
         if self.verifier is not None:
             self.verifier.own_result(TaskRange(stage, lo, hi), body, elapsed_us)
             return
-        self.complete(self.me, stage, self.ledger.stage(stage).function, lo, hi, lo, body, elapsed_us)
+        self.complete(
+            self.me, stage, self.ledger.stage(stage).function, lo, hi, lo, body, elapsed_us
+        )
 
     def failure(self, stage: int, failure: wire.Failed, exception: bytes) -> None:
         """See `SchedulerLink.failure`."""
@@ -120,7 +131,11 @@ class Scheduler(Dispatcher):
         def post(answer: wire.ToChild, data: Payload) -> None:
             post_body(self.spool, worker.post, answer, data)
 
-        if self.verifier is not None and isinstance(message, wire.Stage) and message.parent_stage in self.ledger:
+        if (
+            self.verifier is not None
+            and isinstance(message, wire.Stage)
+            and message.parent_stage in self.ledger
+        ):
             self.verifier.nesting.add(message.parent_stage)
         try:
             self.relay_from(worker, post, message, body)
@@ -134,7 +149,11 @@ class Scheduler(Dispatcher):
     # ---- tasks that make stages, on any peer ----
 
     def relay_from(
-        self, key: WorkerHandle | tuple[PeerId, int], post: Post, message: wire.Message, body: Payload
+        self,
+        key: WorkerHandle | tuple[PeerId, int],
+        post: Post,
+        message: wire.Message,
+        body: Payload,
     ) -> None:
         """A task has sent a frame about stages of its own. Raises RefusedError.
 
@@ -142,7 +161,9 @@ class Scheduler(Dispatcher):
         """
         producer = self._children.get(key)
         if producer is None:
-            producer = self._children[key] = Producer(self, post, nested=True, replayer=self.replayer)
+            producer = self._children[key] = Producer(
+                self, post, nested=True, replayer=self.replayer
+            )
         producer.handle(message, body)
 
     def close_child(self, key: WorkerHandle | tuple[PeerId, int]) -> None:

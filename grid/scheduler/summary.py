@@ -37,7 +37,8 @@ def describe(
     """Return the object of `grid show --json`, without the schema.
 
     known: what the job's leader or its log says, under the keys of the result: epoch, leader ("":
-    none at the moment), replicas, stages, peers, branch, and the size of what has no second copy yet.
+    none at the moment), replicas, stages, peers, branch, and the size of what has no second copy
+    yet.
     """
     leader, branch = known.get("leader", ""), known.get("branch", "")
     return {
@@ -58,22 +59,34 @@ def describe(
         "submitted_s": spec.created_s,
         "ended_s": outcome.ended_s if outcome else None,
         "files": listing.count(outcome.files) if outcome else 0,
-        **({"verify": {"mode": spec.options.verify, **(known.get("verify") or {})}} if spec.options.verify else {}),
+        **(
+            {"verify": {"mode": spec.options.verify, **(known.get("verify") or {})}}
+            if spec.options.verify
+            else {}
+        ),
         **({"branch": branch} if branch else {}),
-        **({"uncopied_bytes": known["uncopied_bytes"]} if known.get("uncopied_bytes") and outcome is None else {}),
+        **(
+            {"uncopied_bytes": known["uncopied_bytes"]}
+            if known.get("uncopied_bytes") and outcome is None
+            else {}
+        ),
     }
 
 
 def pack_shown(shown: dict[str, Any]) -> bytes:
     """Pack what `describe` returned, for the log of a job that is over."""
     left_out = ("uncopied_bytes",) if shown.get("needs") else ("uncopied_bytes", "needs")
-    return zlib.compress(json.dumps({name: value for name, value in shown.items() if name not in left_out}).encode())
+    return zlib.compress(
+        json.dumps({name: value for name, value in shown.items() if name not in left_out}).encode()
+    )
 
 
 def unpack_shown(data: bytes) -> dict[str, Any] | None:
     """Return what `pack_shown` was given, or None if it can't be read."""
     try:
-        found: dict[str, Any] = answers.read("show", zlib.decompressobj().decompress(data, SHOWN_BYTES_MAX))
+        found: dict[str, Any] = answers.read(
+            "show", zlib.decompressobj().decompress(data, SHOWN_BYTES_MAX)
+        )
     except (CodecError, zlib.error):
         return None
     return found
@@ -97,7 +110,14 @@ def unpack_outcome(data: bytes) -> Outcome:
 
 def _dropped(first: int, done: int, failed: int) -> list[dict[str, Any]]:
     """Return one stage for all that checkpoints have dropped, if there are any."""
-    stage = {"index": first, "name": "(checkpointed)", "total": done + failed, "open": False, "done": done, "failed": failed}
+    stage = {
+        "index": first,
+        "name": "(checkpointed)",
+        "total": done + failed,
+        "open": False,
+        "done": done,
+        "failed": failed,
+    }
     return [stage] if first >= 0 else []
 
 
@@ -108,7 +128,9 @@ def stages_of(job_state: JobState) -> list[dict[str, Any]]:
         {
             "index": index,
             "name": stage.name,
-            "total": stage.declared.count if stage.total is None else max(stage.total, stage.declared.count),
+            "total": stage.declared.count
+            if stage.total is None
+            else max(stage.total, stage.declared.count),
             "open": stage.total is None,
             "done": stage.done,
             "failed": len(stage.failures),
@@ -119,7 +141,10 @@ def stages_of(job_state: JobState) -> list[dict[str, Any]]:
 
 def peers_of(job_state: JobState) -> dict[str, Any]:
     """Return how many tasks each peer did, as the log has it."""
-    return {PeerId(peer).hex(): {"done": done, "executed": done, "stolen": 0} for peer, done in job_state.tallies.items()}
+    return {
+        PeerId(peer).hex(): {"done": done, "executed": done, "stolen": 0}
+        for peer, done in job_state.tallies.items()
+    }
 
 
 def progress_of(scheduler: Dispatcher, stages_max: int | None = None) -> dict[str, Any]:
@@ -145,8 +170,22 @@ def progress_of(scheduler: Dispatcher, stages_max: int | None = None) -> dict[st
 
 def summary(shown: Mapping[str, Any]) -> dict[str, Any]:
     """Return a job's line in `grid jobs`, from what `describe` says of it."""
-    stages, peers = shown["stages"], sorted(shown["peers"].items(), key=lambda item: -item[1]["done"])
-    same = ("id", "name", "owner", "owner_name", "state", "leader", "epoch", "submitted_s", "ended_s", "files")
+    stages, peers = (
+        shown["stages"],
+        sorted(shown["peers"].items(), key=lambda item: -item[1]["done"]),
+    )
+    same = (
+        "id",
+        "name",
+        "owner",
+        "owner_name",
+        "state",
+        "leader",
+        "epoch",
+        "submitted_s",
+        "ended_s",
+        "files",
+    )
     return {
         **{key: shown[key] for key in same},
         "replicas": len(shown["replicas"]),
@@ -165,7 +204,11 @@ def outcome_of(outcome: Outcome | None) -> dict[str, Any]:
     """Return an outcome as programs see it."""
     if outcome is None:
         return {"state": "running", "exit_code": None, "signal": None, "error": None}
-    error = {"code": outcome.code or "failed", "message": outcome.error, "hint": ""} if outcome.error else None
+    error = (
+        {"code": outcome.code or "failed", "message": outcome.error, "hint": ""}
+        if outcome.error
+        else None
+    )
     return {
         "state": outcome.state,
         "exit_code": outcome.exit_code,

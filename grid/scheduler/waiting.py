@@ -22,19 +22,28 @@ def leaderless(why: str, job_state: JobState | None) -> list[dict[str, Any]]:
     """Return why nothing of a job without a leader runs."""
     tasks = 0
     if job_state is not None:
-        tasks = sum(max(0, stage.declared.count - stage.done - len(stage.failures)) for stage in job_state.stages.values())
+        tasks = sum(
+            max(0, stage.declared.count - stage.done - len(stage.failures))
+            for stage in job_state.stages.values()
+        )
     text = why or "no machine runs the job at the moment: those that keep it are choosing one"
     return [{"code": "no-leader", "text": text, "tasks": tasks}]
 
 
-def why_held(lead: JobRun, names: Callable[[Iterable[PeerId]], str], what: str = "its output is shown") -> str:
+def why_held(
+    lead: JobRun, names: Callable[[Iterable[PeerId]], str], what: str = "its output is shown"
+) -> str:
     """Return why the output of a job led here, or `what`, has to wait; "" if it needn't."""
     provisional = lead.replica.job_state.provisional if lead.replica is not None else None
     if lead.replica is None or provisional is None:
         return ""
     old = dict.fromkeys(peer for group in provisional.groups for peer in group)
     missing = [PeerId(peer) for peer in old if peer not in lead.replica.voters]
-    who = names(missing[:NAMED_MAX]) if 0 < len(missing) <= NAMED_MAX else "most machines that keep the job"
+    who = (
+        names(missing[:NAMED_MAX])
+        if 0 < len(missing) <= NAMED_MAX
+        else "most machines that keep the job"
+    )
     wait = f"{lead.spec.options.alone_after_s:g} s"
     return f"{who} can't be reached and may be running the job, too: {what} once they are back, or after {wait}"
 
@@ -44,14 +53,25 @@ def some(peers: list[PeerId], names: Callable[[Iterable[PeerId]], str]) -> str:
     return names(peers) if len(peers) <= NAMED_MAX else f"{len(peers)} other machines"
 
 
-def explain(lead: JobRun, here: str, names: Callable[[Iterable[PeerId]], str]) -> list[dict[str, Any]]:
+def explain(
+    lead: JobRun, here: str, names: Callable[[Iterable[PeerId]], str]
+) -> list[dict[str, Any]]:
     """Return why tasks of a job led here wait. here, names: what people call the machines."""
     if lead.is_ending:
-        text = why_held(lead, names, "its end counts") or f"the job was stopped on {here}; its log is yet to say so"
+        text = (
+            why_held(lead, names, "its end counts")
+            or f"the job was stopped on {here}; its log is yet to say so"
+        )
         return [{"code": "ending", "text": text, "tasks": 0}]
     if lead.scheduler is None or lead.place is None:
         if lead.installing:
-            return [{"code": "installing", "text": f"installing the job's packages on {here}, once per machine", "tasks": 0}]
+            return [
+                {
+                    "code": "installing",
+                    "text": f"installing the job's packages on {here}, once per machine",
+                    "tasks": 0,
+                }
+            ]
         return [{"code": "starting", "text": f"the job is being set up on {here}", "tasks": 0}]
     runner = lead.place.runner
     queued = runner.queue.total
@@ -66,15 +86,28 @@ def explain(lead: JobRun, here: str, names: Callable[[Iterable[PeerId]], str]) -
         reasons.append({"code": "installing", "text": text, "tasks": 0})
 
     def add(code: str, tasks: int, one: str, many: str) -> None:
-        reasons.append({"code": code, "text": f"1 task {one}" if tasks == 1 else f"{tasks} tasks {many}", "tasks": tasks})
+        reasons.append(
+            {
+                "code": code,
+                "text": f"1 task {one}" if tasks == 1 else f"{tasks} tasks {many}",
+                "tasks": tasks,
+            }
+        )
 
-    running = sum(bundle.hi - bundle.at for worker in runner.workers for bundle in worker.bundles.values())
+    running = sum(
+        bundle.hi - bundle.at for worker in runner.workers for bundle in worker.bundles.values()
+    )
     if running:
         add("running", running, f"is running on {here}", f"are running on {here}")
     elsewhere = lead.scheduler.unsettled - queued - running
     if lead.helpers is not None and (assignment := lead.helpers.assignment) is not None:
         if unchecked := sum(work.size for work in assignment.waiting()):
-            add("verifying", unchecked, "is done and waits for its check", "are done and wait for their checks")
+            add(
+                "verifying",
+                unchecked,
+                "is done and waits for its check",
+                "are done and wait for their checks",
+            )
         if assignment.lack:
             reasons.append({"code": "too-few-owners", "text": assignment.lack, "tasks": 0})
         elsewhere -= unchecked
@@ -94,7 +127,9 @@ def explain(lead: JobRun, here: str, names: Callable[[Iterable[PeerId]], str]) -
         if not slots.tags.issuperset(options.tags):
             tags = " ".join(options.tags)
             code, needed = "no-tag", f"that joined with --tag {tags}"
-        add(code, runner.queue.count(stage), f"needs a machine {needed}", f"need a machine {needed}")
+        add(
+            code, runner.queue.count(stage), f"needs a machine {needed}", f"need a machine {needed}"
+        )
         queued -= runner.queue.count(stage)
     if queued > 0:
         if runner.slots.total:  # a task that wants more than there are takes them all
@@ -104,5 +139,7 @@ def explain(lead: JobRun, here: str, names: Callable[[Iterable[PeerId]], str]) -
             add("no-slot", queued, f"is {where}", f"are {where}")
     if lead.helpers is not None:
         for peer, reason in list(lead.helpers.reasons.items())[:PEERS_MAX]:
-            reasons.append({"code": "peer", "text": f"{names([peer])} can't run it: {reason}", "tasks": 0})
+            reasons.append(
+                {"code": "peer", "text": f"{names([peer])} can't run it: {reason}", "tasks": 0}
+            )
     return reasons

@@ -25,7 +25,15 @@ from dht.core.identity import PeerId
 from grid.protocol.job import JobId, Stored
 from grid.protocol.messages import Have, Keep, Message, Release
 from grid.storage import copy_plan as core
-from grid.storage.blobs.blob import BLOB_BYTES_MAX, CHUNK_BYTES, BadBlob, BlobId, BlobMissing, BlobUnavailable, StoreFull
+from grid.storage.blobs.blob import (
+    BLOB_BYTES_MAX,
+    CHUNK_BYTES,
+    BadBlob,
+    BlobId,
+    BlobMissing,
+    BlobUnavailable,
+    StoreFull,
+)
 from grid.storage.needed import PACKED_BYTES_MAX, Needed
 from grid.storage.payload import FileSlice, Payload, SpoolFile
 
@@ -68,7 +76,9 @@ def owner_of(job: JobId) -> str:
 class CopyHolder:
     """One peer's blobs kept for jobs. `bytes_max`: of those that nothing else here needs."""
 
-    def __init__(self, me: PeerId, store: BlobStore, fetcher: Fetcher, post: Post, bytes_max: int) -> None:
+    def __init__(
+        self, me: PeerId, store: BlobStore, fetcher: Fetcher, post: Post, bytes_max: int
+    ) -> None:
         self.store = store
         self.fetcher = fetcher
         self.bytes_max = bytes_max
@@ -92,7 +102,9 @@ class CopyHolder:
         job = JobId(message.job)
         blobs = message.blobs[:KEEP_BLOBS_MAX]
         free = max(0, WAITING_MAX - self._waiting)
-        holders = [PeerId(holder) for holder in message.holders[: core.SOURCES_MAX] if holder != self._me]
+        holders = [
+            PeerId(holder) for holder in message.holders[: core.SOURCES_MAX] if holder != self._me
+        ]
         sources = list(dict.fromkeys([*holders, peer]))
         if blobs[free:]:
             self._post(peer, Have(job, (), tuple(blob for blob, _ in blobs[free:])))
@@ -107,7 +119,13 @@ class CopyHolder:
         finally:
             self._waiting -= len(blobs[:free])
 
-    async def _answer(self, peer: PeerId, job: JobId, blobs: Sequence[tuple[bytes, int]], sources: Sequence[PeerId]) -> None:
+    async def _answer(
+        self,
+        peer: PeerId,
+        job: JobId,
+        blobs: Sequence[tuple[bytes, int]],
+        sources: Sequence[PeerId],
+    ) -> None:
         kept: list[bytes] = []
         refused: list[bytes] = []
         for blob, size in blobs:
@@ -115,14 +133,20 @@ class CopyHolder:
         if blobs:
             self._post(peer, Have(job, tuple(kept), tuple(refused)))
 
-    async def keep(self, job: JobId, blob: bytes, size: int, sources: Sequence[PeerId] = ()) -> bool:
+    async def keep(
+        self, job: JobId, blob: bytes, size: int, sources: Sequence[PeerId] = ()
+    ) -> bool:
         """Have the blob here, durable and pinned until the job is over; False if that can't be."""
         name = BlobId(blob)
         if job in self._over:
             return False
         known = blob in self._kept.get(job, {})
         if not known and not self.store.pinned(name) and self.kept_bytes + size > self.bytes_max:
-            log.debug("blob %s of job %s is not kept: the share for that is used up", blob.hex()[:12], job.hex()[:8])
+            log.debug(
+                "blob %s of job %s is not kept: the share for that is used up",
+                blob.hex()[:12],
+                job.hex()[:8],
+            )
             return False
         scopes = self._scopes.setdefault(job, {})
         self.kept_bytes += size
@@ -132,7 +156,9 @@ class CopyHolder:
                 await self._have(name, size, sources, owner_of(job))
                 await trio.lowlevel.checkpoint_if_cancelled()
             except TROUBLES as error:
-                log.debug("blob %s of job %s is not kept: %s", blob.hex()[:12], job.hex()[:8], error)
+                log.debug(
+                    "blob %s of job %s is not kept: %s", blob.hex()[:12], job.hex()[:8], error
+                )
             else:
                 self._note(job, blob, size)
                 return True
@@ -233,7 +259,13 @@ class CopyManager:
     # ---- what is to be kept ----
 
     def add(
-        self, blob: bytes, size: int, *, copies: int = 0, vital: bool = False, holders: Iterable[PeerId] | None = None
+        self,
+        blob: bytes,
+        size: int,
+        *,
+        copies: int = 0,
+        vital: bool = False,
+        holders: Iterable[PeerId] | None = None,
     ) -> bool:
         """Keep so many copies (0: as many as the job wants of a vital one, else one). holders: who
         has it; None: this peer, if it does.
@@ -257,7 +289,12 @@ class CopyManager:
         """Watch what an earlier leader's events refer to, and copy what has only one holder."""
         for stored in (each for each in blobs if each.size):  # the others were discarded
             here = [self._me] if self._store.has(BlobId(stored.blob)) else []
-            self.add(stored.blob, stored.blob_size, copies=self._result_copies, holders=[*here, *map(PeerId, stored.peers)])
+            self.add(
+                stored.blob,
+                stored.blob_size,
+                copies=self._result_copies,
+                holders=[*here, *map(PeerId, stored.peers)],
+            )
 
     def watched(self) -> dict[bytes, int]:
         """Return the blobs that are to be kept, with their sizes."""
@@ -265,15 +302,26 @@ class CopyManager:
 
     def release(self, needed: Needed, next_stage: int, helpers: Iterable[PeerId]) -> None:
         """Have all other blobs deleted, here and elsewhere. See `Release`."""
-        holders = [peer for blob in self.watched() if blob not in needed for peer in self._plan.remove(blob)]
+        holders = [
+            peer
+            for blob in self.watched()
+            if blob not in needed
+            for peer in self._plan.remove(blob)
+        ]
         self._copy_holder.trim(self.job, needed)
         message = Release(self.job, next_stage, needed.pack())
         for peer in dict.fromkeys([*self._replicas, *helpers, *holders]):
-            if peer != self._me and self._plan.is_up(peer) and len(message.needed) <= PACKED_BYTES_MAX:
+            if (
+                peer != self._me
+                and self._plan.is_up(peer)
+                and len(message.needed) <= PACKED_BYTES_MAX
+            ):
                 self._post(peer, message)
 
     def discard(self, blobs: Iterable[bytes]) -> dict[bytes, list[PeerId]]:
-        """Keep these no longer, unless they are vital. Return the others, with who may have each."""
+        """Keep these no longer, unless they are vital. Return the others, with who may have
+        each.
+        """
         found = {blob: peers for blob in blobs if (peers := self._plan.discard(blob)) is not None}
         self._copy_holder.discard(self.job, list(found))
         self._wake.unpark_all()
@@ -288,7 +336,11 @@ class CopyManager:
     # ---- what peers say ----
 
     def have(
-        self, peer: PeerId, blobs: Iterable[bytes], refused: Iterable[bytes] = (), sizes: Iterable[int] = ()
+        self,
+        peer: PeerId,
+        blobs: Iterable[bytes],
+        refused: Iterable[bytes] = (),
+        sizes: Iterable[int] = (),
     ) -> None:
         """A peer's Have. With sizes: its tasks stored these blobs, so they get a second copy."""
         now_s = trio.current_time()
@@ -333,7 +385,8 @@ class CopyManager:
                     await trio.sleep(GATHER_S)
 
     async def _keep_here(self, order: core.Order) -> None:
-        for blob, size in (each for each in order.blobs if each[0] in self._plan):  # some are discarded meanwhile
+        # some are discarded meanwhile
+        for blob, size in (each for each in order.blobs if each[0] in self._plan):
             kept = await self._copy_holder.keep(self.job, blob, size, order.sources)
             self.have(self._me, (blob,) if kept else (), () if kept else (blob,))
 
@@ -347,7 +400,9 @@ class CopyManager:
         """Connected peers that have it, this one included, best first."""
         return self._plan.holders(blob)
 
-    async def durable(self, blobs: Mapping[bytes, int], majority_of: Sequence[PeerId], timeout_s: float) -> bool:
+    async def durable(
+        self, blobs: Mapping[bytes, int], majority_of: Sequence[PeerId], timeout_s: float
+    ) -> bool:
         """Whether, within the time, more than half of these peers (this one among them, or not)
         keep all these blobs.
 
@@ -361,7 +416,9 @@ class CopyManager:
         self._wake.unpark_all()
         with trio.move_on_after(timeout_s):
             while True:
-                keeping = sum(all(self._plan.keeps(peer, blob) for blob in blobs) for peer in majority_of)
+                keeping = sum(
+                    all(self._plan.keeps(peer, blob) for blob in blobs) for peer in majority_of
+                )
                 if 2 * keeping > len(majority_of):
                     return True
                 await self._changed.park()
@@ -373,7 +430,9 @@ class CopyManager:
         return self._plan.uncopied_bytes
 
     async def missing_bytes(self, blobs: Mapping[bytes, int], majority_of: Sequence[PeerId]) -> int:
-        """Return how much has to be copied yet until more than half of these peers keep all blobs."""
+        """Return how much has to be copied yet until more than half of these peers keep all
+        blobs.
+        """
         missing = dict.fromkeys(majority_of, 0)
 
         async def look(peer: PeerId, blob: bytes, size: int) -> None:
@@ -420,7 +479,9 @@ class CopyManager:
                             return found
                     return ()
 
-                await self._copy_holder.fetcher.ensure(blob, stored.blob_size, (), more_holders=more, owner=owner_of(self.job))
+                await self._copy_holder.fetcher.ensure(
+                    blob, stored.blob_size, (), more_holders=more, owner=owner_of(self.job)
+                )
                 self._plan.said(self._me, stored.blob)
                 self._wake.unpark_all()
             return await self._body(stored)
@@ -442,7 +503,10 @@ class CopyManager:
     def _tiers(self, stored: Stored) -> list[list[PeerId]]:
         """Return whom to ask, by groups: known holders, replicas, others; silent ones last."""
         now_s = trio.current_time()
-        recorded = [*self._plan.holders(stored.blob), *map(PeerId, stored.peers[: core.SOURCES_MAX])]
+        recorded = [
+            *self._plan.holders(stored.blob),
+            *map(PeerId, stored.peers[: core.SOURCES_MAX]),
+        ]
         tiers: list[list[PeerId]] = []
         seen = {self._me}
         silent: list[PeerId] = []
@@ -464,11 +528,16 @@ class CopyManager:
             with trio.move_on_after(ASK_S) as patience:
                 try:
                     await self._read(peer, blob, 0, 1)
-                except Exception as error:  # whatever the network may raise: this peer does not give it
-                    log.debug("peer %s does not have blob %s: %s", peer.hex()[:8], blob.hex()[:12], error)
+                # whatever the network may raise: this peer does not give it
+                except Exception as error:
+                    log.debug(
+                        "peer %s does not have blob %s: %s", peer.hex()[:8], blob.hex()[:12], error
+                    )
                 else:
                     found.append(peer)
-                    nursery.cancel_scope.deadline = min(nursery.cancel_scope.deadline, trio.current_time() + COMPANY_S)
+                    nursery.cancel_scope.deadline = min(
+                        nursery.cancel_scope.deadline, trio.current_time() + COMPANY_S
+                    )
             if patience.cancelled_caught:
                 self._silent[peer] = trio.current_time() + SILENT_S
 

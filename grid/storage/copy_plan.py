@@ -27,7 +27,9 @@ they are copied have no second copy."""
 MEASURED_BYTES_MIN: Final = 64 << 10
 """Shorter copies tell of a link's delay, not of how much it carries."""
 ASKED_S: Final = 2.0
-"""So many seconds' worth of copies is asked of a peer at a time: what tasks need waits no longer."""
+"""So many seconds' worth of copies is asked of a peer at a time: what tasks need waits no
+longer.
+"""
 RESULT_COPIES: Final = 2
 """Holders of a result that took longer to make than to copy: one may be lost at any time."""
 BLOBS_MAX: Final = 1 << 16
@@ -88,11 +90,14 @@ class _Blob:
     size: int
     vital: bool
     copies: int
-    required: dict[PeerId, None] = field(default_factory=dict)  # each of these shall hold it, besides `copies`
+    # each of these shall hold it, besides `copies`
+    required: dict[PeerId, None] = field(default_factory=dict)
     holders: dict[PeerId, None] = field(default_factory=dict)  # keep it, and are connected
     near: dict[PeerId, None] = field(default_factory=dict)  # may have the bytes, connected or not
-    asked: dict[PeerId, bool] = field(default_factory=dict)  # whether there was somebody to copy from then
-    paused: dict[PeerId, float] = field(default_factory=dict)  # until when the peer is not asked for this blob
+    # whether there was somebody to copy from then
+    asked: dict[PeerId, bool] = field(default_factory=dict)
+    # until when the peer is not asked for this blob
+    paused: dict[PeerId, float] = field(default_factory=dict)
 
     @property
     def missing(self) -> int:
@@ -101,7 +106,9 @@ class _Blob:
     @property
     def complete(self) -> bool:
         """Enough peers keep the blob or were asked to."""
-        return self.missing <= 0 and all(peer in self.holders or peer in self.asked for peer in self.required)
+        return self.missing <= 0 and all(
+            peer in self.holders or peer in self.asked for peer in self.required
+        )
 
 
 class CopyPlan:
@@ -113,10 +120,12 @@ class CopyPlan:
         self._replicas: tuple[PeerId, ...] = ()
         self._blobs: dict[bytes, _Blob] = {}
         self._results = 0
-        self._known_at: dict[PeerId, dict[bytes, None]] = {}  # blobs that the peer was asked for or said to have
+        # blobs that the peer was asked for or said to have
+        self._known_at: dict[PeerId, dict[bytes, None]] = {}
         self._asked: dict[tuple[PeerId, bytes], _Asked] = {}
         self._bytes_per_s = math.inf  # of copies so far; infinity: none was made
-        self._open: tuple[dict[bytes, None], dict[bytes, None]] = ({}, {})  # to be looked at: vital ones, results
+        # to be looked at: vital ones, results
+        self._open: tuple[dict[bytes, None], dict[bytes, None]] = ({}, {})
         self._blocked: dict[bytes, None] = {}  # nobody can be asked now for what they lack
         self._retry_s = math.inf  # when somebody can
         self._unseen = False
@@ -157,7 +166,15 @@ class CopyPlan:
 
     # ---- blobs ----
 
-    def add(self, name: bytes, size: int, copies: int, *, vital: bool = False, near: Iterable[PeerId] = ()) -> bool:
+    def add(
+        self,
+        name: bytes,
+        size: int,
+        copies: int,
+        *,
+        vital: bool = False,
+        near: Iterable[PeerId] = (),
+    ) -> bool:
         """Watch a blob, or want more copies. near: who has it. False: the table is full."""
         blob = self._blobs.get(name)
         if blob is None:
@@ -176,7 +193,9 @@ class CopyPlan:
         return True
 
     def discard(self, name: bytes) -> list[PeerId] | None:
-        """Remove a blob and return which connected peers may have it; None: it is vital, and stays."""
+        """Remove a blob and return which connected peers may have it; None: it is vital, and
+        stays.
+        """
         if name not in self._blobs:
             return []
         return None if self._blobs[name].vital else list(filter(self.is_up, self.remove(name)))
@@ -217,9 +236,16 @@ class CopyPlan:
         if blob is None or peer not in self._peers:
             return
         asked = self._asked.get((peer, name))
-        if asked is not None and peer != self.me and peer not in blob.near and asked.bytes >= MEASURED_BYTES_MIN:
+        if (
+            asked is not None
+            and peer != self.me
+            and peer not in blob.near
+            and asked.bytes >= MEASURED_BYTES_MIN
+        ):
             speed = asked.bytes / max(now_s - asked.since_s, 1e-6)
-            self._bytes_per_s = speed if self._bytes_per_s == math.inf else (3 * self._bytes_per_s + speed) / 4
+            self._bytes_per_s = (
+                speed if self._bytes_per_s == math.inf else (3 * self._bytes_per_s + speed) / 4
+            )
         if self._end_ask(peer, name) is None and peer not in blob.paused:
             self.said(peer, name)
             return
@@ -239,7 +265,8 @@ class CopyPlan:
         blob.holders.pop(peer, None)
         blob.near.pop(peer, None)
         could_copy = self._end_ask(peer, name)
-        if could_copy or (could_copy is False and not self._sources(blob)):  # else it can copy the blob only now
+        # else it can copy the blob only now
+        if could_copy or (could_copy is False and not self._sources(blob)):
             self._pause(peer, blob, now_s)
         self._look_at(name)
 
@@ -263,14 +290,17 @@ class CopyPlan:
                 if len(self._asked) >= ASKS_MAX:
                     break
                 self._place(name, asks, now_s)
-        self._unseen = len(self._blocked) > blocked and any(self._open)  # they took the place of others
+        # they took the place of others
+        self._unseen = len(self._blocked) > blocked and any(self._open)
         return [self._order(peer, names) for peer, names in asks.items()]
 
     def wake_s(self) -> float:
         """When `plan` may have something new though nothing happened; infinity: never."""
         if self._unseen:
             return -math.inf
-        return min(self._retry_s, min((asked.until_s for asked in self._asked.values()), default=math.inf))
+        return min(
+            self._retry_s, min((asked.until_s for asked in self._asked.values()), default=math.inf)
+        )
 
     # ---- look ----
 
@@ -282,7 +312,9 @@ class CopyPlan:
     @property
     def uncopied_bytes(self) -> int:
         """Size of the blobs that have fewer copies than they shall have."""
-        lacking = {name for peer, name in self._asked if peer != self.me}.union(*self._open, self._blocked)
+        lacking = {name for peer, name in self._asked if peer != self.me}.union(
+            *self._open, self._blocked
+        )
         return sum(self._blobs[name].size for name in lacking)
 
     def __contains__(self, name: bytes) -> bool:
@@ -325,19 +357,23 @@ class CopyPlan:
                 self._retry_s = min(self._retry_s, free_s)
             elif known.asks < ASKS_PER_PEER_MAX and (
                 not known.asks
-                or known.asked_bytes + blob.size <= min(ASKED_BYTES_PER_PEER_MAX, ASKED_S * self.bytes_per_s)
+                or known.asked_bytes + blob.size
+                <= min(ASKED_BYTES_PER_PEER_MAX, ASKED_S * self.bytes_per_s)
             ):
                 known.asks += 1
                 known.asked_bytes += blob.size
                 blob.asked[peer] = sourced
-                patience_s = PATIENCE_S + known.asked_bytes / min(PATIENCE_BYTES_PER_S, self.bytes_per_s / 4)
+                patience_s = PATIENCE_S + known.asked_bytes / min(
+                    PATIENCE_BYTES_PER_S, self.bytes_per_s / 4
+                )
                 self._asked[peer, name] = _Asked(now_s + patience_s, now_s, known.asked_bytes)
                 self._known_at.setdefault(peer, {})[name] = None
                 asks.setdefault(peer, []).append(name)
                 missing -= 1
             else:
                 no_room = True
-                missing -= peer in blob.near  # waiting for it is cheaper than a copy to a third peer
+                # waiting for it is cheaper than a copy to a third peer
+                missing -= peer in blob.near
         self._close(name)
         if not blob.complete:
             (self._open[not blob.vital] if no_room else self._blocked)[name] = None
@@ -351,8 +387,12 @@ class CopyPlan:
             yield from self.others(name)
 
     def _order(self, peer: PeerId, names: Sequence[bytes]) -> Order:
-        sources = dict.fromkeys(source for name in names for source in self._sources(self._blobs[name]))
-        named = tuple(islice((source for source in sources if source not in (peer, self.me)), SOURCES_MAX))
+        sources = dict.fromkeys(
+            source for name in names for source in self._sources(self._blobs[name])
+        )
+        named = tuple(
+            islice((source for source in sources if source not in (peer, self.me)), SOURCES_MAX)
+        )
         return Order(peer, tuple((name, self._blobs[name].size) for name in names), named)
 
     def _sources(self, blob: _Blob) -> list[PeerId]:

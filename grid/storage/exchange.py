@@ -26,7 +26,9 @@ REMOVED_MAX: Final = 1024
 
 
 class Exchange:
-    """folder: the processes'. private: the peer's, on the same disk. hostile: they are in a sandbox."""
+    """folder: the processes'. private: the peer's, on the same disk. hostile: they are in a
+    sandbox.
+    """
 
     def __init__(self, folder: Path, private: Path, *, hostile: bool = False) -> None:
         self.folder = folder
@@ -63,7 +65,9 @@ class Exchange:
         return self._private / f"file-{next(self._numbers)}"
 
     def give(self, file: Path, path: str) -> Path:
-        """Hand over a file that has no other name, or remove it. Return where it is. Raises OSError."""
+        """Hand over a file that has no other name, or remove it. Return where it is. Raises
+        OSError.
+        """
         try:
             with self._opened() as folder:
                 os.rename(file, name_of(path), dst_dir_fd=folder)
@@ -85,7 +89,12 @@ class Exchange:
 
     def remove_folder(self, name: str) -> None:
         """Remove a folder of files, if there is one."""
-        with suppress(OSError), self._opened() as folder, trees.opened(folder, name) as inner, os.scandir(inner) as entries:
+        with (
+            suppress(OSError),
+            self._opened() as folder,
+            trees.opened(folder, name) as inner,
+            os.scandir(inner) as entries,
+        ):
             for entry in itertools.islice(entries, REMOVED_MAX):
                 with suppress(OSError):
                     os.unlink(entry.name, dir_fd=inner)

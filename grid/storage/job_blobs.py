@@ -25,7 +25,14 @@ from grid.protocol.errors import BlobLostError, RefusedError
 from grid.protocol.job import BlobRef, JobId
 from grid.protocol.messages import Relay
 from grid.storage import payload as payloads
-from grid.storage.blobs.blob import CHUNK_BYTES, BadBlob, BlobId, BlobMissing, BlobUnavailable, StoreFull
+from grid.storage.blobs.blob import (
+    CHUNK_BYTES,
+    BadBlob,
+    BlobId,
+    BlobMissing,
+    BlobUnavailable,
+    StoreFull,
+)
 from grid.storage.blobs.disk import unlink_quietly, write_all
 from grid.storage.exchange import Exchange
 from grid.storage.payload import Payload
@@ -67,7 +74,9 @@ def relayed(message: Relay, decoder: msgpack.Decoder[Any]) -> Any:
 
 
 class Quota(NamedTuple):
-    """What a job may store on the machine of this name, if that is less than its share of the store."""
+    """What a job may store on the machine of this name, if that is less than its share of the
+    store.
+    """
 
     machine: str
     size: int | None
@@ -76,7 +85,13 @@ class Quota(NamedTuple):
 class JobData:
     """One job's blobs and inputs here. `inputs` is set once the manifest is here."""
 
-    def __init__(self, job: JobId, store: BlobStore, fetcher: Fetcher | None = None, find: FindHolders = nobody) -> None:
+    def __init__(
+        self,
+        job: JobId,
+        store: BlobStore,
+        fetcher: Fetcher | None = None,
+        find: FindHolders = nobody,
+    ) -> None:
         self.job = job
         self.owner = job.hex()
         self.store = store
@@ -93,7 +108,9 @@ class JobData:
         """None: the job is in no sandbox, and reads the store's own files."""
         self.counts = StoredBlobs()
         self.discarded: Callable[[dict[bytes, list[Task]]], list[bytes]] = list
-        """Told of blobs that the script has freed, and who stored them. Returns those that may go."""
+        """Told of blobs that the script has freed, and who stored them. Returns those that may
+        go.
+        """
         self.count_slots: Callable[[], Awaitable[int]] = _one
         self.files: Callable[[bytes], Awaitable[str]] | None = None
         """Answers requests about grid://."""
@@ -130,7 +147,9 @@ class JobData:
         return path
 
     async def lend(self, path: Path) -> Path:
-        """Return where the job's processes can read a file that `path` has returned. Raises OSError."""
+        """Return where the job's processes can read a file that `path` has returned. Raises
+        OSError.
+        """
         return path if self.loans is None else await self.loans.lend(path)
 
     async def read(self, ref: BlobRef, holders: Sequence[PeerId] = ()) -> bytes:
@@ -138,17 +157,25 @@ class JobData:
         return await trio.Path(await self.path(ref.id, ref.size, holders)).read_bytes()
 
     async def put(self, path: str, data: bytes, durable: bool = False) -> bytes:
-        """Store bytes, or a file that the peer has taken; return the blob's name. Raises GridError, OSError."""
+        """Store bytes, or a file that the peer has taken; return the blob's name. Raises GridError,
+        OSError.
+        """
         try:
             if path:
                 guard = self.exchange is not None and self.exchange.hostile
-                return bytes(await self.store.adopt(Path(path), durable=durable, owner=self.owner, guard=guard))
+                return bytes(
+                    await self.store.adopt(
+                        Path(path), durable=durable, owner=self.owner, guard=guard
+                    )
+                )
             return bytes(await self.store.put(data, durable=durable, owner=self.owner))
         except StoreFull as error:
             raise BlobLostError(str(error)) from error
 
     async def take(self, path: str) -> bytes:
-        """Store the file that a child has named; return the blob's name. Raises GridError, OSError."""
+        """Store the file that a child has named; return the blob's name. Raises GridError,
+        OSError.
+        """
         assert self.exchange is not None
         with self.exchange.taking(path) as taken, self._room_for(taken.lstat().st_size):
             return await self.put(str(taken), b"")
@@ -157,14 +184,23 @@ class JobData:
     def _room_for(self, size: int) -> Iterator[None]:
         """Hold so many bytes of the job's quota while they are stored. Raises RefusedError."""
         if self.quota is not None:
-            own, room = self._stored_bytes, self.store.pins.room_bytes(self.owner, self.store.quota_bytes)
+            own, room = (
+                self._stored_bytes,
+                self.store.pins.room_bytes(self.owner, self.store.quota_bytes),
+            )
             allowed = min(self.quota.size or math.inf, own + max(0, room))
             if own + self._coming_bytes + size > allowed:
                 self._flooded = True
                 rejoin = "use grid leave; grid join -d --scratch SIZE"
-                more = rejoin if allowed == self.quota.size else "free some space and restart the peer"
-                what = f"the job stored more than {int(allowed) >> 20:,} MiB on {self.quota.machine}"
-                raise RefusedError(f"{what}: call grid.discard on what it no longer needs, or {more} there")
+                more = (
+                    rejoin if allowed == self.quota.size else "free some space and restart the peer"
+                )
+                what = (
+                    f"the job stored more than {int(allowed) >> 20:,} MiB on {self.quota.machine}"
+                )
+                raise RefusedError(
+                    f"{what}: call grid.discard on what it no longer needs, or {more} there"
+                )
         self._coming_bytes += size
         try:
             yield
@@ -172,15 +208,24 @@ class JobData:
             self._coming_bytes -= size
 
     async def serve(
-        self, post: Callable[[wire.ToChild], None], message: wire.Message, data: bytes, task: Task | None = None
+        self,
+        post: Callable[[wire.ToChild], None],
+        message: wire.Message,
+        data: bytes,
+        task: Task | None = None,
     ) -> None:
         """Answer one request of a child. task: what it runs; None for a driver."""
-        assert isinstance(message, wire.Put | wire.Fetch | wire.OpenInput | wire.ListInputs | wire.CountSlots | wire.Files)
+        assert isinstance(
+            message,
+            wire.Put | wire.Fetch | wire.OpenInput | wire.ListInputs | wire.CountSlots | wire.Files,
+        )
         reply = wire.Reply(message.id)
         self._requests += 1
         try:
             if self._requests > REQUESTS_MAX:
-                raise RefusedError(f"the job waits for more than {REQUESTS_MAX} answers of one machine: use fewer threads")
+                raise RefusedError(
+                    f"the job waits for more than {REQUESTS_MAX} answers of one machine: use fewer threads"
+                )
             match message:
                 case wire.Put(id_, path):
                     with self._room_for(len(data)):
@@ -195,16 +240,21 @@ class JobData:
                 case wire.Fetch(id_, ref, name=name) if name and self.loans is not None:
                     reply = wire.Reply(id_, path=str(self.loans.name(bytes.fromhex(ref), name)))
                 case wire.Fetch(id_):
-                    reply = wire.Reply(id_, path=str(await self.lend(await self._stored_path(message, task))))
+                    reply = wire.Reply(
+                        id_, path=str(await self.lend(await self._stored_path(message, task)))
+                    )
                 case wire.OpenInput(id_, name):
                     reply = wire.Reply(id_, path=str(await self._input(name)))
                 case wire.ListInputs(id_):
-                    reply = wire.Reply(id_, path=str(await self.lend(self.manifest)) if self.manifest else "")
+                    reply = wire.Reply(
+                        id_, path=str(await self.lend(self.manifest)) if self.manifest else ""
+                    )
                 case wire.Files(id_) if self.files is not None:
                     reply = wire.Reply(id_, text=await self.files(data))
                 case wire.CountSlots(id_):
                     reply = wire.Reply(id_, text=str(await self.count_slots()))
-        except Exception as error:  # whatever it was, it is the child's one line, never the peer's end
+        # whatever it was, it is the child's one line, never the peer's end
+        except Exception as error:
             reply = wire.Reply(message.id, error=f"{error}" or type(error).__name__)
         finally:
             self._requests -= 1
@@ -223,7 +273,9 @@ class JobData:
         """Return the file of the whole blob, or the one to which the wanted part was written."""
         blob = BlobId(bytes.fromhex(wanted.ref))
         if blob in self.counts.freed and not wanted.holders and not self.store.has(blob):
-            raise FileNotFoundError(f"blob {wanted.ref[:12]} was given to grid.discard: call that after its last use")
+            raise FileNotFoundError(
+                f"blob {wanted.ref[:12]} was given to grid.discard: call that after its last use"
+            )
         holders = [PeerId(bytes.fromhex(peer)) for peer in wanted.holders[: limits.HOLDERS_MAX]]
         whole = not wanted.into or wanted.length == wanted.size or wanted.size <= CHUNK_BYTES
         if whole or self._fetcher is None or await self.store.intact(blob):
@@ -236,7 +288,9 @@ class JobData:
             await disk.run(write_all, disk, fd, data, offset)
 
         try:
-            await self._fetcher.read_part(blob, wanted.size, holders, wanted.offset, wanted.length, write, self._find)
+            await self._fetcher.read_part(
+                blob, wanted.size, holders, wanted.offset, wanted.length, write, self._find
+            )
         except (BlobUnavailable, OSError) as error:
             unlink_quietly(disk, path)
             raise BlobLostError(str(error)) from error
@@ -244,7 +298,9 @@ class JobData:
             disk.close(fd)
         return self.exchange.give(path, wanted.into)
 
-    def relay(self, token: int, frame: wire.Message, payload: Payload) -> Callable[[], Awaitable[Relay]]:
+    def relay(
+        self, token: int, frame: wire.Message, payload: Payload
+    ) -> Callable[[], Awaitable[Relay]]:
         """What makes the message that carries a frame to or from another peer's child, when its
         turn to leave has come.
 
@@ -272,14 +328,20 @@ class JobData:
         self.delete(self.loans.release(needed) if self.loans is not None else ())
         self.fetched = [blob for blob in self.fetched if blob in needed]
         self.counts.trim(needed)
-        self._stored_bytes -= sum(self._sizes.pop(blob) for blob in list(self._sizes) if blob not in needed)
+        self._stored_bytes -= sum(
+            self._sizes.pop(blob) for blob in list(self._sizes) if blob not in needed
+        )
         named = map(_NAMES.fullmatch, self.exchange.names() if self.exchange is not None else ())
-        self.delete([blob for found in named if found and (blob := bytes.fromhex(found[1])) not in needed])
+        self.delete(
+            [blob for found in named if found and (blob := bytes.fromhex(found[1])) not in needed]
+        )
 
     def discard(self, message: wire.Discard) -> None:
         """The script needs these no longer."""
         blobs = map(bytes.fromhex, message.blobs)
-        if freed := {blob: tasks for blob in blobs if (tasks := self.counts.discard(blob)) is not None}:
+        if freed := {
+            blob: tasks for blob in blobs if (tasks := self.counts.discard(blob)) is not None
+        }:
             for blob in self.discarded(freed):
                 del freed[blob]
                 self.delete([blob])

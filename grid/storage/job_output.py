@@ -48,7 +48,8 @@ class JobLog:
             return RangeSet((int(lo), int(hi)) for lo, hi in json.loads(self._sidecar.read_bytes()))
         except FileNotFoundError:
             return RangeSet()
-        except (OSError, ValueError, TypeError):  # unreadable: better ask others for all of it than show what isn't so
+        # unreadable: better ask others for all of it than show what isn't so
+        except (OSError, ValueError, TypeError):
             return RangeSet([(0, self.length)] if self.length else [])
 
     def _save_missing(self) -> None:
@@ -134,7 +135,9 @@ class Prints:
             self._bytes -= len(self._lines.popleft()[4]) + PRINT_ENTRY_BYTES
             self.whole = False
 
-    def after(self, number: int, size: int) -> tuple[list[tuple[PeerId, int, int, int, bytes]], int]:
+    def after(
+        self, number: int, size: int
+    ) -> tuple[list[tuple[PeerId, int, int, int, bytes]], int]:
         """Entries from `number` on, up to `size` bytes; and the number after them."""
         first = self.next - len(self._lines)
         start = max(number, first)
@@ -177,7 +180,9 @@ class JobOutput:
         self.updated.unpark_all()
 
     def write_at(self, fd: int, at: int, data: bytes) -> None:
-        """The script wrote this to its stdout (1) or stderr (2), from byte `at` on. Raises OSError."""
+        """The script wrote this to its stdout (1) or stderr (2), from byte `at` on. Raises
+        OSError.
+        """
         self.log(fd).write_at(at, data)
         self.updated.unpark_all()
 
@@ -206,7 +211,11 @@ class JobOutput:
     def end(self, fd: int, params: Mapping[str, Any]) -> int:
         """Return how much of a stream a question may be told; replicas may be told all."""
         length = self.log(fd).length
-        return length if self.held_from is None or params.get("held") else min(length, self.held_from[fd - 1])
+        return (
+            length
+            if self.held_from is None or params.get("held")
+            else min(length, self.held_from[fd - 1])
+        )
 
     def _has_more(self, params: dict[str, Any]) -> bool:
         positions = ((1, params.get("stdout", -1)), (2, params.get("stderr", -1)))
@@ -220,7 +229,10 @@ class JobOutput:
         with trio.move_on_after(wait_s):
             began_s = trio.current_time()
             while not self._has_more(params) and self.state not in FINAL:
-                if self.version != params.get("seen", -1) and trio.current_time() - began_s >= PROGRESS_S:
+                if (
+                    self.version != params.get("seen", -1)
+                    and trio.current_time() - began_s >= PROGRESS_S
+                ):
                     break
                 with trio.move_on_after(PROGRESS_S):
                     await self.updated.park()
@@ -228,16 +240,24 @@ class JobOutput:
 
     def _answer(self, params: dict[str, Any]) -> tuple[dict[str, Any], bytes]:
         room = CHUNK_BYTES_MAX
-        out_at, err_at, print_at = (int(params.get(name, -1)) for name in ("stdout", "stderr", "print"))
+        out_at, err_at, print_at = (
+            int(params.get(name, -1)) for name in ("stdout", "stderr", "print")
+        )
         out = self.stdout.read(out_at, min(room, max(self.end(1, params) - out_at, 0)))
         err = self.stderr.read(err_at, min(room - len(out), max(self.end(2, params) - err_at, 0)))
-        lines, next_print = self.prints.after(print_at, room - len(out) - len(err)) if print_at >= 0 else ([], print_at)
+        lines, next_print = (
+            self.prints.after(print_at, room - len(out) - len(err))
+            if print_at >= 0
+            else ([], print_at)
+        )
         answer: dict[str, Any] = {
             "version": self.version,
             "state": self.state,
             "stdout": [out_at, len(out)],
             "stderr": [err_at, len(err)],
-            "prints": [[stage, index, fd, peer.hex(), len(data)] for peer, stage, index, fd, data in lines],
+            "prints": [
+                [stage, index, fd, peer.hex(), len(data)] for peer, stage, index, fd, data in lines
+            ],
             "print_next": next_print,
             "final": self.state in FINAL
             and out_at + len(out) >= (self.stdout.length if out_at >= 0 else -1)

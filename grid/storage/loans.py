@@ -1,7 +1,8 @@
-"""The blobs that a sandboxed job may read: hard links to the store's files, in a folder of its workspace.
+"""The blobs that a sandboxed job may read: hard links to the store's files, in a folder of its
+workspace.
 
-The folder is mounted read-only, and Linux makes no link from one mount to another. So a job sees only
-the blobs that it has named, and can change none.
+The folder is mounted read-only, and Linux makes no link from one mount to another. So a job sees
+only the blobs that it has named, and can change none.
 """
 
 from __future__ import annotations
@@ -34,7 +35,9 @@ class _Loan:
 
 
 class Loans:
-    """One job's. `relinked` is told a blob's ctime before and after a change of its links, in nanoseconds."""
+    """One job's. `relinked` is told a blob's ctime before and after a change of its links, in
+    nanoseconds.
+    """
 
     def __init__(self, folder: Path, relinked: Callable[[bytes, int, int], None]) -> None:
         folder.mkdir()
@@ -45,14 +48,17 @@ class Loans:
         self._lock = trio.Lock()
 
     async def lend(self, source: Path) -> Path:
-        """Return where the job can read this file of the store, or of its own workspace. Raises OSError."""
+        """Return where the job can read this file of the store, or of its own workspace. Raises
+        OSError.
+        """
         if source.is_relative_to(self.folder.parent):
             return source
         blob = bytes.fromhex(source.parent.name + source.name)
         path = self.folder / blob.hex()
         async with self._lock:
             inode = source.stat().st_ino  # noqa: ASYNC240 - a thread would cost fifty times as much
-            if blob not in self._loans or self._loans[blob].inode != inode:  # a damaged file was replaced
+            # a damaged file was replaced
+            if blob not in self._loans or self._loans[blob].inode != inode:
                 self.end(blob)
                 self._end_deleted()
                 try:
@@ -65,7 +71,9 @@ class Loans:
     async def answer(self, ask: Callable[[bytes], Awaitable[str]], request: bytes) -> str:
         """Pass on a request about grid://, and lend the file that the answer names."""
         answer = await ask(request)
-        if isinstance(file_requests.decoder.decode(request), file_requests.Read) and (path := json.loads(answer).get("result")):
+        if isinstance(file_requests.decoder.decode(request), file_requests.Read) and (
+            path := json.loads(answer).get("result")
+        ):
             return json.dumps({"result": str(await self.lend(Path(path)))})
         return answer
 
@@ -94,7 +102,9 @@ class Loans:
             self._change(blob, loan.source, remove)
 
     def release(self, needed: Container[bytes]) -> list[bytes]:
-        """End the loans of blobs that the store has deleted. Return the named blobs that aren't needed."""
+        """End the loans of blobs that the store has deleted. Return the named blobs that aren't
+        needed.
+        """
         self._end_deleted(len(self._loans))
         return [blob for blob, loan in self._loans.items() if loan.names and blob not in needed]
 

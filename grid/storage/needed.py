@@ -16,7 +16,9 @@ class Needed:
 
     def __init__(self, blobs: Iterable[bytes], packed: bytes = b"") -> None:
         self._prefixes = {blob[:PREFIX_BYTES] for blob in blobs}
-        self._prefixes.update(packed[at : at + PREFIX_BYTES] for at in range(0, len(packed), PREFIX_BYTES))
+        self._prefixes.update(
+            packed[at : at + PREFIX_BYTES] for at in range(0, len(packed), PREFIX_BYTES)
+        )
 
     def __contains__(self, blob: object) -> bool:
         return isinstance(blob, bytes) and blob[:PREFIX_BYTES] in self._prefixes

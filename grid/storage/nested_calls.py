@@ -66,7 +66,9 @@ class Relays:
         self._waiting.pop((peer, token), None)
 
     def lose(self, peer: PeerId) -> list[int]:
-        """A peer is gone, and its tasks with it. Return the tokens of those that had frames here."""
+        """A peer is gone, and its tasks with it. Return the tokens of those that had frames
+        here.
+        """
         tokens = [key[1] for key in self._waiting if key[0] == peer]
         for token in tokens:
             self.forget(peer, token)
@@ -89,7 +91,8 @@ class Relays:
                 if self._waiting.get(key) is waiting:
                     waiting.popleft()
                     self._hand_on(key[0], message, path)
-            except Exception as error:  # whatever is wrong with one task's frame costs that task alone
+            # whatever is wrong with one task's frame costs that task alone
+            except Exception as error:
                 self._lose(key, str(error))
         if self._waiting.get(key) is waiting:
             del self._waiting[key]

@@ -130,7 +130,10 @@ def read(body: Payload) -> bytes:
     if isinstance(body, bytes):
         return body
     if not 0 <= body.length <= READ_BYTES_MAX:
-        raise OSError(errno.ENOMEM, "an argument or result is larger than half of this machine's memory: use grid.store")
+        raise OSError(
+            errno.ENOMEM,
+            "an argument or result is larger than half of this machine's memory: use grid.store",
+        )
     with open(body.file.path, "rb") as file:
         file.seek(body.offset)
         data = file.read(body.length)
@@ -177,7 +180,9 @@ class Spool:
         self._number = 0
         self._shared: dict[str, SharedFile] = {}
 
-    def share(self, path: str, released: Callable[[str, bool], None], pid: int | None = None) -> FileSlice:
+    def share(
+        self, path: str, released: Callable[[str, bool], None], pid: int | None = None
+    ) -> FileSlice:
         """Return a child's shared memory as a payload; `released` is called at its end.
 
         pid: our number for the child, if it is in a sandbox. Raises OSError.
@@ -206,11 +211,16 @@ class Spool:
             with FileIO(body.file.path) as file:
                 if file.seek(0, os.SEEK_HOLE) < body.length:
                     release(body)
-                    raise OSError(errno.EFBIG, "an argument or result of more than 1 GiB has holes: use grid.store")
+                    raise OSError(
+                        errno.EFBIG,
+                        "an argument or result of more than 1 GiB has holes: use grid.store",
+                    )
         return body
 
     def unlink(self, path: str) -> None:
-        """A process is through with a file that it was given. If it names another, its own job fails."""
+        """A process is through with a file that it was given. If it names another, its own job
+        fails.
+        """
         with suppress(OSError):
             os.unlink(self.folder / name_of(path))
 

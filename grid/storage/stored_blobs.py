@@ -1,4 +1,5 @@
-"""Counts how often a job has stored each blob, so that `grid.discard` frees only what nothing needs.
+"""Counts how often a job has stored each blob, so that `grid.discard` frees only what nothing
+needs.
 
 Blobs are named by their content: two tasks that store the same bytes share one. It goes when it was
 discarded as often as it was stored. In doubt it stays until the job ends. No I/O.
@@ -39,7 +40,8 @@ class StoredBlobs:
     def add(self, blob: bytes, task: Task | None) -> None:
         """A task, or the script (None), has stored a blob."""
         self.freed.pop(blob, None)
-        self._overflowed |= len(self._counts) >= BLOBS_MAX  # for good: a blob left out now would be undercounted later
+        # for good: a blob left out now would be undercounted later
+        self._overflowed |= len(self._counts) >= BLOBS_MAX
         if blob in self._counts or not self._overflowed:
             count = self._counts.setdefault(blob, _Count())
             count.times += 1

@@ -60,7 +60,9 @@ def open_file(folder: int, name: str) -> FileIO:
 
 
 def walk(folder: int, prefix: str = "") -> Iterator[tuple[str, os.stat_result]]:
-    """Yield the name and status of all below a folder, but for what vanishes. Raises TooDeepError, OSError."""
+    """Yield the name and status of all below a folder, but for what vanishes. Raises TooDeepError,
+    OSError.
+    """
     if prefix.count("/") > DEPTH_MAX:
         raise TooDeepError(f"folders are nested more than {DEPTH_MAX} deep")
     with os.scandir(folder) as entries:

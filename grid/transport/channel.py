@@ -6,8 +6,8 @@ u16 lengths, then records behind u32 lengths. Rules this file keeps:
 
 - the initiator has verified the responder's membership before it sends anything of its own (message
   3);
-- the responder computes and tells nothing for who doesn't know the grid's id (as WireGuard's `mac1`),
-  and sends no more than it got: if its hello is longer, it asks for padding first;
+- the responder computes and tells nothing for who doesn't know the grid's id (as WireGuard's
+  `mac1`), and sends no more than it got: if its hello is longer, it asks for padding first;
 - each wait in a handshake is under one deadline; whatever goes wrong, the stream is closed and one
   HandshakeError tells;
 - a record's length is its associated data, so nobody can cut or join records; records may be longer
@@ -53,7 +53,14 @@ from grid.transport.limits import (
     RECORD_BYTES_MAX,
     REKEY_RECORDS,
 )
-from grid.transport.noise import MESSAGE_BYTES_MAX, TAG_BYTES, Buffer, CipherState, HandshakeState, NoiseError
+from grid.transport.noise import (
+    MESSAGE_BYTES_MAX,
+    TAG_BYTES,
+    Buffer,
+    CipherState,
+    HandshakeState,
+    NoiseError,
+)
 
 MAGIC: Final = b"\xf0grid\r\n\x1a"
 """No text protocol begins so, and what mangles line ends mangles it (as PNG's does)."""
@@ -127,7 +134,9 @@ class SecureChannel:
         rest = memoryview(buffer)
         for record in records:
             if len(record) > RECORD_BYTES_MAX:
-                raise ValueError(f"a record of {len(record)} bytes: at most {RECORD_BYTES_MAX} are allowed")
+                raise ValueError(
+                    f"a record of {len(record)} bytes: at most {RECORD_BYTES_MAX} are allowed"
+                )
             size = len(record) + TAG_BYTES
             prefix, rest = rest[: _LENGTH.size], rest[_LENGTH.size :]
             prefix[:] = _LENGTH.pack(size)
@@ -138,8 +147,8 @@ class SecureChannel:
         return buffer
 
     async def receive(self, patience_s: float = math.inf) -> bytes:
-        """Return the next record. Raises ChannelClosed, for good: when no byte comes for so long, or
-        the record does not authenticate.
+        """Return the next record. Raises ChannelClosed, for good: when no byte comes for so long,
+        or the record does not authenticate.
         """
         prefix = await self._input.exactly(_LENGTH.size, patience_s)
         (size,) = _LENGTH.unpack(prefix)
@@ -193,7 +202,9 @@ async def initiate(
             hello = credentials.read(payload, noise.remote_static)
             credentials.check_member(hello)
             if expected is not None and hello.id != expected:
-                raise WrongPeer(f"another peer answers there: {hello.id.hex()[:10]}, not {expected.hex()[:10]}")
+                raise WrongPeer(
+                    f"another peer answers there: {hello.id.hex()[:10]}, not {expected.hex()[:10]}"
+                )
             if hello.signature == credentials.signature:
                 raise WrongPeer("this address is our own")
             authenticated(hello)
@@ -209,7 +220,9 @@ async def initiate(
 
 
 async def respond(
-    stream: HalfCloseableStream, credentials: Credentials, turn: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint
+    stream: HalfCloseableStream,
+    credentials: Credentials,
+    turn: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint,
 ) -> SecureChannel:
     """Run the listener's side; closes the stream unless it returns. Raises HandshakeError.
 
@@ -221,7 +234,9 @@ async def respond(
             source = _Input(stream)
             await _read_preamble(source, stream, answer=True)
             first = await _read_framed(source)
-            if not hmac.compare_digest(first[:TAG_BYTES], _tag(credentials.grid, first[TAG_BYTES:])):
+            if not hmac.compare_digest(
+                first[:TAG_BYTES], _tag(credentials.grid, first[TAG_BYTES:])
+            ):
                 await stream.send_all(_preamble() + _framed(b""))
                 raise WrongGrid("the caller belongs to another grid")
             await turn()
@@ -249,7 +264,9 @@ def _noise(credentials: Credentials, *, initiator: bool) -> HandshakeState:
 
 
 def _tag(grid: bytes, opening: bytes) -> bytes:
-    return hashlib.blake2b(opening, digest_size=TAG_BYTES, key=grid, person=b"grid/opening/1").digest()
+    return hashlib.blake2b(
+        opening, digest_size=TAG_BYTES, key=grid, person=b"grid/opening/1"
+    ).digest()
 
 
 def _preamble() -> bytes:
@@ -260,7 +277,9 @@ def _framed(message: bytes) -> bytes:
     return _SHORT.pack(len(message)) + message
 
 
-async def _read_preamble(source: _Input, stream: HalfCloseableStream, *, answer: bool = False) -> None:
+async def _read_preamble(
+    source: _Input, stream: HalfCloseableStream, *, answer: bool = False
+) -> None:
     """Check the other end's preamble; a responder with another version says its own first."""
     magic, theirs = _PREAMBLE.unpack(await source.exactly(_PREAMBLE.size))
     if magic != MAGIC:
@@ -309,4 +328,6 @@ def _deadline(seconds: float) -> Iterator[None]:
         with trio.fail_after(seconds):
             yield
     except trio.TooSlowError:
-        raise HandshakeTimeout(f"no answer within {seconds:g} s in the middle of the handshake") from None
+        raise HandshakeTimeout(
+            f"no answer within {seconds:g} s in the middle of the handshake"
+        ) from None

@@ -32,7 +32,13 @@ Locate = Callable[[PeerId], Awaitable[Sequence[Address]]]
 def parse_address(text: str) -> Address | None:
     """ "host:port" or "[v6]:port" as an address; None when it is neither."""
     host, colon, port = text.rpartition(":")
-    if not colon or not port.isascii() or not port.isdigit() or len(port) > 5 or not 0 < int(port) < 65536:
+    if (
+        not colon
+        or not port.isascii()
+        or not port.isdigit()
+        or len(port) > 5
+        or not 0 < int(port) < 65536
+    ):
         return None
     if len(host) > HOST_CHARS_MAX or not host.isascii() or not host.isprintable() or " " in host:
         return None
@@ -97,7 +103,9 @@ class AddressBook:
 class Dialler:
     """Opens secure channels to peers."""
 
-    def __init__(self, network: Network, credentials: Credentials, locate: Locate, book: AddressBook) -> None:
+    def __init__(
+        self, network: Network, credentials: Credentials, locate: Locate, book: AddressBook
+    ) -> None:
         self._network = network
         self._credentials = credentials
         self._locate = locate
@@ -112,7 +120,9 @@ class Dialler:
     ) -> SecureChannel:
         """One try at one address. Raises OSError, TimeoutError, HandshakeError."""
         stream = await open_stream(self._network, address)
-        channel, _ = await initiate(stream, self._credentials, purpose, expected=expected, authenticated=authenticated)
+        channel, _ = await initiate(
+            stream, self._credentials, purpose, expected=expected, authenticated=authenticated
+        )
         self._book.learn_from(channel.hello, address, dialled=True)
         return channel
 
@@ -127,7 +137,9 @@ class Dialler:
         tried: dict[Address, str] = {}
         protocol = None
         for located in (False, True):
-            for address in await self._located(peer) if located else [*addresses, *self._book.get(peer)]:
+            for address in (
+                await self._located(peer) if located else [*addresses, *self._book.get(peer)]
+            ):
                 if address in tried:
                     continue
                 try:
@@ -137,7 +149,9 @@ class Dialler:
                 except (OSError, HandshakeError) as error:
                     tried[address] = f"{format_address(address)}: {brief(error)}"
                     protocol = error.theirs if isinstance(error, VersionMismatch) else protocol
-        raise PeerUnreachable(peer, "; ".join(tried.values()) or "no address of it is known", protocol)
+        raise PeerUnreachable(
+            peer, "; ".join(tried.values()) or "no address of it is known", protocol
+        )
 
     async def _located(self, peer: PeerId) -> list[Address]:
         try:

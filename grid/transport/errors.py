@@ -26,7 +26,9 @@ class VersionMismatch(HandshakeError):
 
     def __init__(self, theirs: int, ours: int) -> None:
         side = "there" if theirs < ours else "here"
-        super().__init__(f"the peer speaks protocol version {theirs}, this one version {ours}: update peergrid {side}")
+        super().__init__(
+            f"the peer speaks protocol version {theirs}, this one version {ours}: update peergrid {side}"
+        )
         self.theirs = theirs
         self.ours = ours
 
@@ -44,7 +46,9 @@ class WrongPeer(HandshakeError):
 
 
 class BrokenOff(HandshakeError):
-    """The other end closed the connection in the middle of the handshake, as one does that is flooded."""
+    """The other end closed the connection in the middle of the handshake, as one does that is
+    flooded.
+    """
 
 
 class HandshakeTimeout(HandshakeError):

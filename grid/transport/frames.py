@@ -1,4 +1,6 @@
-"""What connections carry, and the bounded queues in which it waits: to be sent, or to be handled."""
+"""What connections carry, and the bounded queues in which it waits: to be sent, or to be
+handled.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +26,9 @@ BYE: Final = 7
 DIAL_ME: Final = 8
 """A request: open a connection for blobs to me, as I can't open one to you."""
 TWIN: Final = 9
-"""A request: another process has your identity, and one of you must go. See `grid.transport.twins`."""
+"""A request: another process has your identity, and one of you must go. See
+`grid.transport.twins`.
+"""
 
 FRAME_OVERHEAD_BYTES: Final = 64
 """What a queued frame costs besides its payload, so that empty messages count too."""
@@ -70,7 +74,9 @@ class FrameQueue:
             raise self._closed
 
     async def take(self) -> list[Frame]:
-        """Return the next frames, as many as one write should carry; none if the queue is closed."""
+        """Return the next frames, as many as one write should carry; none if the queue is
+        closed.
+        """
         while not self._frames and self._closed is None:
             await self._work.park()
         taken: list[Frame] = []

@@ -46,7 +46,8 @@ class Hello(codec.Struct, frozen=True):
     info: bytes = b""  # opaque here
     claim: Claim | None = None  # joiner: proves to other members that it used the invite
     invite: bytes = b""  # joiner: the invite's public key
-    invite_signature: bytes = b""  # joiner: by the invite's key, over its own key and Noise static key
+    # joiner: by the invite's key, over its own key and Noise static key
+    invite_signature: bytes = b""
     started_s: float = 0.0  # unix time at which this process began
     features: tuple[str, ...] = ()  # optional parts of the protocol: see grid/protocol/features.py
 
@@ -73,7 +74,8 @@ class Code:
     DUPLICATE: Final = "duplicate"  # our own dial to you goes on: use that connection
     REFUSED: Final = "refused"  # your certificate does not do
     FULL: Final = "full"  # try again later
-    TWIN: Final = "twin"  # another process, at the address in `text`, has your identity and keeps it
+    # another process, at the address in `text`, has your identity and keeps it
+    TWIN: Final = "twin"
 
 
 @dataclass(frozen=True)
@@ -122,7 +124,13 @@ class Credentials:
         if invite is not None:
             proof = invite.sign(JOIN_DOMAIN, self.identity.public + self.static_public)
             hello = Hello(
-                self.identity.public, self.signature, (), purpose, claim=self.claim, invite=invite.public, invite_signature=proof
+                self.identity.public,
+                self.signature,
+                (),
+                purpose,
+                claim=self.claim,
+                invite=invite.public,
+                invite_signature=proof,
             )
         else:
             mine = self.describe()
@@ -140,7 +148,9 @@ class Credentials:
             )
         data = codec.encode(hello)
         if len(data) > HELLO_BYTES_MAX:
-            raise HandshakeError(f"this peer's own hello has {len(data)} bytes: at most {HELLO_BYTES_MAX} are allowed")
+            raise HandshakeError(
+                f"this peer's own hello has {len(data)} bytes: at most {HELLO_BYTES_MAX} are allowed"
+            )
         return data
 
     def read(self, payload: bytes, remote_static: bytes) -> Hello:
@@ -151,7 +161,9 @@ class Credentials:
             hello = codec.decode(payload, Hello)
             verify(hello.public, STATIC_DOMAIN, remote_static, hello.signature)
             if hello.invite:
-                verify(hello.invite, JOIN_DOMAIN, hello.public + remote_static, hello.invite_signature)
+                verify(
+                    hello.invite, JOIN_DOMAIN, hello.public + remote_static, hello.invite_signature
+                )
         except codec.CodecError as error:
             raise HandshakeError(f"the other end's hello can't be read: {error}") from error
         except BadSignature as error:
@@ -165,5 +177,7 @@ class Credentials:
         except MembershipError as error:
             raise NotAMember(f"the other end is no member of this grid: {error}") from error
         if certificate.key != hello.public:
-            raise NotAMember("the other end is no member of this grid: it showed someone else's certificate")
+            raise NotAMember(
+                "the other end is no member of this grid: it showed someone else's certificate"
+            )
         return certificate

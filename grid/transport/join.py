@@ -1,8 +1,8 @@
 """Getting into a grid with an invite: its addresses in turn, until one member admits us.
 
 The joiner checks each member's chain against the grid named by the invite before it shows anything;
-it shows its key, its name and a proof that it holds the invite's key, and believes the chain it gets
-only after checking it. Expiry is judged last: the extensions come with the answer.
+it shows its key, its name and a proof that it holds the invite's key, and believes the chain it
+gets only after checking it. Expiry is judged last: the extensions come with the answer.
 """
 
 from __future__ import annotations
@@ -21,7 +21,14 @@ from dht.core.statements import make_claim
 from dht.network import Address, Network
 from grid.transport.channel import initiate
 from grid.transport.dialling import UNSPECIFIED, format_address, open_stream, parse_address
-from grid.transport.errors import BrokenOff, HandshakeError, JoinError, Refused, VersionMismatch, WrongGrid
+from grid.transport.errors import (
+    BrokenOff,
+    HandshakeError,
+    JoinError,
+    Refused,
+    VersionMismatch,
+    WrongGrid,
+)
 from grid.transport.hello import JOIN, Code, Credentials, Verdict
 from grid.transport.limits import ADMIT_S, JOIN_AGAIN_S, JOIN_PAUSE_S
 
@@ -45,10 +52,15 @@ async def join(
     name: this machine's. keep: is given what the admitting member has told of the others.
     """
     if invite.expires_s <= now_s:
-        raise JoinError("expired", "this invite has expired: ask for a new one (`grid invite` prints it)")
+        raise JoinError(
+            "expired", "this invite has expired: ask for a new one (`grid invite` prints it)"
+        )
     addresses = [address for address in map(parse_address, invite.addresses) if address is not None]
     if not addresses:
-        raise JoinError("unreachable", "this invite names no address: ask for a new one (`grid invite` prints it)")
+        raise JoinError(
+            "unreachable",
+            "this invite names no address: ask for a new one (`grid invite` prints it)",
+        )
     credentials = Credentials(
         invite.grid,
         identity,
@@ -81,15 +93,24 @@ async def join(
     raise _explain(list(errors.items()))
 
 
-async def _ask(network: Network, address: Address, credentials: Credentials, invite: Invite) -> Verdict:
+async def _ask(
+    network: Network, address: Address, credentials: Credentials, invite: Invite
+) -> Verdict:
     stream = await open_stream(network, address)
-    channel, verdict = await initiate(stream, credentials, JOIN, invite=invite.key, verdict_s=ADMIT_S)
+    channel, verdict = await initiate(
+        stream, credentials, JOIN, invite=invite.key, verdict_s=ADMIT_S
+    )
     await channel.aclose()
     return verdict
 
 
 def _accept(
-    verdict: Verdict, invite: Invite, identity: Identity, roster: Roster, now_s: float, address: Address
+    verdict: Verdict,
+    invite: Invite,
+    identity: Identity,
+    roster: Roster,
+    now_s: float,
+    address: Address,
 ) -> tuple[Membership, list[Address]]:
     try:
         if verdict.statements:
@@ -98,7 +119,11 @@ def _accept(
         membership = Membership(invite.grid, identity, verdict.chain, roster.amendments)
     except (MembershipError, CodecError) as error:
         raise Refused(Code.REFUSED, f"it gave a certificate that does not hold: {error}") from error
-    told = [found for found in map(parse_address, verdict.addresses) if found and found[0] not in UNSPECIFIED]
+    told = [
+        found
+        for found in map(parse_address, verdict.addresses)
+        if found and found[0] not in UNSPECIFIED
+    ]
     return membership, list(dict.fromkeys([address, *told]))
 
 
@@ -107,19 +132,34 @@ def _explain(errors: list[tuple[Address, Exception]]) -> JoinError:
     places = ", ".join(format_address(address) for address, _ in errors)
     if any(isinstance(error, VersionMismatch) for _, error in errors):
         # The members that we can talk to can't have heard of an invite that another release made.
-        errors = [(address, error) for address, error in errors if not (isinstance(error, Refused) and error.code == "unknown")]
-    for kind, code in ((Refused, ""), (VersionMismatch, "version"), (WrongGrid, "wrong-grid"), (HandshakeError, "refused")):
+        errors = [
+            (address, error)
+            for address, error in errors
+            if not (isinstance(error, Refused) and error.code == "unknown")
+        ]
+    for kind, code in (
+        (Refused, ""),
+        (VersionMismatch, "version"),
+        (WrongGrid, "wrong-grid"),
+        (HandshakeError, "refused"),
+    ):
         for address, error in errors:
             if isinstance(error, kind):
                 if isinstance(error, Refused):
                     return JoinError(error.code, error.text)
                 if isinstance(error, WrongGrid):
-                    return JoinError(code, f"the peer at {format_address(address)} belongs to another grid: ask for a new invite")
+                    return JoinError(
+                        code,
+                        f"the peer at {format_address(address)} belongs to another grid: ask for a new invite",
+                    )
                 if isinstance(error, VersionMismatch):
                     age = "an older" if error.theirs < error.ours else "a newer"
                     runs = f"the machine at {format_address(address)} runs {age} peergrid"
                     return JoinError(code, f"{runs}; {error}, then join again")
-                return JoinError(code, f"the peer at {format_address(address)} does not let us in: {error}")
+                return JoinError(
+                    code, f"the peer at {format_address(address)} does not let us in: {error}"
+                )
     return JoinError(
-        "unreachable", f"no peer of the grid answers at {places}: check that it runs and that its port can be reached"
+        "unreachable",
+        f"no peer of the grid answers at {places}: check that it runs and that its port can be reached",
     )

@@ -62,13 +62,17 @@ HALF_OPEN_MAX: Final = 512
 """Handshakes under way that others began; above it the oldest of the source with most is cut off.
 An honest one lasts milliseconds, but all who hear of a job dial its leader within a few."""
 HANDSHAKES_OF_SOURCE: Final = (125.0, 256)
-"""A second, and at once, of callers who turn out not to be members: the last of HALF_OPEN_MAX is in time."""
+"""A second, and at once, of callers who turn out not to be members: the last of HALF_OPEN_MAX is in
+time.
+"""
 HANDSHAKES_OF_ALL: Final = (250.0, 512)
 """The same for all sources together: about a quarter of a core."""
 OPENING_BYTES: Final = 1_200
 """A caller's first message is padded by so much: room for an answer with a few certificates."""
 JOINS_MAX: Final = 128
-"""Admissions under way. Far more than may wait for the lookup of an invite that isn't known here."""
+"""Admissions under way. Far more than may wait for the lookup of an invite that isn't known
+here.
+"""
 JOIN_AGAIN_S: Final = 20.0
 JOIN_PAUSE_S: Final = 0.25
 """For how long, and how often, a joiner calls again at peers that are too busy."""
@@ -82,8 +86,9 @@ KEEP_S: Final = 0.5
 """How often it is seen to that the peers that are to stay connected are."""
 REDIAL_S_MIN: Final = 0.1
 REDIAL_S_MAX: Final = 15.0
-"""Pause before a peer that could not be reached is dialled again: doubled from the one to the other,
-with jitter."""
+"""Pause before a peer that could not be reached is dialled again: doubled from the one to the
+other, with jitter.
+"""
 
 BLOB_CHUNK_BYTES: Final = 1 << 20
 """One read request and its answer: one record, one BLAKE3 chunk group of the blob store."""

@@ -21,8 +21,26 @@ import trio
 from grid.protocol import codec
 from grid.transport.channel import SecureChannel
 from grid.transport.errors import ChannelClosed, PeerUnreachable, RemoteError
-from grid.transport.frames import BYE, CANCEL, DIAL_ME, ERROR, MESSAGE, PING, REPLY, REQUEST, TWIN, Frame, FrameQueue
-from grid.transport.limits import CLOSE_S, DEAD_S, KEEPALIVE_S, REQUESTS_BYTES_MAX, REQUESTS_WAITING_MAX
+from grid.transport.frames import (
+    BYE,
+    CANCEL,
+    DIAL_ME,
+    ERROR,
+    MESSAGE,
+    PING,
+    REPLY,
+    REQUEST,
+    TWIN,
+    Frame,
+    FrameQueue,
+)
+from grid.transport.limits import (
+    CLOSE_S,
+    DEAD_S,
+    KEEPALIVE_S,
+    REQUESTS_BYTES_MAX,
+    REQUESTS_WAITING_MAX,
+)
 from grid.transport.meter import METERED_BYTES_MIN, Meter
 from grid.transport.noise import Buffer
 
@@ -43,7 +61,9 @@ class _Question:
 class Link:
     """Runs one SecureChannel. Any task of its thread may call `end` at any time."""
 
-    def __init__(self, channel: SecureChannel, answer: Answer, at_once: int, first: bytes | None = None) -> None:
+    def __init__(
+        self, channel: SecureChannel, answer: Answer, at_once: int, first: bytes | None = None
+    ) -> None:
         """at_once: requests answered at the same time. first: a record to send before all frames (a
         responder's verdict).
         """
@@ -182,12 +202,17 @@ class Link:
         elif kind in (REQUEST, DIAL_ME, TWIN):
             if number in self._answering:
                 raise ChannelClosed("the other end broke the frame format")
-            if len(self._answering) < REQUESTS_WAITING_MAX and self._answering_bytes < REQUESTS_BYTES_MAX:
+            if (
+                len(self._answering) < REQUESTS_WAITING_MAX
+                and self._answering_bytes < REQUESTS_BYTES_MAX
+            ):
                 self._answering_bytes += len(payload)
                 scope = self._answering[number] = trio.CancelScope()
                 self._nursery.start_soon(self._reply, frame, scope)
             else:
-                self.outbox.offer(_error(number, "busy", "the peer has too many requests: try again later"))
+                self.outbox.offer(
+                    _error(number, "busy", "the peer has too many requests: try again later")
+                )
         elif kind in (REPLY, ERROR):
             if number in self._asked:  # else whoever asked has given up
                 self._asked[number].answer = frame
@@ -209,7 +234,9 @@ class Link:
                     await self.known.wait()
                 async with self._places:
                     try:
-                        reply = Frame(REPLY, frame.id, await self._answer(frame.kind, bytes(frame.payload)))
+                        reply = Frame(
+                            REPLY, frame.id, await self._answer(frame.kind, bytes(frame.payload))
+                        )
                     except RemoteError as error:
                         reply = _error(frame.id, error.code, error.text)
                     await self.outbox.put(reply)

@@ -119,7 +119,9 @@ class Mesh:
 
     # ---- life ----
 
-    async def run(self, listen: Address, *, task_status: trio.TaskStatus[Address] = trio.TASK_STATUS_IGNORED) -> None:
+    async def run(
+        self, listen: Address, *, task_status: trio.TaskStatus[Address] = trio.TASK_STATUS_IGNORED
+    ) -> None:
         """Listen and serve until cancelled; started(the actual address). Raises OSError."""
         listener = await self._network.listen_stream(listen)
         reception = Reception(
@@ -167,12 +169,19 @@ class Mesh:
             await trio.sleep(KEEP_S)
 
     def _dial_kept(self, remote: Remote) -> None:
-        if remote.wanted and not (remote.link or remote.dial) and trio.current_time() >= remote.retry_at:
+        if (
+            remote.wanted
+            and not (remote.link or remote.dial)
+            and trio.current_time() >= remote.retry_at
+        ):
             self._start_dial(remote)
 
     def recheck(self) -> None:
         """Close connections of peers that are no longer members. Call it after a revocation."""
-        for link in [*self._links, *(remote.link for remote in self._remotes.values() if remote.link is not None)]:
+        for link in [
+            *self._links,
+            *(remote.link for remote in self._remotes.values() if remote.link is not None),
+        ]:
             try:
                 self._membership.amendments.check(link.channel.hello.chain, self._clock())
             except MembershipError as error:
@@ -185,12 +194,20 @@ class Mesh:
 
     def neighbours(self) -> list[PeerId]:
         """Those connected that either end keeps."""
-        links = {remote.id: remote.link for remote in self._remotes.values() if remote.link is not None}
+        links = {
+            remote.id: remote.link for remote in self._remotes.values() if remote.link is not None
+        }
         return [peer for peer, link in links.items() if link.kept() or link.kept_there]
 
     def incompatible(self) -> dict[PeerId, int]:
-        """Return the peers whose last dial met another version of the protocol, with that version."""
-        return {remote.id: remote.protocol for remote in self._remotes.values() if remote.protocol is not None}
+        """Return the peers whose last dial met another version of the protocol, with that
+        version.
+        """
+        return {
+            remote.id: remote.protocol
+            for remote in self._remotes.values()
+            if remote.protocol is not None
+        }
 
     def hello(self, peer: PeerId) -> Hello | None:
         """What the peer said of itself on the present connection; None when there is none."""
@@ -204,7 +221,10 @@ class Mesh:
     def _addresses_to_tell(self) -> list[str]:
         """Ours and some members', for a joiner."""
         known = [self._book.get(peer)[:1] for peer in self.connected()]
-        told = [self.credentials.describe().address, *(format_address(a) for found in known for a in found)]
+        told = [
+            self.credentials.describe().address,
+            *(format_address(a) for found in known for a in found),
+        ]
         return [address for address in dict.fromkeys(told) if address][:ADDRESSES_TOLD_MAX]
 
     async def connect(self, peer: PeerId, addresses: Sequence[Address] = ()) -> None:
@@ -247,7 +267,9 @@ class Mesh:
         return remote
 
     async def _take_in_one(self, channel: SecureChannel, address: Address, began: float) -> Verdict:
-        """As `_take_in`, but the younger of two living processes with one identity is turned away."""
+        """As `_take_in`, but the younger of two living processes with one identity is turned
+        away.
+        """
         if channel.peer == self.id:
             self.twins.face(channel.hello)
             return Verdict(Code.REFUSED, "the peer called itself, or a copy of its machine")
@@ -271,8 +293,12 @@ class Mesh:
             link is not None and link.channel.initiator and began <= link.began
         )
         if ahead and self.id < remote.id and not for_blobs:
-            return Verdict(Code.DUPLICATE, "the peer's own dial to this one has succeeded, or is about to")
-        if len(remote.untold) >= UNTOLD_MAX or ((for_blobs or link is None) and not self._make_room()):
+            return Verdict(
+                Code.DUPLICATE, "the peer's own dial to this one has succeeded, or is about to"
+            )
+        if len(remote.untold) >= UNTOLD_MAX or (
+            (for_blobs or link is None) and not self._make_room()
+        ):
             return Verdict(Code.FULL, "the peer has too many connections: try again later")
         verdict = Verdict(Code.OK)
         adopt = self._adopt_for_blobs if for_blobs else self._adopt
@@ -285,7 +311,11 @@ class Mesh:
         oldest = min(self._unused(HOUSEKEEPING_S), key=lambda link: link.last_used, default=None)
         if oldest is None:
             return False
-        self._lose(self._remotes[oldest.channel.peer], oldest, "too many connections, this one was idle longest")
+        self._lose(
+            self._remotes[oldest.channel.peer],
+            oldest,
+            "too many connections, this one was idle longest",
+        )
         return True
 
     def _unused(self, silent_s: float) -> list[Link]:
@@ -363,7 +393,9 @@ class Mesh:
         self.counters["dials"] += 1
         try:
             with dial.scope:  # cancelled when the peer's own dial succeeds
-                self._adopt(remote, await self._dialler.reach(remote.id, PEER, addresses, dial.prove))
+                self._adopt(
+                    remote, await self._dialler.reach(remote.id, PEER, addresses, dial.prove)
+                )
         except Refused as refused:
             why = refused.text
             if refused.code == Code.TWIN:
@@ -403,7 +435,11 @@ class Mesh:
         check_size(message)
         remote = self._remotes.get(peer)
         link = remote.link if remote is not None else None
-        return link is not None and not link.finishing and link.outbox.offer(Frame(MESSAGE, 0, message))
+        return (
+            link is not None
+            and not link.finishing
+            and link.outbox.offer(Frame(MESSAGE, 0, message))
+        )
 
     async def request(self, peer: PeerId, message: bytes, timeout_s: float) -> bytes:
         """The peer's answer. Raises PeerUnreachable, RemoteError, trio.TooSlowError."""
@@ -435,17 +471,22 @@ class Mesh:
                 with trio.fail_after(BLOB_READ_S):
                     data = await link.request(codec.encode(ReadBlob(blob, offset, length)))
             except trio.TooSlowError:
-                raise PeerUnreachable(peer, f"a piece of a blob took over {BLOB_READ_S:g} s") from None
+                raise PeerUnreachable(
+                    peer, f"a piece of a blob took over {BLOB_READ_S:g} s"
+                ) from None
             except RemoteError as error:
                 raise PeerUnreachable(peer, error.text) from error
         if 0 < len(data) < length:
-            data = compression.decompress(data, length)  # a few milliseconds, on a link that took many
+            # a few milliseconds, on a link that took many
+            data = compression.decompress(data, length)
         if len(data) != length:
             raise BlobMissing(peer, blob)
         return data
 
     async def _link_for_blobs(self, remote: Remote) -> Link:
-        """Return the connection for blobs, made if need be by whoever can. Raises PeerUnreachable."""
+        """Return the connection for blobs, made if need be by whoever can. Raises
+        PeerUnreachable.
+        """
         async with remote.blobs_lock:
             if remote.blobs is None or remote.blobs.finishing:
                 try:
@@ -456,7 +497,9 @@ class Mesh:
                     with trio.move_on_after(CONNECT_S + HANDSHAKE_S), suppress(RemoteError):
                         await (await self._reach(remote.id, b"")).request(b"", DIAL_ME)
             if remote.blobs is None:
-                raise PeerUnreachable(remote.id, "no connection for blobs could be made in either direction")
+                raise PeerUnreachable(
+                    remote.id, "no connection for blobs could be made in either direction"
+                )
             return remote.blobs
 
     async def _dial_for_blobs(self, remote: Remote) -> None:
@@ -465,9 +508,13 @@ class Mesh:
         except Refused as error:
             raise PeerUnreachable(remote.id, error.text) from error
 
-    def _adopt_for_blobs(self, remote: Remote, channel: SecureChannel, first: bytes | None = None) -> None:
+    def _adopt_for_blobs(
+        self, remote: Remote, channel: SecureChannel, first: bytes | None = None
+    ) -> None:
         meter = Meter()
-        link = Link(channel, partial(self._service.read_blob, remote.id, meter), BLOB_SERVED_AT_ONCE, first)
+        link = Link(
+            channel, partial(self._service.read_blob, remote.id, meter), BLOB_SERVED_AT_ONCE, first
+        )
         link.meter = meter
         link.known.set()
         remote.add_blob_link(link)

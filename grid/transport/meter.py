@@ -8,7 +8,9 @@ from typing import Final
 import trio
 
 WINDOW_S: Final = 4.0
-"""Seconds of transfers that count in full; earlier ones count half as much for each further window."""
+"""Seconds of transfers that count in full; earlier ones count half as much for each further
+window.
+"""
 METERED_BYTES_MIN: Final = 1 << 16
 """Shorter reads tell of a link's delay, not of how much it carries."""
 

@@ -53,7 +53,9 @@ class CipherState:
 
     def _nonce(self) -> bytes:
         if self.n >= NONCE_MAX:
-            raise NoiseError("this key has encrypted all the messages it may: open a new connection")
+            raise NoiseError(
+                "this key has encrypted all the messages it may: open a new connection"
+            )
         return _NONCE.pack(self.n)
 
     def encrypt(self, ad: Buffer, plaintext: Buffer) -> bytes:
@@ -123,7 +125,9 @@ class _SymmetricState:
 class HandshakeState:
     """Section 5.3, pattern XX: write and read in turn, initiator first; then split."""
 
-    def __init__(self, *, initiator: bool, prologue: bytes, static: bytes, ephemeral: bytes) -> None:
+    def __init__(
+        self, *, initiator: bool, prologue: bytes, static: bytes, ephemeral: bytes
+    ) -> None:
         """static, ephemeral: private keys of 32 bytes; the latter for this handshake only."""
         self._initiator = initiator
         self._s = X25519PrivateKey.from_private_bytes(static)
@@ -154,14 +158,18 @@ class HandshakeState:
                 self._symmetric.mix_hash(key)
                 parts.append(key)
             elif token == "s":
-                parts.append(self._symmetric.encrypt_and_hash(self._s.public_key().public_bytes_raw()))
+                parts.append(
+                    self._symmetric.encrypt_and_hash(self._s.public_key().public_bytes_raw())
+                )
             else:
                 self._mix_dh(token)
         parts.append(self._symmetric.encrypt_and_hash(payload))
         message = b"".join(parts)
         if len(message) > MESSAGE_BYTES_MAX:
             self._dead = True
-            raise NoiseError(f"a handshake message of {len(message)} bytes: at most {MESSAGE_BYTES_MAX} are allowed")
+            raise NoiseError(
+                f"a handshake message of {len(message)} bytes: at most {MESSAGE_BYTES_MAX} are allowed"
+            )
         self._next += 1
         return message
 
@@ -176,7 +184,9 @@ class HandshakeState:
                 self._re, message = self._take(message, KEY_BYTES)
                 self._symmetric.mix_hash(self._re)
             elif token == "s":
-                sealed, message = self._take(message, KEY_BYTES + (TAG_BYTES if self._symmetric.has_key else 0))
+                sealed, message = self._take(
+                    message, KEY_BYTES + (TAG_BYTES if self._symmetric.has_key else 0)
+                )
                 self._rs = self._symmetric.decrypt_and_hash(sealed)
             else:
                 self._mix_dh(token)

@@ -69,7 +69,8 @@ class OutgoingQueue:
                     log.debug("peer %s can't be reached: %s", peer.hex()[:8], error)
                     queue.clear()
                     self._lost(peer)
-                except Exception:  # over the transport's bound, say: a bug of who posted it, not the peer's fault
+                # over the transport's bound, say: a bug of who posted it, not the peer's fault
+                except Exception:
                     log.exception("a message for peer %s was dropped", peer.hex()[:8])
         finally:
             del self._queues[peer]

@@ -30,7 +30,12 @@ class Pacing:
         """Return when this source may have a handshake."""
         now_s = trio.current_time()
         queue = self._queues.setdefault(source, trio.StrictFIFOLock())
-        if queue.locked() or self._heads.locked() or self._sources.wait_s(source, now_s) or self._all.wait_s(None, now_s):
+        if (
+            queue.locked()
+            or self._heads.locked()
+            or self._sources.wait_s(source, now_s)
+            or self._all.wait_s(None, now_s)
+        ):
             self._counters["handshakes_delayed"] += 1
             async with queue:
                 await trio.sleep(self._sources.wait_s(source, trio.current_time()))

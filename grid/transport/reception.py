@@ -22,7 +22,14 @@ from dht.supervision import Overseer
 from grid.protocol import codec
 from grid.transport.channel import SecureChannel, respond
 from grid.transport.dialling import format_address
-from grid.transport.errors import ChannelClosed, HandshakeError, NotAMember, PeerUnreachable, RemoteError, VersionMismatch
+from grid.transport.errors import (
+    ChannelClosed,
+    HandshakeError,
+    NotAMember,
+    PeerUnreachable,
+    RemoteError,
+    VersionMismatch,
+)
 from grid.transport.hello import BLOBS, JOIN, PEER, Code, Credentials, Verdict
 from grid.transport.limits import ADMIT_S, HALF_OPEN_MAX, HANDSHAKE_S, JOINS_MAX
 from grid.transport.pacing import Pacing
@@ -73,7 +80,8 @@ class Reception:
                     log.warning("can't accept connections for now: %s", error)
                     await trio.sleep(ACCEPT_PAUSE_S)
                     continue
-                except trio.ClosedResourceError:  # the host is shutting down (in a simulation: was killed)
+                # the host is shutting down (in a simulation: was killed)
+                except trio.ClosedResourceError:
                     log.warning("no longer listening: the socket was closed")
                     return
                 connections.start_soon(self._welcome, stream, remote)
@@ -118,7 +126,11 @@ class Reception:
             self._credentials.check_member(channel.hello)
         except NotAMember as error:
             chain = channel.hello.chain
-            evidence = self._credentials.statements_for(chain) if chain and chain[-1].key == channel.hello.public else b""
+            evidence = (
+                self._credentials.statements_for(chain)
+                if chain and chain[-1].key == channel.hello.public
+                else b""
+            )
             await self._say(channel, Verdict(Code.REFUSED, str(error), statements=evidence))
             raise
         self._pacing.refund(source_of(remote[0]))
@@ -133,13 +145,17 @@ class Reception:
         """Let a joiner in, or tell it in one line why not."""
         if self._joins >= JOINS_MAX:
             self._counters["joins_refused"] += 1
-            return await self._say(channel, Verdict(Code.FULL, "the peer admits too many others just now: try again"))
+            return await self._say(
+                channel, Verdict(Code.FULL, "the peer admits too many others just now: try again")
+            )
         self._joins += 1
         try:
             with trio.move_on_after(ADMIT_S - ADMIT_MARGIN_S) as scope:
                 verdict = await self._admission(channel)
             if scope.cancelled_caught:
-                verdict = Verdict(Code.FULL, "the peer could not check this invite in time: try again")
+                verdict = Verdict(
+                    Code.FULL, "the peer could not check this invite in time: try again"
+                )
             self._counters["joins" if verdict.code == Code.OK else "joins_refused"] += 1
             return await self._say(channel, verdict)
         finally:
@@ -154,7 +170,13 @@ class Reception:
         except Exception as error:
             self._service.fault(channel.peer, error)
             return Verdict(Code.REFUSED, f"the peer failed on this invite: {type(error).__name__}")
-        return Verdict(Code.OK, "", chain, tuple(self._addresses_to_tell()), self._credentials.statements_for(chain))
+        return Verdict(
+            Code.OK,
+            "",
+            chain,
+            tuple(self._addresses_to_tell()),
+            self._credentials.statements_for(chain),
+        )
 
     async def _say(self, channel: SecureChannel, verdict: Verdict) -> None:
         """Send it, close."""

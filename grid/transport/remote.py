@@ -54,10 +54,19 @@ class Remote:
 
     @property
     def forgettable(self) -> bool:
-        return not (self.link or self.blobs or self.dial or self.wanted or self.untold or self.blobs_lock.locked())
+        return not (
+            self.link
+            or self.blobs
+            or self.dial
+            or self.wanted
+            or self.untold
+            or self.blobs_lock.locked()
+        )
 
     def add_blob_link(self, link: Link) -> None:
-        """Read over this connection from now on. An older one ends when it is idle, or one too many."""
+        """Read over this connection from now on. An older one ends when it is idle, or one too
+        many.
+        """
         self.blobs = link
         self.blob_links.append(link)
         for old in list(self.blob_links)[:-BLOB_LINKS_MAX]:

@@ -24,7 +24,9 @@ from grid.transport.remote import Remote
 
 
 class ReadBlob(codec.Struct, frozen=True):
-    """A request on a connection for blobs. The answer is the bytes, perhaps compressed; none if they aren't held."""
+    """A request on a connection for blobs. The answer is the bytes, perhaps compressed; none if
+    they aren't held.
+    """
 
     blob: bytes
     offset: int
@@ -34,13 +36,20 @@ class ReadBlob(codec.Struct, frozen=True):
 class Service:
     """Serves all peers of one mesh. lose(remote, link, why) ends a link."""
 
-    def __init__(self, handler: MeshHandler, counters: Counter[str], lose: Callable[[Remote, Link, str], None]) -> None:
+    def __init__(
+        self,
+        handler: MeshHandler,
+        counters: Counter[str],
+        lose: Callable[[Remote, Link, str], None],
+    ) -> None:
         self.handler = handler
         self._counters = counters
         self._lose = lose
 
     async def tell(self, remote: Remote) -> None:
-        """Tell the handler that a peer's link stands, its messages, its end; then of the next link."""
+        """Tell the handler that a peer's link stands, its messages, its end; then of the next
+        link.
+        """
         while remote.untold:
             link = remote.untold[0]
             with self._at_the_cost_of(remote, link):
@@ -79,15 +88,23 @@ class Service:
             raise RemoteError("unreachable", str(error)) from error
         except Exception as error:
             self.fault(peer, error)
-            raise RemoteError("internal", f"the peer failed on this request: {type(error).__name__}") from error
+            raise RemoteError(
+                "internal", f"the peer failed on this request: {type(error).__name__}"
+            ) from error
 
     async def read_blob(self, peer: PeerId, meter: Meter, kind: int, message: bytes) -> Buffer:
         """Return the answer to a `ReadBlob`. meter: that of its connection."""
         try:
             asked = codec.decode(message, ReadBlob)
             if asked.offset >= 0 and 0 < asked.length <= BLOB_CHUNK_BYTES:
-                data = await self.handler.read_blob(peer, asked.blob, asked.offset, asked.length) or b""
-                slow = meter.bytes_per_s is not None and meter.bytes_per_s < compression.SLOW_BYTES_PER_S
+                data = (
+                    await self.handler.read_blob(peer, asked.blob, asked.offset, asked.length)
+                    or b""
+                )
+                slow = (
+                    meter.bytes_per_s is not None
+                    and meter.bytes_per_s < compression.SLOW_BYTES_PER_S
+                )
                 return await trio.to_thread.run_sync(compression.compress, data) if slow else data
         except codec.CodecError:
             self._counters["malformed"] += 1
@@ -99,4 +116,6 @@ class Service:
 def check_size(message: bytes) -> None:
     """Raise ValueError for a message that is too long."""
     if len(message) > MESSAGE_BYTES_MAX:
-        raise ValueError(f"a message of {len(message)} bytes: at most {MESSAGE_BYTES_MAX} are allowed, use a blob")
+        raise ValueError(
+            f"a message of {len(message)} bytes: at most {MESSAGE_BYTES_MAX} are allowed, use a blob"
+        )

@@ -1,6 +1,7 @@
 """Lays out a job's archive, which may be hostile.
 
-No name leads out of the folder, no link or device is made, and the files hold no more bytes than the archive.
+No name leads out of the folder, no link or device is made, and the files hold no more bytes than
+the archive.
 """
 
 from __future__ import annotations
@@ -15,8 +16,9 @@ from typing import Final
 from grid.protocol.errors import RefusedError
 
 READ_BYTES_MAX: Final = 16 << 10
-"""At once: enough for the header of any path. tarfile reads as much as a header says it is long, and
-before Python 3.11.10 takes quadratic time to parse that."""
+"""At once: enough for the header of any path. tarfile reads as much as a header says it is long,
+and before Python 3.11.10 takes quadratic time to parse that.
+"""
 
 
 class _BoundedReader(io.BufferedReader):
@@ -31,11 +33,20 @@ def unpack(archive: Path, folder: Path) -> None:
     shutil.rmtree(folder, ignore_errors=True)
     folder.mkdir(parents=True)
     try:
-        with _BoundedReader(io.FileIO(archive)) as source, tarfile.open(fileobj=source, mode="r:") as tar:
+        with (
+            _BoundedReader(io.FileIO(archive)) as source,
+            tarfile.open(fileobj=source, mode="r:") as tar,
+        ):
             for member in tar:
                 # Like compression, each of these would make much of few bytes.
-                if member.issparse() or tar.pax_headers or not 0 <= member.size <= tar.offset - member.offset_data:
-                    raise RefusedError(f"the job's archive has a file that is not stored plainly: {member.name!r}")
+                if (
+                    member.issparse()
+                    or tar.pax_headers
+                    or not 0 <= member.size <= tar.offset - member.offset_data
+                ):
+                    raise RefusedError(
+                        f"the job's archive has a file that is not stored plainly: {member.name!r}"
+                    )
                 _extract(source, member, below(folder, member.name))
     except (tarfile.TarError, ValueError, OverflowError, IndexError, RecursionError) as error:
         raise RefusedError(f"the job's archive is damaged: {error!s:.200}") from None

@@ -61,7 +61,9 @@ class _Batch:
 class CompletionQueue:
     """One job's finished tasks on a helper. Whoever owns it sends the batches that `next` makes."""
 
-    def __init__(self, job: JobId, epoch: int, data: JobData, identity: Identity, receipts: bool = False) -> None:
+    def __init__(
+        self, job: JobId, epoch: int, data: JobData, identity: Identity, receipts: bool = False
+    ) -> None:
         """receipts: sign the hash of each result, for `--verify`."""
         self._receipts = receipts
         self.job = job
@@ -88,7 +90,16 @@ class CompletionQueue:
 
     # ---- in ----
 
-    def result(self, stage: int, function: bytes, segment: bytes, lo: int, hi: int, body: Payload, elapsed_us: int) -> None:
+    def result(
+        self,
+        stage: int,
+        function: bytes,
+        segment: bytes,
+        lo: int,
+        hi: int,
+        body: Payload,
+        elapsed_us: int,
+    ) -> None:
         """Add the result of tasks [lo, hi)."""
         self._results.append(_Result(stage, function, segment, lo, hi, body, elapsed_us))
         self._wait_for(stage, lo, hi)
@@ -107,7 +118,10 @@ class CompletionQueue:
     @property
     def ready(self) -> bool:
         """Whether there is something to send now."""
-        return bool(self._results or self._failures or self._again) and len(self._sent) < UNACKNOWLEDGED_MAX
+        return (
+            bool(self._results or self._failures or self._again)
+            and len(self._sent) < UNACKNOWLEDGED_MAX
+        )
 
     @property
     def settled(self) -> bool:
@@ -120,7 +134,12 @@ class CompletionQueue:
 
     def offered(self) -> Iterator[tuple[int, int, int]]:
         """Yield what is finished and the present leader can't know yet."""
-        return self._ranges([*self._again, *(batch for number, batch in self._sent.items() if number <= self._offered)])
+        return self._ranges(
+            [
+                *self._again,
+                *(batch for number, batch in self._sent.items() if number <= self._offered),
+            ]
+        )
 
     def _ranges(self, batches: list[_Batch]) -> Iterator[tuple[int, int, int]]:
         for stage, ranges in self._waiting.items():
@@ -185,7 +204,10 @@ class CompletionQueue:
             if ranges and size > limits.COMPLETION_BYTES_MAX:
                 break
             old = codec.decode(payload, Completion)
-            fits = len(results) + len(old.results) <= RESULTS_MAX and len(failures) + len(old.failures) <= FAILURES_MAX
+            fits = (
+                len(results) + len(old.results) <= RESULTS_MAX
+                and len(failures) + len(old.failures) <= FAILURES_MAX
+            )
             if ranges and not fits:
                 break
             earlier = self._again.popleft()
@@ -205,7 +227,11 @@ class CompletionQueue:
         blobs: list[bytes] = []
         ranges: list[TaskRange] = []
         inline_bytes = 0
-        while self._results and inline_bytes < limits.COMPLETION_BYTES_MAX and len(results) < RESULTS_MAX:
+        while (
+            self._results
+            and inline_bytes < limits.COMPLETION_BYTES_MAX
+            and len(results) < RESULTS_MAX
+        ):
             stage, function, segment, lo, hi, body, elapsed_us = result = self._results.popleft()
             receipt = self._receipt(result) if self._receipts else b""
             size = payloads.size_of(body)
@@ -217,14 +243,24 @@ class CompletionQueue:
             else:
                 blob = await self._store(body)
                 blobs.append(blob)
-            results.append(ResultRange(stage, function, lo, hi, lo, inline, blob, size, elapsed_us, segment, receipt))
+            results.append(
+                ResultRange(
+                    stage, function, lo, hi, lo, inline, blob, size, elapsed_us, segment, receipt
+                )
+            )
             ranges.append(TaskRange(stage, lo, hi))
             if receipt and sum(work.size for work in ranges) >= BATCH_TASKS_MAX:
                 break  # each task is hashed, here and on the leader, while heartbeats wait
-        while self._failures and len(failures) < FAILURES_MAX and inline_bytes < limits.COMPLETION_BYTES_MAX:
+        while (
+            self._failures
+            and len(failures) < FAILURES_MAX
+            and inline_bytes < limits.COMPLETION_BYTES_MAX
+        ):
             failures.append(self._failures.popleft())
             inline_bytes += len(codec.encode(failures[-1]))
-        ranges += [TaskRange(failure.stage, failure.index, failure.index + 1) for failure in failures]
+        ranges += [
+            TaskRange(failure.stage, failure.index, failure.index + 1) for failure in failures
+        ]
         for work in ranges:
             waiting = self._waiting.get(work.stage)
             if waiting is not None:
@@ -234,19 +270,31 @@ class CompletionQueue:
         return self._sign(results, failures, ranges, blobs)
 
     def _receipt(self, result: _Result) -> bytes:
-        hashes = b"".join(map(result_hashes.hash_of, result_hashes.split(result.body, result.hi - result.lo)))
-        receipt = Receipt(self.job, result.stage, result.function, result.segment, result.lo, hashes)
+        hashes = b"".join(
+            map(result_hashes.hash_of, result_hashes.split(result.body, result.hi - result.lo))
+        )
+        receipt = Receipt(
+            self.job, result.stage, result.function, result.segment, result.lo, hashes
+        )
         return sign(receipt, RECEIPT_DOMAIN, self._identity).signature
 
     def _sign(
-        self, results: list[ResultRange], failures: list[TaskFailure], ranges: list[TaskRange], blobs: list[bytes]
+        self,
+        results: list[ResultRange],
+        failures: list[TaskFailure],
+        ranges: list[TaskRange],
+        blobs: list[bytes],
     ) -> _Batch:
         """Return the next batch, which is kept from now on."""
         if not self._sent:
             self.word_s = trio.current_time()
         self._number += 1
-        completion = Completion(self.job, self.epoch, self._number, tuple(results), tuple(failures), self._session)
-        batch = _Batch(Completed(sign(completion, COMPLETION_DOMAIN, self._identity)), ranges, blobs)
+        completion = Completion(
+            self.job, self.epoch, self._number, tuple(results), tuple(failures), self._session
+        )
+        batch = _Batch(
+            Completed(sign(completion, COMPLETION_DOMAIN, self._identity)), ranges, blobs
+        )
         self._sent[self._number] = batch
         return batch
 

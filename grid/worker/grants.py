@@ -58,7 +58,9 @@ class Granter:
     ) -> None:
         """declare: a stage's signed declaration; declared: whether the present leader has one."""
         self.epoch = epoch
-        self.choose: Callable[[PeerId, Steal], tuple[list[TaskRange], float]] = lambda thief, steal: ([], 0.0)
+        self.choose: Callable[[PeerId, Steal], tuple[list[TaskRange], float]] = (
+            lambda thief, steal: ([], 0.0)
+        )
         """Takes tasks from the queue that go where their data is; returns them, and for how many
         seconds they are to stay there."""
         self.chain: Callable[[list[TaskRange]], tuple[Signed, ...]] = lambda works: ()
@@ -164,10 +166,18 @@ class Granter:
                 return None
             if trio.current_time() < known.stays_until_s:
                 return None
-            return known.pace.per_task_s or 0.0 if self._declared(stage) or _knows(steal, stage) else None
+            return (
+                known.pace.per_task_s or 0.0
+                if self._declared(stage) or _knows(steal, stage)
+                else None
+            )
 
         found = runner.queue.steal_tail(share, seconds_of, self._boundary)
-        return found or (runner.fetches.take(steal.slots, lambda stage: seconds_of(stage) is not None) if steal.bare else [])
+        return found or (
+            runner.fetches.take(steal.slots, lambda stage: seconds_of(stage) is not None)
+            if steal.bare
+            else []
+        )
 
     def _fitting(self, works: list[TaskRange]) -> tuple[list[TaskRange], list[TaskRange]]:
         """Return what fits into one grant, and the rest."""
@@ -181,7 +191,9 @@ class Granter:
                 size += STAGE_BYTES + min(payloads.size_of(body), limits.SEGMENT_INLINE_BYTES)
             for segment, part in self._runner.pieces(work):
                 count += 1
-                size += min(segment.size, limits.SEGMENT_INLINE_BYTES) + REF_BYTES * len(segment.refs)
+                size += min(segment.size, limits.SEGMENT_INLINE_BYTES) + REF_BYTES * len(
+                    segment.refs
+                )
                 if count > SEGMENTS_MAX or (size > limits.GRANT_BYTES_MAX and kept):
                     return joined(kept), [TaskRange(work.stage, part.lo, work.hi), *works[at + 1 :]]
                 kept.append(part)
@@ -194,7 +206,9 @@ class Granter:
             return index
         return segment.first
 
-    async def _pack(self, thief: PeerId, steal: Steal, number: int, taken: list[TaskRange], stay_s: float) -> Give | None:
+    async def _pack(
+        self, thief: PeerId, steal: Steal, number: int, taken: list[TaskRange], stay_s: float
+    ) -> Give | None:
         """Sign the grant and gather what the thief lacks. None: all was settled meanwhile."""
         known = self._runner.store.stages
         refs: list[SegmentRef] = []
@@ -228,7 +242,11 @@ class Granter:
                 functions[function.digest] = payloads.read(function.body)
             else:
                 await self._data.put("", payloads.read(function.body))
-        paces = tuple((index, int(pace * 1e6)) for index in stages if (pace := known[index].pace.per_task_s) is not None)
+        paces = tuple(
+            (index, int(pace * 1e6))
+            for index in stages
+            if (pace := known[index].pace.per_task_s) is not None
+        )
         attempts = tuple(
             (work.stage, index, attempt)
             for work in works
@@ -236,11 +254,34 @@ class Granter:
             if work.lo <= index < work.hi
         )
         ranges = tuple((work.stage, work.lo, work.hi) for work in works)
-        probed = tuple((at, *part) for at, lo, hi in works if (tasks := known[at].probed) for part in tasks.intersect(lo, hi))
-        grant = Grant(self._data.job, self.epoch, thief, number, ranges, tuple(refs), attempts, paces, int(stay_s * 1e3), probed)
-        return Give(sign(grant, GRANT_DOMAIN, self._identity), tuple(declarations), tuple(functions.items()), tuple(inline))
+        probed = tuple(
+            (at, *part)
+            for at, lo, hi in works
+            if (tasks := known[at].probed)
+            for part in tasks.intersect(lo, hi)
+        )
+        grant = Grant(
+            self._data.job,
+            self.epoch,
+            thief,
+            number,
+            ranges,
+            tuple(refs),
+            attempts,
+            paces,
+            int(stay_s * 1e3),
+            probed,
+        )
+        return Give(
+            sign(grant, GRANT_DOMAIN, self._identity),
+            tuple(declarations),
+            tuple(functions.items()),
+            tuple(inline),
+        )
 
-    async def _segment(self, stage: int, segment: Segment, bare: bool) -> tuple[SegmentRef, bytes] | None:
+    async def _segment(
+        self, stage: int, segment: Segment, bare: bool
+    ) -> tuple[SegmentRef, bytes] | None:
         """Return a segment's reference and, if short, its bytes. None: settled meanwhile."""
         table = self._runner.store.stages[stage].held
         held = table.get(segment.first)
@@ -260,7 +301,9 @@ class Granter:
                         return None
             if short and held.body is not None:
                 data = payloads.read(held.body)
-        return SegmentRef(stage, segment.first, segment.count, held.blob, segment.size, segment.refs), data
+        return SegmentRef(
+            stage, segment.first, segment.count, held.blob, segment.size, segment.refs
+        ), data
 
 
 def _knows(steal: Steal, stage: int) -> bool:
@@ -268,11 +311,20 @@ def _knows(steal: Steal, stage: int) -> bool:
     return any(lo <= stage < hi for lo, hi in steal.known_stages[:KNOWN_RANGES_MAX])
 
 
-def declaration_of(runner: TaskRunner, job: bytes, epoch: int, stage: int, name: str, same: bytes) -> Declaration:
+def declaration_of(
+    runner: TaskRunner, job: bytes, epoch: int, stage: int, name: str, same: bytes
+) -> Declaration:
     """Return a stage as its leader declares it."""
     known = runner.store.stages[stage]
     digest, body = known.function.digest, known.function.body
     assert body is not None
     return Declaration(
-        job, epoch, stage, digest, payloads.size_of(body), name, known.options, same if same != digest else b""
+        job,
+        epoch,
+        stage,
+        digest,
+        payloads.size_of(body),
+        name,
+        known.options,
+        same if same != digest else b"",
     )

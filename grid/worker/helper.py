@@ -56,8 +56,9 @@ if TYPE_CHECKING:
     from grid.transport.outgoing import OutgoingQueue
 
 GRANT_AGE_S_MAX = 1.0
-"""A grant waits so long for its workspace. Then it is declined: while files or packages are on their
-way here, others can run its tasks."""
+"""A grant waits so long for its workspace. Then it is declined: while files or packages are on
+their way here, others can run its tasks.
+"""
 RETRY_LIMIT_S = 4.0
 """After a job took too much here. A task that no other machine takes fails at its fourth try."""
 RETRY_S_MIN = 30.0
@@ -103,7 +104,11 @@ class HelpedJob:
 
     def follow(self, entry: Entry) -> None:
         """Work for the peer that leads now."""
-        self.leader, self.branch, self.epoch = entry.leader, entry.announcement.branch.name, entry.announcement.epoch
+        self.leader, self.branch, self.epoch = (
+            entry.leader,
+            entry.announcement.branch.name,
+            entry.announcement.epoch,
+        )
         if self.remote is not None:
             self.remote.follow(self.leader, self.branch, self.epoch)
 
@@ -276,13 +281,23 @@ class Helper:
         leadership = entry and (entry.leader, entry.announcement.epoch)
         try:
             answer = await self._steal(ask)
-        except (TransportError, GridError, BadSignature, CodecError, OSError, trio.TooSlowError) as error:
-            log.debug("no work of job %s from %s: %s", ask.job.hex()[:8], ask.victim.hex()[:8], error)
+        except (
+            TransportError,
+            GridError,
+            BadSignature,
+            CodecError,
+            OSError,
+            trio.TooSlowError,
+        ) as error:
+            log.debug(
+                "no work of job %s from %s: %s", ask.job.hex()[:8], ask.victim.hex()[:8], error
+            )
         finally:
             now_s = trio.current_time()
             entry = self._board.get(ask.job)
             if leadership != (entry and (entry.leader, entry.announcement.epoch)):
-                pass  # what the earlier leader said or didn't is no reason to leave the present one alone
+                # what the earlier leader said or didn't is no reason to leave the present one alone
+                pass
             elif answer.granted:
                 self._policy.granted(ask.job, now_s)
             else:
@@ -303,7 +318,9 @@ class Helper:
         else:
             slots = self._services.slots
             tags = tuple(sorted(slots.tags))
-            steal = Steal(ask.job, entry.announcement.epoch, ask.slots, tags, memory_bytes=slots.memory_bytes)
+            steal = Steal(
+                ask.job, entry.announcement.epoch, ask.slots, tags, memory_bytes=slots.memory_bytes
+            )
         answer = decode(await self._mesh.request(ask.victim, encode(steal), limits.STEAL_TIMEOUT_S))
         if isinstance(answer, Needs) and answer.give is not None:
             # An honest peer grants nothing that needs more than this one has. Such a claim isn't
@@ -314,7 +331,8 @@ class Helper:
             self._board.needs.add(entry.spec, answer.needs)
             answer = answer.give
         if isinstance(answer, Nothing):
-            silent = trio.current_time() - entry.heard_s > 2 * limits.ANNOUNCE_S  # until then only the leader is believed
+            # until then only the leader is believed
+            silent = trio.current_time() - entry.heard_s > 2 * limits.ANNOUNCE_S
             believed = entry.holders if silent else (entry.leader,)
             if answer.state == "final" and ask.victim in believed and not self._leads(ask.job):
                 self._board.close(ask.job)
@@ -323,8 +341,17 @@ class Helper:
             self._policy.paced(ask.job, answer.pause_ms / 1e3)
             if answer.fence > steal.epoch:
                 self._outgoing.post(ask.victim, JobsWanted())
-            return _Answer(False, tuple(PeerId(hint) for hint in answer.hints[: limits.HINTS_MAX]), answer.parked)
-        if not isinstance(answer, Give) or ask.job in self._retired or self._leads(ask.job) or self._services.refusal(entry.spec):
+            return _Answer(
+                False,
+                tuple(PeerId(hint) for hint in answer.hints[: limits.HINTS_MAX]),
+                answer.parked,
+            )
+        if (
+            not isinstance(answer, Give)
+            or ask.job in self._retired
+            or self._leads(ask.job)
+            or self._services.refusal(entry.spec)
+        ):
             return _Answer()
         helped = self._open(ask.job, self._board.get(ask.job) or entry, answer.key)
         with trio.move_on_after(GRANT_AGE_S_MAX):
@@ -359,16 +386,24 @@ class Helper:
             with trio.move_on_after(INSTALLING_TOLD_S):
                 await helped.ready.wait()
             if job in self._services.installing:
-                self._outgoing.post(helped.leader, Claims(job, helped.epoch, (), 0, 0, installing=True))
+                self._outgoing.post(
+                    helped.leader, Claims(job, helped.epoch, (), 0, 0, installing=True)
+                )
 
     async def _help(self, job: JobId, entry: Entry, helped: HelpedJob) -> None:
         """Keep a workspace for the job until it is over."""
         try:
             with helped.scope:
                 await self._serve(job, entry, helped)
-        except Exception as error:  # the job's own trouble here: its leader is told, this peer goes on
+        # the job's own trouble here: its leader is told, this peer goes on
+        except Exception as error:
             reason = in_one_line(error)
-            log.warning("job %s can't run here: %s", job.hex()[:8], reason, exc_info=not isinstance(cause_of(error), GridError))
+            log.warning(
+                "job %s can't run here: %s",
+                job.hex()[:8],
+                reason,
+                exc_info=not isinstance(cause_of(error), GridError),
+            )
             if _passing(error):
                 self._refuse(job, entry, reason)
             else:
@@ -395,7 +430,10 @@ class Helper:
             self._refuse(job, entry, self.unfit[job].reason)
 
     def _refuse(self, job: JobId, entry: Entry, reason: str) -> None:
-        self._outgoing.post(entry.leader, Claims(job, entry.announcement.epoch, (), 0, 0, (), reason[: limits.TEXT_MAX]))
+        self._outgoing.post(
+            entry.leader,
+            Claims(job, entry.announcement.epoch, (), 0, 0, (), reason[: limits.TEXT_MAX]),
+        )
 
     async def _serve(self, job: JobId, entry: Entry, helped: HelpedJob) -> None:
         services = self._services
@@ -403,7 +441,9 @@ class Helper:
         async def ask(blob: bytes, task: Task | None = None) -> Holders:
             question = encode(FindBlob(job, blob, task))
             try:
-                answer = decode(await self._mesh.request(helped.leader, question, limits.STEAL_TIMEOUT_S))
+                answer = decode(
+                    await self._mesh.request(helped.leader, question, limits.STEAL_TIMEOUT_S)
+                )
             except (TransportError, CodecError, trio.TooSlowError):
                 answer = None
             return answer if isinstance(answer, Holders) else Holders((), again=True)
@@ -416,23 +456,32 @@ class Helper:
             found = [PeerId(peer) for peer in (await ask(blob)).peers]
             known = self._board.get(job)
             holders = known.holders[: limits.HOLDERS_MAX] if known is not None else ()
-            return [peer for peer in dict.fromkeys([*found, helped.leader, *holders]) if peer != services.me]
+            return [
+                peer
+                for peer in dict.fromkeys([*found, helped.leader, *holders])
+                if peer != services.me
+            ]
 
         data = JobData(job, services.store, services.fetcher, find)
         data.recover = recover
         leader, branch, epoch = helped.leader, helped.branch, helped.epoch
         verified = bool(entry.spec.options.verify)
-        remote = RemoteScheduler(job, epoch, leader, data, self._identity, services.me, self._outgoing, branch, verified)
+        remote = RemoteScheduler(
+            job, epoch, leader, data, self._identity, services.me, self._outgoing, branch, verified
+        )
         remote.predates_needs = self._predates_needs
         async with (
             trio.open_nursery() as nursery,
-            open_workspace(job, entry.spec, services, remote, data, epoch, nursery, key=helped.key) as workspace,
+            open_workspace(
+                job, entry.spec, services, remote, data, epoch, nursery, key=helped.key
+            ) as workspace,
         ):
             self.unfit.pop(job, None)
             self._told.pop(job, None)
             remote.attach(workspace.runner)
             remote.intake.leaders.append((first_leader(entry.spec), 1))
-            remote.follow(helped.leader, helped.branch, helped.epoch)  # it may have changed meanwhile
+            # it may have changed meanwhile
+            remote.follow(helped.leader, helped.branch, helped.epoch)
             helped.remote = remote
             helped.ready.set()
             async with trio.open_nursery() as sending:
@@ -452,7 +501,11 @@ class Helper:
         try:
             return await remote.completions.collect()
         except (GridError, OSError) as error:  # a full disk: these tasks run again
-            log.warning("finished results of job %s can't be kept: %s", remote.job.hex()[:8], in_one_line(error))
+            log.warning(
+                "finished results of job %s can't be kept: %s",
+                remote.job.hex()[:8],
+                in_one_line(error),
+            )
             return remote.completions.unacknowledged()
 
     async def _watch(self, job: JobId, helped: HelpedJob, remote: RemoteScheduler) -> None:

@@ -16,11 +16,25 @@ import trio
 from dht.core.identity import PeerId
 from grid.protocol import limits
 from grid.protocol.errors import FencedError, RefusedError
-from grid.protocol.grant_chain import LEADERS_MAX, HeldChains, Leadership, Link, check_chain, open_chain
+from grid.protocol.grant_chain import (
+    LEADERS_MAX,
+    HeldChains,
+    Leadership,
+    Link,
+    check_chain,
+    open_chain,
+)
 from grid.protocol.job import JobId
 from grid.protocol.messages import Give, GrantChain
 from grid.protocol.ranges import RangeSet, TaskRange
-from grid.protocol.signed import Declaration, Grant, SegmentRef, Signed, check_declaration, check_grant
+from grid.protocol.signed import (
+    Declaration,
+    Grant,
+    SegmentRef,
+    Signed,
+    check_declaration,
+    check_grant,
+)
 from grid.storage import payload as payloads
 from grid.storage.job_blobs import JobData
 from grid.worker.runner import TaskRunner
@@ -67,13 +81,20 @@ class GrantIntake:
         self._leader, self._epoch = leader, epoch
         self.leaders.append((leader, epoch))
         self.declarations.clear()
-        self._inherited = {(stage.index, first) for stage in self._runner.store.stages.values() for first in stage.held}
+        self._inherited = {
+            (stage.index, first)
+            for stage in self._runner.store.stages.values()
+            for first in stage.held
+        }
 
     def proofs(self, latest: bool = False) -> list[GrantChain]:
         """Return what shows the leader the grants that it can't know of: all, or the latest one."""
         present = self._leader, self._epoch
         chains = list(self.chains)[-1 if latest else 0 :]
-        unknown = (tuple(link.signed for link in links if (link.signer, link.grant.epoch) != present) for links in chains)
+        unknown = (
+            tuple(link.signed for link in links if (link.signer, link.grant.epoch) != present)
+            for links in chains
+        )
         return [GrantChain(self._job, chain) for chain in unknown if chain]
 
     def declaration(self, stage: int) -> Signed:
@@ -135,7 +156,9 @@ class GrantIntake:
                 store.stages[work.stage].stays_until_s = trio.current_time() + grant.stay_ms / 1e3
         return grant, works
 
-    async def _declare(self, granter: PeerId, signed: Signed, declaration: Declaration, code: bytes | None) -> None:
+    async def _declare(
+        self, granter: PeerId, signed: Signed, declaration: Declaration, code: bytes | None
+    ) -> None:
         """Have a stage as the present leader declares it, instead of one with another function."""
         stage, digest, store = declaration.stage, declaration.function, self._runner.store
         function = store.add_function(digest, code)
@@ -154,7 +177,8 @@ class GrantIntake:
             held = self._held()
             for index in [index for index in self.declarations if index not in held]:
                 del self.declarations[index]
-        self.declarations[stage] = signed  # known only now: else nobody would send the function again
+        # known only now: else nobody would send the function again
+        self.declarations[stage] = signed
         self.functions[stage] = same
 
     async def _make_room(self, refs: tuple[SegmentRef, ...]) -> None:
@@ -185,14 +209,20 @@ class GrantIntake:
             return
         self._runner.drop(stage, lo, hi)
         with trio.move_on_after(REPLACE_S):
-            while running := [worker for worker in self._runner.workers if _runs(worker, stage, lo, hi)]:
+            while running := [
+                worker for worker in self._runner.workers if _runs(worker, stage, lo, hi)
+            ]:
                 running[0].end("dropped")
                 await running[0].child.exited.wait()
-                await trio.lowlevel.checkpoint()  # the runner deals with its end after what it had reported
+                # the runner deals with its end after what it had reported
+                await trio.lowlevel.checkpoint()
             self._runner.store.forget(stage, lo, hi)
             return
         raise RefusedError("tasks run here that were declared in another way")
 
 
 def _runs(worker: WorkerHandle, stage: int, lo: int, hi: int) -> bool:
-    return any(bundle.stage == stage and bundle.lo < hi and lo < bundle.hi for bundle in worker.bundles.values())
+    return any(
+        bundle.stage == stage and bundle.lo < hi and lo < bundle.hi
+        for bundle in worker.bundles.values()
+    )

@@ -31,7 +31,9 @@ class Pace:
 
     def __init__(self, earlier: Pace | None = None) -> None:
         """earlier: of a stage of the same function."""
-        self._expected_s: float | None = None if earlier is None else earlier.per_task_s or earlier._expected_s
+        self._expected_s: float | None = (
+            None if earlier is None else earlier.per_task_s or earlier._expected_s
+        )
         self._seconds = 0.0
         self._tasks = 0.0
         self.largest = 0
@@ -67,6 +69,10 @@ class Pace:
         per_task_s = per_task_s or self._expected_s
         if per_task_s is None or remaining == 1:
             return 1
-        wanted = min(limits.GRAIN_S / per_task_s, self.largest * GROWTH) if known else EXPECTED_S / per_task_s
+        wanted = (
+            min(limits.GRAIN_S / per_task_s, self.largest * GROWTH)
+            if known
+            else EXPECTED_S / per_task_s
+        )
         fair = max(ceil(remaining / (2 * max(workers, 1))), SHARE_S_MIN / per_task_s)
         return max(1, int(min(wanted, fair, limits.GRAIN_TASKS_MAX, remaining)))

@@ -110,9 +110,13 @@ class RemoteScheduler:
     def attach(self, runner: TaskRunner) -> None:
         """Say whose scheduler this is, before anything else is done with it."""
         self.runner = runner
-        self.intake = intake = GrantIntake(self.job, self._me, runner, self._data, self.leader, self.epoch, self.held)
+        self.intake = intake = GrantIntake(
+            self.job, self._me, runner, self._data, self.leader, self.epoch, self.held
+        )
         declared = intake.declarations.__contains__
-        self.granter = Granter(runner, self._data, self._identity, self.epoch, intake.declaration, declared)
+        self.granter = Granter(
+            runner, self._data, self._identity, self.epoch, intake.declaration, declared
+        )
         self.granter.chain = intake.chains.behind
 
     def _post(self, message: Message) -> None:
@@ -139,7 +143,10 @@ class RemoteScheduler:
     def stored(self) -> list[Have]:
         """Return what tells a new leader of the blobs that tasks stored here."""
         told = list(self._told)
-        return [self._have(*told[at : at + limits.HAVE_MAX]) for at in range(0, len(told), limits.HAVE_MAX)]
+        return [
+            self._have(*told[at : at + limits.HAVE_MAX])
+            for at in range(0, len(told), limits.HAVE_MAX)
+        ]
 
     def _stored(self, task: Task, blob: bytes, size: int) -> None:
         self._told.append((blob, size, task))
@@ -166,7 +173,14 @@ class RemoteScheduler:
         """Return the request for work for so many slots."""
         known = RangeSet((stage, stage + 1) for stage in self.intake.declarations)
         own = self.runner.slots
-        return Steal(self.job, self.epoch, slots, tuple(sorted(own.tags)), tuple(known)[:64], memory_bytes=own.memory_bytes)
+        return Steal(
+            self.job,
+            self.epoch,
+            slots,
+            tuple(sorted(own.tags)),
+            tuple(known)[:64],
+            memory_bytes=own.memory_bytes,
+        )
 
     async def take(self, granter: PeerId, give: Give) -> int:
         """Queue what a grant brings and return its number of tasks.
@@ -181,7 +195,11 @@ class RemoteScheduler:
         for stage, lo, hi in (*self.granter.held(), *self.completions.offered()):
             mine.setdefault(stage, RangeSet()).add(lo, hi)
         nothing = RangeSet()
-        fresh = [TaskRange(each.stage, *part) for each in works for part in mine.get(each.stage, nothing).gaps(each.lo, each.hi)]
+        fresh = [
+            TaskRange(each.stage, *part)
+            for each in works
+            for part in mine.get(each.stage, nothing).gaps(each.lo, each.hi)
+        ]
         self.runner.push(fresh)
         if fresh != works:
             self._release_segments(works)
@@ -196,7 +214,9 @@ class RemoteScheduler:
 
     def result(self, stage: int, lo: int, hi: int, body: Payload, elapsed_us: int) -> None:
         """See `SchedulerLink.result`."""
-        self.completions.result(stage, self.intake.functions[stage], self._segment(stage, lo), lo, hi, body, elapsed_us)
+        self.completions.result(
+            stage, self.intake.functions[stage], self._segment(stage, lo), lo, hi, body, elapsed_us
+        )
 
     def failure(self, stage: int, failure: wire.Failed, exception: bytes) -> None:
         """See `SchedulerLink.failure`."""
@@ -218,7 +238,11 @@ class RemoteScheduler:
         """Return what names the segment of a task's arguments."""
         known = self.runner.store.stages[stage]
         segment = known.segments.at(index)
-        return segment_name(segment.first, known.held[segment.first].blob) if segment is not None else b""
+        return (
+            segment_name(segment.first, known.held[segment.first].blob)
+            if segment is not None
+            else b""
+        )
 
     def printed(self, message: wire.Print, data: bytes) -> None:
         """See `SchedulerLink.printed`."""
@@ -251,7 +275,11 @@ class RemoteScheduler:
 
     async def steal(self, thief: PeerId, steal: Steal) -> Message:
         """Answer another helper that asks here for work."""
-        found = await self.granter.give(thief, steal) if steal.epoch == self.epoch and not self._verified else None
+        found = (
+            await self.granter.give(thief, steal)
+            if steal.epoch == self.epoch and not self._verified
+            else None
+        )
         return found[0] if found is not None else Nothing((self.leader,), fence=self.epoch)
 
     def handle(self, peer: PeerId, message: Message) -> None:
@@ -269,10 +297,18 @@ class RemoteScheduler:
             case Accepted(number=number, session=session):
                 self.completions.accepted(number, session)
             case Beat(interval_ms=interval_ms):
-                self._interval_s = min(max(interval_ms / 1e3, limits.HEARTBEAT_S), limits.JOB_FORGET_S)
+                self._interval_s = min(
+                    max(interval_ms / 1e3, limits.HEARTBEAT_S), limits.JOB_FORGET_S
+                )
             case Drop(ranges=ranges):
                 stages = self.runner.store.stages
-                works = [TaskRange(stage, lo, hi) for stage, parts in ranges if stage in stages for lo, hi in parts if lo < hi]
+                works = [
+                    TaskRange(stage, lo, hi)
+                    for stage, parts in ranges
+                    if stage in stages
+                    for lo, hi in parts
+                    if lo < hi
+                ]
                 for work in works:
                     self.runner.drop(*work)
                 self.granter.forget(works)
@@ -282,7 +318,9 @@ class RemoteScheduler:
             case Discard(blobs=blobs):
                 self._data.delete(blobs)
                 gone = set(blobs)
-                self._told = deque((each for each in self._told if each[0] not in gone), BLOBS_TOLD_MAX)
+                self._told = deque(
+                    (each for each in self._told if each[0] not in gone), BLOBS_TOLD_MAX
+                )
             case Relay():
                 self._relays.take(peer, message)
             case RelayClosed(token=token, why=why):
@@ -292,15 +330,22 @@ class RemoteScheduler:
                 raise RefusedError(f"a helper takes no {type(message).__name__}")
 
     def _checkpointed(self, message: Release) -> None:
-        """Forget the stages before a checkpoint, and delete the blobs that the job needs no more."""
+        """Forget the stages before a checkpoint, and delete the blobs that the job needs no
+        more.
+        """
         store, granted = self.runner.store, {work.stage for work in self.granter.held()}
         if self.intake.accepting:
             return  # the next checkpoint makes up for it
-        for stage in self.runner.remove([stage for stage in store.stages if stage < message.next_stage and stage not in granted]):
+        for stage in self.runner.remove(
+            [stage for stage in store.stages if stage < message.next_stage and stage not in granted]
+        ):
             self.intake.declarations.pop(stage, None)
             self.intake.functions.pop(stage, None)
-        if all(stage < message.next_stage for stage in store.stages):  # else later tasks may have stored something
-            segments = (held.blob for stage in store.stages.values() for held in stage.held.values())
+        # else later tasks may have stored something
+        if all(stage < message.next_stage for stage in store.stages):
+            segments = (
+                held.blob for stage in store.stages.values() for held in stage.held.values()
+            )
             needed = Needed([*store.functions, *segments], message.needed)
             self._data.release(needed)
             self._told = deque((told for told in self._told if told[0] in needed), BLOBS_TOLD_MAX)
@@ -310,7 +355,13 @@ class RemoteScheduler:
         for worker in self.runner.workers:
             if worker.token == message.token:
                 if path is not None and isinstance(frame, wire.Result):
-                    frame = wire.Result(frame.stage, frame.lo, frame.hi, self.runner.spool.link(str(path)), frame.skip)
+                    frame = wire.Result(
+                        frame.stage,
+                        frame.lo,
+                        frame.hi,
+                        self.runner.spool.link(str(path)),
+                        frame.skip,
+                    )
                 worker.post(frame, message.body)
                 return
 
@@ -328,7 +379,10 @@ class RemoteScheduler:
             nursery.start_soon(self._relays.run)
             while True:
                 self._tidy()
-                if trio.current_time() - self._claimed_s > self._interval_s - limits.HEARTBEAT_S / 2:
+                if (
+                    trio.current_time() - self._claimed_s
+                    > self._interval_s - limits.HEARTBEAT_S / 2
+                ):
                     self._claim()
                 await trio.sleep(limits.HEARTBEAT_S)
 
@@ -351,7 +405,10 @@ class RemoteScheduler:
         self.intake.chains.keep(table)
         self._release(table, list(self.runner.store.stages), 0, limits.TASKS_MAX)
         held = tuple((stage, tuple(ranges)) for stage, ranges in table.items())
-        have, self._data.fetched = self._data.fetched[: limits.HAVE_MAX], self._data.fetched[limits.HAVE_MAX :]
+        have, self._data.fetched = (
+            self._data.fetched[: limits.HAVE_MAX],
+            self._data.fetched[limits.HAVE_MAX :],
+        )
         slots = self.runner.slots
         self._post(Claims(self.job, self.epoch, held, slots.total, slots.busy, tuple(have)))
 
@@ -405,7 +462,9 @@ class RemoteScheduler:
         store, nothing = self.runner.store, RangeSet()
         for index in stages:
             mine = held.get(index, nothing)
-            for segment in store.stages[index].segments.overlapping(lo, hi) if index in store.stages else ():
+            for segment in (
+                store.stages[index].segments.overlapping(lo, hi) if index in store.stages else ()
+            ):
                 if not mine.touches(segment.first, segment.end):
                     store.forget(index, segment.first, segment.end)
 

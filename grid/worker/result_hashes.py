@@ -24,7 +24,9 @@ READ_BYTES: Final = 1 << 20
 
 
 def split(body: Payload, count: int) -> list[Payload]:
-    """Return a segment for each of `count` tasks; for one task, `body` itself. Raises RefusedError."""
+    """Return a segment for each of `count` tasks; for one task, `body` itself. Raises
+    RefusedError.
+    """
     if count == 1 and payloads.size_of(body) >= HEAD.size:
         return [body]
     pickles = plain(body)
@@ -40,7 +42,15 @@ def plain(body: Payload) -> list[bytes]:
         return []
     magic, kind, flags, count, buffers, classes = HEAD.unpack_from(body)
     at = HEAD.size + count * CHUNK.size
-    if magic != MAGIC or kind or flags & ~PROBE_FLAGS or buffers or classes or count > BATCH_TASKS_MAX or at > len(body):
+    if (
+        magic != MAGIC
+        or kind
+        or flags & ~PROBE_FLAGS
+        or buffers
+        or classes
+        or count > BATCH_TASKS_MAX
+        or at > len(body)
+    ):
         return []
     pickles = []
     for length, values, buffers in CHUNK.iter_unpack(body[HEAD.size : at]):

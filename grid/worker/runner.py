@@ -8,8 +8,9 @@ granted ranges.
 - A worker gets bundles of about GRAIN_S, and a second one in advance only while tasks are short.
 - A worker that breaks the protocol is ended. When a worker ends, the task that it ran has failed,
   unless this peer ended it on purpose; the rest of its bundles runs again.
-- A task that runs out of memory in a worker that has run other tasks may be the victim of their leaks.
-  It keeps its slot and runs again as the first task of a fresh worker. Only a failure there counts.
+- A task that runs out of memory in a worker that has run other tasks may be the victim of their
+  leaks. It keeps its slot and runs again as the first task of a fresh worker. Only a failure there
+  counts.
 - It never unpickles. The scheduler decides whether a failed task runs again.
 """
 
@@ -54,7 +55,10 @@ class TaskRunner:
         scheduler: SchedulerLink,
         nursery: trio.Nursery,
         fetch: Callable[[HeldSegment], Awaitable[None]],
-        requests: Callable[[Callable[[wire.ToChild], None], wire.Message, bytes, tuple[int, int] | None], Awaitable[None]],
+        requests: Callable[
+            [Callable[[wire.ToChild], None], wire.Message, bytes, tuple[int, int] | None],
+            Awaitable[None],
+        ],
     ) -> None:
         """fetch: gets a segment's bytes, if it can. requests: answers what tasks ask this peer."""
         self.slots = slots
@@ -75,7 +79,9 @@ class TaskRunner:
         self._last_bundle = 0
         self._last_token = 0
         self.starting = {False: 0, True: 0}
-        """The number of workers that are being started, without GPUs (False) and with them (True)."""
+        """The number of workers that are being started, without GPUs (False) and with them
+        (True).
+        """
         self._reruns: list[TaskRange] = []
         """Single tasks that wait for the fresh worker that is being started for each."""
         self._was_tainted = False
@@ -98,7 +104,9 @@ class TaskRunner:
         self.queue.remove(stage, lo, hi)
         self.store.stages[stage].forget_attempts(lo, hi)
         self.fetches.remove(stage, lo, hi)
-        self._reruns = [work for work in self._reruns if work.stage != stage or not lo <= work.lo < hi]
+        self._reruns = [
+            work for work in self._reruns if work.stage != stage or not lo <= work.lo < hi
+        ]
         for worker in self.workers:
             running = worker.running
             for bundle in worker.bundles.values():
@@ -116,7 +124,10 @@ class TaskRunner:
 
     def remove(self, stages: list[int]) -> list[int]:
         """Forget those of these stages of which no task is here, and return them."""
-        busy = {*self.held(), *(bundle.stage for worker in self.workers for bundle in worker.bundles.values())}
+        busy = {
+            *self.held(),
+            *(bundle.stage for worker in self.workers for bundle in worker.bundles.values()),
+        }
         stages = [stage for stage in stages if stage not in busy]
         for function in self.store.remove(stages):
             for worker in self.workers:
@@ -128,7 +139,11 @@ class TaskRunner:
     def held(self) -> dict[int, RangeSet]:
         """Return every range that is here and not reported, by stage."""
         works = [*self.queue.ranges(), *self.fetches, *self._reruns]
-        works += [TaskRange(each.stage, each.at, each.hi) for worker in self.workers for each in worker.bundles.values()]
+        works += [
+            TaskRange(each.stage, each.at, each.hi)
+            for worker in self.workers
+            for each in worker.bundles.values()
+        ]
         table: dict[int, RangeSet] = {}
         for work in works:
             if work.lo < work.hi:
@@ -143,13 +158,17 @@ class TaskRunner:
     @property
     def in_hand(self) -> int:
         """How many tasks its workers have and have not reported."""
-        return sum(bundle.hi - bundle.at for worker in self.workers for bundle in worker.bundles.values())
+        return sum(
+            bundle.hi - bundle.at for worker in self.workers for bundle in worker.bundles.values()
+        )
 
     @property
     def busy(self) -> int:
         """How many slots it uses."""
         busy = sum([worker.slots for worker in self.workers if worker.bundles])
-        return busy + sum(self._cpus_of(work.stage) for work in self._reruns) if self._reruns else busy
+        return (
+            busy + sum(self._cpus_of(work.stage) for work in self._reruns) if self._reruns else busy
+        )
 
     @property
     def memory_bytes(self) -> int:
@@ -196,12 +215,17 @@ class TaskRunner:
                         return worker.slots
                     break
             else:
-                while self.starting[gpu] < min(free, count) and self.blocked < limits.WORKERS_BLOCKED_MAX:
+                while (
+                    self.starting[gpu] < min(free, count)
+                    and self.blocked < limits.WORKERS_BLOCKED_MAX
+                ):
                     self.start_worker(gpu)
         return 0
 
     def _queued_by_sandbox(self) -> dict[bool, int]:
-        """Return how many queued tasks need a worker without and with GPUs, in the queue's order."""
+        """Return how many queued tasks need a worker without and with GPUs, in the queue's
+        order.
+        """
         if not self.has_gpu_sandbox:
             return {False: self.queue.total}
         counts: dict[bool, int] = {}
@@ -211,7 +235,9 @@ class TaskRunner:
         return counts
 
     def _needs_gpu_worker(self, stage: int) -> bool:
-        return self.has_gpu_sandbox and asks_for_gpu(self.slots.tags.intersection(self.store.stages[stage].options.tags))
+        return self.has_gpu_sandbox and asks_for_gpu(
+            self.slots.tags.intersection(self.store.stages[stage].options.tags)
+        )
 
     def _cpus_of(self, stage: int) -> int:
         return min(self.store.stages[stage].options.cpus, self.slots.total)
@@ -221,7 +247,9 @@ class TaskRunner:
         for worker in self.workers:
             if not self.queue or self.closed:
                 return
-            if 0 < len(worker.bundles) < limits.BUNDLES_AHEAD and not (worker.blocked or worker.nests or worker.gone):
+            if 0 < len(worker.bundles) < limits.BUNDLES_AHEAD and not (
+                worker.blocked or worker.nests or worker.gone
+            ):
                 last = next(reversed(worker.bundles.values()))
                 if not self._runs_long(last.stage):
                     self._assign(worker, worker.slots, ahead=True)
@@ -235,7 +263,9 @@ class TaskRunner:
             options = known.options
             if known.function.body is None or min(options.cpus, slots.total) > free:
                 return 0
-            if not options.fits(slots.tags, slots.memory_bytes) or worker.gpu != self._needs_gpu_worker(stage):
+            if not options.fits(
+                slots.tags, slots.memory_bytes
+            ) or worker.gpu != self._needs_gpu_worker(stage):
                 return 0
             if ahead and (options.memory_bytes != worker.memory_bytes or self._runs_long(stage)):
                 return 0
@@ -263,7 +293,9 @@ class TaskRunner:
             for segment in self.store.stages[work.stage].segments.overlapping(work.lo, work.hi)
         ]
 
-    def _give(self, worker: WorkerHandle, work: TaskRange, stage: HeldStage, held: HeldSegment) -> int:
+    def _give(
+        self, worker: WorkerHandle, work: TaskRange, stage: HeldStage, held: HeldSegment
+    ) -> int:
         """Give a worker these tasks and return 1, or fetch their segment first and return 0."""
         if not held.ready:
             self.fetches.add(held, work)
@@ -273,7 +305,8 @@ class TaskRunner:
         if stage.options.task_timeout_s:
             self.slots.timed.set()
         cpus = self._cpus_of(work.stage)
-        checks_late = stage.options.pure and not self._was_tainted  # a late check may make tasks run twice
+        # a late check may make tasks run twice
+        checks_late = stage.options.pure and not self._was_tainted
         worker.run(bundle, stage, held, self.spool, cpus, self.slots.threads * cpus, checks_late)
         return 1
 
@@ -300,7 +333,9 @@ class TaskRunner:
             self.start_worker(self._needs_gpu_worker(bundle.stage), work)
 
     def _start_rerun(self, work: TaskRange | None, worker: WorkerHandle | None) -> None:
-        """Give a task to the worker that was started for it, or queue it if that is not possible."""
+        """Give a task to the worker that was started for it, or queue it if that is not
+        possible.
+        """
         if work is None or work not in self._reruns:  # it was dropped meanwhile
             return
         self._reruns.remove(work)
@@ -318,7 +353,9 @@ class TaskRunner:
     async def _run_worker(self, gpu: bool, rerun: TaskRange | None) -> None:
         child: Child | None = None
         try:
-            child = await (self._processes.start_gpu_worker() if gpu else self._processes.start_worker())
+            child = await (
+                self._processes.start_gpu_worker() if gpu else self._processes.start_worker()
+            )
         except WorkerStartError as error:
             self._start_failures += 1
             if self._start_failures > limits.RETRIES_LOST_MAX:
@@ -373,11 +410,24 @@ class TaskRunner:
                 worker.retire()
             case wire.Ready():
                 pass
-            case wire.Put() | wire.Fetch() | wire.OpenInput() | wire.ListInputs() | wire.CountSlots() | wire.Files():
-                self._nursery.start_soon(self._requests, worker.post, message, data, worker.child.running())
+            case (
+                wire.Put()
+                | wire.Fetch()
+                | wire.OpenInput()
+                | wire.ListInputs()
+                | wire.CountSlots()
+                | wire.Files()
+            ):
+                self._nursery.start_soon(
+                    self._requests, worker.post, message, data, worker.child.running()
+                )
             case _:
                 worker.nests = True
-                body = worker.adopt(self.spool, message.path) if isinstance(message, wire.Page) and message.path else data
+                body = (
+                    worker.adopt(self.spool, message.path)
+                    if isinstance(message, wire.Page) and message.path
+                    else data
+                )
                 if body is not None:
                     self.scheduler.relay(worker, message, body)
 
@@ -402,7 +452,8 @@ class TaskRunner:
         self._progress(worker, bundle, message.index + 1, message.elapsed_us, message.final)
         if not worker.may_blame_leak(bundle, message.index, message):
             self.scheduler.failure(bundle.stage, message, data)
-        elif worker.retired:  # it went on before the kill arrived, and this task has no slot of its own to keep
+        # it went on before the kill arrived, and this task has no slot of its own to keep
+        elif worker.retired:
             self._requeue(bundle, message.index, message.index + 1)
         else:
             worker.retire()
@@ -421,11 +472,15 @@ class TaskRunner:
         if bundle.at == bundle.hi:
             worker.close(bundle)
         elif message.lo >= 0:  # so that no more of them are handed out than it is worth
-            self.store.stages[bundle.stage].pace.record(bundle.hi - bundle.at, max(0, message.elapsed_us) / 1e6)
+            self.store.stages[bundle.stage].pace.record(
+                bundle.hi - bundle.at, max(0, message.elapsed_us) / 1e6
+            )
         self._requeue(bundle, lo, hi)
         self.slots.fill()
 
-    def _progress(self, worker: WorkerHandle, bundle: Bundle, at: int, elapsed_us: int, final: bool) -> None:
+    def _progress(
+        self, worker: WorkerHandle, bundle: Bundle, at: int, elapsed_us: int, final: bool
+    ) -> None:
         stage = self.store.stages[bundle.stage]
         stage.pace.record(at - bundle.at, max(0, elapsed_us) / 1e6)
         if stage.attempts:
@@ -447,12 +502,15 @@ class TaskRunner:
             worker.unmapped(number, clean=False)  # what it forked may live on for a moment
         if worker.nests:
             self.scheduler.relay_closed(worker)
-        if self.closed or worker.child.why == "given back":  # nobody claims its tasks any more, and they run elsewhere
+        # nobody claims its tasks any more, and they run elsewhere
+        if self.closed or worker.child.why == "given back":
             return
         index, _ = worker.child.progress()
         blamed = not worker.retired and worker.child.why not in ON_PURPOSE
         bundles = list(worker.bundles.values())
-        culprit = next((bundle for bundle in bundles if blamed and bundle.at <= index < bundle.hi), None)
+        culprit = next(
+            (bundle for bundle in bundles if blamed and bundle.at <= index < bundle.hi), None
+        )
         for bundle in bundles:
             worker.close(bundle)
             if bundle is culprit:
@@ -464,7 +522,8 @@ class TaskRunner:
             self._rerun_in_fresh_worker(culprit, index)
         elif culprit is not None:
             self.scheduler.failure(culprit.stage, worker.death(culprit, index), b"")
-        elif bundles and blamed:  # it dies before it begins: sooner or later its first task has to fail
+        # it dies before it begins: sooner or later its first task has to fail
+        elif bundles and blamed:
             self._start_failures += 1
             if self._start_failures > limits.RETRIES_LOST_MAX:
                 first = bundles[0]

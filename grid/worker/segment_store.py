@@ -20,7 +20,9 @@ from grid.worker.pace import Pace
 from grid.worker.segments import Segment, SegmentTable
 
 UNUSED_FUNCTIONS_MAX = 8
-"""Functions that outlive their stages: a loop calls the same ones again, and they may have caches."""
+"""Functions that outlive their stages: a loop calls the same ones again, and they may have
+caches.
+"""
 
 
 @dataclass(slots=True, eq=False)
@@ -63,7 +65,9 @@ class HeldStage:
     attempts: dict[int, int] = field(default_factory=dict)
     """Of tasks here that have failed before."""
     stays_until_s: float = -math.inf
-    """Its tasks were sent here because their data is: no other peer gets them before (trio's time)."""
+    """Its tasks were sent here because their data is: no other peer gets them before (trio's
+    time).
+    """
     probed: RangeSet | None = None
     """See `wire.Run.probe`."""
 
@@ -77,7 +81,11 @@ class HeldStage:
         """Return where the tasks from `at` on end that are on the same attempt."""
         if not self.attempts:
             return hi
-        return at + 1 if at in self.attempts else min((i for i in self.attempts if at < i < hi), default=hi)
+        return (
+            at + 1
+            if at in self.attempts
+            else min((i for i in self.attempts if at < i < hi), default=hi)
+        )
 
 
 class SegmentStore:
@@ -136,7 +144,9 @@ class SegmentStore:
                     payloads.release(held.body)
 
     def remove(self, stages: Iterable[int]) -> list[int]:
-        """Forget stages of which no task is here. Return the numbers of the functions that go, too."""
+        """Forget stages of which no task is here. Return the numbers of the functions that go,
+        too.
+        """
         for index in stages:
             self.forget(index, 0, limits.TASKS_MAX)
             del self.stages[index]

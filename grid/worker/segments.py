@@ -33,7 +33,8 @@ class SegmentTable:
     def __init__(self) -> None:
         self._firsts: list[int] = []
         self._segments: list[Segment] = []
-        self._gone = 0  # removed ones at the front, where deleting is slow: tasks end about in order
+        # removed ones at the front, where deleting is slow: tasks end about in order
+        self._gone = 0
 
     def __len__(self) -> int:
         return len(self._segments) - self._gone

@@ -48,7 +48,9 @@ class Runner(Protocol):
 class Slots:
     """How many tasks run at a time, and whose."""
 
-    def __init__(self, pool: WorkerPool, total: int, tags: tuple[str, ...] = (), memory_bytes: int = 0) -> None:
+    def __init__(
+        self, pool: WorkerPool, total: int, tags: tuple[str, ...] = (), memory_bytes: int = 0
+    ) -> None:
         """memory_bytes: what tasks may use together; 0: no bound."""
         assert total >= 0
         self.given_tags = self.tags = frozenset(tags)
@@ -82,7 +84,9 @@ class Slots:
         """Whether a task that may use so much memory can start beside those that run."""
         if not memory_bytes or not self.memory_bytes:
             return True
-        return sum(runner.memory_bytes for runner in self.runners) + memory_bytes <= self.memory_bytes
+        return (
+            sum(runner.memory_bytes for runner in self.runners) + memory_bytes <= self.memory_bytes
+        )
 
     def fill(self) -> None:
         """Give free slots the tasks that can start now."""
@@ -116,7 +120,8 @@ class Slots:
         waiting = [runner for runner in self.runners if runner.queue.total]
         least = min(map(_BUSY, waiting)) if waiting else 0
         for runner in waiting:
-            if runner.busy <= least:  # else its slots would never come free for a job that has fewer
+            # else its slots would never come free for a job that has fewer
+            if runner.busy <= least:
                 _guarded(runner, runner.feed_ahead)
 
     async def watch(self) -> None:
@@ -137,11 +142,14 @@ class Slots:
                 self._rest(now_s)
 
     def _rest(self, now_s: float) -> None:
-        for runner in self.runners:  # as a variable of `watch`, it would keep the last job in memory
+        # as a variable of `watch`, it would keep the last job in memory
+        for runner in self.runners:
             _guarded(runner, runner.rest, now_s)
 
 
-def _guarded(runner: Runner, work: Callable[P, int | None], *arguments: P.args, **options: P.kwargs) -> int:
+def _guarded(
+    runner: Runner, work: Callable[P, int | None], *arguments: P.args, **options: P.kwargs
+) -> int:
     """Return what the runner's `work` does; 0 after a fault, which ends its job's place."""
     try:
         return work(*arguments, **options) or 0

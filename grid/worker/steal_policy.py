@@ -91,14 +91,18 @@ class StealPolicy:
             source.served_s = now_s
             self._awake(source, now_s)
 
-    def refused(self, job: JobId, hints: tuple[PeerId, ...], now_s: float, parked: bool = False) -> None:
+    def refused(
+        self, job: JobId, hints: tuple[PeerId, ...], now_s: float, parked: bool = False
+    ) -> None:
         """An ask brought nothing: later again, the hinted first. parked: the other will poke."""
         source = self._sources.get(job)
         if source is None:
             return
         source.asking = False
         if source.asked_leader:  # hints of hints are not followed: they could lead round in circles
-            named = [hint for hint in dict.fromkeys([*source.hints, *hints]) if hint != source.leader]
+            named = [
+                hint for hint in dict.fromkeys([*source.hints, *hints]) if hint != source.leader
+            ]
             source.hints = named[: limits.HINTS_MAX]
         if source.hints or source.again:
             source.again = False
@@ -112,7 +116,9 @@ class StealPolicy:
     def next(self, now_s: float, wanted: Callable[[JobId], int]) -> Ask | Wait:
         """`wanted(job)`: slots that job could use here now (0: none)."""
         wake_s: float | None = None
-        for job, source in sorted(self._sources.items(), key=lambda item: (item[1].served_s, item[0])):
+        for job, source in sorted(
+            self._sources.items(), key=lambda item: (item[1].served_s, item[0])
+        ):
             if source.asking:
                 continue
             slots = wanted(job)

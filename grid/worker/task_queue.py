@@ -1,5 +1,5 @@
-"""The tasks that a peer holds for one job: its own workers take from the head, others steal from the
-tail.
+"""The tasks that a peer holds for one job: its own workers take from the head, others steal from
+the tail.
 
 - Stages stand in a row, and a stage's tasks in the order of their numbers. A stage that gets more
   tasks goes to the end, so that an endless one holds no other up; one that a task has made goes to
@@ -63,7 +63,10 @@ class TaskQueue:
         return None
 
     def steal_tail(
-        self, share: float, seconds_of: Callable[[int], float | None], boundary: Callable[[int, int], int]
+        self,
+        share: float,
+        seconds_of: Callable[[int], float | None],
+        boundary: Callable[[int, int], int],
     ) -> list[TaskRange]:
         """Take about this share of the remaining time from the tail; at least one task if any is
         held.
@@ -73,8 +76,14 @@ class TaskQueue:
         answer that does not lie inside the range is ignored.
         """
         stages = (stage for stage in self._stages if stage not in self.placed)
-        seconds = {stage: max(SECONDS_MIN, each_s) for stage in stages if (each_s := seconds_of(stage)) is not None}
-        left_s = share * sum(self._stages[stage].count * each_s for stage, each_s in seconds.items())
+        seconds = {
+            stage: max(SECONDS_MIN, each_s)
+            for stage in stages
+            if (each_s := seconds_of(stage)) is not None
+        }
+        left_s = share * sum(
+            self._stages[stage].count * each_s for stage, each_s in seconds.items()
+        )
         taken: list[TaskRange] = []  # tail first
         for stage, each_s in reversed(seconds.items()):
             ranges = self._stages[stage]
@@ -118,4 +127,8 @@ class TaskQueue:
 
     def ranges(self) -> list[TaskRange]:
         """What heartbeats claim, by stage and number."""
-        return [TaskRange(stage, lo, hi) for stage in sorted(self._stages) for lo, hi in self._stages[stage]]
+        return [
+            TaskRange(stage, lo, hi)
+            for stage in sorted(self._stages)
+            for lo, hi in self._stages[stage]
+        ]

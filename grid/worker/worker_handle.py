@@ -95,7 +95,14 @@ class WorkerHandle:
         self.end("retired")
 
     def run(
-        self, bundle: Bundle, stage: HeldStage, held: HeldSegment, spool: Spool, cpus: int, threads: int, checks_late: bool
+        self,
+        bundle: Bundle,
+        stage: HeldStage,
+        held: HeldSegment,
+        spool: Spool,
+        cpus: int,
+        threads: int,
+        checks_late: bool,
     ) -> None:
         """Give it a bundle, whose tasks take `cpus` slots and may start `threads` threads.
 
@@ -116,11 +123,32 @@ class WorkerHandle:
             self.post(wire.Function(function.number), payloads.read(function.body))
         path, data, shared = self._arguments(bundle, held, spool)
         attempt, timed = stage.attempts.get(bundle.lo, 0), bool(options.task_timeout_s)
-        place = bundle.number, bundle.stage, function.number, held.segment.first, bundle.lo, bundle.hi
+        place = (
+            bundle.number,
+            bundle.stage,
+            function.number,
+            held.segment.first,
+            bundle.lo,
+            bundle.hi,
+        )
         probe = stage.probed is not None and stage.probed.touches(bundle.lo, bundle.hi)
-        self.post(wire.Run(*place, attempt, path, timed, shared, threads=threads, probe=probe, checks_late=checks_late), data)
+        self.post(
+            wire.Run(
+                *place,
+                attempt,
+                path,
+                timed,
+                shared,
+                threads=threads,
+                probe=probe,
+                checks_late=checks_late,
+            ),
+            data,
+        )
 
-    def _arguments(self, bundle: Bundle, held: HeldSegment, spool: Spool) -> tuple[str, bytes, bool]:
+    def _arguments(
+        self, bundle: Bundle, held: HeldSegment, spool: Spool
+    ) -> tuple[str, bytes, bool]:
         """Return how it gets a segment: a path or bytes, and whether the file is shared memory."""
         body = held.body
         assert body is not None
@@ -130,7 +158,8 @@ class WorkerHandle:
             if body.length <= wire.INLINE_BYTES_MAX:
                 return "", payloads.read(body), False
             body = held.body = spool.own(body)  # once: each run of a part of it would need a copy
-        if self.gpu and isinstance(body.file, SharedFile):  # the driver's memory can't be opened from another sandbox
+        # the driver's memory can't be opened from another sandbox
+        if self.gpu and isinstance(body.file, SharedFile):
             body = held.body = spool.own(body)
         if not isinstance(body.file, SharedFile):
             return body.file.path, b"", False
@@ -173,25 +202,35 @@ class WorkerHandle:
             self.end("broke the protocol")
             return None
 
-    def may_blame_leak(self, bundle: Bundle, index: int, failure: wire.Failed | None = None) -> bool:
-        """Return True if a task may have run out of memory because earlier tasks left theirs behind.
+    def may_blame_leak(
+        self, bundle: Bundle, index: int, failure: wire.Failed | None = None
+    ) -> bool:
+        """Return True if a task may have run out of memory because earlier tasks left theirs
+        behind.
 
         `failure` is what the task raised; None means that the worker died while it ran the task.
         """
         if (bundle.number, index) == self._first_task:
             return False
-        # Allocations are refused only to tasks that name a size. C code often crashes when that happens.
+        # Allocations are refused only to tasks that name a size. C code often crashes when that
+        # happens.
         if failure is not None:
-            is_refusal = failure.type_name.endswith("MemoryError") or os.strerror(errno.ENOMEM) in failure.message
+            is_refusal = (
+                failure.type_name.endswith("MemoryError")
+                or os.strerror(errno.ENOMEM) in failure.message
+            )
             return is_refusal and self.memory_bytes > 0
         if self.child.why:
             return self.child.why == "memory"
-        return self.memory_bytes > 0 or self.child.status == -signal.SIGKILL  # the kernel's OOM killer gives no reason
+        # the kernel's OOM killer gives no reason
+        return self.memory_bytes > 0 or self.child.status == -signal.SIGKILL
 
     def death(self, bundle: Bundle, index: int) -> wire.Failed:
         """Return the failure of the task that it ran when it ended."""
         status, why = self.child.status, self.child.why
-        how = why or (f"signal {-status}" if status is not None and status < 0 else f"exit status {status}")
+        how = why or (
+            f"signal {-status}" if status is not None and status < 0 else f"exit status {status}"
+        )
         kind, message = {
             "timeout": (wire.TIMEOUT, "the task ran longer than its time limit"),
             "memory": (wire.MEMORY, "the task used more memory than its limit"),

@@ -2,8 +2,8 @@
 processes and a `TaskRunner`.
 
 Each workspace has a folder of its own, apart from the job's log and records: those may come and go
-meanwhile, and an earlier workspace of the job may still be closing. The job's archive is laid out in
-it, and no name leads out of that. Nothing of the archive runs in the peer itself. Closing the
+meanwhile, and an earlier workspace of the job may still be closing. The job's archive is laid out
+in it, and no name leads out of that. Nothing of the archive runs in the peer itself. Closing the
 workspace ends every process of the job.
 """
 
@@ -97,24 +97,33 @@ class Services:
         """Return a name for a workspace's folder that no other one has."""
         return self.workspaces / str(next(self._numbers))
 
-    async def enclosure(self, network: bool = False, trusted: bool = False, readable: tuple[str, ...] = ()) -> Enclosure | None:
+    async def enclosure(
+        self, network: bool = False, trusted: bool = False, readable: tuple[str, ...] = ()
+    ) -> Enclosure | None:
         """Return the sandbox for a new workspace, if this machine has one."""
         if self.sandbox is None:
             return None
         if network and trusted:  # without the network, a database's password is of no honest use
             kept = secrets.folder(self.jobs.parent)
-            kept.mkdir(mode=0o700, exist_ok=True)  # so that the job sees those that are added while it waits
+            # so that the job sees those that are added while it waits
+            kept.mkdir(mode=0o700, exist_ok=True)
             readable += (str(kept),)
         inodes: tuple[tuple[int, int], ...] = ()
         with trio.move_on_after(STAT_S_MAX):
-            inodes = await trio.to_thread.run_sync(self.sandbox.inodes, abandon_on_cancel=True, limiter=self._stats)
-        return Enclosure(self.sandbox, self.new_folder(), network, readable, limits=self.limits, inodes=inodes)
+            inodes = await trio.to_thread.run_sync(
+                self.sandbox.inodes, abandon_on_cancel=True, limiter=self._stats
+            )
+        return Enclosure(
+            self.sandbox, self.new_folder(), network, readable, limits=self.limits, inodes=inodes
+        )
 
     async def usual_enclosures(self) -> list[Enclosure | None]:
         """Return one of each kind of sandbox that submitted jobs get here."""
         found = [await self.enclosure()]
         if self.allows_network:
-            found += [await self.enclosure(network=True, trusted=trusted) for trusted in (True, False)]
+            found += [
+                await self.enclosure(network=True, trusted=trusted) for trusted in (True, False)
+            ]
         return found
 
 
@@ -172,16 +181,23 @@ async def open_workspace(
     runner: TaskRunner | None = None
     loans: Loans | None = None
     try:
-        environment = caller.environment if caller is not None else await _environment(spec, services, data)
-        loans = data.loans = None if enclosure is None else Loans(folder / "lent", services.relinked)
+        environment = (
+            caller.environment if caller is not None else await _environment(spec, services, data)
+        )
+        loans = data.loans = (
+            None if enclosure is None else Loans(folder / "lent", services.relinked)
+        )
         # Modules that lie in the home itself are imported as on other machines: from the archive.
         if enclosure is not None and any(map(visible.is_personal, environment.path)):
             caller = None
         code = folder / "code"
         await trio.to_thread.run_sync(unpack, await data.path(spec.code.id, spec.code.size), code)
         if enclosure is not None and enclosure.sandbox.has_gpus:
-            is_session = os.path.basename(spec.script) == "session"  # all tasks of grid.connect get the GPUs
-            enclosure = replace(enclosure, gpu=is_session or visible.asks_for_gpu(spec.options.tags))
+            # all tasks of grid.connect get the GPUs
+            is_session = os.path.basename(spec.script) == "session"
+            enclosure = replace(
+                enclosure, gpu=is_session or visible.asks_for_gpu(spec.options.tags)
+            )
         await _inputs(spec, services, data, folder, leads)
         variables = environment.variables()
         if enclosure is not None:
@@ -198,7 +214,9 @@ async def open_workspace(
             spool=str(spool.exchange.folder),
             inputs=str(folder / "inputs") if spec.inputs else "",
             left=spec.left,
-            unsent=str(await data.lend(await data.path(spec.unsent.id, spec.unsent.size))) if spec.unsent else "",
+            unsent=str(await data.lend(await data.path(spec.unsent.id, spec.unsent.size)))
+            if spec.unsent
+            else "",
             env=variables | dict(spec.env) | sealed,
             sealed=tuple(sealed),
             epoch=epoch,
@@ -212,7 +230,11 @@ async def open_workspace(
         )
         limit = services.worker_bytes_max or None
         processes = await services.slots.pool.open_job(
-            setup=setup, environment=environment, memory_bytes_max=limit, enclosure=enclosure, spare=spare
+            setup=setup,
+            environment=environment,
+            memory_bytes_max=limit,
+            enclosure=enclosure,
+            spare=spare,
         )
 
         if services.files is not None:
@@ -221,8 +243,18 @@ async def open_workspace(
                 data.files = partial(loans.answer, data.files)
         if services.count_slots is not None:
             data.count_slots = services.count_slots
-        runner = TaskRunner(services.slots, processes, spool, scheduler, nursery, partial(fetch_segment, data), data.serve)
-        runner.has_gpu_sandbox = enclosure is not None and enclosure.sandbox.has_gpus and not enclosure.gpu
+        runner = TaskRunner(
+            services.slots,
+            processes,
+            spool,
+            scheduler,
+            nursery,
+            partial(fetch_segment, data),
+            data.serve,
+        )
+        runner.has_gpu_sandbox = (
+            enclosure is not None and enclosure.sandbox.has_gpus and not enclosure.gpu
+        )
         processes.on_exceeded = lambda error: nursery.start_soon(_give_up, error)
         services.slots.runners.append(runner)
         yield Workspace(job, folder, spool, data, processes, runner, setup)
@@ -262,12 +294,21 @@ async def fetch_segment(data: JobData, held: HeldSegment) -> None:
         log.debug("job %s: a segment can't be fetched: %s", data.job.hex()[:8], error)
 
 
-async def _enclose(spec: JobSpec, services: Services, caller: Caller | None) -> tuple[Enclosure | None, ForkServer | None]:
+async def _enclose(
+    spec: JobSpec, services: Services, caller: Caller | None
+) -> tuple[Enclosure | None, ForkServer | None]:
     """Return the job's sandbox, and the fork server that waits in it if there is one."""
     from grid.worker.processes.environment import python_minor
 
-    enclosure = await services.enclosure(spec.options.network, services.trusts(spec), () if caller is None else (caller.workdir,))
-    is_bare = enclosure is not None and caller is None and spec.lock is None and spec.python == python_minor()
+    enclosure = await services.enclosure(
+        spec.options.network, services.trusts(spec), () if caller is None else (caller.workdir,)
+    )
+    is_bare = (
+        enclosure is not None
+        and caller is None
+        and spec.lock is None
+        and spec.python == python_minor()
+    )
     spare = services.slots.pool.spares.take(enclosure) if is_bare else None
     return enclosure if spare is None else spare.enclosure, spare
 
@@ -280,22 +321,32 @@ async def _environment(spec: JobSpec, services: Services, data: JobData) -> Envi
         return environment.Environment.bare()
     lock = (await data.read(spec.lock)).decode() if spec.lock is not None else ""
     builds = services.allows_network or services.trusts(spec)
-    installer = Installer(services.sandbox, services.limits, builds) if services.sandbox is not None else None
+    installer = (
+        Installer(services.sandbox, services.limits, builds)
+        if services.sandbox is not None
+        else None
+    )
     services.installing[data.job] = spec.name
     try:
-        return await environment.ensure(lock, spec.python, services.environments, services.nursery, installer)
+        return await environment.ensure(
+            lock, spec.python, services.environments, services.nursery, installer
+        )
     finally:
         services.installing.pop(data.job, None)
 
 
-async def _inputs(spec: JobSpec, services: Services, data: JobData, folder: Path, leads: bool) -> None:
+async def _inputs(
+    spec: JobSpec, services: Services, data: JobData, folder: Path, leads: bool
+) -> None:
     if spec.inputs is None:
         return
     from grid.storage.blobs.inputs import InputTree
 
     data.manifest = await data.path(spec.inputs.id, spec.inputs.size)
     data.inputs = await InputTree.open(services.store, data, data.manifest, folder / "inputs")
-    data.inputs.room_bytes = min(services.limits.scratch_bytes or math.inf, services.store.quota_bytes)
+    data.inputs.room_bytes = min(
+        services.limits.scratch_bytes or math.inf, services.store.quota_bytes
+    )
     place = partial(_place, folder / "code", os.path.dirname(spec.script))
     await data.inputs.lay_out(place, fetch=leads or spec.lay_out)
 
@@ -304,7 +355,11 @@ def _place(code: Path, script_folder: str, name: str) -> Path | None:
     """Return where the job's folders have the input of this name, if they do."""
     plain = patterns.plain_name(name)
     place = os.path.normpath(os.path.join(script_folder, plain))
-    return None if plain.startswith(("/", patterns.STDLIB)) or place.startswith("../") else below(code, place)
+    return (
+        None
+        if plain.startswith(("/", patterns.STDLIB)) or place.startswith("../")
+        else below(code, place)
+    )
 
 
 __all__ = ["Segment", "Services", "Workspace", "open_workspace"]

@@ -18,7 +18,15 @@ from grid.ipc.verification import PROBED
 from grid.worker import result_hashes
 from simulations.doubles.processes import SimChild
 from simulations.doubles.session import Session, SimStage, TaskFailedError, segment
-from simulations.programs import FILE_BYTES, PART_OFFSET, PROGRAMS, ROUND, Function, file_of, value_of
+from simulations.programs import (
+    FILE_BYTES,
+    PART_OFFSET,
+    PROGRAMS,
+    ROUND,
+    Function,
+    file_of,
+    value_of,
+)
 
 FLUSH_S = 0.01
 """A worker reports results once they are this old, as the real one does."""
@@ -88,7 +96,10 @@ class _Worker:
         for index, item in enumerate(items, run.lo):
             if index > run.lo and trio.current_time() > late_s:
                 if done:
-                    child.say(wire.Done(run.bundle, lo, index, int(spent_s * 1e6), False), self._pack(run, done))
+                    child.say(
+                        wire.Done(run.bundle, lo, index, int(spent_s * 1e6), False),
+                        self._pack(run, done),
+                    )
                 child.say(wire.Returned(run.bundle, index))
                 break
             argument = item[0][0] if loaded.kind == segment_format.CALL else item
@@ -99,23 +110,35 @@ class _Worker:
                 value = await self._task(function, argument)
             except TaskFailedError as error:
                 if done:
-                    child.say(wire.Done(run.bundle, lo, index, int(spent_s * 1e6), False), self._pack(run, done))
+                    child.say(
+                        wire.Done(run.bundle, lo, index, int(spent_s * 1e6), False),
+                        self._pack(run, done),
+                    )
                     done, spent_s = [], 0.0
                 final = index + 1 == run.hi
                 elapsed_us = int((trio.current_time() - began_s) * 1e6)
-                child.say(wire.Failed(run.bundle, index, "raised", "ValueError", str(error), "", elapsed_us, final))
+                child.say(
+                    wire.Failed(
+                        run.bundle, index, "raised", "ValueError", str(error), "", elapsed_us, final
+                    )
+                )
                 lo, since_s = index + 1, trio.current_time()
                 continue
             done.append(self.spoil(self.setup, index, value))
             spent_s += trio.current_time() - began_s
             if trio.current_time() - since_s >= FLUSH_S or index + 1 == run.hi:
-                child.say(wire.Done(run.bundle, lo, index + 1, int(spent_s * 1e6), index + 1 == run.hi), self._pack(run, done))
+                child.say(
+                    wire.Done(run.bundle, lo, index + 1, int(spent_s * 1e6), index + 1 == run.hi),
+                    self._pack(run, done),
+                )
                 done, lo, since_s, spent_s = [], index + 1, trio.current_time(), 0.0
         child.cell = (-1, 0)
 
     def _pack(self, run: wire.Run, values: list[Any]) -> bytes:
         if self.setup.verify:
-            return result_hashes.join([pickle.dumps(value, 5) for value in values], PROBED * run.probe)
+            return result_hashes.join(
+                [pickle.dumps(value, 5) for value in values], PROBED * run.probe
+            )
         return b"".join(bytes(part) for part in serialize.dump_results(values))
 
     async def _task(self, function: Function, argument: int) -> int:
@@ -127,7 +150,9 @@ class _Worker:
         if function.name == "store":
             await self.session.ask(wire.Put, data)
         elif function.name == "load":
-            path = await self.session.ask(lambda number: wire.Fetch(number, blake3(data).hexdigest(), len(data)))
+            path = await self.session.ask(
+                lambda number: wire.Fetch(number, blake3(data).hexdigest(), len(data))
+            )
             assert _read(path) == data
         elif function.name == "pass":
             if argument >= ROUND:
@@ -150,7 +175,9 @@ class _Worker:
     async def _read_part(self, argument: int) -> None:
         into = f"{self.spool}/part-{self.child.rng.getrandbits(64)}"
         part = PART_OFFSET, FILE_BYTES - PART_OFFSET
-        path = await self.session.ask(lambda number: wire.Fetch(number, _blob_of(argument), FILE_BYTES, (), *part, into))
+        path = await self.session.ask(
+            lambda number: wire.Fetch(number, _blob_of(argument), FILE_BYTES, (), *part, into)
+        )
         try:
             assert _read(path) == file_of(argument)[PART_OFFSET if path == into else 0 :]
         except FileNotFoundError:  # another copy of this task has finished
@@ -161,7 +188,9 @@ def _blob_of(argument: int) -> str:
     return blake3(file_of(argument)).hexdigest()
 
 
-async def worker(child: SimChild, setup: wire.Setup, spoil: Spoil = lambda setup, task, value: value) -> int:
+async def worker(
+    child: SimChild, setup: wire.Setup, spoil: Spoil = lambda setup, task, value: value
+) -> int:
     """A worker process."""
     this = _Worker(child, setup, spoil)
     child.take_in(this.take)
@@ -174,7 +203,9 @@ async def worker(child: SimChild, setup: wire.Setup, spoil: Spoil = lambda setup
 class _Driver:
     """A `Script` on the grid."""
 
-    def __init__(self, child: SimChild, setup: wire.Setup, nursery: trio.Nursery, tasks: int, mean_s: float) -> None:
+    def __init__(
+        self, child: SimChild, setup: wire.Setup, nursery: trio.Nursery, tasks: int, mean_s: float
+    ) -> None:
         self.got: Callable[[bool], None] | None = None
         self.tasks = tasks
         self.mean_s = mean_s
@@ -183,34 +214,49 @@ class _Driver:
         self._folder = Path(setup.workdir)
         self.session = Session(child)
 
-    async def map(self, function: Function, arguments: Iterable[int], ordered: bool = True) -> AsyncIterator[int | None]:
+    async def map(
+        self, function: Function, arguments: Iterable[int], ordered: bool = True
+    ) -> AsyncIterator[int | None]:
         stage = self.session.open(function.dump(), function.name, ordered)
         listed = list(arguments)
         self._nursery.start_soon(self._feed, stage, function, listed)
         async for index, value in stage.values():
             yield self._checked(stage, index, function, listed[index], value)
 
-    def _checked(self, stage: SimStage, index: int, function: Function, argument: int, value: Any) -> int | None:
+    def _checked(
+        self, stage: SimStage, index: int, function: Function, argument: int, value: Any
+    ) -> int | None:
         """A result as the script gets it: it must be the task's."""
         found = None if isinstance(value, TaskFailedError) else value
         wanted = value_of(function, argument)
         if self.got is not None:
             self.got(found == wanted)
         elif found != wanted:
-            why = AssertionError(f"{function.name}({argument}), task {index} of stage {stage.number}, is {wanted}, not {value!r}")
+            why = AssertionError(
+                f"{function.name}({argument}), task {index} of stage {stage.number}, is {wanted}, not {value!r}"
+            )
             self._child.broken(why)
         return found
 
     async def _feed(self, stage: SimStage, function: Function, arguments: list[int]) -> None:
-        segments = [segment(arguments[at : at + SEGMENT_ITEMS]) for at in range(0, len(arguments), SEGMENT_ITEMS)]
+        segments = [
+            segment(arguments[at : at + SEGMENT_ITEMS])
+            for at in range(0, len(arguments), SEGMENT_ITEMS)
+        ]
         for at in range(0, len(segments), PAGE_SEGMENTS):
             await self._child.work(0.002)
             reads = tuple(
                 (task, _blob_of(argument - ROUND), FILE_BYTES - PART_OFFSET, False, ())
-                for task, argument in enumerate(arguments[stage.sent : stage.sent + PAGE_SEGMENTS * SEGMENT_ITEMS], stage.sent)
+                for task, argument in enumerate(
+                    arguments[stage.sent : stage.sent + PAGE_SEGMENTS * SEGMENT_ITEMS], stage.sent
+                )
                 if function.name == "pass" and argument >= ROUND
             )
-            stage.page(segments[at : at + PAGE_SEGMENTS], final=at + PAGE_SEGMENTS >= len(segments), reads=reads)
+            stage.page(
+                segments[at : at + PAGE_SEGMENTS],
+                final=at + PAGE_SEGMENTS >= len(segments),
+                reads=reads,
+            )
         if not segments:
             stage.close()
 
@@ -234,7 +280,9 @@ class _Driver:
                 nursery.start_soon(thread, arguments)
         stage.close()
         return [
-            self._checked(stage, where[argument], function, argument, await stage.one(where[argument]))
+            self._checked(
+                stage, where[argument], function, argument, await stage.one(where[argument])
+            )
             for burst in bursts
             for argument in burst
         ]
@@ -258,10 +306,14 @@ class _Driver:
     async def checkpoint(self, state: list[int], stored: Iterable[int] = ()) -> None:
         blobs = tuple(blake3(Function("store", 0).stored(argument)).digest() for argument in stored)
         self.session.functions.clear()
-        await self.session.ask(lambda number: wire.Checkpoint(number, blobs), json.dumps(state).encode())
+        await self.session.ask(
+            lambda number: wire.Checkpoint(number, blobs), json.dumps(state).encode()
+        )
 
 
-async def driver(child: SimChild, setup: wire.Setup, got: Callable[[bool], None] | None = None) -> int:
+async def driver(
+    child: SimChild, setup: wire.Setup, got: Callable[[bool], None] | None = None
+) -> int:
     """The driver process: the "script" names a program and its size.
 
     got: told whether each result is right. Without it, a wrong one is a violation.

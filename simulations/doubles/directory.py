@@ -44,7 +44,9 @@ class Directory:
 
     def sees(self, a: DirectoryNode, b: DirectoryNode) -> bool:
         """Whether two nodes can talk now."""
-        return b.running and not (self.network.is_cut(a.host, b.host) or self.network.is_cut(b.host, a.host))
+        return b.running and not (
+            self.network.is_cut(a.host, b.host) or self.network.is_cut(b.host, a.host)
+        )
 
 
 class DirectoryNode:
@@ -86,7 +88,10 @@ class DirectoryNode:
         self._me = membership.identity.id
 
     async def run(
-        self, *, bootstrap: Sequence[Address] = (), task_status: trio.TaskStatus[Address] = trio.TASK_STATUS_IGNORED
+        self,
+        *,
+        bootstrap: Sequence[Address] = (),
+        task_status: trio.TaskStatus[Address] = trio.TASK_STATUS_IGNORED,
     ) -> None:
         """See `Node.run`."""
         self.running = True
@@ -165,7 +170,9 @@ class DirectoryNode:
             raise Unanswered("it is gone")
         return node._info()
 
-    async def add(self, address: Address, key: bytes | None = None, chain: Chain = ()) -> Contact | None:
+    async def add(
+        self, address: Address, key: bytes | None = None, chain: Chain = ()
+    ) -> Contact | None:
         """See `Node.add`."""
         await trio.sleep(LOOKUP_S)
         return next((contact for contact in self.contacts() if contact.address == address), None)
@@ -189,7 +196,9 @@ class DirectoryNode:
         seq = int(self.clock() * 1000)
         expires_s = int(self.clock() + lifetime_s) + 1
         identity = self.membership.identity
-        record = make_record(self.membership.grid, identity, key, record_kind, seq, expires_s, value)
+        record = make_record(
+            self.membership.grid, identity, key, record_kind, seq, expires_s, value
+        )
         name = (key, record_kind, identity.public)
         self.records[name] = record
         await trio.sleep(LOOKUP_S)
@@ -212,7 +221,11 @@ class DirectoryNode:
 
     def held(self, key: bytes, kind: str) -> list[Record]:
         """See `Node.held`."""
-        return [record for name, record in self.records.items() if name[:2] == (key, kind) and record.expires_s > self.clock()]
+        return [
+            record
+            for name, record in self.records.items()
+            if name[:2] == (key, kind) and record.expires_s > self.clock()
+        ]
 
     async def lookup(self, key: bytes, kind: str | None = None) -> list[Record]:
         """See `Node.lookup`."""
@@ -222,6 +235,11 @@ class DirectoryNode:
             if node is self or self._directory.sees(self, node):
                 for name, record in node.records.items():
                     newer = name not in found or record.seq > found[name].seq
-                    if name[0] == key and kind in (None, name[1]) and newer and record.expires_s > self.clock():
+                    if (
+                        name[0] == key
+                        and kind in (None, name[1])
+                        and newer
+                        and record.expires_s > self.clock()
+                    ):
                         found[name] = record
         return [found[name] for name in sorted(found)]

@@ -61,7 +61,9 @@ class Inode:
             for start, part in sectors(offset, data):
                 pieces.setdefault(start // SECTOR_BYTES, []).append((start, part))
         for writes in pieces.values():  # a sector as it was at some moment
-            for start, part in writes[: len(writes) if rng.random() < chance else rng.randrange(len(writes))]:
+            for start, part in writes[
+                : len(writes) if rng.random() < chance else rng.randrange(len(writes))
+            ]:
                 overlay(self.platter, start, part)
         if self.writes and len(self.seen) > len(self.platter) and rng.random() < 0.5:
             self.platter.extend(bytes(rng.randint(0, len(self.seen) - len(self.platter))))
@@ -77,7 +79,9 @@ def overlay(target: bytearray, offset: int, data: bytes) -> None:
 def sectors(offset: int, data: bytes) -> list[tuple[int, bytes]]:
     stop = offset + len(data)
     edges = (offset, *range((offset // SECTOR_BYTES + 1) * SECTOR_BYTES, stop, SECTOR_BYTES), stop)
-    return [(start, data[start - offset : end - offset]) for start, end in itertools.pairwise(edges)]
+    return [
+        (start, data[start - offset : end - offset]) for start, end in itertools.pairwise(edges)
+    ]
 
 
 class MemoryDisk:
@@ -136,7 +140,8 @@ class MemoryDisk:
     def pwrite(self, fd: int, data: Buffer, offset: int) -> int:
         self._do("pwrite")
         inode, part = self._file(fd), bytes(data)
-        if len(part) > self.write_bytes_max:  # a short write ends with a sector, as page caches take pages
+        # a short write ends with a sector, as page caches take pages
+        if len(part) > self.write_bytes_max:
             part = part[: (offset + self.write_bytes_max) // SECTOR_BYTES * SECTOR_BYTES - offset]
         room = len(inode.seen) - offset + self.free_bytes
         if room <= 0:
@@ -232,7 +237,9 @@ ROOMY_BYTES = 1 << 40
 class LifeDisk:
     """One life of a process on its host's disk. What a dead process still does is lost."""
 
-    def __init__(self, disk: MemoryDisk, rng: random.Random, pace: Pace, synced: Callable[[int], None]) -> None:
+    def __init__(
+        self, disk: MemoryDisk, rng: random.Random, pace: Pace, synced: Callable[[int], None]
+    ) -> None:
         self.dead = False
         self._disk = disk
         self._rng = rng

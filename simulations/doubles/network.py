@@ -39,8 +39,8 @@ FIRST_FREE_PORT = 40_000
 
 @dataclass(frozen=True)
 class Link:
-    """One direction between two hosts. Chances are per datagram; streams only have delays, and share
-    what the sender's links carry.
+    """One direction between two hosts. Chances are per datagram; streams only have delays, and
+    share what the sender's links carry.
     """
 
     latency_s: float = 0.001
@@ -54,7 +54,9 @@ class Link:
 class MemoryNetwork:
     """A world of hosts. Its `Link` arguments hold for every pair that `set_link` doesn't name."""
 
-    def __init__(self, rng: random.Random | None = None, link: Link | None = None, **options: float) -> None:
+    def __init__(
+        self, rng: random.Random | None = None, link: Link | None = None, **options: float
+    ) -> None:
         self._rng = rng if rng is not None else random.Random(0)
         self._link = replace(link or Link(), **options)
         self._links: dict[tuple[str, str], Link] = {}
@@ -76,7 +78,9 @@ class MemoryNetwork:
     def link(self, a: str, b: str) -> Link:
         return self._links.get((a, b), self._link)
 
-    def partition(self, a: str | Iterable[str], b: str | Iterable[str], one_way: bool = False) -> None:
+    def partition(
+        self, a: str | Iterable[str], b: str | Iterable[str], one_way: bool = False
+    ) -> None:
         """Cut every link from a host in `a` to one in `b`, and back unless `one_way`."""
         for x in _names(a):
             for y in _names(b):
@@ -85,7 +89,9 @@ class MemoryNetwork:
                     self._cut[y, x] = None
         self._wake()
 
-    def heal(self, a: str | Iterable[str] | None = None, b: str | Iterable[str] | None = None) -> None:
+    def heal(
+        self, a: str | Iterable[str] | None = None, b: str | Iterable[str] | None = None
+    ) -> None:
         """Mend the links between `a` and `b` in both directions; without arguments, all."""
         if a is None or b is None:
             self._cut.clear()
@@ -221,7 +227,9 @@ class MemoryHost(Network):
                 listener = far._listeners.get(port)
                 if listener is None or listener._is_full():
                     await trio.sleep(world.delay_s(name, self.name))
-                    raise ConnectionRefusedError(errno.ECONNREFUSED, f"nothing listens at {name}:{port}")
+                    raise ConnectionRefusedError(
+                        errno.ECONNREFUSED, f"nothing listens at {name}:{port}"
+                    )
                 near_end, far_end = stream_pair(self, far, self._free_port(), port)
                 listener._arrive(far_end, (self.name, near_end.port))
                 try:
@@ -259,7 +267,9 @@ class MemoryDatagramSocket:
         if self._closed:
             raise trio.ClosedResourceError
         if len(data) > DATAGRAM_BYTES_MAX:
-            raise AssertionError(f"a datagram of {len(data)} B, over the {DATAGRAM_BYTES_MAX} B all paths carry")
+            raise AssertionError(
+                f"a datagram of {len(data)} B, over the {DATAGRAM_BYTES_MAX} B all paths carry"
+            )
         self._host.world._send_datagram(self.address, data, address)
 
     def _arrive(self, at_s: float, data: bytes, source: Address) -> None:

@@ -83,7 +83,9 @@ class SimChild:
         body = b"".join(bodies)
         assert len(body) <= frames.BODY_BYTES_MAX
         try:
-            self.inbox(wire.to_child_decoder.decode(frames.encode(message)[frames.PREFIX.size :]), body)
+            self.inbox(
+                wire.to_child_decoder.decode(frames.encode(message)[frames.PREFIX.size :]), body
+            )
         except Exception as error:  # callers take any error for a child that is gone
             self.broken(error)
 
@@ -156,7 +158,9 @@ class SimChild:
     def say(self, message: wire.FromChild, body: bytes = b"") -> None:
         """A frame to the peer."""
         if not self.exited.is_set():
-            self._said.append((wire.from_child_decoder.decode(frames.encode(message)[frames.PREFIX.size :]), body))
+            self._said.append(
+                (wire.from_child_decoder.decode(frames.encode(message)[frames.PREFIX.size :]), body)
+            )
             self._news.set()
 
     def write(self, fd: int, data: bytes) -> None:
@@ -219,7 +223,13 @@ class SimProcesses:
         return await self._start("worker", self._setup, -1, -1)
 
     async def start_driver(
-        self, setup: wire.Setup, *, stdin: int | None, stdout: int, stderr: int, memory_bytes_max: int | None = None
+        self,
+        setup: wire.Setup,
+        *,
+        stdin: int | None,
+        stdout: int,
+        stderr: int,
+        memory_bytes_max: int | None = None,
     ) -> SimChild:
         """See `JobProcesses.start_driver`."""
         return await self._start("driver", setup, os.dup(stdout), os.dup(stderr))
@@ -250,7 +260,8 @@ class SimProcesses:
     async def _run(self, child: SimChild, setup: wire.Setup) -> None:
         try:
             await child.run(self._pool.mains[child.role], setup)
-        except Exception as error:  # it was given what it can't read: a process would end with a traceback
+        # it was given what it can't read: a process would end with a traceback
+        except Exception as error:
             self._pool.broken(error)
         finally:
             self.children.remove(child)
@@ -281,7 +292,9 @@ class SimPool:
         self.slowness = slowness
         self.started = 0
         self.before: Callable[[str], None] = lambda step: None
-        """Called before the steps "workspace", "worker" and "driver". It raises if the step fails."""
+        """Called before the steps "workspace", "worker" and "driver". It raises if the step
+        fails.
+        """
         self._jobs: list[SimProcesses] = []
         self._nursery: trio.Nursery | None = None
 

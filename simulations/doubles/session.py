@@ -1,5 +1,5 @@
-"""A job's end of the local channel in a simulated child: the frames that `grid.api.session.session` sends,
-without threads.
+"""A job's end of the local channel in a simulated child: the frames that `grid.api.session.session`
+sends, without threads.
 
 It makes stages, sends segments as the real one pickles them, reads results under credit, and serves
 drivers as well as tasks that call `map`. Rules: what is cut how is a choice of the session's
@@ -53,7 +53,12 @@ class SimStage:
 
     # ---- sending ----
 
-    def page(self, segments: Sequence[tuple[bytes, int]], final: bool = False, reads: tuple[wire.Read, ...] = ()) -> None:
+    def page(
+        self,
+        segments: Sequence[tuple[bytes, int]],
+        final: bool = False,
+        reads: tuple[wire.Read, ...] = (),
+    ) -> None:
         """Send segments (bytes, count of items) as one page."""
         counts = tuple(count for _, count in segments)
         lengths = tuple(len(data) for data, _ in segments)
@@ -62,7 +67,8 @@ class SimStage:
         if final:
             self.total = self.sent
         self.session.child.say(
-            wire.Page(self.number, first, counts, lengths, final=final, reads=reads), b"".join(data for data, _ in segments)
+            wire.Page(self.number, first, counts, lengths, final=final, reads=reads),
+            b"".join(data for data, _ in segments),
         )
 
     def close(self) -> None:
@@ -171,7 +177,9 @@ class Session:
             raise TaskFailedError(reply.error)
         return reply.path
 
-    def open(self, function: bytes, name: str, ordered: bool, options: wire.Options | None = None) -> SimStage:
+    def open(
+        self, function: bytes, name: str, ordered: bool, options: wire.Options | None = None
+    ) -> SimStage:
         """A new stage, without tasks."""
         child = self.child
         fn = self.functions.get(function)
@@ -181,7 +189,11 @@ class Session:
         number = len(self.stages)
         stage = self.stages[number] = SimStage(self, number, ordered)
         parent_stage, parent_index, _ = child.task
-        child.say(wire.Stage(number, fn, name, ordered, options or wire.Options(), parent_stage, parent_index))
+        child.say(
+            wire.Stage(
+                number, fn, name, ordered, options or wire.Options(), parent_stage, parent_index
+            )
+        )
         return stage
 
     async def finish(self) -> None:
@@ -194,7 +206,11 @@ def _same(question: wire.Compare, body: bytes) -> tuple[tuple[int, int], ...]:
     """Which items of two segments are equal."""
     old = serialize.load_segment(body[: question.old_bytes]).items
     new = serialize.load_segment(body[question.old_bytes :]).items
-    return tuple((question.first + at, question.first + at + 1) for at in range(question.count) if old[at] == new[at])
+    return tuple(
+        (question.first + at, question.first + at + 1)
+        for at in range(question.count)
+        if old[at] == new[at]
+    )
 
 
 def segment(items: Sequence[Any], kind: int = segment_format.ONE) -> tuple[bytes, int]:

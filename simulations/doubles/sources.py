@@ -80,7 +80,9 @@ def _fsync(fd: int) -> None:
         host.fsynced(fd)
 
 
-def _left_in(*where: Any, find: Callable[..., Any] = output_search.left_in) -> list[tuple[str, int, int, int]]:
+def _left_in(
+    *where: Any, find: Callable[..., Any] = output_search.left_in
+) -> list[tuple[str, int, int, int]]:
     return [(name, mode, size, 0) for name, mode, size, _ in find(*where)]
 
 

@@ -89,7 +89,9 @@ class Pipe:
         return at_s
 
 
-def stream_pair(near: Host, far: Host, near_port: int, far_port: int) -> tuple[MemoryStream, MemoryStream]:
+def stream_pair(
+    near: Host, far: Host, near_port: int, far_port: int
+) -> tuple[MemoryStream, MemoryStream]:
     world = near.world
     out, back = Pipe(world, near.name, far.name), Pipe(world, far.name, near.name)
     return MemoryStream(near, near_port, back, out), MemoryStream(far, far_port, out, back)
@@ -139,9 +141,12 @@ class MemoryStream(HalfCloseableStream):
     def _push(self, data: bytes) -> None:
         if self._out.dead and self._out.world.is_cut(self._out.source, self._out.target):
             self._out.waiting_bytes += len(data)  # into the dark: nothing is acknowledged
-        elif self._out.dead:  # the far end is closed: the data meets nobody and is answered with a reset
+        # the far end is closed: the data meets nobody and is answered with a reset
+        elif self._out.dead:
             if self._in.reset_at_s is None:
-                self._in.reset_at_s = self._out.arrival_s() + self._out.world.delay_s(self._in.source, self._in.target)
+                self._in.reset_at_s = self._out.arrival_s() + self._out.world.delay_s(
+                    self._in.source, self._in.target
+                )
                 self._in.wake()
         else:
             at_s = self._out.arrival_s(len(data))
@@ -188,7 +193,11 @@ class MemoryStream(HalfCloseableStream):
         if pipe.world.is_cut(pipe.source, pipe.target):
             return None
         if not pipe.chunks or pipe.chunks[0][0] > now_s:
-            return b"" if not pipe.chunks and pipe.eof_at_s is not None and pipe.eof_at_s <= now_s else None
+            return (
+                b""
+                if not pipe.chunks and pipe.eof_at_s is not None and pipe.eof_at_s <= now_s
+                else None
+            )
         got = bytearray()
         while pipe.chunks and pipe.chunks[0][0] <= now_s and len(got) < max_bytes:
             at_s, chunk = pipe.chunks.popleft()
@@ -203,11 +212,14 @@ class MemoryStream(HalfCloseableStream):
     async def _wait_input(self) -> None:
         pipe = self._in
         if pipe.world.is_cut(pipe.source, pipe.target):
-            async with trio.open_nursery() as nursery:  # a healed link, or something that happens at this end
+            # a healed link, or something that happens at this end
+            async with trio.open_nursery() as nursery:
                 for event in (pipe.world.changed, pipe.changed):
                     nursery.start_soon(_first_of, event, nursery.cancel_scope)
             return
-        with trio.CancelScope(deadline=max(pipe.next_event_s(), trio.current_time())) as pipe.reader:
+        with trio.CancelScope(
+            deadline=max(pipe.next_event_s(), trio.current_time())
+        ) as pipe.reader:
             await pipe.changed.wait()
         pipe.reader = None
 
@@ -230,7 +242,8 @@ class MemoryStream(HalfCloseableStream):
         self._closed = True
         self._host.streams.pop(id(self), None)
         self._in.dead = True
-        late = bool(self._in.chunks) and not reset  # arrives after the close: answered with a reset then
+        # arrives after the close: answered with a reset then
+        late = bool(self._in.chunks) and not reset
         self._in.chunks.clear()
         if not silent:
             if not reset and self._out.eof_at_s is None:

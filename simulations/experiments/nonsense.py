@@ -27,9 +27,41 @@ from grid.protocol.signed import Completion, Declaration, Grant, Signed
 from grid.replication.raft.messages import RaftMessage, decode, encode
 from grid.replication.state import events
 
-NUMBERS: Final = (0, 0, 0, 1, 1, 2, 3, 5, 10, -1, 64, 1 << 16, 1 << 31, 1 << 40, (1 << 63) - 1, -(1 << 63), (1 << 64) - 1)
+NUMBERS: Final = (
+    0,
+    0,
+    0,
+    1,
+    1,
+    2,
+    3,
+    5,
+    10,
+    -1,
+    64,
+    1 << 16,
+    1 << 31,
+    1 << 40,
+    (1 << 63) - 1,
+    -(1 << 63),
+    (1 << 64) - 1,
+)
 FLOATS: Final = (0.0, 1.0, -1.0, 1e-300, 1e300, float("inf"), float("nan"))
-TEXTS: Final = ("", "a", "[/x]", "caf\udce9", "\ud83d", "\0", "../../x", "/", "running", "finished", "x" * 70_000, "poll", "show")
+TEXTS: Final = (
+    "",
+    "a",
+    "[/x]",
+    "caf\udce9",
+    "\ud83d",
+    "\0",
+    "../../x",
+    "/",
+    "running",
+    "finished",
+    "x" * 70_000,
+    "poll",
+    "show",
+)
 ITEMS_MAX: Final = 3
 SIGNED: Final[dict[type, str]] = {
     Grant: signed.GRANT_DOMAIN,
@@ -72,7 +104,11 @@ class Nonsense:
             case inspect.UnionType():
                 return self._of(rng.choice(type_.types))
             case inspect.IntType():
-                fitting = [n for n in NUMBERS if (type_.ge is None or n >= type_.ge) and (type_.le is None or n <= type_.le)]
+                fitting = [
+                    n
+                    for n in NUMBERS
+                    if (type_.ge is None or n >= type_.ge) and (type_.le is None or n <= type_.le)
+                ]
                 return rng.choice(fitting)
             case inspect.FloatType():
                 return rng.choice(FLOATS)
@@ -81,15 +117,25 @@ class Nonsense:
             case inspect.StrType():
                 return rng.choice(TEXTS)[: type_.max_length]
             case inspect.BytesType():
-                lowest, most = type_.min_length or 0, type_.max_length if type_.max_length is not None else 1 << 20
+                lowest, most = (
+                    type_.min_length or 0,
+                    type_.max_length if type_.max_length is not None else 1 << 20,
+                )
                 meant = [each for each in self._known if lowest <= len(each) <= most]
-                return rng.choice(meant) if meant and rng.random() < 0.9 else rng.randbytes(min(most, max(lowest, 32)))
+                return (
+                    rng.choice(meant)
+                    if meant and rng.random() < 0.9
+                    else rng.randbytes(min(most, max(lowest, 32)))
+                )
             case inspect.VarTupleType() | inspect.ListType():
                 return tuple(self._of(type_.item_type) for _ in range(rng.randrange(ITEMS_MAX + 1)))
             case inspect.TupleType():
                 return tuple(map(self._of, type_.item_types))
             case inspect.DictType():
-                return {self._of(type_.key_type): self._of(type_.value_type) for _ in range(rng.randrange(ITEMS_MAX))}
+                return {
+                    self._of(type_.key_type): self._of(type_.value_type)
+                    for _ in range(rng.randrange(ITEMS_MAX))
+                }
             case inspect.LiteralType():
                 return rng.choice(type_.values)
             case inspect.EnumType():
@@ -111,7 +157,9 @@ class Nonsense:
             return signed.sign(value, SIGNED[kind], self._identity)
         made = cls(**{field.name: self._field(field) for field in type_.fields})
         if cls is Announcement and rng.random() < 0.9:
-            return sign_announcement(msgspec.structs.replace(made, leader=bytes(self._identity.id)), self._identity)
+            return sign_announcement(
+                msgspec.structs.replace(made, leader=bytes(self._identity.id)), self._identity
+            )
         if cls is Mail and rng.random() < 0.95:
             return msgspec.structs.replace(made, data=self._raft())
         if cls is Relay and rng.random() < 0.95:
@@ -120,7 +168,9 @@ class Nonsense:
 
     def _field(self, field: inspect.Field) -> Any:
         meant = [each for each in self._named.get(field.name, ()) if _fits(each, field.type)]
-        return self._rng.choice(meant) if meant and self._rng.random() < 0.9 else self._of(field.type)
+        return (
+            self._rng.choice(meant) if meant and self._rng.random() < 0.9 else self._of(field.type)
+        )
 
     # ---- honest values with a fault ----
 
@@ -129,7 +179,9 @@ class Nonsense:
         if isinstance(value, Signed):
             for kind, domain in SIGNED.items():
                 with contextlib.suppress(codec.CodecError):
-                    return signed.sign(self.twist(codec.decode(value.payload, kind)), domain, self._identity)
+                    return signed.sign(
+                        self.twist(codec.decode(value.payload, kind)), domain, self._identity
+                    )
         if isinstance(value, Mail) and self._rng.random() < 0.95:
             return msgspec.structs.replace(value, data=encode(self.twist(decode(value.data))))
         type_ = _type_info(type(value))  # type: ignore[arg-type]
@@ -137,7 +189,9 @@ class Nonsense:
         if not type_.fields:
             return value
         field = self._rng.choice(type_.fields)
-        return msgspec.structs.replace(value, **{field.name: self._twisted(getattr(value, field.name), field.type)})
+        return msgspec.structs.replace(
+            value, **{field.name: self._twisted(getattr(value, field.name), field.type)}
+        )
 
     def _twisted(self, value: Any, type_: Any) -> Any:
         rng = self._rng
@@ -145,7 +199,9 @@ class Nonsense:
             return self.twist(value)
         if isinstance(value, tuple) and value and rng.random() < 0.9:
             at = rng.randrange(len(value))
-            item = type_.item_type if isinstance(type_, inspect.VarTupleType) else type_.item_types[at]
+            item = (
+                type_.item_type if isinstance(type_, inspect.VarTupleType) else type_.item_types[at]
+            )
             if isinstance(type_, inspect.VarTupleType) and rng.random() < 0.3:
                 return (*value, value[at]) if rng.random() < 0.5 else value[:at] + value[at + 1 :]
             return (*value[:at], self._twisted(value[at], item), *value[at + 1 :])
@@ -157,12 +213,16 @@ class Nonsense:
         message = self.message(RaftMessage)
         if entries := getattr(message, "entries", ()):
             told = tuple(events.encode(self.message(tuple[events.JobEvent, ...])) for _ in entries)
-            replaced = tuple(msgspec.structs.replace(e, data=data) for e, data in zip(entries, told, strict=True))
+            replaced = tuple(
+                msgspec.structs.replace(e, data=data) for e, data in zip(entries, told, strict=True)
+            )
             message = msgspec.structs.replace(message, entries=replaced)
         return encode(message)
 
     def _frame(self) -> bytes:
-        return frames.encode(self.message(self._rng.choice((wire.FromChild, wire.ToChild))))[frames.PREFIX.size :]
+        return frames.encode(self.message(self._rng.choice((wire.FromChild, wire.ToChild))))[
+            frames.PREFIX.size :
+        ]
 
 
 def _fits(value: Any, type_: Any) -> bool:

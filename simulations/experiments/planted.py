@@ -80,7 +80,10 @@ def changes_before_noop() -> Iterator[None]:
             if len(others) > 1:
                 self.push(Change(config_of(set(config.voters) - {others[0]}, config.learners)))
 
-    with _replaced(_home(Raft, "_own_commit"), "_own_commit", own_commit), _replaced(RaftLoop, "_do", hasty):
+    with (
+        _replaced(_home(Raft, "_own_commit"), "_own_commit", own_commit),
+        _replaced(RaftLoop, "_do", hasty),
+    ):
         yield
 
 

@@ -23,7 +23,9 @@ from simulations.scene import SimJob
 
 
 class Saboteur(NamedTuple):
-    """It spoils a `share` of its runs after the first `honest` of each job. colludes: all in the same way."""
+    """It spoils a `share` of its runs after the first `honest` of each job. colludes: all in the
+    same way.
+    """
 
     share: float
     honest: int = 0
@@ -55,11 +57,19 @@ class _Checks(Checks):
 
 class _World(world.World):
     def __init__(
-        self, kind: Saboteur, of: scenario.Scenario, seed: int, folder: Path, show: Callable[[str], None] | None
+        self,
+        kind: Saboteur,
+        of: scenario.Scenario,
+        seed: int,
+        folder: Path,
+        show: Callable[[str], None] | None,
     ) -> None:
         super().__init__(of, seed, folder, show)
         self.checks = _Checks(self)
-        self.mains = {"worker": partial(children.worker, spoil=self._spoil), "driver": partial(children.driver, got=self._got)}
+        self.mains = {
+            "worker": partial(children.worker, spoil=self._spoil),
+            "driver": partial(children.driver, got=self._got),
+        }
         self._kind = kind
         self._over = False
         self._runs: Counter[str] = Counter()  # by peer
@@ -72,7 +82,11 @@ class _World(world.World):
     def _spoil(self, setup: wire.Setup, task: int, value: int) -> int:
         self._runs[setup.peer] += 1
         self._tally["late runs"] += task >= self.scenario.job[0].tasks // 2
-        if setup.peer not in self._liars or self._runs[setup.peer] <= self._kind.honest or self.rng.random() >= self._kind.share:
+        if (
+            setup.peer not in self._liars
+            or self._runs[setup.peer] <= self._kind.honest
+            or self.rng.random() >= self._kind.share
+        ):
             return value
         return value + 1 + (0 if self._kind.colludes else self._liars.index(setup.peer))
 
@@ -109,7 +123,9 @@ class _World(world.World):
 
 def run(kind: str, seed: int, peers: int, tasks: int) -> world.Report:
     """Run one world. Its counter "late runs" is of the second half of the job that finished."""
-    job = scenario.Job("eager", tasks=tasks, mean_s=0.01, submitter=0, replicas=3, verify="quorum:2")
+    job = scenario.Job(
+        "eager", tasks=tasks, mean_s=0.01, submitter=0, replicas=3, verify="quorum:2"
+    )
     of = scenario.Scenario("sabotage", "", peers, slots=1, faults_s=3600, followers=1, job=(job,))
     return world.run(of, seed, make=partial(_World, KINDS[kind]))
 

@@ -84,10 +84,16 @@ class ScaleWorld(world.World):
     async def _sample(self) -> None:
         while True:
             await trio.sleep(SAMPLE_S)
-            up = {host.name: host.peer for host in self.hosts if host.ready.is_set() and host.up and host.peer is not None}
+            up = {
+                host.name: host.peer
+                for host in self.hosts
+                if host.ready.is_set() and host.up and host.peer is not None
+            }
             if not self.jobs:
                 self.meter.reset()
-                self._dials = {name: (peer, peer.mesh.counters["dials"]) for name, peer in up.items()}
+                self._dials = {
+                    name: (peer, peer.mesh.counters["dials"]) for name, peer in up.items()
+                }
                 continue
             if self.jobs[0].final_s:
                 continue
@@ -106,7 +112,9 @@ class ScaleWorld(world.World):
 def measure(peers: int, tasks: int, seed: int) -> Figures:
     """Run one world."""
     of = scenario.load("scale")
-    of = msgspec.structs.replace(of, peers=peers, job=(msgspec.structs.replace(of.job[0], tasks=tasks),))
+    of = msgspec.structs.replace(
+        of, peers=peers, job=(msgspec.structs.replace(of.job[0], tasks=tasks),)
+    )
     made: list[ScaleWorld] = []
 
     def make(*arguments: object) -> world.World:
@@ -137,20 +145,39 @@ def _rates(figures: Figures, this: ScaleWorld) -> None:
         return sum(this.seen[name].samples for name in names)
 
     def rate(counter: Counter[str], names: list[str]) -> float:
-        return sum(counter[name] for name in names) / (samples(names) * SAMPLE_S) if samples(names) else math.nan
+        return (
+            sum(counter[name] for name in names) / (samples(names) * SAMPLE_S)
+            if samples(names)
+            else math.nan
+        )
 
     def mean(what: str) -> float:
-        return sum(int(getattr(this.seen[name], what)) for name in ordinary) / max(1, samples(ordinary))
+        return sum(int(getattr(this.seen[name], what)) for name in ordinary) / max(
+            1, samples(ordinary)
+        )
 
-    long = [name for name in ordinary if this.seen[name].samples * SAMPLE_S >= UP_SHARE_MIN * figures.job_s]
+    long = [
+        name
+        for name in ordinary
+        if this.seen[name].samples * SAMPLE_S >= UP_SHARE_MIN * figures.job_s
+    ]
     figures.sent, figures.received = rate(sent, ordinary), rate(received, ordinary)
     figures.received_most = max((rate(received, [name]) for name in long), default=math.nan)
-    figures.connections, figures.remembered, figures.dials = mean("connections"), mean("remembered"), mean("dials") / SAMPLE_S
-    figures.connections_most = max((this.seen[name].connections / this.seen[name].samples for name in long), default=math.nan)
+    figures.connections, figures.remembered, figures.dials = (
+        mean("connections"),
+        mean("remembered"),
+        mean("dials") / SAMPLE_S,
+    )
+    figures.connections_most = max(
+        (this.seen[name].connections / this.seen[name].samples for name in long), default=math.nan
+    )
     figures.replica_sent, figures.replica_received = rate(sent, replicas), rate(received, replicas)
     leader = max(leaders, key=lambda name: received[name], default="")
     if leader:
-        figures.leader_sent, figures.leader_received = rate(sent, [leader]), rate(received, [leader])
+        figures.leader_sent, figures.leader_received = (
+            rate(sent, [leader]),
+            rate(received, [leader]),
+        )
 
 
 def compare(seed: int, sizes: tuple[int, int] = (100, 1000)) -> list[Figures]:
@@ -183,6 +210,8 @@ def table(found: list[Figures]) -> str:
     for text, name in rows.items():
         values = [float(getattr(figures, name)) for figures in found]
         growth = values[-1] / values[0] if values[0] else math.nan
-        lines.append(f"{text:34}" + "".join(f"{value:12.2f}" for value in values) + f"{growth:10.2f}")
+        lines.append(
+            f"{text:34}" + "".join(f"{value:12.2f}" for value in values) + f"{growth:10.2f}"
+        )
     lines.append(f"log n grows by {allowed:.2f}")
     return "\n".join(lines)

@@ -1,6 +1,8 @@
-"""A deliberately naive peer in a thread: speaks wire.py over a socketpair and runs every task itself, in order.
+"""A deliberately naive peer in a thread: speaks wire.py over a socketpair and runs every task
+itself, in order.
 
-It knows nothing of bundles, leases or other peers, so what it computes is what a real one must compute.
+It knows nothing of bundles, leases or other peers, so what it computes is what a real one must
+compute.
 """
 
 from __future__ import annotations
@@ -42,7 +44,9 @@ class FakePeer:
         self.results_as_files = False
         self.script_folder = str(folder)
         self.child = Channel(theirs, wire.to_child_decoder)
-        self.setup = wire.Setup(role, "a" * 32, "test", "b" * 40, 7, "", (), "", str(self.spool), **setup)
+        self.setup = wire.Setup(
+            role, "a" * 32, "test", "b" * 40, 7, "", (), "", str(self.spool), **setup
+        )
         self.received: list[Any] = []
         self.pages: list[wire.Page] = []
         self.segments: list[tuple[int, int, bytes]] = []
@@ -74,7 +78,9 @@ class FakePeer:
     def wait_for(self, predicate: Any, timeout_s: float = PATIENCE_S) -> None:
         """Wait until `predicate()` holds, looking after each frame."""
         with self.frames:
-            assert self.frames.wait_for(predicate, timeout_s), f"never came true; received {self.received[-20:]}"
+            assert self.frames.wait_for(predicate, timeout_s), (
+                f"never came true; received {self.received[-20:]}"
+            )
 
     def of(self, kind: type) -> list[Any]:
         """Messages of this kind received so far."""
@@ -169,7 +175,9 @@ class FakePeer:
     def _run(self) -> None:
         while not self._closed:
             with self.frames:
-                self.frames.wait_for(lambda: (self._work and self.release.is_set()) or self._closed, 0.05)
+                self.frames.wait_for(
+                    lambda: (self._work and self.release.is_set()) or self._closed, 0.05
+                )
             if self._closed or not self._work or not self.release.is_set():
                 continue
             self._segment(*self._work.popleft())
@@ -197,7 +205,9 @@ class FakePeer:
                 self._send(number, lo, writer)
                 writer, lo = serialize.ResultWriter(), index + 1
                 text = "".join(traceback.format_exception(error))
-                failure = wire.Failure(number, index, "raised", type(error).__name__, str(error), text)
+                failure = wire.Failure(
+                    number, index, "raised", type(error).__name__, str(error), text
+                )
                 self.post(failure, serialize.dump_exception(error))
                 continue
             if writer.count >= self.results_each:
@@ -228,8 +238,12 @@ class FakePeer:
 
 
 @contextlib.contextmanager
-def driving(folder: Path, on_other: Callable[[Any, Any], None] | None = None, **setup: Any) -> Iterator[FakePeer]:
-    """A fake peer, and this process as its driver. `on_other` gets the frames that are not for a session."""
+def driving(
+    folder: Path, on_other: Callable[[Any, Any], None] | None = None, **setup: Any
+) -> Iterator[FakePeer]:
+    """A fake peer, and this process as its driver. `on_other` gets the frames that are not for a
+    session.
+    """
     peer = FakePeer(folder, **setup)
     session = current.attach(peer.child, peer.setup, on_other)
     try:

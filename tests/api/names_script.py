@@ -1,6 +1,8 @@
-"""A script with whatever scripts define: run by test_names.py, which compares what it does at home with what tasks do.
+"""A script with whatever scripts define: run by test_names.py, which compares what it does at home
+with what tasks do.
 
-Each function in `CHECKS` is called by the built-in `map` and by `grid.map`; it prints the names of those that differ.
+Each function in `CHECKS` is called by the built-in `map` and by `grid.map`; it prints the names of
+those that differ.
 """
 
 import abc
@@ -105,7 +107,14 @@ class Shape:
 @check
 def methods(_: Any) -> Any:
     shape = Shape.of(3)
-    return shape.area, shape.scaled(2), shape.double(), shape.kind(1), Shape.unit().side, Shape.Inner.value
+    return (
+        shape.area,
+        shape.scaled(2),
+        shape.double(),
+        shape.kind(1),
+        Shape.unit().side,
+        Shape.Inner.value,
+    )
 
 
 UserId = NewType("UserId", int)
@@ -124,7 +133,14 @@ class HasSide(Protocol):
 
 @check
 def typing_names(_: Any) -> Any:
-    return UserId(5), str(UserId), Box[int] is not None, Box.__parameters__ == (T,), isinstance(Shape(1), HasSide), P.__name__
+    return (
+        UserId(5),
+        str(UserId),
+        Box[int] is not None,
+        Box.__parameters__ == (T,),
+        isinstance(Shape(1), HasSide),
+        P.__name__,
+    )
 
 
 class Planet(enum.Enum):
@@ -150,7 +166,13 @@ Size = enum.Enum("Size", "S M L")
 
 @check
 def enums(_: Any) -> Any:
-    return Planet.EARTH.mass, Access.BOTH is Access.READ | Access.WRITE, Word.ONE == "one", Size["M"].value, Size(1) is Size.S
+    return (
+        Planet.EARTH.mass,
+        Access.BOTH is Access.READ | Access.WRITE,
+        Word.ONE == "one",
+        Size["M"].value,
+        Size(1) is Size.S,
+    )
 
 
 Point = collections.namedtuple("Point", "x y", defaults=[0])
@@ -184,7 +206,14 @@ def records(_: Any) -> Any:
         c: int = 4
 
     made = More(1, 2)
-    return Point(1), Row(1).twice(), Row(1)._replace(a=2), Slots(1), hasattr(Slots(1), "__dict__"), (made.a, made.b, made.c)
+    return (
+        Point(1),
+        Row(1).twice(),
+        Row(1)._replace(a=2),
+        Slots(1),
+        hasattr(Slots(1), "__dict__"),
+        (made.a, made.b, made.c),
+    )
 
 
 class Loud(type):
@@ -261,7 +290,8 @@ def what_belongs_to_a_process(_: Any) -> Any:
         return LOCAL.name, LEVEL.get()
 
 
-# ---- by name in `__main__` --------------------------------------------------------------------------------------------
+# ---- by name in `__main__`
+# --------------------------------------------------------------------------------------------
 
 
 MISSING = object()
@@ -278,7 +308,9 @@ UNSET = Unset()
 @check
 def pickled(_: Any) -> Any:
     things = Shape, Shape.Inner, fibonacci, show, plain, UserId, T, P, Planet.EARTH, UNSET, even
-    return [pickle.loads(pickle.dumps(thing)) is thing for thing in things], pickle.loads(pickle.dumps((Row(1), Slots(1))))
+    return [pickle.loads(pickle.dumps(thing)) is thing for thing in things], pickle.loads(
+        pickle.dumps((Row(1), Slots(1)))
+    )
 
 
 class Doubled:
@@ -403,7 +435,10 @@ def options_for_other_interpreters(_: Any) -> Any:
 
 
 def is_itself(thing: Any) -> list[bool]:
-    return [thing is known for known in (MISSING, UNSET, fibonacci, even, plain, UserId, Shape, dataclasses.MISSING)]
+    return [
+        thing is known
+        for known in (MISSING, UNSET, fibonacci, even, plain, UserId, Shape, dataclasses.MISSING)
+    ]
 
 
 CALLABLES = {
@@ -457,7 +492,19 @@ if __name__ == "__main__":
         back = next(iter(grid.map(lambda value: value, [value])))
         if home != away or back is not value:
             print(f"{value} is another one: {home}, {away}, {back}")
-    for value in (Planet.EARTH, Access.BOTH, UserId, T, P, Shape, Row(1), Slots(1), Keywords(1), Box[int], dict[str, Shape]):
+    for value in (
+        Planet.EARTH,
+        Access.BOTH,
+        UserId,
+        T,
+        P,
+        Shape,
+        Row(1),
+        Slots(1),
+        Keywords(1),
+        Box[int],
+        dict[str, Shape],
+    ):
         (away,) = grid.map(lambda value: value, [value])
         if type(away) is not type(value) or away != value:
             print(f"{value} came back as {away}")

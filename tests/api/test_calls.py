@@ -54,7 +54,8 @@ def endless() -> Iterator[int]:
     yield from itertools.count()
 
 
-# ---- map -------------------------------------------------------------------------------------------------------------
+# ---- map
+# -------------------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -162,7 +163,9 @@ def test_map_closed_before_iteration_is_not_cancelled(peer: FakePeer) -> None:
     assert not peer.of(wire.Cancel)
 
 
-def test_map_endless_input_is_held_back_while_nobody_reads(peer: FakePeer, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_map_endless_input_is_held_back_while_nobody_reads(
+    peer: FakePeer, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("grid.api.stages.feed.AHEAD_TASKS_MAX", 1000)
     results = grid.map(square, endless())
     assert next(results) == 0
@@ -230,10 +233,15 @@ def test_map_unpicklable_item_is_raised_in_its_place(peer: FakePeer) -> None:
         next(results)
 
 
-def test_map_unread_failures_are_told_at_the_end(peer: FakePeer, capsys: pytest.CaptureFixture[str]) -> None:
+def test_map_unread_failures_are_told_at_the_end(
+    peer: FakePeer, capsys: pytest.CaptureFixture[str]
+) -> None:
     grid.map(fail_at_3, range(6))
     current().finish()
-    assert "1 tasks of fail_at_3 failed and nobody read the results; the first error: KeyError" in capsys.readouterr().err
+    assert (
+        "1 tasks of fail_at_3 failed and nobody read the results; the first error: KeyError"
+        in capsys.readouterr().err
+    )
 
 
 def test_map_unordered_gives_each_once(peer: FakePeer) -> None:
@@ -266,7 +274,9 @@ def test_submit_result_segments_of_which_only_a_part_counts(peer: FakePeer) -> N
     assert [future.result(PATIENCE_S) for future in futures] == [0, 1, 4, 9]
 
 
-@settings(max_examples=30, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
+@settings(
+    max_examples=30, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture]
+)
 @given(
     sizes=st.lists(st.integers(0, 3000), max_size=40),
     failing=st.sets(st.integers(0, 39)),
@@ -276,7 +286,13 @@ def test_submit_result_segments_of_which_only_a_part_counts(peer: FakePeer) -> N
     take=st.integers(0, 60),
 )
 def test_map_order_errors_and_early_close_match_the_builtin(
-    peer: FakePeer, sizes: list[int], failing: set[int], lazily: bool, files: bool, each: int, take: int
+    peer: FakePeer,
+    sizes: list[int],
+    failing: set[int],
+    lazily: bool,
+    files: bool,
+    each: int,
+    take: int,
 ) -> None:
     peer.results_as_files, peer.results_each = files, each
 
@@ -294,7 +310,8 @@ def test_map_order_errors_and_early_close_match_the_builtin(
     del results
 
 
-# ---- submit ----------------------------------------------------------------------------------------------------------
+# ---- submit
+# ----------------------------------------------------------------------------------------------------------
 
 
 def test_submit_returns_a_future(peer: FakePeer) -> None:
@@ -329,7 +346,9 @@ def test_submit_sees_what_the_function_captures_now(peer: FakePeer) -> None:
     assert grid.submit(look).result(PATIENCE_S) == (3, 2)
 
 
-def test_submit_sees_what_the_function_captures_also_while_calls_are_under_way(peer: FakePeer) -> None:
+def test_submit_sees_what_the_function_captures_also_while_calls_are_under_way(
+    peer: FakePeer,
+) -> None:
     """What a call computes depends on the script alone, not on which results have come back."""
     state = {"n": 0}
 
@@ -342,12 +361,16 @@ def test_submit_sees_what_the_function_captures_also_while_calls_are_under_way(p
         state["n"] = n * 100
         futures += [grid.submit(look, 1), grid.submit(look, 2)]
     peer.release.set()
-    assert [future.result(PATIENCE_S) for future in futures] == [n * 100 + x for n in range(30) for x in (1, 2)]
+    assert [future.result(PATIENCE_S) for future in futures] == [
+        n * 100 + x for n in range(30) for x in (1, 2)
+    ]
     assert len(peer.of(wire.Stage)) < 8, "then the function travels as an argument"
 
 
 def test_submit_same_function_is_one_stage(peer: FakePeer) -> None:
-    assert [grid.submit(square, x).result(PATIENCE_S) for x in range(20)] == [x * x for x in range(20)]
+    assert [grid.submit(square, x).result(PATIENCE_S) for x in range(20)] == [
+        x * x for x in range(20)
+    ]
     assert len(peer.of(wire.Stage)) == 1
     assert len(peer.of(wire.Define)) == 1
 
@@ -367,7 +390,11 @@ def test_submit_freezes_arguments_at_the_call(peer: FakePeer) -> None:
     box.append(2)
     data.clear()
     peer.release.set()
-    assert (future.result(PATIENCE_S), other.result(PATIENCE_S), third.result(PATIENCE_S)) == (1, 100_000, 100_000)
+    assert (future.result(PATIENCE_S), other.result(PATIENCE_S), third.result(PATIENCE_S)) == (
+        1,
+        100_000,
+        100_000,
+    )
 
 
 def test_submit_error_is_the_users_own(peer: FakePeer) -> None:
@@ -446,9 +473,13 @@ def test_submit_cancel_tells_the_grid(peer: FakePeer) -> None:
 
 
 @pytest.mark.long
-@settings(max_examples=20, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
+@settings(
+    max_examples=20, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture]
+)
 @given(count=st.integers(1, 60), cancelled=st.sets(st.integers(0, 59)))
-def test_submit_any_mix_of_cancels_settles_every_future(peer: FakePeer, count: int, cancelled: set[int]) -> None:
+def test_submit_any_mix_of_cancels_settles_every_future(
+    peer: FakePeer, count: int, cancelled: set[int]
+) -> None:
     futures = [grid.submit(square, x) for x in range(count)]
     took = {x for x in cancelled if x < count and futures[x].cancel()}
     concurrent.futures.wait(futures, 20)
@@ -458,12 +489,16 @@ def test_submit_any_mix_of_cancels_settles_every_future(peer: FakePeer, count: i
 
 def test_submit_works_with_wait_and_as_completed(peer: FakePeer) -> None:
     futures = {grid.submit(square, x): x for x in range(100)}
-    assert {futures[f]: f.result() for f in concurrent.futures.as_completed(futures, 20)} == {x: x * x for x in range(100)}
+    assert {futures[f]: f.result() for f in concurrent.futures.as_completed(futures, 20)} == {
+        x: x * x for x in range(100)
+    }
 
 
 def test_submit_in_asyncio(peer: FakePeer) -> None:
     async def main() -> list[int]:
-        return list(await asyncio.gather(*(asyncio.wrap_future(grid.submit(square, x)) for x in range(50))))
+        return list(
+            await asyncio.gather(*(asyncio.wrap_future(grid.submit(square, x)) for x in range(50)))
+        )
 
     assert asyncio.run(main()) == [x * x for x in range(50)]
 
@@ -490,7 +525,8 @@ def test_map_over_many(peer: FakePeer, count: int) -> None:
         assert sum(grid.map(square, items)) == sum(x * x for x in range(count))
 
 
-# ---- the peer's end --------------------------------------------------------------------------------------------------
+# ---- the peer's end
+# --------------------------------------------------------------------------------------------------
 
 
 def test_peer_gone_fails_everything_once_with_one_line(peer: FakePeer) -> None:
@@ -521,11 +557,14 @@ def test_job_cancelled_from_outside(peer: FakePeer) -> None:
         list(results)
 
 
-# ---- options, Executor -----------------------------------------------------------------------------------------------
+# ---- options, Executor
+# -----------------------------------------------------------------------------------------------
 
 
 def test_options_travel_with_the_stage(peer: FakePeer) -> None:
-    calls = grid.options(retries=2, task_timeout=1.5, cpus=2, memory="2GiB", tags=["gpu"], pure=False)
+    calls = grid.options(
+        retries=2, task_timeout=1.5, cpus=2, memory="2GiB", tags=["gpu"], pure=False
+    )
     assert calls.submit(square, 3).result(PATIENCE_S) == 9
     assert list(calls.map(square, [1, 2])) == [1, 4]
     for stage in peer.of(wire.Stage):
@@ -534,7 +573,9 @@ def test_options_travel_with_the_stage(peer: FakePeer) -> None:
     assert peer.of(wire.Stage)[-1].options == wire.Options()
 
 
-@pytest.mark.parametrize("wrong", [{"retries": -1}, {"task_timeout": 0}, {"cpus": 0}, {"memory": "much"}, {"memory": 0}])
+@pytest.mark.parametrize(
+    "wrong", [{"retries": -1}, {"task_timeout": 0}, {"cpus": 0}, {"memory": "much"}, {"memory": 0}]
+)
 def test_options_wrong(wrong: dict[str, Any]) -> None:
     with pytest.raises(ValueError, match=next(iter(wrong)) + "|size"):
         grid.options(**wrong)
@@ -586,7 +627,12 @@ def test_executor_with_a_limit(peer: FakePeer) -> None:
         assert [future.running() for future in futures] == [True, True, False, False, False, False]
         assert [future.cancel() for future in futures[1:4]] == [False, True, True]
         peer.release.set()
-        assert [future.result(PATIENCE_S) for future in (futures[0], futures[1], *futures[4:])] == [0, 1, 16, 25]
+        assert [future.result(PATIENCE_S) for future in (futures[0], futures[1], *futures[4:])] == [
+            0,
+            1,
+            16,
+            25,
+        ]
         assert list(executor.map(square, range(100), chunksize=7)) == [x * x for x in range(100)]
         counted = executor.map(square, itertools.count(), buffersize=3)
         assert list(itertools.islice(counted, 5)) == [0, 1, 4, 9, 16]

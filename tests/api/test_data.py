@@ -33,10 +33,13 @@ def flags(array: Any) -> tuple[bool, float]:
 
 
 def kinds(*args: Any, **kwargs: Any) -> Any:
-    return [type(arg).__name__ for arg in args], {name: type(value).__name__ for name, value in kwargs.items()}
+    return [type(arg).__name__ for arg in args], {
+        name: type(value).__name__ for name, value in kwargs.items()
+    }
 
 
-# ---- put -------------------------------------------------------------------------------------------------------------
+# ---- put
+# -------------------------------------------------------------------------------------------------------------
 
 
 def test_put_is_resolved_as_an_argument(peer: FakePeer) -> None:
@@ -66,7 +69,9 @@ def test_put_large_array_arrives_as_a_read_only_map(peer: FakePeer) -> None:
     assert grid.submit(flags, ref).result(PATIENCE_S) == (False, 7.0)
 
 
-def test_put_cache_keeps_what_was_used_last(peer: FakePeer, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_put_cache_keeps_what_was_used_last(
+    peer: FakePeer, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(ref_cache, "CACHE_BYTES_MAX", 3000)
     made = [grid.put(bytes([n]) * 1000) for n in range(5)]
     for ref in made:
@@ -90,12 +95,14 @@ def test_function_with_large_captures_warns_and_travels_as_a_blob(peer: FakePeer
     with pytest.warns(UserWarning, match=r"use captures 1\d MB.*grid\.put"):
         future = grid.submit(use, 1)
     assert future.result(PATIENCE_S) == len(data) + 1
-    with pytest.warns(UserWarning, match="captures"):  # under the same filters: they would travel with the function
+    # under the same filters: they would travel with the function
+    with pytest.warns(UserWarning, match="captures"):
         assert list(grid.map(use, range(3))) == [len(data) + x for x in range(3)]
     assert len(peer.of(wire.Define)) == 1
 
 
-# ---- files -----------------------------------------------------------------------------------------------------------
+# ---- files
+# -----------------------------------------------------------------------------------------------------------
 
 
 def read(file: grid.File) -> tuple[str, int, str]:
@@ -104,8 +111,17 @@ def read(file: grid.File) -> tuple[str, int, str]:
     return str(file), file.size, file.read_text()
 
 
-def test_files_on_this_machine(peer: FakePeer, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    for name in ("job.py", "corpus/b.txt", "corpus/a.txt", "corpus/deep/c.txt", "corpus/.d.txt", "corpus/x.md"):
+def test_files_on_this_machine(
+    peer: FakePeer, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    for name in (
+        "job.py",
+        "corpus/b.txt",
+        "corpus/a.txt",
+        "corpus/deep/c.txt",
+        "corpus/.d.txt",
+        "corpus/x.md",
+    ):
         path = tmp_path / "desk" / name
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_text(name)
@@ -123,8 +139,12 @@ def test_files_on_this_machine(peer: FakePeer, monkeypatch: pytest.MonkeyPatch, 
         "corpus/deep/c.txt",
         "corpus/x.md",
     ]
-    assert [(file.size, file.read_text()) for file in found] == [(len(str(file)), str(file)) for file in found]
-    with pytest.raises(FileNotFoundError, match="no file matches 'nothing/x': submit with --file nothing/x"):
+    assert [(file.size, file.read_text()) for file in found] == [
+        (len(str(file)), str(file)) for file in found
+    ]
+    with pytest.raises(
+        FileNotFoundError, match="no file matches 'nothing/x': submit with --file nothing/x"
+    ):
         grid.files("nothing/x")
     assert [*map(str, grid.files("../desk/job.py"))] == ["../desk/job.py"]
     assert grid.files(str(tmp_path / "desk" / "*.py")) == [tmp_path / "desk" / "job.py"]
@@ -141,20 +161,54 @@ def test_file_is_a_path(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, blob: s
     for look in (
         lambda p: (p, str(p), f"{p}", f"{p!s:>20}", p.as_posix(), hash(p), bool(p)),
         lambda p: (p.name, p.stem, p.suffix, p.suffixes, p.parts, p.anchor, p.is_absolute()),
-        lambda p: (p.parent, [*p.parents], p / "x", "x" / p, p.joinpath("x", "y"), p.parent / f"{p.stem}.txt"),
-        lambda p: (p.with_suffix(".json"), p.with_name("b"), p.with_stem("c"), p.relative_to("corpus")),
-        lambda p: (p.match("*.gz"), p.exists(), p.is_file(), p < Path("d"), p > Path("b"), p == Path("x"), {p: 1}[path]),
+        lambda p: (
+            p.parent,
+            [*p.parents],
+            p / "x",
+            "x" / p,
+            p.joinpath("x", "y"),
+            p.parent / f"{p.stem}.txt",
+        ),
+        lambda p: (
+            p.with_suffix(".json"),
+            p.with_name("b"),
+            p.with_stem("c"),
+            p.relative_to("corpus"),
+        ),
+        lambda p: (
+            p.match("*.gz"),
+            p.exists(),
+            p.is_file(),
+            p < Path("d"),
+            p > Path("b"),
+            p == Path("x"),
+            {p: 1}[path],
+        ),
     ):
         assert look(file) == look(path)
-    for made in (file.parent, file / "x", file.with_suffix(".json"), file.relative_to("corpus"), *file.parents):
+    for made in (
+        file.parent,
+        file / "x",
+        file.with_suffix(".json"),
+        file.relative_to("corpus"),
+        *file.parents,
+    ):
         assert type(made) is type(path), "what is made from an input is none"
     again = pickle.loads(pickle.dumps(file))
     assert (type(again), again, again.size) == (grid.File, file, 4)
     assert len(pickle.dumps(file)) < 100
     if not blob:
         assert os.fspath(file) == str(path)
-        assert (file.read_text(), file.read_bytes(), read(file)) == ("text", b"text", (str(path), 4, "text"))
-        assert (file.stat(), file.resolve(), file.absolute()) == (path.stat(), path.resolve(), path.absolute())
+        assert (file.read_text(), file.read_bytes(), read(file)) == (
+            "text",
+            b"text",
+            (str(path), 4, "text"),
+        )
+        assert (file.stat(), file.resolve(), file.absolute()) == (
+            path.stat(),
+            path.resolve(),
+            path.absolute(),
+        )
         with file.open("a", buffering=1) as opened:
             opened.write("!")
         assert path.read_text() == "text!"
@@ -179,17 +233,26 @@ def submitted(tmp_path: Path) -> Any:
 
 
 @pytest.mark.long
-def test_files_of_a_submitted_job(submitted: FakePeer, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_files_of_a_submitted_job(
+    submitted: FakePeer, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(files_module, "_script_folder", lambda session: str(tmp_path))
     (tmp_path / "c").mkdir()
     (tmp_path / "c/small.txt").write_text("small")
     (tmp_path / "c/large.txt").symlink_to(tmp_path / "fetched")
-    submitted.manifest = [["c/large.txt", 7, "pack1", 5], ["c/small.txt", 5, "pack1", 0], ["@up1/empty", 0, "pack1", 5]]
+    submitted.manifest = [
+        ["c/large.txt", 7, "pack1", 5],
+        ["c/small.txt", 5, "pack1", 0],
+        ["@up1/empty", 0, "pack1", 5],
+    ]
     submitted.inputs = {"c/large.txt": b"beta\nb2", "@up1/empty": b""}
     found = grid.files("c/*.txt")
     assert [(str(file), file.size) for file in found] == [("c/large.txt", 7), ("c/small.txt", 5)]
-    assert list(grid.map(read, found)) == [("c/large.txt", 7, "beta\nb2"), ("c/small.txt", 5, "small")]
+    assert list(grid.map(read, found)) == [
+        ("c/large.txt", 7, "beta\nb2"),
+        ("c/small.txt", 5, "small"),
+    ]
     assert submitted.pages[-1].refs == (("pack1",),)
     assert list(grid.map(read, found[1:])) == [("c/small.txt", 5, "small")]
     assert submitted.pages[-1].refs in ((), ((),))
@@ -210,7 +273,8 @@ def test_files_path_of_a_submitted_file_is_fetched(submitted: FakePeer) -> None:
         os.fspath(gone)
 
 
-# ---- context, output -------------------------------------------------------------------------------------------------
+# ---- context, output
+# -------------------------------------------------------------------------------------------------
 
 
 def test_context_in_the_driver(peer: FakePeer) -> None:
@@ -219,7 +283,9 @@ def test_context_in_the_driver(peer: FakePeer) -> None:
     assert here.seed == grid.context().seed
 
 
-def test_output_makes_parents_and_stays_inside(peer: FakePeer, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_output_makes_parents_and_stays_inside(
+    peer: FakePeer, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
     monkeypatch.chdir(tmp_path)
     path = grid.output("a/b.txt")
     assert path == tmp_path / "output/a/b.txt"

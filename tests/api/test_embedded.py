@@ -17,7 +17,9 @@ from tests import PATIENCE_S
 ROOT = Path(grid.__file__).parent.parent
 
 
-def run(folder: Path, text: str, *args: str, timeout_s: float = PATIENCE_S) -> subprocess.CompletedProcess[str]:
+def run(
+    folder: Path, text: str, *args: str, timeout_s: float = PATIENCE_S
+) -> subprocess.CompletedProcess[str]:
     script = folder / "job.py"
     script.write_text(textwrap.dedent(text))
     environment = {**os.environ, "PYTHONPATH": str(ROOT), "GRID_SLOTS": "2"}
@@ -35,7 +37,9 @@ def run(folder: Path, text: str, *args: str, timeout_s: float = PATIENCE_S) -> s
 def test_globals_of_a_package_installed_with_target_are_not_pickled(tmp_path: Path) -> None:
     """Some of torch's crash the process then."""
     for name in ("library", "own"):
-        (tmp_path / f"{name}.py").write_text("class Thing:\n    def __reduce__(self): print(__name__)\nthing = Thing()")
+        (tmp_path / f"{name}.py").write_text(
+            "class Thing:\n    def __reduce__(self): print(__name__)\nthing = Thing()"
+        )
     (tmp_path / "library-1.dist-info").mkdir()
     (tmp_path / "library-1.dist-info/RECORD").write_text("library.py,,\n")
     assert run(tmp_path, "import grid, library, own").stdout == "own\n"
@@ -70,7 +74,9 @@ def test_import_grid_is_light(tmp_path: Path) -> None:
             print(error)
         """,
     )
-    assert done.stdout.splitlines()[1:] == ["[]", "module 'grid' has no attribute 'nothing'"], done.stderr
+    assert done.stdout.splitlines()[1:] == ["[]", "module 'grid' has no attribute 'nothing'"], (
+        done.stderr
+    )
     assert len(done.stdout.splitlines()[0]) < 700
 
 
@@ -177,8 +183,12 @@ def test_memory_of_a_call_is_its_limit(tmp_path: Path) -> None:
 def test_header_that_is_wrong_is_said(tmp_path: Path) -> None:
     done = run(tmp_path, HEADER.replace("retries", "retrys"))
     assert done.returncode == 1
-    assert done.stderr.startswith("grid: in the header of job.py, [tool.grid] has no option 'retrys'")
-    assert "GridError: the embedded grid did not start (exit status 2): stderr says why" in done.stderr
+    assert done.stderr.startswith(
+        "grid: in the header of job.py, [tool.grid] has no option 'retrys'"
+    )
+    assert (
+        "GridError: the embedded grid did not start (exit status 2): stderr says why" in done.stderr
+    )
 
 
 @pytest.mark.long
@@ -186,7 +196,9 @@ def test_header_that_is_wrong_is_said(tmp_path: Path) -> None:
 def test_connect_after_the_first_map_says_what_to_do(tmp_path: Path) -> None:
     done = run(tmp_path, "import grid\nprint(*grid.map(abs, [-1]))\ngrid.connect()\n")
     assert done.stdout == "1\n"
-    assert done.stderr.rstrip().endswith("on an embedded grid already: call grid.connect() before the first map or submit")
+    assert done.stderr.rstrip().endswith(
+        "on an embedded grid already: call grid.connect() before the first map or submit"
+    )
 
 
 @pytest.mark.real
@@ -238,7 +250,10 @@ def test_embedded_grid_killed_in_mid_job_is_one_line(tmp_path: Path) -> None:
         """,
         timeout_s=40.0,
     )
-    assert done.stdout == "the grid went away in the middle of this job: its peer stopped or was killed\n", done.stderr
+    assert (
+        done.stdout
+        == "the grid went away in the middle of this job: its peer stopped or was killed\n"
+    ), done.stderr
     assert done.returncode == 0
 
 
@@ -307,7 +322,9 @@ def test_script_that_replaces_standard_functions(tmp_path: Path) -> None:
 def test_what_an_installed_package_has_only_once(tmp_path: Path) -> None:
     package = tmp_path / "site-packages" / "numbers_of"
     package.mkdir(parents=True)
-    (package / "__init__.py").write_text("from numbers_of.context import Context\nworld = Context()\n")
+    (package / "__init__.py").write_text(
+        "from numbers_of.context import Context\nworld = Context()\n"
+    )
     (package / "context.py").write_text(
         "class Context:\n    def __init__(self):\n        self.number = type('number', (int,), {'of': self})\n"
     )
@@ -343,8 +360,14 @@ def test_warning_names_the_line_of_the_script(tmp_path: Path) -> None:
         with grid.Executor() as executor: executor.submit(three, 0).result()
         """,
     )
-    lines = [line.rpartition("job.py:")[2].partition(" captures")[0] for line in done.stderr.splitlines() if "captures" in line]
-    assert lines == ["7: UserWarning: one", "8: UserWarning: two", "9: UserWarning: three"], done.stderr
+    lines = [
+        line.rpartition("job.py:")[2].partition(" captures")[0]
+        for line in done.stderr.splitlines()
+        if "captures" in line
+    ]
+    assert lines == ["7: UserWarning: one", "8: UserWarning: two", "9: UserWarning: three"], (
+        done.stderr
+    )
 
 
 @pytest.mark.real

@@ -1,4 +1,6 @@
-"""`GRID_IN_PROCESS=1 python job.py`: tasks in the script's own process, which mean what they mean on the grid."""
+"""`GRID_IN_PROCESS=1 python job.py`: tasks in the script's own process, which mean what they mean
+on the grid.
+"""
 
 from __future__ import annotations
 
@@ -16,13 +18,20 @@ from tests.api.test_embedded import ROOT
 pytestmark = pytest.mark.real
 
 
-def run(folder: Path, text: str, stdin: str = "", *, in_process: bool = True) -> subprocess.CompletedProcess[str]:
+def run(
+    folder: Path, text: str, stdin: str = "", *, in_process: bool = True
+) -> subprocess.CompletedProcess[str]:
     script = folder / "job.py"
     script.write_text(textwrap.dedent(text))
     return subprocess.run(
         [sys.executable, str(script)],
         cwd=folder,
-        env={**os.environ, "PYTHONPATH": str(ROOT), "GRID_SLOTS": "2", "GRID_IN_PROCESS": str(int(in_process))},
+        env={
+            **os.environ,
+            "PYTHONPATH": str(ROOT),
+            "GRID_SLOTS": "2",
+            "GRID_IN_PROCESS": str(int(in_process)),
+        },
         input=stdin,
         capture_output=True,
         text=True,
@@ -132,7 +141,9 @@ def test_debugger_and_traceback_see_the_task_itself(tmp_path: Path) -> None:
     )
     assert "(10, 5)" in done.stdout
     assert done.returncode == 1
-    assert [line.strip() for line in done.stderr.splitlines() if "job.py" in line][-1].endswith("in inner")
+    assert [line.strip() for line in done.stderr.splitlines() if "job.py" in line][-1].endswith(
+        "in inner"
+    )
     assert done.stderr.rstrip().endswith("ZeroDivisionError: division by zero")
 
 

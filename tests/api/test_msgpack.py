@@ -48,7 +48,9 @@ def test_what_is_signed_has_one_encoding() -> None:
     """Whatever order a table came in; and ordinary text costs nothing."""
     one, other = {"b": 1, ODD[0]: 2, "a": 3}, {"a": 3, "b": 1, ODD[0]: 2}
     assert codec.encode(one) == codec.encode(other)
-    assert codec.encode(Whole("plain", Other(1))) == msgspec.msgpack.encode(Whole("plain", Other(1)))
+    assert codec.encode(Whole("plain", Other(1))) == msgspec.msgpack.encode(
+        Whole("plain", Other(1))
+    )
 
 
 @pytest.mark.parametrize(

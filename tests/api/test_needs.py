@@ -27,5 +27,12 @@ print(list(grid.map(task, range(3))))
 def test_without_other_machines_a_need_is_met_at_once(tmp_path, in_process):
     (tmp_path / "job.py").write_text(SCRIPT)
     env = os.environ | {"GRID_IN_PROCESS": in_process}
-    done = subprocess.run([sys.executable, "job.py"], cwd=tmp_path, env=env, capture_output=True, text=True, timeout=120)
+    done = subprocess.run(
+        [sys.executable, "job.py"],
+        cwd=tmp_path,
+        env=env,
+        capture_output=True,
+        text=True,
+        timeout=120,
+    )
     assert (done.returncode, done.stdout) == (0, "[0, 2, 4]\n"), done.stderr

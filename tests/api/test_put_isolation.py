@@ -1,4 +1,6 @@
-"""A task's change to an object of `grid.put` reaches no other task, and large objects stay cheap."""
+"""A task's change to an object of `grid.put` reaches no other task, and large objects stay
+cheap.
+"""
 
 from __future__ import annotations
 
@@ -69,7 +71,9 @@ SLOW_OBJECT = """
 
 
 @pytest.mark.parametrize("in_process", ["", "1"])
-def test_small_objects_are_as_stored_in_every_task(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, in_process: str) -> None:
+def test_small_objects_are_as_stored_in_every_task(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, in_process: str
+) -> None:
     monkeypatch.setenv("GRID_IN_PROCESS", in_process)
     done = run(tmp_path, SMALL_OBJECTS)
     assert done.stdout == "{(0, 1)} []\n", done.stderr
@@ -115,11 +119,16 @@ def _shared_parts():
 
 
 def _frame():
-    return pandas.DataFrame({"a": numpy.zeros(20_000), "b": numpy.ones(20_000, int), "name": ["x"] * 20_000})
+    return pandas.DataFrame(
+        {"a": numpy.zeros(20_000), "b": numpy.ones(20_000, int), "name": ["x"] * 20_000}
+    )
 
 
 CHANGES = {
-    "equal number of another type": (lambda: {"a": [1]}, lambda value: value["a"].__setitem__(0, 1.0)),
+    "equal number of another type": (
+        lambda: {"a": [1]},
+        lambda value: value["a"].__setitem__(0, 1.0),
+    ),
     "cycle": (_cycle, lambda value: value[0].append(1)),
     "exponentially shared parts": (_shared_parts, lambda value: value[0][1].append(1)),
     "state of an extension type": (lambda: [random.Random(1)], lambda value: value[0].random()),

@@ -1,4 +1,6 @@
-"""The threads of a driver: the reader runs none of the user's code, and its faults end all waits."""
+"""The threads of a driver: the reader runs none of the user's code, and its faults end all
+waits.
+"""
 
 import concurrent.futures
 import os
@@ -45,7 +47,8 @@ def test_interrupt_ends_a_wait_and_the_result_still_comes(peer):
         signal.pthread_kill(threading.main_thread().ident, signal.SIGINT)
 
     threading.Thread(target=interrupt).start()
-    before = signal.signal(signal.SIGINT, signal.default_int_handler)  # A background shell ignores it.
+    # A background shell ignores it.
+    before = signal.signal(signal.SIGINT, signal.default_int_handler)
     try:
         with pytest.raises(KeyboardInterrupt):
             late.result(PATIENCE_S)
@@ -153,7 +156,11 @@ def test_internal_error_in_the_reader_fails_everything_that_waits(peer, monkeypa
     peer.release.set()
     pool.shutdown()
     assert called.wait(PATIENCE_S)
-    for ask in (*(future.result for future in (plain, *limited)), lambda: next(results), grid.slots):
+    for ask in (
+        *(future.result for future in (plain, *limited)),
+        lambda: next(results),
+        grid.slots,
+    ):
         with pytest.raises(grid.GridError, match=r"internal error: RecursionError\('planted'\)"):
             ask()
     assert "in broken" in capsys.readouterr().err

@@ -1,4 +1,5 @@
-"""CPython's own tests of executors, from the installed standard library, run against `grid.Executor` on an embedded grid.
+"""CPython's own tests of executors, from the installed standard library, run against
+`grid.Executor` on an embedded grid.
 
 `EXPECTED` lists each that fails, and why; one that passes unexpectedly is a failure, too.
 """
@@ -35,17 +36,26 @@ EXPECTED = {
 def _modules() -> list[types.ModuleType]:
     """Where CPython keeps these tests: one module up to 3.11.4, a package after it."""
     found = util.find_spec(NAME)
-    if found is None:  # pyenv's 3.11.7 was installed without them: take those of another Python beside it
-        for path in sorted(Path(sys.base_prefix).parent.glob("3.*/lib/python3.10/test/test_concurrent_futures.py")):
+    # pyenv's 3.11.7 was installed without them: take those of another Python beside it
+    if found is None:
+        for path in sorted(
+            Path(sys.base_prefix).parent.glob("3.*/lib/python3.10/test/test_concurrent_futures.py")
+        ):
             found = util.spec_from_file_location(NAME, path)
     if found is None or found.loader is None:
-        reason = "this Python is installed without its tests (Debian: apt install libpython3-testsuite)"
+        reason = (
+            "this Python is installed without its tests (Debian: apt install libpython3-testsuite)"
+        )
         pytest.skip(reason, allow_module_level=True)
     module = util.module_from_spec(found)
     sys.modules[NAME] = module
     found.loader.exec_module(module)
     parts = ("util", "executor", "test_shutdown", "test_wait", "test_as_completed", "test_init")
-    return [importlib.import_module(f"{NAME}.{part}") for part in parts] if found.submodule_search_locations else [module]
+    return (
+        [importlib.import_module(f"{NAME}.{part}") for part in parts]
+        if found.submodule_search_locations
+        else [module]
+    )
 
 
 def _named(name: str) -> Any:
@@ -57,11 +67,21 @@ for module in MODULES:
     if hasattr(module, "assert_python_ok"):
         run = module.assert_python_ok
 
-        def ok(*words: str, run: Any = run, folder: str = os.path.dirname(module.__file__ or "")) -> Any:
-            """Run a script that imports the executor by its name, and these tests from where they are."""
+        def ok(
+            *words: str, run: Any = run, folder: str = os.path.dirname(module.__file__ or "")
+        ) -> Any:
+            """Run a script that imports the executor by its name, and these tests from where they
+            are.
+            """
             text = words[-1].replace("from concurrent.futures", "from grid")
-            if util.find_spec("test").submodule_search_locations[0] != folder and f"from {NAME} import" in text:  # type: ignore
-                text = text.replace(f"from {NAME}", f"import sys; sys.path.append({folder!r}); from {NAME.partition('.')[2]}")
+            if (
+                util.find_spec("test").submodule_search_locations[0] != folder
+                and f"from {NAME} import" in text
+            ):  # type: ignore
+                text = text.replace(
+                    f"from {NAME}",
+                    f"import sys; sys.path.append({folder!r}); from {NAME.partition('.')[2]}",
+                )
             return run(*words[:-1], text)
 
         module.assert_python_ok = ok
@@ -89,7 +109,11 @@ class OnTheGrid(_named("ExecutorMixin")):  # type: ignore[misc]
 
 for mixin in MIXINS:
     own = () if mixin.endswith("Mixin") else (OnTheGrid,)
-    case = type(f"Test{mixin}", (_named(mixin), *own, _named("BaseTestCase")), {"executor_type": grid.Executor})
+    case = type(
+        f"Test{mixin}",
+        (_named(mixin), *own, _named("BaseTestCase")),
+        {"executor_type": grid.Executor},
+    )
     for name, reason in EXPECTED.items():
         if hasattr(case, name):
             setattr(case, name, pytest.mark.xfail(reason=reason, strict=True)(getattr(case, name)))

@@ -32,7 +32,9 @@ grid.Executor(mp_context=3)
 def test_refs_pass_for_what_they_stand_for(tmp_path: Path) -> None:
     script = tmp_path / "job.py"
     script.write_text(SCRIPT)
-    out, err, _ = api.run(["--no-error-summary", "--follow-imports=silent", "--config-file=", str(script)])
+    out, err, _ = api.run(
+        ["--no-error-summary", "--follow-imports=silent", "--config-file=", str(script)]
+    )
     assert err == ""
     said = [line.partition(": ")[2] for line in out.splitlines()]
     assert said == [

@@ -1,4 +1,6 @@
-"""Calls from within a task: the session of a worker, whose main thread reads the channel while it waits."""
+"""Calls from within a task: the session of a worker, whose main thread reads the channel while it
+waits.
+"""
 
 from __future__ import annotations
 
@@ -49,14 +51,18 @@ def test_next_task_has_no_stages_at_first(worker: FakePeer) -> None:
 def test_waiting_gives_the_slot_up_and_takes_it_back(worker: FakePeer) -> None:
     worker.release.clear()
     future = grid.submit(square, 2)
-    threading.Thread(target=lambda: (worker.wait_for(lambda: worker.of(wire.Waiting)), worker.release.set())).start()
+    threading.Thread(
+        target=lambda: (worker.wait_for(lambda: worker.of(wire.Waiting)), worker.release.set())
+    ).start()
     assert future.result(PATIENCE_S) == 4
     worker.wait_for(lambda: len(worker.of(wire.Waiting)) == 2)
     assert [message.blocked for message in worker.of(wire.Waiting)] == [True, False]
 
 
 def test_waiting_for_the_peer_keeps_the_slot(worker: FakePeer) -> None:
-    """Others started in its place would ask for the same blob and wait, too: hundreds of processes for one fetch."""
+    """Others started in its place would ask for the same blob and wait, too: hundreds of processes
+    for one fetch.
+    """
     ref = grid.put(os.urandom(wire.INLINE_BYTES_MAX + 1))  # nobody has loaded it in this process
     assert len(ref.get()) == wire.INLINE_BYTES_MAX + 1
     worker.wait_for(lambda: worker.of(wire.Put) and worker.of(wire.Fetch))
@@ -69,7 +75,9 @@ def test_wait_and_as_completed_read_the_channel(worker: FakePeer) -> None:
     assert len(done) == 20
     assert not pending
     more = [grid.submit(square, x) for x in range(20)]
-    assert sorted(f.result() for f in concurrent.futures.as_completed(more, 20)) == [x * x for x in range(20)]
+    assert sorted(f.result() for f in concurrent.futures.as_completed(more, 20)) == [
+        x * x for x in range(20)
+    ]
     assert current().reading.thread is None
     assert worker.of(wire.Waiting)
 
@@ -92,7 +100,9 @@ def test_threads_of_a_task_may_call_too(worker: FakePeer) -> None:
 
 def test_asyncio_in_a_task(worker: FakePeer) -> None:
     async def main() -> list[int]:
-        return list(await asyncio.gather(*(asyncio.wrap_future(grid.submit(square, x)) for x in range(10))))
+        return list(
+            await asyncio.gather(*(asyncio.wrap_future(grid.submit(square, x)) for x in range(10)))
+        )
 
     assert asyncio.run(main()) == [x * x for x in range(10)]
 
@@ -114,7 +124,9 @@ def test_task_that_returns_waits_for_what_it_left(worker: FakePeer) -> None:
     worker.release.clear()
     future = grid.submit(square, 3)
     grid.map(square, range(10))
-    threading.Thread(target=lambda: (worker.wait_for(lambda: worker.of(wire.Waiting)), worker.release.set())).start()
+    threading.Thread(
+        target=lambda: (worker.wait_for(lambda: worker.of(wire.Waiting)), worker.release.set())
+    ).start()
     current().finish_task(False)
     assert future.done()
     assert current().stages.all() == []

@@ -1,4 +1,6 @@
-"""What an engine leaves behind is ended: daemons too, and also when the runner is gone without a word."""
+"""What an engine leaves behind is ended: daemons too, and also when the runner is gone without a
+word.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +16,9 @@ import pytest
 from benchmarks.rivals import keeper
 from tests import PATIENCE_S
 
-pytestmark = pytest.mark.skipif(not sys.platform.startswith("linux"), reason="subreapers are Linux's")
+pytestmark = pytest.mark.skipif(
+    not sys.platform.startswith("linux"), reason="subreapers are Linux's"
+)
 
 DAEMON = """
 import os, sys, time
@@ -31,9 +35,18 @@ sys.exit(7)
 
 
 def kept(stay_s: float) -> tuple[subprocess.Popen[str], int, int]:
-    """A command with a daemon, under a keeper: (the keeper, the lifeline's other end, the daemon's pid)."""
+    """A command with a daemon, under a keeper: (the keeper, the lifeline's other end, the daemon's
+    pid).
+    """
     theirs, ours = os.pipe()
-    command = [sys.executable, keeper.__file__, str(theirs), sys.executable, "-c", DAEMON.format(stay_s=stay_s)]
+    command = [
+        sys.executable,
+        keeper.__file__,
+        str(theirs),
+        sys.executable,
+        "-c",
+        DAEMON.format(stay_s=stay_s),
+    ]
     process = subprocess.Popen(command, stdout=subprocess.PIPE, text=True, pass_fds=[theirs])
     os.close(theirs)
     assert process.stdout is not None

@@ -22,11 +22,15 @@ def run(folder: Path, *words: str) -> dict[str, Any]:
     rivals([*words, "--small", "--rounds", "1", "--json", str(path)])
     told = json.loads(path.read_text())
     assert told["disagreements"] == []
-    assert {row["row"]: row["failures"] for row in told["rows"]} == {row["row"]: {} for row in told["rows"]}
+    assert {row["row"]: row["failures"] for row in told["rows"]} == {
+        row["row"]: {} for row in told["rows"]
+    }
     return {row["row"]: row["rounds"][0] for row in told["rows"]}
 
 
-def test_engines_of_the_standard_library(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_engines_of_the_standard_library(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     corpus = tmp_path / "texts"
     corpus.mkdir()
     for i in range(20):
@@ -54,7 +58,9 @@ def test_ours_in_both_ways(tmp_path: Path) -> None:
 def test_an_engine_that_breaks_is_told_and_ended() -> None:
     with Session("pool", 2) as session:
         assert "error" in session.ask("killed", "killed", {"seconds": 0.4, "task_s": 0.02}, 60.0)
-        assert "unsupported" in session.ask("peers", "many_workers", {"nodes": 2, "slots": 1, "seconds": 1, "task_s": 0.1}, 60.0)
+        assert "unsupported" in session.ask(
+            "peers", "many_workers", {"nodes": 2, "slots": 1, "seconds": 1, "task_s": 0.1}, 60.0
+        )
     with pytest.raises(Failed, match="no result within"), Session("pool", 2) as session:
         session.ask("round_trip", "round_trip", {"count": 10**9, "budget_s": 1e6}, 0.2)
 
@@ -62,7 +68,11 @@ def test_an_engine_that_breaks_is_told_and_ended() -> None:
 def test_limits_of_this_machine(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     path = tmp_path / "limits.json"
     limits(["--only", "hashing", "disk", "--seconds", "0.02", "--json", str(path)])
-    assert all(sample > 0 for limit in json.loads(path.read_text())["limits"] for sample in limit["samples"])
+    assert all(
+        sample > 0
+        for limit in json.loads(path.read_text())["limits"]
+        for sample in limit["samples"]
+    )
     assert "BLAKE3, 1 MiB" in capsys.readouterr().out
 
 

@@ -32,17 +32,26 @@ class Grid:
         path = os.pathsep.join([str(FAKE_SITE), str(ROOT)])
         self.environment = shell(path, GRID_HOME=str(home), TERM="xterm", TMPDIR=str(folder))
 
-    def __call__(self, *words: str, stdin: str = "", **environment: str) -> subprocess.CompletedProcess[str]:
-        """Run a command: in this process, which is quick, unless it needs the fakes or starts processes."""
+    def __call__(
+        self, *words: str, stdin: str = "", **environment: str
+    ) -> subprocess.CompletedProcess[str]:
+        """Run a command: in this process, which is quick, unless it needs the fakes or starts
+        processes.
+        """
         if not stdin and not environment and words and words[0] not in ("submit", "join"):
             return self._here(*words)
         command = Program([*PROGRAM, *words], self.environment | environment, self.folder, stdin)
         with contextlib.closing(command):
             status = command.wait(PATIENCE_S)
-            return subprocess.CompletedProcess(words, status, command.read("stdout"), command.read("stderr"))
+            return subprocess.CompletedProcess(
+                words, status, command.read("stdout"), command.read("stderr")
+            )
 
     def _here(self, *words: str) -> subprocess.CompletedProcess[str]:
-        streams = {name: io.TextIOWrapper(io.BytesIO(), encoding="utf-8", write_through=True) for name in ("stdout", "stderr")}
+        streams = {
+            name: io.TextIOWrapper(io.BytesIO(), encoding="utf-8", write_through=True)
+            for name in ("stdout", "stderr")
+        }
         with pytest.MonkeyPatch.context() as patch:
             for name, stream in streams.items():
                 patch.setattr(sys, name, stream)
@@ -60,8 +69,15 @@ class Grid:
     @contextlib.contextmanager
     def start(self, *words: str, **options: Any) -> Iterator[subprocess.Popen[str]]:
         """Start a command; it is killed at the latest when the context ends."""
-        options = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE, "stdin": subprocess.DEVNULL, **options}
-        with subprocess.Popen([*PROGRAM, *words], text=True, cwd=self.folder, env=self.environment, **options) as process:
+        options = {
+            "stdout": subprocess.PIPE,
+            "stderr": subprocess.PIPE,
+            "stdin": subprocess.DEVNULL,
+            **options,
+        }
+        with subprocess.Popen(
+            [*PROGRAM, *words], text=True, cwd=self.folder, env=self.environment, **options
+        ) as process:
             try:
                 yield process
             finally:

@@ -1,4 +1,6 @@
-"""The commands that ask a running peer: what they print for people, what for programs, how they fail."""
+"""The commands that ask a running peer: what they print for people, what for programs, how they
+fail.
+"""
 
 from __future__ import annotations
 
@@ -50,7 +52,16 @@ def test_status_json(peer: Grid) -> None:
     found = peer.json("status", "--json")
     assert found["schema"] == 1
     assert set(found) >= {"grid", "self", "peers", "jobs"}
-    assert set(found["peers"][0]) >= {"id", "name", "owner", "address", "state", "slots", "leads", "version"}
+    assert set(found["peers"][0]) >= {
+        "id",
+        "name",
+        "owner",
+        "address",
+        "state",
+        "slots",
+        "leads",
+        "version",
+    }
     assert found["peers"][0]["slots"] == {"total": 4, "busy": 1}
     assert len(found["peers"][0]["leads"][0]) == 64
 
@@ -73,7 +84,9 @@ def test_no_peer_where_no_grid_was_joined(grid: Grid, words: str) -> None:
     assert not grid.home.exists()
 
 
-@pytest.mark.parametrize(("command", "status"), [("status", 3), ("jobs", 3), ("wait", 125), ("result", 125)])
+@pytest.mark.parametrize(
+    ("command", "status"), [("status", 3), ("jobs", 3), ("wait", 125), ("result", 125)]
+)
 def test_no_peer_as_json(grid: Grid, command: str, status: int) -> None:
     done = grid(command, *(["ab"] if status == 125 else []), "--json")
     assert done.returncode == status
@@ -129,10 +142,16 @@ def test_wrong_use_is_one_line_and_status_2(grid: Grid, words: str, message: str
 
 
 def test_misspelt_command(grid: Grid) -> None:
-    assert error_line(grid("sumbit")) == "error: no such command 'sumbit'. Did you mean 'submit'? See: grid --help"
+    assert (
+        error_line(grid("sumbit"))
+        == "error: no such command 'sumbit'. Did you mean 'submit'? See: grid --help"
+    )
 
 
-@pytest.mark.parametrize("words", [("status", "--json", "--nosuch"), ("submit", "--json", "job.py"), ("cancel", "--json")])
+@pytest.mark.parametrize(
+    "words",
+    [("status", "--json", "--nosuch"), ("submit", "--json", "job.py"), ("cancel", "--json")],
+)
 def test_wrong_use_as_json(grid: Grid, words: tuple[str, ...]) -> None:
     done = grid(*words)
     assert done.returncode == 2
@@ -147,9 +166,14 @@ def test_invite(peer: Grid) -> None:
     done = peer("invite")
     assert done.stdout.startswith("grid1")
     assert len(done.stdout.split()) == 1
-    found = peer.json("invite", "--uses", "3", "--expires", "2h", "--role", "worker", "--same-owner", "--json")
+    found = peer.json(
+        "invite", "--uses", "3", "--expires", "2h", "--role", "worker", "--same-owner", "--json"
+    )
     assert found["invite"].startswith("grid1")
-    assert peer.calls()[-1] == ("invite", {"uses": 3, "expires_s": 7200.0, "role": "worker", "same_owner": True})
+    assert peer.calls()[-1] == (
+        "invite",
+        {"uses": 3, "expires_s": 7200.0, "role": "worker", "same_owner": True},
+    )
 
 
 def test_trust_revoke_leave(peer: Grid) -> None:
@@ -169,7 +193,9 @@ def test_jobs_show_explain(peer: Grid) -> None:
     assert "\x1b" not in table
     found = peer.json("show", job[:4], "--json")
     assert found["id"] == job
-    assert {"epoch", "leader", "replicas", "recovered", "stages", "peers", "exit_code"} <= set(found)
+    assert {"epoch", "leader", "replicas", "recovered", "stages", "peers", "exit_code"} <= set(
+        found
+    )
     text = peer("show", "last").stdout
     assert "count" in text
     assert text.splitlines()[-2:] == ["MACHINE   TASKS FINISHED", "aaaaaaaa  5"]
@@ -197,7 +223,9 @@ def test_show_of_a_job_without_a_leader(monkeypatch: pytest.MonkeyPatch, peer: G
 
 def test_show_of_a_job_that_ended_twice(monkeypatch: pytest.MonkeyPatch, peer: Grid) -> None:
     other = {"branch": "ab" * 20, "state": "failed", "leader": "bb" * 20}
-    text = shown(monkeypatch, peer, state="finished", branch="cd" * 20, recovered=True, conflicts=[other])
+    text = shown(
+        monkeypatch, peer, state="finished", branch="cd" * 20, recovered=True, conflicts=[other]
+    )
     assert "outcomes   2, since it continued in two places. The other: failed on bbbbbbbb" in text
     assert "branch     cdcdcdcd" in text
     assert "(epoch 3)" in text
@@ -208,7 +236,9 @@ def test_jobs_tell_of_two_outcomes(monkeypatch: pytest.MonkeyPatch, peer: Grid) 
     peer("submit", "-d", peer.script(["hang"]))
     (row,) = peer.json("jobs", "--json")["jobs"]
     row |= {"conflict": True, "state": "finished"}
-    monkeypatch.setattr(Stream, "result", property(lambda self: [row], lambda self, value: None), raising=False)
+    monkeypatch.setattr(
+        Stream, "result", property(lambda self: [row], lambda self, value: None), raising=False
+    )
     _, line = peer("jobs").stdout.splitlines()
     assert "finished, two outcomes" in line
     assert "ended twice: grid show 00eeeeee" in line
@@ -221,7 +251,9 @@ def test_leave_that_would_lose_jobs_is_forced(peer: Grid) -> None:
 
 
 @pytest.mark.parametrize("words", [("logs", "last", "-f"), ("wait", "last"), ("result", "last")])
-def test_change_of_leaders_is_a_line_on_stderr(monkeypatch: pytest.MonkeyPatch, peer: Grid, words: tuple[str, ...]) -> None:
+def test_change_of_leaders_is_a_line_on_stderr(
+    monkeypatch: pytest.MonkeyPatch, peer: Grid, words: tuple[str, ...]
+) -> None:
     peer("submit", peer.script(["stdout", "abc\n"], FINISHED))
     plain = peer(*words)
     following = Stream.__next__
@@ -256,13 +288,18 @@ def test_ids_unknown_ambiguous_and_hostile(peer: Grid) -> None:
 
 
 @pytest.mark.parametrize("command", ["logs", "result", "wait", "show", "explain"])
-def test_machine_that_submitted_nothing_takes_the_latest_job_of_the_grid(peer: Grid, command: str) -> None:
+def test_machine_that_submitted_nothing_takes_the_latest_job_of_the_grid(
+    peer: Grid, command: str
+) -> None:
     for last in (["stdout", "first\n"], ["stdout", "second\n"]):
         peer("submit", peer.script(last, FINISHED))
     newest = peer(command, "01")
     (peer.home / "last").unlink()
     done = peer(command)
-    shown, expected = ([line for line in each.stdout.splitlines() if not line.endswith(" ago")] for each in (done, newest))
+    shown, expected = (
+        [line for line in each.stdout.splitlines() if not line.endswith(" ago")]
+        for each in (done, newest)
+    )
     assert (shown, done.returncode) == (expected, 0)
     assert "This is the grid's latest: job.py (01eeeeee, finished)" in done.stderr
     assert "you haven't submitted a job from this machine" in error_line(peer("cancel", "last"))
@@ -291,12 +328,20 @@ def test_cancel_wants_force_for_others(peer: Grid) -> None:
         ({"state": "failed", "exit_code": 3}, 3),
         ({"state": "failed", "exit_code": None, "signal": 9}, 137),
         ({"state": "failed", "error": {"code": "timeout", "message": "over its time"}}, 124),
-        ({"state": "failed", "error": {"code": "lost", "message": "all replicas are gone", "hint": "none"}}, 125),
+        (
+            {
+                "state": "failed",
+                "error": {"code": "lost", "message": "all replicas are gone", "hint": "none"},
+            },
+            125,
+        ),
         ({"state": "cancelled"}, 130),
     ],
     ids=lambda value: str(value) if isinstance(value, int) else "",
 )
-def test_submit_wait_and_result_end_as_the_driver_did(peer: Grid, outcome: dict[str, object], status: int) -> None:
+def test_submit_wait_and_result_end_as_the_driver_did(
+    peer: Grid, outcome: dict[str, object], status: int
+) -> None:
     assert peer("submit", peer.script(["stdout", "out\n"], ["final", outcome])).returncode == status
     assert peer("wait", "last").returncode == status
     found = peer("wait", "last", "--json")
@@ -343,7 +388,10 @@ def test_result_brings_all_files(peer: Grid) -> None:
     shutil.rmtree(peer.folder / "output")
     done = peer("result", "last")
     assert done.stdout == "out\n"
-    assert "2 files: output/a/b.txt and plot.png (13 B). To download: grid result 00eeeeee -o ." in done.stderr
+    assert (
+        "2 files: output/a/b.txt and plot.png (13 B). To download: grid result 00eeeeee -o ."
+        in done.stderr
+    )
     done = peer("result", "last", "-o", "got")
     assert done.returncode == 0
     assert {name: (peer.folder / "got" / name).read_text() for name in files} == files

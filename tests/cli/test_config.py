@@ -19,13 +19,23 @@ from grid.storage.disk import write_file
 
 @pytest.mark.parametrize(
     ("text", "size"),
-    [("4G", 4 << 30), ("512M", 512 << 20), ("1.5k", 1536), ("4096", 4096), ("2GiB", 2 << 30), ("3 MB", 3 << 20), ("1T", 1 << 40)],
+    [
+        ("4G", 4 << 30),
+        ("512M", 512 << 20),
+        ("1.5k", 1536),
+        ("4096", 4096),
+        ("2GiB", 2 << 30),
+        ("3 MB", 3 << 20),
+        ("1T", 1 << 40),
+    ],
 )
 def test_sizes(text: str, size: int) -> None:
     assert parse_size(text) == size
 
 
-@pytest.mark.parametrize("text", ["", "G", "-1G", "0", "4X", "4GG", "1e9", "4 G G", "9" * 30, "0.0001", "xG"])
+@pytest.mark.parametrize(
+    "text", ["", "G", "-1G", "0", "4X", "4GG", "1e9", "4 G G", "9" * 30, "0.0001", "xG"]
+)
 def test_what_is_no_size(text: str) -> None:
     with pytest.raises(ConfigError, match="is not a size"):
         parse_size(text)
@@ -33,13 +43,24 @@ def test_what_is_no_size(text: str) -> None:
 
 @pytest.mark.parametrize(
     ("text", "seconds"),
-    [("24h", 86400), ("90s", 90), ("1h30m", 5400), ("500ms", 0.5), ("2d", 172800), ("90", 90), ("1.5m", 90), ("1w", 604800)],
+    [
+        ("24h", 86400),
+        ("90s", 90),
+        ("1h30m", 5400),
+        ("500ms", 0.5),
+        ("2d", 172800),
+        ("90", 90),
+        ("1.5m", 90),
+        ("1w", 604800),
+    ],
 )
 def test_durations(text: str, seconds: float) -> None:
     assert parse_duration(text) == pytest.approx(seconds)
 
 
-@pytest.mark.parametrize("text", ["", "h", "-5s", "0", "5x", "1h30", "30 1h", "1h 30m ", "inf", "9" * 40])
+@pytest.mark.parametrize(
+    "text", ["", "h", "-5s", "0", "5x", "1h30", "30 1h", "1h 30m ", "inf", "9" * 40]
+)
 def test_what_is_no_duration(text: str) -> None:
     with pytest.raises(ConfigError, match="is not a duration"):
         parse_duration(text)
@@ -60,7 +81,9 @@ def test_addresses(text: str, address: tuple[str, int]) -> None:
     assert parse_address(config.format_address(address)) == address
 
 
-@pytest.mark.parametrize("text", ["", "host:", "host:70000", "a:b", "::1", "http://x:1", "a b:1", "host:-1"])
+@pytest.mark.parametrize(
+    "text", ["", "host:", "host:70000", "a:b", "::1", "http://x:1", "a b:1", "host:-1"]
+)
 def test_what_is_no_address(text: str) -> None:
     with pytest.raises(ConfigError, match="is not an address"):
         parse_address(text)
@@ -74,7 +97,9 @@ def test_home_is_private_and_laid_out(tmp_path: Path) -> None:
     assert Home.open(home.path).path == home.path
 
 
-def test_home_default_is_named_by_the_machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_home_default_is_named_by_the_machine(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.delenv("GRID_HOME", raising=False)
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     assert config.home_folder() == tmp_path / "peergrid" / config.machine_id()
@@ -128,13 +153,19 @@ def test_lock_names_the_holder_and_dies_with_it(tmp_path: Path) -> None:
         "with Home.open(sys.argv[1]).lock(): print('held', flush=True); sys.stdin.read()"
     )
     process = subprocess.Popen(
-        [sys.executable, "-c", hold, str(home.path)], stdin=subprocess.PIPE, stdout=subprocess.PIPE, cwd=Path(__file__).parents[2]
+        [sys.executable, "-c", hold, str(home.path)],
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+        cwd=Path(__file__).parents[2],
     )
     assert process.stdin is not None
     assert process.stdout is not None
     with process:
         assert process.stdout.readline() == b"held\n"
-        with pytest.raises(ConfigError, match=rf"already runs in .* \(pid {process.pid}\)"), home.lock():
+        with (
+            pytest.raises(ConfigError, match=rf"already runs in .* \(pid {process.pid}\)"),
+            home.lock(),
+        ):
             pass
         process.kill()
     with home.lock(), pytest.raises(ConfigError, match=f"pid {os.getpid()}"), home.lock():
@@ -151,9 +182,16 @@ def test_settings_saved_and_beaten(tmp_path: Path) -> None:
     assert bare.name
     assert bare.tags == ()
     assert not home.settings.exists()
-    home.settle(JoinOptions(listen="127.0.0.1:0", tags=("gpu", "big"), slots=3, memory_bytes=1 << 30))
+    home.settle(
+        JoinOptions(listen="127.0.0.1:0", tags=("gpu", "big"), slots=3, memory_bytes=1 << 30)
+    )
     later = home.settle(JoinOptions(slots=5, no_work=True))
-    assert (later.listen, later.tags, later.slots, later.memory_bytes) == ("127.0.0.1:0", ("gpu", "big"), 5, 1 << 30)
+    assert (later.listen, later.tags, later.slots, later.memory_bytes) == (
+        "127.0.0.1:0",
+        ("gpu", "big"),
+        5,
+        1 << 30,
+    )
     assert home.settle(JoinOptions(no_work=False), save=False).no_work is False
     assert home.settle(JoinOptions(), save=False).no_work is True
     assert json.loads(home.settings.read_text())["slots"] == 5

@@ -15,7 +15,15 @@ import pytest
 import trio
 
 from grid.ipc import frames
-from grid.ipc.control_client import REQUEST_BYTES_MAX, Client, ConnectionLost, ControlError, NoPeer, Request, socket_address
+from grid.ipc.control_client import (
+    REQUEST_BYTES_MAX,
+    Client,
+    ConnectionLost,
+    ControlError,
+    NoPeer,
+    Request,
+    socket_address,
+)
 from grid.peer import control
 from grid.peer.control import Call, Control
 from grid.peer.home import Home
@@ -123,7 +131,10 @@ async def ask(server: Server, method: str, **params: Any) -> Any:
 
 
 async def test_call(server: Server) -> None:
-    assert await ask(server, "echo", a=1, b=[b"\0\xff", None, {"c": "ü"}]) == {"a": 1, "b": [b"\0\xff", None, {"c": "ü"}]}
+    assert await ask(server, "echo", a=1, b=[b"\0\xff", None, {"c": "ü"}]) == {
+        "a": 1,
+        "b": [b"\0\xff", None, {"c": "ü"}],
+    }
 
 
 async def test_stream_then_call_on_one_connection(server: Server) -> None:
@@ -143,19 +154,37 @@ async def test_bodies_of_every_size_arrive_whole(server: Server) -> None:
     def work() -> list[int]:
         with Client.open(server.home.path) as client:
             sizes = []
-            for size in (0, 1, control.RECEIVE_BYTES - 1, control.RECEIVE_BYTES, 3 << 20, frames.BODY_BYTES_MAX):
+            for size in (
+                0,
+                1,
+                control.RECEIVE_BYTES - 1,
+                control.RECEIVE_BYTES,
+                3 << 20,
+                frames.BODY_BYTES_MAX,
+            ):
                 sizes += [len(body) for _, _, body in client.stream("count", n=2, size=size)]
             return sizes
 
     sizes = await in_thread(work)
-    assert sizes[::2] == [0, 1, control.RECEIVE_BYTES - 1, control.RECEIVE_BYTES, 3 << 20, frames.BODY_BYTES_MAX]
+    assert sizes[::2] == [
+        0,
+        1,
+        control.RECEIVE_BYTES - 1,
+        control.RECEIVE_BYTES,
+        3 << 20,
+        frames.BODY_BYTES_MAX,
+    ]
 
 
 @pytest.mark.parametrize("method", ["refuse", "refuse_in_nursery"])
 async def test_error_reaches_the_caller(server: Server, method: str) -> None:
     with pytest.raises(ControlError) as caught:
         await ask(server, method)
-    assert (caught.value.code, caught.value.message, caught.value.hint) == ("no", "it can't be", "try another")
+    assert (caught.value.code, caught.value.message, caught.value.hint) == (
+        "no",
+        "it can't be",
+        "try another",
+    )
 
 
 async def test_unknown_method(server: Server) -> None:
@@ -164,8 +193,13 @@ async def test_unknown_method(server: Server) -> None:
 
 
 @pytest.mark.parametrize("method", ["crash", "own_network"])
-async def test_handler_fault_is_logged_and_harms_nobody(server: Server, method: str, caplog: pytest.LogCaptureFixture) -> None:
-    with caplog.at_level(logging.ERROR), pytest.raises(ControlError, match="failed inside the peer") as caught:
+async def test_handler_fault_is_logged_and_harms_nobody(
+    server: Server, method: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    with (
+        caplog.at_level(logging.ERROR),
+        pytest.raises(ControlError, match="failed inside the peer") as caught,
+    ):
         await ask(server, method)
     assert caught.value.code == "internal"
     assert caplog.text.count("\n") == 1
@@ -259,7 +293,9 @@ def test_no_peer(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("folder", ["home", "deep" * 30])
-async def test_socket_left_by_a_killed_peer_is_replaced(tmp_path: Path, nursery: trio.Nursery, folder: str) -> None:
+async def test_socket_left_by_a_killed_peer_is_replaced(
+    tmp_path: Path, nursery: trio.Nursery, folder: str
+) -> None:
     home = Home.open(tmp_path / folder, create=True)
     with socket.socket(socket.AF_UNIX) as dead, socket_address(home.path) as address:
         dead.bind(address)
@@ -300,7 +336,9 @@ async def test_garbage_ends_its_connection_with_a_word(server: Server, data: byt
 async def test_request_over_the_bound(server: Server) -> None:
     with pytest.raises(ControlError, match="is over 1 MiB"):
         await ask(server, "echo", x=bytes(REQUEST_BYTES_MAX))
-    assert b"the request is over 1 MiB" in await raw(server, struct.pack("<II", 3 << 20, 0) + bytes(2 << 20))
+    assert b"the request is over 1 MiB" in await raw(
+        server, struct.pack("<II", 3 << 20, 0) + bytes(2 << 20)
+    )
     assert await ask(server, "echo", x=1) == {"x": 1}
 
 
@@ -314,7 +352,8 @@ async def test_clients_are_bounded(server: Server, monkeypatch: pytest.MonkeyPat
     monkeypatch.setattr(control, "CLIENTS_MAX", 2)
     path = str(server.home.path / "control.sock")
     async with await trio.open_unix_socket(path) as one, await trio.open_unix_socket(path):
-        await one.send_all(frames.encode(Request(1, "echo")))  # its answer shows that both are served
+        # its answer shows that both are served
+        await one.send_all(frames.encode(Request(1, "echo")))
         await one.receive_some()
         with pytest.raises(ControlError, match="already serves"):
             await ask(server, "hang")

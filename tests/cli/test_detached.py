@@ -1,4 +1,6 @@
-"""What is said around a job that outlives the command: durable or not, and when this machine's peer goes away for good."""
+"""What is said around a job that outlives the command: durable or not, and when this machine's peer
+goes away for good.
+"""
 
 from __future__ import annotations
 
@@ -41,21 +43,31 @@ def detached(job: Job, home: Any, events: Iterator[Event]) -> int:
     return _detached(job, home, cast(Any, events))
 
 
-def test_id_alone_is_on_stdout_and_what_it_is_worth_on_stderr(capfd: pytest.CaptureFixture[str], job: Job, home: Any) -> None:
+def test_id_alone_is_on_stdout_and_what_it_is_worth_on_stderr(
+    capfd: pytest.CaptureFixture[str], job: Job, home: Any
+) -> None:
     warning = "leave this machine on: no other one keeps a copy of the job"
-    events: list[Event] = [("submitted", {"job": JOB}, b""), ("note", {"text": warning}, b""), ("accepted", {"job": JOB}, b"")]
+    events: list[Event] = [
+        ("submitted", {"job": JOB}, b""),
+        ("note", {"text": warning}, b""),
+        ("accepted", {"job": JOB}, b""),
+    ]
     assert detached(job, home, iter(events)) == 0
     out, err = capfd.readouterr()
     assert (out, err) == (f"{JOB}\n", f"job.py is running ({JOB[:8]}). L{warning[1:]}.\n")
     assert home.remembered[-1] == JOB
 
 
-def test_a_job_that_has_failed_already_is_not_called_done(capfd: pytest.CaptureFixture[str], job: Job, home: Any) -> None:
+def test_a_job_that_has_failed_already_is_not_called_done(
+    capfd: pytest.CaptureFixture[str], job: Job, home: Any
+) -> None:
     assert detached(job, home, iter([("accepted", {"job": JOB, "failure": "no room"}, b"")])) == 0
     assert capfd.readouterr() == (f"{JOB}\n", f"job.py has failed ({JOB[:8]}): no room\n")
 
 
-def test_interrupt_before_the_job_is_durable_says_that_it_runs(capfd: pytest.CaptureFixture[str], job: Job, home: Any) -> None:
+def test_interrupt_before_the_job_is_durable_says_that_it_runs(
+    capfd: pytest.CaptureFixture[str], job: Job, home: Any
+) -> None:
     def events() -> Iterator[Event]:
         yield "submitted", {"job": JOB}, b""
         raise KeyboardInterrupt
@@ -87,7 +99,9 @@ def follower(tmp_path: Path) -> Follower:
     return made
 
 
-def test_peer_that_does_not_come_back_leaves_the_way_to_the_job(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_peer_that_does_not_come_back_leaves_the_way_to_the_job(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
     monkeypatch.setattr(follow, "RECONNECT_S", -1.0)
     with pytest.raises(Failure) as caught:
         follower(tmp_path)._reconnect()
@@ -95,14 +109,20 @@ def test_peer_that_does_not_come_back_leaves_the_way_to_the_job(monkeypatch: pyt
     assert f"on another machine of the grid: grid logs -f {JOB[:8]}" in caught.value.hint
 
 
-def test_peer_that_comes_back_is_asked_from_where_the_output_stopped(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_peer_that_comes_back_is_asked_from_where_the_output_stopped(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
     asked: list[dict[str, Any]] = []
-    client = SimpleNamespace(stream=lambda method, **params: asked.append(params), close=lambda: None)
+    client = SimpleNamespace(
+        stream=lambda method, **params: asked.append(params), close=lambda: None
+    )
     monkeypatch.setattr(Client, "open", lambda home: client)
     made = follower(tmp_path)
     made._show("stdout", {"offset": 0}, b"five\n", lambda job: None)
     made._show("stderr", {"offset": 0}, b"seven!\n", lambda job: None)
-    made._show("print", {"stage": 0, "index": 1, "next": 9, "by": "cc:2"}, b"line\n", lambda job: None)
+    made._show(
+        "print", {"stage": 0, "index": 1, "next": 9, "by": "cc:2"}, b"line\n", lambda job: None
+    )
     made._reconnect()
     shown = [(1, 0, 5, digest(b"five\n")), (2, 0, 7, digest(b"seven!\n"))]
     where = {"from_stdout": 5, "from_stderr": 7, "from_print": 9, "by": "cc:2", "shown": shown}

@@ -23,16 +23,30 @@ PAGE = b"l" * 32
 
 
 def peer_with(page: bytes) -> tuple[Any, str, list[dict[str, Any]]]:
-    """Return the first arguments of `fetch` for a job with one page. Its files are cut from ten digits."""
+    """Return the first arguments of `fetch` for a job with one page. Its files are cut from ten
+    digits.
+    """
     blobs = {PACK.id.hex(): b"0123456789", PAGE.hex(): page}
-    client = SimpleNamespace(stream=lambda _, job, name, blob, start, size, whole: [("", {}, blobs[blob][start : start + size])])
-    entries = [OutputFile(listing.STAND_IN, BlobRef(PAGE, len(page)), start=1), OutputFile(listing.STAND_IN, PACK)]
+    client = SimpleNamespace(
+        stream=lambda _, job, name, blob, start, size, whole: [
+            ("", {}, blobs[blob][start : start + size])
+        ]
+    )
+    entries = [
+        OutputFile(listing.STAND_IN, BlobRef(PAGE, len(page)), start=1),
+        OutputFile(listing.STAND_IN, PACK),
+    ]
     return client, "job", [listing.entry_of(entry) for entry in entries]
 
 
 def fetch(into: Path, modes: dict[str, int]) -> dict[str, int]:
     """Fetch files with these recorded modes, and return the modes that they get."""
-    download.fetch(*peer_with(listing.pack_page([OutputFile(name, PACK, mode, 0, 1) for name, mode in modes.items()])), into)
+    download.fetch(
+        *peer_with(
+            listing.pack_page([OutputFile(name, PACK, mode, 0, 1) for name, mode in modes.items()])
+        ),
+        into,
+    )
     return {name: stat.S_IMODE((into / name).stat().st_mode) for name in modes}
 
 
@@ -44,18 +58,28 @@ def mask(request: pytest.FixtureRequest) -> Iterator[int]:
 
 
 def test_files_on_a_page_come_home(tmp_path: Path) -> None:
-    page = listing.pack_page([OutputFile(f"out/{i}", PACK, 0o666, i, 2) for i in range(9)] + [OutputFile("empty", PACK)])
+    page = listing.pack_page(
+        [OutputFile(f"out/{i}", PACK, 0o666, i, 2) for i in range(9)] + [OutputFile("empty", PACK)]
+    )
     download.fetch(*peer_with(page), tmp_path)
-    assert {path.name: path.read_text() for path in (tmp_path / "out").iterdir()} == {str(i): f"{i}{i + 1}" for i in range(9)}
+    assert {path.name: path.read_text() for path in (tmp_path / "out").iterdir()} == {
+        str(i): f"{i}{i + 1}" for i in range(9)
+    }
     assert sorted(os.listdir(tmp_path)) == ["empty", "out"]
 
 
 @pytest.mark.parametrize(
     "page",
-    [b"garbage", zlib.compress(b"\x91\x01"), listing.pack_page([OutputFile(str(i), PACK) for i in range(4)])],
+    [
+        b"garbage",
+        zlib.compress(b"\x91\x01"),
+        listing.pack_page([OutputFile(str(i), PACK) for i in range(4)]),
+    ],
     ids=["not packed", "no rows", "too many rows"],
 )
-def test_damaged_page_is_an_error_and_nothing_is_written(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, page: bytes) -> None:
+def test_damaged_page_is_an_error_and_nothing_is_written(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, page: bytes
+) -> None:
     monkeypatch.setattr(limits, "OUTPUT_FILES_MAX", 3)
     with pytest.raises(Failure, match="list of files is damaged"):
         download.fetch(*peer_with(page), tmp_path)
@@ -63,12 +87,20 @@ def test_damaged_page_is_an_error_and_nothing_is_written(tmp_path: Path, monkeyp
 
 
 def test_new_files_and_folders_get_the_users_umask(tmp_path: Path, mask: int) -> None:
-    modes = {"a/plain": 0o666, "a/program": 0o777, "key": 0o600, "private": stat.S_IFDIR | 0o700, "empty": stat.S_IFDIR | 0o777}
+    modes = {
+        "a/plain": 0o666,
+        "a/program": 0o777,
+        "key": 0o600,
+        "private": stat.S_IFDIR | 0o700,
+        "empty": stat.S_IFDIR | 0o777,
+    }
     assert fetch(tmp_path, modes) == {name: mode & 0o777 & ~mask for name, mode in modes.items()}
     assert stat.S_IMODE((tmp_path / "a").stat().st_mode) == 0o777 & ~mask
 
 
-def test_overwritten_file_keeps_its_mode_unless_the_script_chose_one(tmp_path: Path, mask: int) -> None:
+def test_overwritten_file_keeps_its_mode_unless_the_script_chose_one(
+    tmp_path: Path, mask: int
+) -> None:
     for name, mode in {"private": 0o600, "shared": 0o664, "program": 0o750, "key": 0o644}.items():
         (tmp_path / name).touch()
         (tmp_path / name).chmod(mode)
@@ -81,9 +113,19 @@ def test_setgid_folder_and_default_acl_work_as_for_plain_python(tmp_path: Path, 
     os.chown(tmp_path, -1, group)
     tmp_path.chmod(0o2770)
     owner, owning_group, named_group, limit, others = 0x01, 0x04, 0x08, 0x10, 0x20
-    rules = [(owner, 7, -1), (owning_group, 7, -1), (named_group, 7, 4243), (limit, 7, -1), (others, 0, -1)]
+    rules = [
+        (owner, 7, -1),
+        (owning_group, 7, -1),
+        (named_group, 7, 4243),
+        (limit, 7, -1),
+        (others, 0, -1),
+    ]
     try:
-        os.setxattr(tmp_path, "system.posix_acl_default", struct.pack("<I", 2) + b"".join(struct.pack("<HHi", *r) for r in rules))
+        os.setxattr(
+            tmp_path,
+            "system.posix_acl_default",
+            struct.pack("<I", 2) + b"".join(struct.pack("<HHi", *r) for r in rules),
+        )
     except (OSError, AttributeError):
         pytest.skip("this disk has no ACLs")
     (tmp_path / "plain").mkdir()
@@ -91,7 +133,11 @@ def test_setgid_folder_and_default_acl_work_as_for_plain_python(tmp_path: Path, 
 
     def rights(name: str) -> tuple[int, int, bytes]:
         status = (tmp_path / name).stat()
-        return status.st_mode, status.st_gid, os.getxattr(tmp_path / name, "system.posix_acl_access")
+        return (
+            status.st_mode,
+            status.st_gid,
+            os.getxattr(tmp_path / name, "system.posix_acl_access"),
+        )
 
     for _ in ("new", "overwritten"):
         assert fetch(tmp_path, {"job/file": 0o666}) == {"job/file": 0o660}

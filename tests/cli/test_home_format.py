@@ -23,7 +23,10 @@ def old_home(tmp_path: Path) -> Home:
 
 def contents(folder: Path) -> dict[Path, tuple[int, bytes]]:
     paths = folder, *folder.rglob("*")
-    return {path: (path.stat().st_mtime_ns, path.read_bytes() if path.is_file() else b"") for path in paths}
+    return {
+        path: (path.stat().st_mtime_ns, path.read_bytes() if path.is_file() else b"")
+        for path in paths
+    }
 
 
 def test_a_new_home_has_the_current_format(tmp_path):
@@ -54,7 +57,9 @@ def test_a_home_is_not_migrated_under_a_running_peer(old_home):
 
 @pytest.mark.parametrize(("tick_s", "lines"), [(0, 0), (10, 3)])
 def test_only_a_slow_migration_shows_progress(old_home, monkeypatch, capsys, tick_s, lines):
-    monkeypatch.setitem(migration.STEPS, 3, [lambda home, progress: [progress(done, 3) for done in (1, 2, 3)]])
+    monkeypatch.setitem(
+        migration.STEPS, 3, [lambda home, progress: [progress(done, 3) for done in (1, 2, 3)]]
+    )
     open_migrated(old_home.path, clock=itertools.count(0, tick_s).__next__)
     assert capsys.readouterr().err.count(" of 3.") == lines
 
@@ -83,7 +88,11 @@ def test_a_newer_home_is_refused_untouched(grid: Grid, command):
     assert contents(home.path) == before
 
 
-@pytest.mark.parametrize("content", [b"", b"three", b"0", b"-3", b"3.5", b"\xff", b"9" * 5000], ids=lambda data: repr(data[:5]))
+@pytest.mark.parametrize(
+    "content",
+    [b"", b"three", b"0", b"-3", b"3.5", b"\xff", b"9" * 5000],
+    ids=lambda data: repr(data[:5]),
+)
 def test_a_damaged_format_file_is_an_error_and_stays(old_home, content):
     old_home.format.write_bytes(content)
     before = contents(old_home.path)

@@ -89,7 +89,22 @@ def test_settings_are_remembered_from_the_join_that_worked(grid: Grid) -> None:
     done = grid("join", "-d", "--slots", "9", FAKE_PORT_TAKEN="1")
     assert done.returncode == 1
     assert "the port is taken. Choose another with: --listen" in error_line(done)
-    grid("join", "-d", *LISTEN, "--slots", "3", "--name", "box", "--tag", "a", "--tag", "b", "--memory", "1G", "--no-work")
+    grid(
+        "join",
+        "-d",
+        *LISTEN,
+        "--slots",
+        "3",
+        "--name",
+        "box",
+        "--tag",
+        "a",
+        "--tag",
+        "b",
+        "--memory",
+        "1G",
+        "--no-work",
+    )
     assert settled() == ["127.0.0.1:0", 3, "box"]
     grid("join", "-d", "--slots", "2")
     assert settled() == ["127.0.0.1:0", 2, "box"]
@@ -145,7 +160,8 @@ def test_reader_of_the_first_line_goes_away(grid: Grid) -> None:
         assert process.stderr is not None
         assert "Serving" in process.stderr.readline()
         process.stdout.close()
-        assert grid("invite", "--uses", "77").returncode == 0  # the fake reports a fresh invite then
+        # the fake reports a fresh invite then
+        assert grid("invite", "--uses", "77").returncode == 0
         assert "That invite was used" in "".join(process.stderr.readline() for _ in range(3))
         assert grid("leave").returncode == 0
         assert process.wait(PATIENCE_S) == 0
@@ -163,7 +179,10 @@ def test_peer_may_have_more_files_open_than_usual() -> None:
     try:
         resource.setrlimit(resource.RLIMIT_NOFILE, (min(soft, 256), hard))
         raise_descriptor_limit()
-        assert resource.getrlimit(resource.RLIMIT_NOFILE) == (hard if 0 <= hard < 8192 else 8192, hard)
+        assert resource.getrlimit(resource.RLIMIT_NOFILE) == (
+            hard if 0 <= hard < 8192 else 8192,
+            hard,
+        )
         resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
         raise_descriptor_limit()
         assert resource.getrlimit(resource.RLIMIT_NOFILE) == (hard, hard)

@@ -23,7 +23,9 @@ SECOND = (*FIRST, "files")
 
 @pytest.fixture
 def start(tmp_path: Path, nursery: trio.Nursery, monkeypatch: pytest.MonkeyPatch) -> Any:
-    """Return a function that starts a peer with some methods, and returns the list of those it has served."""
+    """Return a function that starts a peer with some methods, and returns the list of those it has
+    served.
+    """
     monkeypatch.setattr(release.NOTICE, "_shown", "")
 
     async def start(methods: tuple[str, ...], version: str = "") -> list[str]:
@@ -43,7 +45,9 @@ def start(tmp_path: Path, nursery: trio.Nursery, monkeypatch: pytest.MonkeyPatch
             return {"version": version}
 
         monkeypatch.setattr(control, "_release", tell_release)
-        await nursery.start(Control(Home.open(tmp_path / "home", create=True)).serve, dict.fromkeys(methods, answer))
+        await nursery.start(
+            Control(Home.open(tmp_path / "home", create=True)).serve, dict.fromkeys(methods, answer)
+        )
         return served
 
     return start
@@ -62,7 +66,9 @@ def call(home: Path, method: str, **params: Any) -> Any:
         (SECOND, "10.0.0", "runs peergrid 10.0.0, which is newer"),
     ],
 )
-async def test_a_command_that_works_adds_one_line_on_stderr(start, grid: Grid, methods, version, said):
+async def test_a_command_that_works_adds_one_line_on_stderr(
+    start, grid: Grid, methods, version, said
+):
     await start(methods, version)
     done = await trio.to_thread.run_sync(grid, "jobs", "--json")
     assert (done.returncode, json.loads(done.stdout)["jobs"]) == (0, [])

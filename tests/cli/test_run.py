@@ -28,7 +28,9 @@ sys.exit(3)
 
 
 @pytest.mark.long
-def test_declared_packages_are_there_and_the_exit_status_is_the_scripts(grid: Grid, tmp_path: Path) -> None:
+def test_declared_packages_are_there_and_the_exit_status_is_the_scripts(
+    grid: Grid, tmp_path: Path
+) -> None:
     make_wheel(tmp_path, "tinypackage", "ANSWER = 42\n")
     (grid.folder / "job.py").write_text(SCRIPT)
     (tmp_path / "index").mkdir()

@@ -121,27 +121,44 @@ def test_script_missing(peer: Grid) -> None:
 
 def test_what_packing_has_to_say(peer: Grid) -> None:
     done = peer("submit", "--with", "notes", peer.script(FINISHED))
-    assert done.stderr.splitlines() == [f"job {JOB}", "2 dotfiles were left out", "job.py finished: 5 tasks on 1 machine"]
+    assert done.stderr.splitlines() == [
+        f"job {JOB}",
+        "2 dotfiles were left out",
+        "job.py finished: 5 tasks on 1 machine",
+    ]
 
 
 def test_prints_are_limited(peer: Grid) -> None:
-    done = peer("submit", peer.script(["print", 0, 1, "line\n" * 5000], ["print", 0, 2, "\x1b[2Jx"], FINISHED))
+    done = peer(
+        "submit",
+        peer.script(["print", 0, 1, "line\n" * 5000], ["print", 0, 2, "\x1b[2Jx"], FINISHED),
+    )
     lines = done.stderr.splitlines()
     assert lines.count("[0:1] line") in range(200, 1000)
     assert any("printed lines left out" in line for line in lines)
     assert "\x1b" not in done.stderr
 
 
-# ---- files -----------------------------------------------------------------------------------------------------------
+# ---- files
+# -----------------------------------------------------------------------------------------------------------
 
 
 def test_files_are_brought_to_where_the_script_left_them(peer: Grid) -> None:
-    script = peer.script(["files", {"output/table.csv": "first", "output/a/b": "deep", "else.txt": "beside"}], FINISHED)
+    script = peer.script(
+        ["files", {"output/table.csv": "first", "output/a/b": "deep", "else.txt": "beside"}],
+        FINISHED,
+    )
     (peer.folder / "else.txt").write_text("of an earlier run")
     done = peer("submit", script)
     assert done.returncode == 0
-    assert "3 files in this folder: output/table.csv, output/a/b and else.txt (15 B)\n" in done.stderr
-    found = {str(path.relative_to(peer.folder)): path.read_text() for path in peer.folder.rglob("*") if path.is_file()}
+    assert (
+        "3 files in this folder: output/table.csv, output/a/b and else.txt (15 B)\n" in done.stderr
+    )
+    found = {
+        str(path.relative_to(peer.folder)): path.read_text()
+        for path in peer.folder.rglob("*")
+        if path.is_file()
+    }
     del found["job.py"]
     assert found == {"output/table.csv": "first", "output/a/b": "deep", "else.txt": "beside"}
     assert peer("submit", "--output", "other", script).returncode == 0
@@ -151,7 +168,10 @@ def test_files_are_brought_to_where_the_script_left_them(peer: Grid) -> None:
 
 def test_drivers_status_beats_a_file_in_the_way(peer: Grid) -> None:
     (peer.folder / "output/x").mkdir(parents=True)
-    done = peer("submit", peer.script(["files", {"output/x": "new"}], ["final", {"state": "failed", "exit_code": 3}]))
+    done = peer(
+        "submit",
+        peer.script(["files", {"output/x": "new"}], ["final", {"state": "failed", "exit_code": 3}]),
+    )
     assert done.returncode == 3
     assert "not written" in done.stderr
 
@@ -162,20 +182,28 @@ def test_hostile_file_names(peer: Grid) -> None:
     (peer.folder / "link").symlink_to(outside)
     (peer.folder / "dangling").symlink_to(outside / "made")
     names = ["../up", "/abs", "a/../../up", "link/x", "dangling/x", "..", ".", ""]
-    script = peer.folder / peer.script(["files", dict.fromkeys(names, "evil") | {"dangling": "good"}], FINISHED)
-    script.write_text(script.read_text().replace("..", ".\\u002e"))  # a script that names such a file itself may have it written
+    script = peer.folder / peer.script(
+        ["files", dict.fromkeys(names, "evil") | {"dangling": "good"}], FINISHED
+    )
+    # a script that names such a file itself may have it written
+    script.write_text(script.read_text().replace("..", ".\\u002e"))
     done = peer("submit", str(script))
     assert done.returncode == 125
     assert "not written" in done.stderr
     assert "grid result 00eeeeee -o DIR" in done.stderr
-    found = {str(path.relative_to(peer.folder.parent)) for path in peer.folder.parent.rglob("*") if path.is_file()}
+    found = {
+        str(path.relative_to(peer.folder.parent))
+        for path in peer.folder.parent.rglob("*")
+        if path.is_file()
+    }
     assert (peer.folder / "dangling").read_text() == "good"
     assert not (peer.folder / "dangling").is_symlink()
     assert not list(outside.iterdir())
     assert not any(name.endswith(("up", "abs")) for name in found)
 
 
-# ---- leaving ---------------------------------------------------------------------------------------------------------
+# ---- leaving
+# ---------------------------------------------------------------------------------------------------------
 
 
 def test_ctrl_c_detaches(peer: Grid) -> None:
@@ -184,7 +212,10 @@ def test_ctrl_c_detaches(peer: Grid) -> None:
         assert read_line(process, "stdout") == "begun\n"
         process.send_signal(signal.SIGINT)
         line = read_line(process)
-        assert line == "The job keeps running. Follow: grid logs -f 00eeeeee. To cancel it: grid cancel 00eeeeee\n"
+        assert (
+            line
+            == "The job keeps running. Follow: grid logs -f 00eeeeee. To cancel it: grid cancel 00eeeeee\n"
+        )
         assert process.wait(PATIENCE_S) == 130
     assert peer.json("jobs", "--json")["jobs"][0]["state"] == "running"
 
@@ -210,7 +241,9 @@ def test_sigterm_detaches_at_once(peer: Grid) -> None:
 
 def test_reader_of_stdout_goes_away(peer: Grid) -> None:
     read, write = os.pipe()
-    with peer.start("submit", peer.script(["stdout", "x" * 100], ["stdout", "y" * 100], FINISHED), stdout=write) as process:
+    with peer.start(
+        "submit", peer.script(["stdout", "x" * 100], ["stdout", "y" * 100], FINISHED), stdout=write
+    ) as process:
         os.close(read)
         os.close(write)
         _, words = process.communicate(timeout=PATIENCE_S)
@@ -239,15 +272,20 @@ def test_connection_is_taken_up_again(peer: Grid) -> None:
     assert (method, params["from_stdout"], params["job"]) == ("follow", 4, JOB)
 
 
-# ---- throwaway grids -------------------------------------------------------------------------------------------------
+# ---- throwaway grids
+# -------------------------------------------------------------------------------------------------
 
 
 def nothing_is_left(grid: Grid) -> bool:
-    return not processes_of(grid.folder) and not [path for path in grid.folder.iterdir() if path.name.startswith("grid-")]
+    return not processes_of(grid.folder) and not [
+        path for path in grid.folder.iterdir() if path.name.startswith("grid-")
+    ]
 
 
 def test_machine_that_never_joined_does_it_by_itself(grid: Grid) -> None:
-    done = grid("submit", grid.script(["stdout", "out\n"], ["files", {"output/x": "file"}], FINISHED))
+    done = grid(
+        "submit", grid.script(["stdout", "out\n"], ["files", {"output/x": "file"}], FINISHED)
+    )
     assert done.returncode == 0
     assert done.stdout == "out\n"
     assert "throwaway grid" in done.stderr.splitlines()[1]
@@ -276,7 +314,10 @@ def test_local_grid_of_three(grid: Grid) -> None:
         (root,) = [path for path in grid.folder.iterdir() if path.name.startswith("grid-")]
         assert len(processes_of(root)) == 3
         calls = [json.loads(line) for line in (root / "0/calls.jsonl").read_text().splitlines()]
-        assert calls[0] == ["invite", {"uses": 2, "expires_s": 600.0, "role": "member", "same_owner": True}]
+        assert calls[0] == [
+            "invite",
+            {"uses": 2, "expires_s": 600.0, "role": "member", "same_owner": True},
+        ]
         settled = [json.loads((root / str(i) / "settled").read_text()) for i in range(3)]
         assert [name for _, _, name in settled] == ["local-0", "local-1", "local-2"]
         process.send_signal(signal.SIGINT)  # the first one cancels
@@ -318,8 +359,11 @@ def test_local_grid_ends_with_its_command(grid: Grid, number: signal.Signals) ->
 
 
 def test_interrupted_while_the_throwaway_grid_starts(grid: Grid) -> None:
-    with grid.start("submit", "--local", "2", "--stdin", "-", grid.script(["hang"]), stdin=subprocess.PIPE) as process:
-        eventually(lambda: bool(processes_of(grid.folder)))  # it reads stdin meanwhile, which doesn't end
+    with grid.start(
+        "submit", "--local", "2", "--stdin", "-", grid.script(["hang"]), stdin=subprocess.PIPE
+    ) as process:
+        # it reads stdin meanwhile, which doesn't end
+        eventually(lambda: bool(processes_of(grid.folder)))
         process.send_signal(signal.SIGINT)
         assert read_line(process) == "Interrupted before the job was accepted: nothing runs\n"
         assert process.wait(PATIENCE_S) == 130

@@ -1,4 +1,6 @@
-"""What a terminal is shown: colour, moving lines, live views; and that none of it appears elsewhere."""
+"""What a terminal is shown: colour, moving lines, live views; and that none of it appears
+elsewhere.
+"""
 
 from __future__ import annotations
 
@@ -45,7 +47,9 @@ class Terminal:
         """Read until the pattern was shown; returns all text so far."""
         deadline = time.monotonic() + timeout_s
         while not re.search(pattern, self.text):
-            assert select.select([self._master], [], [], max(deadline - time.monotonic(), 0))[0], self.text
+            assert select.select([self._master], [], [], max(deadline - time.monotonic(), 0))[0], (
+                self.text
+            )
             self.text += os.read(self._master, 65536).decode()
         return self.text
 
@@ -111,7 +115,14 @@ def test_progress_moves_and_goes(peer: Grid, terminal: Callable[..., Terminal]) 
     def stage(done: int) -> list[object]:
         return ["progress", [{"index": 0, "name": "count", "total": 10, "done": done, "failed": 0}]]
 
-    script = peer.script(stage(0), ["stdout", "half a line"], ["stdout", " is whole\n"], stage(5), stage(10), FINISHED)
+    script = peer.script(
+        stage(0),
+        ["stdout", "half a line"],
+        ["stdout", " is whole\n"],
+        stage(5),
+        stage(10),
+        FINISHED,
+    )
     text = terminal("submit", script).read_all()
     assert "half a line is whole\r\n" in text
     assert "░" in text
@@ -149,7 +160,8 @@ def test_join_shows_a_live_view(grid: Grid) -> None:
         terminal.close()
 
 
-# ---- parts -----------------------------------------------------------------------------------------------------------
+# ---- parts
+# -----------------------------------------------------------------------------------------------------------
 
 
 def test_clean() -> None:
@@ -157,13 +169,29 @@ def test_clean() -> None:
 
 
 def test_formats() -> None:
-    assert [format_duration(s) for s in (0.44, 12.9, 185, 7620, 360000)] == ["0.4s", "12s", "3m 05s", "2h 07m", "4d 4h"]
+    assert [format_duration(s) for s in (0.44, 12.9, 185, 7620, 360000)] == [
+        "0.4s",
+        "12s",
+        "3m 05s",
+        "2h 07m",
+        "4d 4h",
+    ]
     assert [format_size(n) for n in (512, 4096, 1610612736)] == ["512 B", "4.0 KiB", "1.5 GiB"]
-    assert [bar(part, 100, 4) for part in (0, 1, 50, 99, 100, 200)] == ["░░░░", "█░░░", "██░░", "███░", "████", "████"]
+    assert [bar(part, 100, 4) for part in (0, 1, 50, 99, 100, 200)] == [
+        "░░░░",
+        "█░░░",
+        "██░░",
+        "███░",
+        "████",
+        "████",
+    ]
 
 
 def progress_event(**changes: object) -> dict[str, object]:
-    return {"stages": [{"index": 0, "name": "f", "total": 5, "done": 5, "failed": 0, **changes}], "peers": 3}
+    return {
+        "stages": [{"index": 0, "name": "f", "total": 5, "done": 5, "failed": 0, **changes}],
+        "peers": 3,
+    }
 
 
 def test_open_stage_is_not_done_when_it_has_caught_up(capsys: pytest.CaptureFixture[str]) -> None:
@@ -190,9 +218,13 @@ def test_reason_to_wait_is_told_now_and_then_in_a_file(capsys: pytest.CaptureFix
     now_s = 0.0
     progress = Progress(Console(), now=lambda: now_s)
     for now_s in range(25):
-        progress.take("waiting", {"text": "1 task needs a machine that joined with --tag gpu", "for_s": now_s})
+        progress.take(
+            "waiting", {"text": "1 task needs a machine that joined with --tag gpu", "for_s": now_s}
+        )
     first, second = capsys.readouterr().err.splitlines()
-    assert (first, second) == tuple(f"1 task needs a machine that joined with --tag gpu … {after}s" for after in (10, 20))
+    assert (first, second) == tuple(
+        f"1 task needs a machine that joined with --tag gpu … {after}s" for after in (10, 20)
+    )
 
 
 def test_words_begin_a_line_of_their_own_in_a_file(capfd: pytest.CaptureFixture[str]) -> None:
@@ -212,7 +244,10 @@ def test_prints_left_out_are_counted(capsys: pytest.CaptureFixture[str]) -> None
     prints.show(1, 3, b"y\n")
     prints.close()
     lines = capsys.readouterr().err.splitlines()
-    assert lines[200] == "… 10 printed lines left out. One task's: grid logs abcdef01 --task STAGE:INDEX"
+    assert (
+        lines[200]
+        == "… 10 printed lines left out. One task's: grid logs abcdef01 --task STAGE:INDEX"
+    )
     assert lines[201:] == ["[1:3] y"]
 
 
@@ -224,20 +259,44 @@ def test_throughput_is_measured_between_looks() -> None:
 
 
 def machine(number: int, **more: object) -> dict[str, object]:
-    found = {"id": f"{number:040x}", "name": f"ws{number:02}.physics.uni.edu", "state": "alive", "owner_name": "ana@desk"}
+    found = {
+        "id": f"{number:040x}",
+        "name": f"ws{number:02}.physics.uni.edu",
+        "state": "alive",
+        "owner_name": "ana@desk",
+    }
     return {**found, "address": "10.0.0.1:4743", "slots": {"total": 8, "busy": number % 9}, **more}
 
 
 def job(number: int, **more: object) -> dict[str, object]:
-    found = {"id": f"{number:064x}", "name": f"job{number}.py", "state": "finished", "done": 12_000, "total": 12_000}
-    return {**found, "submitted_s": 1e9 + number, "ended_s": 1e9 + number, "machines": ["ws01"], **more}
+    found = {
+        "id": f"{number:064x}",
+        "name": f"job{number}.py",
+        "state": "finished",
+        "done": 12_000,
+        "total": 12_000,
+    }
+    return {
+        **found,
+        "submitted_s": 1e9 + number,
+        "ended_s": 1e9 + number,
+        "machines": ["ws01"],
+        **more,
+    }
 
 
 @pytest.mark.parametrize("size", [(80, 24), (200, 50), (60, 16), (40, 10)])
 @pytest.mark.parametrize("machines", [1, 4, 50, 1000])
 @pytest.mark.parametrize("jobs", [0, 1, 1000])
 def test_view_fits_any_terminal(size: tuple[int, int], machines: int, jobs: int) -> None:
-    running = job(0, name="a_long_name_for_a_running_job_v2.py", state="running", done=219, total=500, open=False)
+    running = job(
+        0,
+        name="a_long_name_for_a_running_job_v2.py",
+        state="running",
+        done=219,
+        total=500,
+        open=False,
+    )
     gone = machine(machines, state="gone", gone_s=20.0, slots={"total": 0, "busy": 0})
     status = {
         "self": f"{0:040x}",
@@ -245,7 +304,10 @@ def test_view_fits_any_terminal(size: tuple[int, int], machines: int, jobs: int)
         "jobs": [running, *map(job, range(1, jobs))][:jobs],
         "news": [{"at_s": 1e9, "text": "lap is gone; pi.py (81/500) continues here"}] * 9,
     }
-    lines = ["".join(text for text, _ in line) for line in overview(status, *size, rate=8.0, footer="Ctrl-C closes this view")]
+    lines = [
+        "".join(text for text, _ in line)
+        for line in overview(status, *size, rate=8.0, footer="Ctrl-C closes this view")
+    ]
     assert len(lines) <= size[1]
     assert max(cell_len(line.rstrip()) for line in lines[1:]) <= size[0]
     text = "\n".join(lines)
@@ -265,9 +327,19 @@ def test_words_on_a_terminal_are_broken_at_spaces() -> None:
 
     assert wrapped(("short", "")) == ["short"]
     assert wrapped(("", "")) == [""]
-    assert wrapped(("error:", "red"), (" you can close this machine", "")) == ["error: you can close", "this machine"]
-    assert wrapped(("2 files", "green"), (": a.png and b.png", ""), width=10) == ["2 files:", "a.png and", "b.png"]
-    assert wrapped(("  Follow it: grid logs -f 831a6ffd", "")) == ["  Follow it:", "grid logs -f 831a6ffd"]
+    assert wrapped(("error:", "red"), (" you can close this machine", "")) == [
+        "error: you can close",
+        "this machine",
+    ]
+    assert wrapped(("2 files", "green"), (": a.png and b.png", ""), width=10) == [
+        "2 files:",
+        "a.png and",
+        "b.png",
+    ]
+    assert wrapped(("  Follow it: grid logs -f 831a6ffd", "")) == [
+        "  Follow it:",
+        "grid logs -f 831a6ffd",
+    ]
     for command in (f"grid join {'x' * 50}", f"  grid join {'x' * 50}"):
         assert wrapped((command, "")) == [command]
     assert wrapped(("漢字漢字 漢字漢字漢字漢字", "")) == ["漢字漢字", "漢字漢字漢字漢字"]
@@ -280,23 +352,35 @@ def test_machine_that_left_is_not_shown_as_lost() -> None:
 
 
 def test_owners_of_one_name_are_told_apart() -> None:
-    peers = [machine(1, owner="a" * 40), machine(2, owner="b" * 40), *[machine(3, owner="c" * 40, owner_name="bo")] * 2]
+    peers = [
+        machine(1, owner="a" * 40),
+        machine(2, owner="b" * 40),
+        *[machine(3, owner="c" * 40, owner_name="bo")] * 2,
+    ]
     words = {text.strip() for line in plain_machines({"peers": peers}) for text, _ in line}
     assert {"ana/aaaaaaaa", "ana/bbbbbbbb", "bo"} <= words
 
 
 def test_job_is_called_by_its_id_where_names_repeat() -> None:
     same = [job(number, name="pi.py", files=2) for number in (1, 2)]
-    text = "\n".join("".join(text for text, _ in line) for line in overview({"peers": [], "jobs": same}, 100, 24))
+    text = "\n".join(
+        "".join(text for text, _ in line) for line in overview({"peers": [], "jobs": same}, 100, 24)
+    )
     assert "grid result 00000000 -o ." in text
     assert "pi.py 00000000" in text
 
 
-def test_names_move_no_cursor_and_are_no_markup(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_names_move_no_cursor_and_are_no_markup(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
     name = "[red]a\x1b[2Jb\rc\x08\x9b1A\udce9"
     monkeypatch.setattr("cli.display.console.is_terminal", lambda stream: True)
     peer = machine(1, name=name, state=name, address=name, owner_name=name, idle_because=name)
-    status = {"peers": [peer], "jobs": [job(1, name=name, state=name, machines=[name])], "news": [{"at_s": 1, "text": name}]}
+    status = {
+        "peers": [peer],
+        "jobs": [job(1, name=name, state=name, machines=[name])],
+        "news": [{"at_s": 1, "text": name}],
+    }
     console = Console()
     console.lines(overview(status, 200, 40, footer=name))
     console.say(name, "dim")
@@ -304,7 +388,9 @@ def test_names_move_no_cursor_and_are_no_markup(capsys: pytest.CaptureFixture[st
     console.fail(ControlError(name, name, name))
     shown = "".join(capsys.readouterr())
     assert shown.count("[red]a") > 8
-    assert not re.search(r"[\x00-\x09\x0b-\x1f\x7f-\x9f]", re.sub(r"\x1b\[(1A\r|J|\d*m)", "", shown))
+    assert not re.search(
+        r"[\x00-\x09\x0b-\x1f\x7f-\x9f]", re.sub(r"\x1b\[(1A\r|J|\d*m)", "", shown)
+    )
 
 
 def test_wide_names_keep_the_moving_lines_on_one_line_each(

@@ -1,4 +1,6 @@
-"""A pytest plugin that turns the tests that are installed with Dask and joblib on the grid (see test_foreign_suites.py)."""
+"""A pytest plugin that turns the tests that are installed with Dask and joblib on the grid (see
+test_foreign_suites.py).
+"""
 
 from __future__ import annotations
 
@@ -10,8 +12,14 @@ import grid
 
 
 def pytest_collection_modifyitems(items: list[Any]) -> None:
-    """Keep joblib's tests that take a backend, with "grid" for "loky"; and Dask's, with the grid for each of its schedulers."""
-    items[:] = [item for item in items if (_joblib if item.module.__name__.startswith("joblib") else _dask)(item)]
+    """Keep joblib's tests that take a backend, with "grid" for "loky"; and Dask's, with the grid
+    for each of its schedulers.
+    """
+    items[:] = [
+        item
+        for item in items
+        if (_joblib if item.module.__name__.startswith("joblib") else _dask)(item)
+    ]
 
 
 def _joblib(item: Any) -> bool:
@@ -26,7 +34,9 @@ def _dask(item: Any) -> bool:
 
     dask.base.named_schedulers.update(dict.fromkeys(dask.base.named_schedulers, grid.dask))
     dask.config.set(scheduler=grid.dask)
-    if not item.module.__name__.startswith("dask.tests.") or item.module.__name__.endswith("delayed"):
+    if not item.module.__name__.startswith("dask.tests.") or item.module.__name__.endswith(
+        "delayed"
+    ):
         return item.get_closest_marker("slow") is None and item.get_closest_marker("gpu") is None
     if hasattr(item.cls, "get"):
         item.cls.get = staticmethod(grid.dask)

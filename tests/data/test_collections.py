@@ -1,4 +1,6 @@
-"""Dask and joblib on the grid: known by name, right on several peers, and no finished call is made again after a death."""
+"""Dask and joblib on the grid: known by name, right on several peers, and no finished call is made
+again after a death.
+"""
 
 from __future__ import annotations
 
@@ -24,12 +26,21 @@ BY_NAME = """
 with joblib.parallel_config(backend="grid"):
     print(joblib.Parallel()(joblib.delayed(abs)(-n) for n in range(3)), dask.delayed(abs)(-3).compute(scheduler="grid"))
 """
-WITHOUT_STARTUP = "import sys; sys.meta_path[:] = [one for one in sys.meta_path if 'peergrid' not in repr(one)]\n"
+WITHOUT_STARTUP = (
+    "import sys; sys.meta_path[:] = [one for one in sys.meta_path if 'peergrid' not in repr(one)]\n"
+)
 
 
 def python(folder: Path, *words: str, **environment: str) -> str:
     command = [sys.executable, *words]
-    done = subprocess.run(command, cwd=folder, env=shell(**environment), capture_output=True, text=True, timeout=PATIENCE_S)
+    done = subprocess.run(
+        command,
+        cwd=folder,
+        env=shell(**environment),
+        capture_output=True,
+        text=True,
+        timeout=PATIENCE_S,
+    )
     assert done.returncode == 0, done.stderr
     return done.stdout
 
@@ -49,7 +60,10 @@ def test_name_is_known_whatever_is_imported_first(tmp_path: Path, imports: str) 
 
 def test_program_with_a_grid_of_its_own_is_not_disturbed(tmp_path: Path) -> None:
     (tmp_path / "grid.py").write_text("raise SystemExit('imported')")
-    assert python(tmp_path, "-c", "import joblib; print('grid' in joblib.parallel.BACKENDS)") == "False\n"
+    assert (
+        python(tmp_path, "-c", "import joblib; print('grid' in joblib.parallel.BACKENDS)")
+        == "False\n"
+    )
 
 
 @pytest.mark.long
@@ -62,7 +76,10 @@ def test_collections_on_this_machine(tmp_path: Path) -> None:
 @pytest.mark.long
 def test_collections_on_three_peers(three_peers: ThreePeers) -> None:
     peer = three_peers.whole()[0]
-    runs(peer("submit", *PACKAGES, peer.script(COLLECTIONS.read_text()), within_s=INSTALL_S), "all equal\n")
+    runs(
+        peer("submit", *PACKAGES, peer.script(COLLECTIONS.read_text()), within_s=INSTALL_S),
+        "all equal\n",
+    )
 
 
 REPLAYED = """
@@ -108,7 +125,9 @@ print(shuffled.merge(frame, on="n").n.sum().compute(scheduler="grid"))
 
 @pytest.mark.long
 def test_leader_dies_amid_a_shuffle(three_peers: ThreePeers) -> None:
-    assert three_peers.script_survives(jobs.NOTE + AMID, *PACKAGES).out == f"{sum(range(100_000))}\n"
+    assert (
+        three_peers.script_survives(jobs.NOTE + AMID, *PACKAGES).out == f"{sum(range(100_000))}\n"
+    )
 
 
 @pytest.mark.long

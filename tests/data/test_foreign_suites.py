@@ -1,4 +1,5 @@
-"""Dask's and joblib's own tests, as they are installed, with the grid as scheduler and backend (see foreign_plugin.py).
+"""Dask's and joblib's own tests, as they are installed, with the grid as scheduler and backend (see
+foreign_plugin.py).
 
 Exactly those in FAILURES fail. In the names of joblib's tests, "loky" stands for the grid.
 """
@@ -57,7 +58,10 @@ LEFT_OUT = {
     "returns_fastest_first": "it fails when a quick call is in one bundle with a slow one, which depends on the calls before it",
     "(nested and multiprocessing)": "a forked process can't use its parent's grid, and a worker may start a pool unwarned",
 }
-SCHEDULERS = [f"dask.tests.test_{name}" for name in ("local", "threaded", "multiprocessing", "callbacks", "delayed")]
+SCHEDULERS = [
+    f"dask.tests.test_{name}"
+    for name in ("local", "threaded", "multiprocessing", "callbacks", "delayed")
+]
 JOBLIB = ["joblib.test.test_parallel"]
 QUICK = "TestGetAsync and not stack_limit or test_simple_parallel or test_parallel_as_context_manager or test_error_capture"
 
@@ -71,14 +75,49 @@ QUICK = "TestGetAsync and not stack_limit or test_simple_parallel or test_parall
         pytest.param(["dask.bag.tests.test_bag"], "test", 150, id="bags", marks=pytest.mark.full),
     ],
 )
-def test_only_the_listed_tests_fail(tmp_path: Path, modules: list[str], chosen: str, passes_min: int) -> None:
+def test_only_the_listed_tests_fail(
+    tmp_path: Path, modules: list[str], chosen: str, passes_min: int
+) -> None:
     (tmp_path / "pytest.ini").touch()
-    command = [sys.executable, "-m", "pytest", "-q", "-p", "tests.data.foreign_plugin", "--tb=short", "--disable-warnings"]
-    command += ["--basetemp=temp", "--junitxml=report.xml", "-k", " and not ".join([f"({chosen})", *LEFT_OUT]), "--pyargs"]
-    done = subprocess.run([*command, *modules], cwd=tmp_path, env=shell(GRID_SLOTS="2"), capture_output=True, text=True)
+    command = [
+        sys.executable,
+        "-m",
+        "pytest",
+        "-q",
+        "-p",
+        "tests.data.foreign_plugin",
+        "--tb=short",
+        "--disable-warnings",
+    ]
+    command += [
+        "--basetemp=temp",
+        "--junitxml=report.xml",
+        "-k",
+        " and not ".join([f"({chosen})", *LEFT_OUT]),
+        "--pyargs",
+    ]
+    done = subprocess.run(
+        [*command, *modules],
+        cwd=tmp_path,
+        env=shell(GRID_SLOTS="2"),
+        capture_output=True,
+        text=True,
+    )
     assert done.returncode in (0, 1), done.stdout + done.stderr
-    ran = [case for case in ElementTree.parse(tmp_path / "report.xml").iter("testcase") if case.find("skipped") is None]
-    failed = [case.attrib["name"] for case in ran if case.find("failure") is not None or case.find("error") is not None]
-    listed = [name for case in ran if {name := case.attrib["name"], re.sub(r"\[.*", "", name)} & FAILURES.keys()]
+    ran = [
+        case
+        for case in ElementTree.parse(tmp_path / "report.xml").iter("testcase")
+        if case.find("skipped") is None
+    ]
+    failed = [
+        case.attrib["name"]
+        for case in ran
+        if case.find("failure") is not None or case.find("error") is not None
+    ]
+    listed = [
+        name
+        for case in ran
+        if {name := case.attrib["name"], re.sub(r"\[.*", "", name)} & FAILURES.keys()
+    ]
     assert failed == listed, done.stdout
     assert len(ran) - len(failed) >= passes_min

@@ -20,11 +20,18 @@ from grid.data.streams.windowing import OpenWindows, Rules, aggregate
 
 
 def rules(size: int, slide: int, lateness: int) -> Rules:
-    return Rules(size, slide, lateness, lambda line: (int(line), int(line) % 2, 1), operator.add, "utf-8")
+    return Rules(
+        size, slide, lateness, lambda line: (int(line), int(line) % 2, 1), operator.add, "utf-8"
+    )
 
 
 @settings(deadline=None, derandomize=True)
-@given(st.lists(st.tuples(st.lists(st.integers(-9, 40)), st.booleans())), st.integers(1, 5), st.integers(0, 7), st.integers(0, 9))
+@given(
+    st.lists(st.tuples(st.lists(st.integers(-9, 40)), st.booleans())),
+    st.integers(1, 5),
+    st.integers(0, 7),
+    st.integers(0, 9),
+)
 def test_windows_equal_a_serial_count_however_the_stream_is_cut(
     chunks: list[tuple[list[int], bool]], slide: int, overlap: int, lateness: int
 ) -> None:
@@ -57,7 +64,10 @@ def test_record_that_cannot_be_parsed_is_named() -> None:
         aggregate(rules(1, 1, 0), [b"1", b"oops"])
 
 
-@pytest.mark.parametrize(("source", "slide", "words"), [("x", 2, "slide"), ("tcp://a:1", 1, "state"), ("s3://a", 1, "no source")])
+@pytest.mark.parametrize(
+    ("source", "slide", "words"),
+    [("x", 2, "slide"), ("tcp://a:1", 1, "state"), ("s3://a", 1, "no source")],
+)
 def test_wrong_arguments_are_refused_at_once(source: str, slide: int, words: str) -> None:
     with pytest.raises(ValueError, match=words):
         windows(source, print, size=1, slide=slide)
@@ -111,7 +121,9 @@ def test_rotation_neither_loses_nor_repeats_a_line(tmp_path: Path, whole_folder:
     assert tail() == []
 
 
-def test_backlog_is_read_in_batches_and_missed_if_it_goes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_backlog_is_read_in_batches_and_missed_if_it_goes(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(files, "BATCH_BYTES", 5)
     tail = Tail(log := tmp_path / "log")
     append(tmp_path / "log.1", "from before the stream\n")
@@ -131,9 +143,14 @@ def test_file_that_only_some_machines_have_asks_for_tags(tmp_path: Path) -> None
         files.poll(str(tmp_path), True, files.Position({}, "another machine", 0))
 
 
-def test_socket_that_breaks_is_connected_again(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
+def test_socket_that_breaks_is_connected_again(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
     monkeypatch.setattr(tcp, "WAIT_S", 0)
-    with socket.create_server(("127.0.0.1", 0)) as server, tcp.Socket(f"tcp://127.0.0.1:{server.getsockname()[1]}", True) as read:
+    with (
+        socket.create_server(("127.0.0.1", 0)) as server,
+        tcp.Socket(f"tcp://127.0.0.1:{server.getsockname()[1]}", True) as read,
+    ):
         position, lines = None, []
         for parts in ([b"a\nb", b"c\ncut sh"], [b"d\n"]):
             position = read(position).position
@@ -156,7 +173,9 @@ def test_kafka_offset_that_the_broker_lacks_is_an_error() -> None:
 
 
 def kafka_topic() -> tuple[Any, str]:
-    """A producer and a new topic: at the broker $KAFKA_BROKER, or else at librdkafka's mock of one."""
+    """A producer and a new topic: at the broker $KAFKA_BROKER, or else at librdkafka's mock of
+    one.
+    """
     broker = os.environ.get("KAFKA_BROKER")
     settings = {"bootstrap.servers": broker} if broker else {"test.mock.num.brokers": 1}
     producer = pytest.importorskip("confluent_kafka").Producer({**settings, "log_level": 0})

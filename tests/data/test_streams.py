@@ -43,11 +43,19 @@ def three(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ThreePeers]:
 def hour(per_s: int) -> list[str]:
     """Events that are out of order by less than 5 seconds."""
     rng = random.Random(1)
-    return [f"{second + rng.randrange(500) / 100} {rng.choice('abc')}\n" for second in range(3600) for _ in range(per_s)]
+    return [
+        f"{second + rng.randrange(500) / 100} {rng.choice('abc')}\n"
+        for second in range(3600)
+        for _ in range(per_s)
+    ]
 
 
 def serial(lines: list[str]) -> str:
-    counts = Counter((int(float(time) // 60 * 60), key) for time, key in map(str.split, lines) if float(time) < 3600)
+    counts = Counter(
+        (int(float(time) // 60 * 60), key)
+        for time, key in map(str.split, lines)
+        if float(time) < 3600
+    )
     out, total = "", 0
     for (start, key), count in sorted(counts.items()):
         total += count
@@ -61,15 +69,24 @@ def start(three: ThreePeers, source: object, options: str, *words: str) -> Watch
 
 
 def shows(job: Watched, start_s: int) -> None:
-    until(lambda: f"from {start_s} " in job.stdout() or job.over, f"the window from {start_s} is shown")
+    until(
+        lambda: f"from {start_s} " in job.stdout() or job.over,
+        f"the window from {start_s} is shown",
+    )
     assert not job.over, job.output()
 
 
 @pytest.mark.parametrize(
     ("per_s", "state"),
-    [(10, "seen"), pytest.param(10, "None", marks=pytest.mark.full), pytest.param(1000, "seen", marks=pytest.mark.full)],
+    [
+        (10, "seen"),
+        pytest.param(10, "None", marks=pytest.mark.full),
+        pytest.param(1000, "seen", marks=pytest.mark.full),
+    ],
 )
-def test_three_leaders_die_in_an_hour_of_events(three: ThreePeers, tmp_path: Path, per_s: int, state: str) -> None:
+def test_three_leaders_die_in_an_hour_of_events(
+    three: ThreePeers, tmp_path: Path, per_s: int, state: str
+) -> None:
     lines, log = hour(per_s), tmp_path / "events"
     log.touch()
     job = start(three, log, f"lateness=5, state={state}")
@@ -89,13 +106,19 @@ def test_three_leaders_die_in_an_hour_of_events(three: ThreePeers, tmp_path: Pat
     assert done.out == serial(lines)
     assert done.err.startswith("grid: 1 event came too late")
     assert done.err.count("too late") == 1
-    assert state == "None" or done.err.count("\n") == 1  # without checkpoints a replay may tell of other batches
+    # without checkpoints a replay may tell of other batches
+    assert state == "None" or done.err.count("\n") == 1
 
 
 def test_socket_keeps_its_open_windows_and_tells_of_the_gap(three: ThreePeers) -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:
         server.settimeout(PATIENCE_S)
-        job = start(three, f"tcp://127.0.0.1:{server.getsockname()[1]}", "state=seen, follow=False", "--network")
+        job = start(
+            three,
+            f"tcp://127.0.0.1:{server.getsockname()[1]}",
+            "state=seen, follow=False",
+            "--network",
+        )
         with server.accept()[0] as connection:
             connection.sendall(b"1 a\n61 a\n")
             shows(job, 0)

@@ -44,7 +44,9 @@ GRID = ROOT.public
 FOUNDER = founder()
 MEMBER = member(FOUNDER, 1)
 RECORD = make_record(GRID, MEMBER.identity, b"k" * 20, "test", 5, int(NOW_S) + 60, b"value")
-INVITE, GRANT = make_invite(FOUNDER, ("10.0.0.1:4743", "lab:1"), ROLES["member"], b"", 1, NOW_S, 60, random.Random(4))
+INVITE, GRANT = make_invite(
+    FOUNDER, ("10.0.0.1:4743", "lab:1"), ROLES["member"], b"", 1, NOW_S, 60, random.Random(4)
+)
 WORD = INVITE.encode()
 
 
@@ -71,7 +73,8 @@ def test_damaged_bytes_never_pass_for_another_valid_record(data: st.DataObject) 
         record = decode(bytes(bad), Record)
     except CodecError:
         return
-    if record == RECORD:  # a sloppy encoding of the same value, a number in a wider form: signatures don't cover it
+    # a sloppy encoding of the same value, a number in a wider form: signatures don't cover it
+    if record == RECORD:
         assert encode(record) == good
         return
     with pytest.raises(RecordError):
@@ -90,7 +93,11 @@ def test_one_value_has_one_encoding() -> None:
 
 
 def test_a_field_of_wrong_length_or_type_is_a_codec_error() -> None:
-    for bad in (("short",), (1, 2, 3, 4, 5, 6, 7), (b"k" * 21, "x", 1, 1, b"", b"i" * 32, b"s" * 64)):
+    for bad in (
+        ("short",),
+        (1, 2, 3, 4, 5, 6, 7),
+        (b"k" * 21, "x", 1, 1, b"", b"i" * 32, b"s" * 64),
+    ):
         with pytest.raises(CodecError):
             decode(encode(bad), Record)
 
@@ -174,16 +181,22 @@ def test_a_worker_can_not_admit() -> None:
     worker = member(FOUNDER, 2, Role.WORK)
     with pytest.raises(MembershipError, match="may not invite"):
         worker.admit(identity(3).public, Role.WORK, b"", NOW_S)
-    forged = issue(GRID, worker.identity, identity(3).public, Role.WORK, identity(3).id, int(NOW_S) + 60)
+    forged = issue(
+        GRID, worker.identity, identity(3).public, Role.WORK, identity(3).id, int(NOW_S) + 60
+    )
     with pytest.raises(MembershipError, match="may not invite"):
         verify_chain(GRID, (*worker.chain, forged), NOW_S)
 
 
 @given(held=st.integers(1, 15), given_roles=st.integers(0, 31))
 def test_roles_attenuate(held: int, given_roles: int) -> None:
-    issuer = Membership(GRID, identity(2), FOUNDER.admit(identity(2).public, Role(held), b"", NOW_S))
+    issuer = Membership(
+        GRID, identity(2), FOUNDER.admit(identity(2).public, Role(held), b"", NOW_S)
+    )
     key = identity(3)
-    certificate = issue(GRID, issuer.identity, key.public, Role(given_roles), key.id, int(NOW_S) + 60)
+    certificate = issue(
+        GRID, issuer.identity, key.public, Role(given_roles), key.id, int(NOW_S) + 60
+    )
     legal = bool(held & Role.INVITE) and 0 < given_roles <= ALL_ROLES
     legal = legal and (bool(held & Role.ADMIN) or not given_roles & ~held)
     chain = (*issuer.chain, certificate)
@@ -204,8 +217,11 @@ def test_nobody_makes_others_a_machine_of_a_person_it_is_not() -> None:
     forged = issue(GRID, MEMBER.identity, identity(3).public, Role.WORK, victim, int(NOW_S) + 60)
     with pytest.raises(MembershipError, match="owner"):
         verify_chain(GRID, (*MEMBER.chain, forged), NOW_S)
-    assert MEMBER.admit(identity(3).public, Role.WORK, MEMBER.owner, NOW_S)[-1].owner == MEMBER.owner
-    assert FOUNDER.admit(identity(3).public, Role.WORK, victim, NOW_S)[-1].owner == victim  # an admin may
+    assert (
+        MEMBER.admit(identity(3).public, Role.WORK, MEMBER.owner, NOW_S)[-1].owner == MEMBER.owner
+    )
+    # an admin may
+    assert FOUNDER.admit(identity(3).public, Role.WORK, victim, NOW_S)[-1].owner == victim
 
 
 def test_chains_have_a_longest_length() -> None:
@@ -215,7 +231,9 @@ def test_chains_have_a_longest_length() -> None:
     assert FOUNDER.check(last.chain, NOW_S)
     with pytest.raises(MembershipError, match="too many invitations"):
         member(last, 99)
-    extra = issue(GRID, last.identity, identity(99).public, Role.WORK, identity(99).id, int(NOW_S) + 60)
+    extra = issue(
+        GRID, last.identity, identity(99).public, Role.WORK, identity(99).id, int(NOW_S) + 60
+    )
     with pytest.raises(MembershipError, match="over 32"):
         verify_chain(GRID, (*last.chain, extra), NOW_S)
 
@@ -283,7 +301,9 @@ def test_a_changed_invite_is_never_accepted(data: st.DataObject) -> None:
 
 
 @pytest.mark.long
-@given(st.text(max_size=200) | st.text("grid1234567abcdef", max_size=200).map(lambda t: "grid1" + t))
+@given(
+    st.text(max_size=200) | st.text("grid1234567abcdef", max_size=200).map(lambda t: "grid1" + t)
+)
 def test_any_text_is_an_invite_error(text: str) -> None:
     with pytest.raises(InviteError):
         Invite.decode(text)
@@ -337,7 +357,11 @@ def test_a_changed_grant_is_never_accepted(data: st.DataObject) -> None:
 
 def test_nobody_invites_beyond_its_own_roles_or_owner() -> None:
     worker = member(FOUNDER, 2, Role.WORK)
-    for inviter, roles, owner in ((worker, Role.WORK, b""), (MEMBER, ALL_ROLES, b""), (MEMBER, Role.WORK, b"o" * 20)):
+    for inviter, roles, owner in (
+        (worker, Role.WORK, b""),
+        (MEMBER, ALL_ROLES, b""),
+        (MEMBER, Role.WORK, b"o" * 20),
+    ):
         with pytest.raises(MembershipError):
             make_invite(inviter, (), roles, owner, 1, NOW_S, 60, random.Random(1))
     _, grant = make_invite(MEMBER, (), Role.WORK, MEMBER.owner, 1, NOW_S, 60, random.Random(1))
@@ -360,21 +384,36 @@ def test_records_expire_and_can_not_be_made_younger() -> None:
         verify_record(GRID, younger, NOW_S)
     with pytest.raises(RecordError, match="forged"):
         verify_record(identity(9).public, RECORD, NOW_S)
-    eternal = make_record(GRID, MEMBER.identity, b"k" * 20, "test", 5, int(NOW_S) + LIFETIME_S_MAX + 60, b"")
+    eternal = make_record(
+        GRID, MEMBER.identity, b"k" * 20, "test", 5, int(NOW_S) + LIFETIME_S_MAX + 60, b""
+    )
     with pytest.raises(RecordError, match="too long"):
         verify_record(GRID, eternal, NOW_S)
 
 
 def test_the_largest_record_fits_one_datagram() -> None:
-    record = make_record(GRID, MEMBER.identity, b"k" * 20, "k" * 16, 1 << 62, 1 << 40, bytes(VALUE_BYTES_MAX))
+    record = make_record(
+        GRID, MEMBER.identity, b"k" * 20, "k" * 16, 1 << 62, 1 << 40, bytes(VALUE_BYTES_MAX)
+    )
     assert len(encode(Store(record))) + ENVELOPE_BYTES <= DATAGRAM_BYTES_MAX
     with pytest.raises(RecordError):
         make_record(GRID, MEMBER.identity, b"k" * 20, "k", 1, 1, bytes(VALUE_BYTES_MAX + 1))
 
 
-@given(st.lists(st.tuples(st.integers(0, 2), st.sampled_from("ab"), st.integers(0, 3), st.binary(max_size=1))))
-def test_every_peer_picks_the_same_newest_records(entries: list[tuple[int, str, int, bytes]]) -> None:
-    records = [make_record(GRID, identity(i), b"k" * 20, kind, seq, 9, value) for i, kind, seq, value in entries]
+@given(
+    st.lists(
+        st.tuples(
+            st.integers(0, 2), st.sampled_from("ab"), st.integers(0, 3), st.binary(max_size=1)
+        )
+    )
+)
+def test_every_peer_picks_the_same_newest_records(
+    entries: list[tuple[int, str, int, bytes]],
+) -> None:
+    records = [
+        make_record(GRID, identity(i), b"k" * 20, kind, seq, 9, value)
+        for i, kind, seq, value in entries
+    ]
     best = newest(records)
     assert newest(records[::-1]) == best == newest([*records, *best])
     assert len({r.slot for r in best}) == len(best) == len({r.slot for r in records})
@@ -397,7 +436,9 @@ def test_the_largest_hello_fits_one_datagram() -> None:
 
 def test_answers_a_stranger_can_get_are_not_longer_than_any_request() -> None:
     def size(kind: Kind) -> int:
-        return len(seal(GRID, FOUNDER.identity, Packet(int(kind), bytes(8), bytes(20), bytes(8), b"")))
+        return len(
+            seal(GRID, FOUNDER.identity, Packet(int(kind), bytes(8), bytes(20), bytes(8), b""))
+        )
 
     shortest = min(size(kind) for kind in Kind if kind < Kind.ANSWER)
     assert max(size(Kind.RETRY), size(Kind.WHO)) <= shortest

@@ -30,7 +30,9 @@ class Lonely:
         self.asked.append(address)
 
 
-async def asked(monkeypatch: pytest.MonkeyPatch, node: Lonely, *own: str, time_s: float = ASK_AGAIN_S) -> list[Address]:
+async def asked(
+    monkeypatch: pytest.MonkeyPatch, node: Lonely, *own: str, time_s: float = ASK_AGAIN_S
+) -> list[Address]:
     """Whom the peer asks for so long, on a machine with these addresses."""
     discovery = Discovery(b"g" * 32, ("0.0.0.0", 4743), cast(Any, node), cast(Any, None))
     monkeypatch.setattr(discovery, "_own_addresses", lambda: [IPv4Interface(each) for each in own])
@@ -39,16 +41,24 @@ async def asked(monkeypatch: pytest.MonkeyPatch, node: Lonely, *own: str, time_s
     return node.asked
 
 
-async def test_neighbours_are_asked_at_known_ports(autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch) -> None:
-    node = Lonely([("192.168.1.7", 4743), ("192.168.1.8", 4743), ("192.168.1.8", 5000), ("127.0.0.1", 6000)])
+async def test_neighbours_are_asked_at_known_ports(
+    autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    node = Lonely(
+        [("192.168.1.7", 4743), ("192.168.1.8", 4743), ("192.168.1.8", 5000), ("127.0.0.1", 6000)]
+    )
     found = await asked(monkeypatch, node, "192.168.3.4/16")
     assert len(found) == 2 * 253
     assert found[:2] == [("192.168.3.1", 4743), ("192.168.3.2", 4743)]
     assert found[-1] == ("192.168.3.254", 5000)
 
 
-async def test_strangers_networks_are_left_alone(autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch) -> None:
-    assert await asked(monkeypatch, Lonely([("10.0.0.1", 4743)]), "8.8.4.4/24", "169.254.1.1/16") == []
+async def test_strangers_networks_are_left_alone(
+    autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    assert (
+        await asked(monkeypatch, Lonely([("10.0.0.1", 4743)]), "8.8.4.4/24", "169.254.1.1/16") == []
+    )
 
 
 @pytest.mark.parametrize("known", [[], [("127.0.0.1", 4743)]])
@@ -58,7 +68,9 @@ async def test_who_never_knew_others_asks_nobody(
     assert await asked(monkeypatch, Lonely(known), "10.0.0.2/24") == []
 
 
-async def test_who_is_not_alone_asks_nobody(autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_who_is_not_alone_asks_nobody(
+    autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
     node = Lonely([("10.0.0.1", 4743)])
     node.met.append(SimpleNamespace(address=("10.0.0.1", 4743)))
     assert await asked(monkeypatch, node, "10.0.0.2/24") == []

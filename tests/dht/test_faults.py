@@ -26,7 +26,17 @@ from dht.kademlia.storage import Storage
 from dht.network import DatagramSocket
 from dht.node import Node, Unanswered
 from simulations.doubles.network import MemoryNetwork
-from tests.dht.world import EPOCH_S, ROOT, Grid, founder, identity, member, memory_grid, until, wall_clock
+from tests.dht.world import (
+    EPOCH_S,
+    ROOT,
+    Grid,
+    founder,
+    identity,
+    member,
+    memory_grid,
+    until,
+    wall_clock,
+)
 
 
 def protocol_of(node: Node) -> Protocol:
@@ -43,7 +53,8 @@ async def stranger(grid: Grid, name: str = "stranger") -> DatagramSocket:
     return await grid.memory.host(name).open_datagram((name, 1))
 
 
-# "one malformed datagram, or an id of wrong type or length, raises in a background task and ends the program"
+# "one malformed datagram, or an id of wrong type or length, raises in a background task and ends
+# the program"
 
 
 async def test_malformed_datagram_is_dropped_and_counted(autojump_clock: MockClock) -> None:
@@ -53,7 +64,15 @@ async def test_malformed_datagram_is_dropped_and_counted(autojump_clock: MockClo
         await grid.complete()
         socket, node = await stranger(grid), grid.nodes[0]
         head = MAGIC + bytes([VERSION])
-        garbage = [b"", b"x", b"\x00" * 1_400, MAGIC, head, head + bytes(96), head + bytes(96) + b"\x95\x01"]
+        garbage = [
+            b"",
+            b"x",
+            b"\x00" * 1_400,
+            MAGIC,
+            head,
+            head + bytes(96),
+            head + bytes(96) + b"\x95\x01",
+        ]
         rng = random.Random(1)
         garbage += [head + rng.randbytes(rng.randrange(1_300)) for _ in range(50)]
         for data in garbage:
@@ -65,14 +84,23 @@ async def test_malformed_datagram_is_dropped_and_counted(autojump_clock: MockClo
         nursery.cancel_scope.cancel()
 
 
-async def test_malformed_request_of_a_member_is_dropped_and_counted(autojump_clock: MockClock) -> None:
+async def test_malformed_request_of_a_member_is_dropped_and_counted(
+    autojump_clock: MockClock,
+) -> None:
     async with trio.open_nursery() as nursery:
         grid = memory_grid(nursery)
         await grid.start_all(2)
         await grid.complete()
         one, two = protocol_of(grid.nodes[0]), grid.nodes[1]
         known = one.router.find_neighbors(Target(two.membership.identity.id))[0]
-        bodies = [b"", b"\xc1", encode(Find(bytes(20)))[:-1], encode((b"short",)), encode(("text",)), encode([[]] * 9)]
+        bodies = [
+            b"",
+            b"\xc1",
+            encode(Find(bytes(20)))[:-1],
+            encode((b"short",)),
+            encode(("text",)),
+            encode([[]] * 9),
+        ]
         for kind in (Kind.FIND, Kind.VALUE, Kind.STORE, Kind.HELLO):
             for body in bodies:
                 with pytest.raises(Unanswered):
@@ -84,7 +112,9 @@ async def test_malformed_request_of_a_member_is_dropped_and_counted(autojump_clo
 
 
 @pytest.mark.parametrize("seed", range(5))
-async def test_damaged_datagrams_of_members_do_no_harm(autojump_clock: MockClock, seed: int) -> None:
+async def test_damaged_datagrams_of_members_do_no_harm(
+    autojump_clock: MockClock, seed: int
+) -> None:
     """Every datagram between two peers is sent again with a byte changed, as by a broken switch."""
     async with trio.open_nursery() as nursery:
         grid = memory_grid(nursery)
@@ -110,7 +140,8 @@ async def test_damaged_datagrams_of_members_do_no_harm(autojump_clock: MockClock
         nursery.cancel_scope.cancel()
 
 
-# "cancelling a lookup: the later RPC timeout sets a result on a cancelled future and ends the program"
+# "cancelling a lookup: the later RPC timeout sets a result on a cancelled future and ends the
+# program"
 
 
 async def test_cancelled_lookup_leaves_nothing_behind(autojump_clock: MockClock) -> None:
@@ -137,8 +168,15 @@ async def test_cancelled_lookup_leaves_nothing_behind(autojump_clock: MockClock)
 # "FIND_NODE never returns the exact target"
 
 
-@given(count=st.integers(0, 60), n=st.integers(1, 30), target=st.binary(min_size=20, max_size=20), seed=st.integers(0, 3))
-def test_find_neighbors_returns_n_nearest_over_all_buckets(count: int, n: int, target: bytes, seed: int) -> None:
+@given(
+    count=st.integers(0, 60),
+    n=st.integers(1, 30),
+    target=st.binary(min_size=20, max_size=20),
+    seed=st.integers(0, 3),
+)
+def test_find_neighbors_returns_n_nearest_over_all_buckets(
+    count: int, n: int, target: bytes, seed: int
+) -> None:
     table = Table(4, contact(0), lambda: 0.0)
     for number in range(1, count + 1):
         table.add_contact(contact(100 * seed + number))
@@ -180,13 +218,15 @@ async def test_a_lookup_finds_a_peer_by_its_id(autojump_clock: MockClock) -> Non
         nursery.cancel_scope.cancel()
 
 
-# "a peer only in the replacement cache is always 'new', each of its replies triggers another store, for ever"
+# "a peer only in the replacement cache is always 'new', each of its replies triggers another store,
+# for ever"
 
 
 @pytest.mark.long
 async def test_no_store_storm(autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(Protocol.__init__.__kwdefaults__, "k", 2)
-    monkeypatch.setattr("dht.kademlia.routing.DEPTH_STEP", 1)  # full buckets: most contacts are replacements only
+    # full buckets: most contacts are replacements only
+    monkeypatch.setattr("dht.kademlia.routing.DEPTH_STEP", 1)
     async with trio.open_nursery() as nursery:
         grid = memory_grid(nursery)
         await grid.start_all(16)
@@ -195,10 +235,13 @@ async def test_no_store_storm(autojump_clock: MockClock, monkeypatch: pytest.Mon
             await grid.nodes[0].publish("test", random.Random(number).randbytes(20), b"v", 3_600)
         await trio.sleep(20)
         tables = [protocol_of(node).router for node in grid.nodes.values()]
-        assert sum(len(bucket.replacement_nodes) for table in tables for bucket in table.buckets) > 16
+        assert (
+            sum(len(bucket.replacement_nodes) for table in tables for bucket in table.buckets) > 16
+        )
         stored = _count_stores(grid)
         await trio.sleep(60)
-        assert 0 < stored() <= 20 * 8 * 3  # the issuer's renewal, and what little the tables' changes ask for
+        # the issuer's renewal, and what little the tables' changes ask for
+        assert 0 < stored() <= 20 * 8 * 3
         nursery.cancel_scope.cancel()
 
 
@@ -277,9 +320,11 @@ async def test_records_are_validated_on_store_and_on_read(autojump_clock: MockCl
             changed(expires_s=expires_s + 1),
             changed(seq=2),
             changed(issuer=identity(1).public),
-            make_record(identity(8).public, me, bytes(20), "test", 1, expires_s, b"v"),  # of another grid
+            # of another grid
+            make_record(identity(8).public, me, bytes(20), "test", 1, expires_s, b"v"),
             make_record(ROOT.public, me, bytes(20), "test", 1, int(wall_clock()), b"v"),  # expired
-            make_record(ROOT.public, identity(66), bytes(20), "test", 1, expires_s, b"v"),  # of no member
+            # of no member
+            make_record(ROOT.public, identity(66), bytes(20), "test", 1, expires_s, b"v"),
         ]
         to = next(c for c in liar.router if c.id == honest.source_node.id)
         for record in bad:
@@ -296,7 +341,9 @@ async def test_records_are_validated_on_store_and_on_read(autojump_clock: MockCl
 
         for record in bad:
             assert await told_a_lie(record) == [good]
-        grid.stop(1)  # whatever has a signature that was checked before needs no second look: now only the liar answers
+        # whatever has a signature that was checked before needs no second look: now only the liar
+        # answers
+        grid.stop(1)
         disbelieved = reader.counters["disbelieved_record"]
         for record in bad:
             assert await told_a_lie(record) == []
@@ -314,7 +361,8 @@ async def test_a_validator_guards_its_kind(autojump_clock: MockClock) -> None:
         await grid.start_all(3)
         await grid.complete()
         grid.nodes[1].validate("short", only_short)
-        assert await grid.nodes[0].publish("short", bytes(20), b"long value", 60) == 1  # only node 2 takes it
+        # only node 2 takes it
+        assert await grid.nodes[0].publish("short", bytes(20), b"long value", 60) == 1
         assert await grid.nodes[1].lookup(bytes(20)) == []
         assert len(await grid.nodes[2].lookup(bytes(20))) == 1
         nursery.cancel_scope.cancel()
@@ -323,7 +371,9 @@ async def test_a_validator_guards_its_kind(autojump_clock: MockClock) -> None:
 # "a ping from an unknown id scans all keys (323 ms of CPU at 10,000 keys)"
 
 
-async def test_being_heard_does_not_look_at_the_keys(autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_being_heard_does_not_look_at_the_keys(
+    autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
     async with trio.open_nursery() as nursery:
         grid = memory_grid(nursery)
         await grid.start_all(2)
@@ -342,7 +392,8 @@ async def test_being_heard_does_not_look_at_the_keys(autojump_clock: MockClock, 
         nursery.cancel_scope.cancel()
 
 
-# "known nodes never move to the bucket's tail; changed addresses are ignored; one missed reply evicts"
+# "known nodes never move to the bucket's tail; changed addresses are ignored; one missed reply
+# evicts"
 
 
 def test_a_contact_heard_again_moves_to_the_tail_with_its_new_address() -> None:
@@ -395,7 +446,8 @@ async def test_a_changed_address_is_accepted_with_proof_only(autojump_clock: Moc
         await grid.complete()
         protocol = protocol_of(grid.nodes[0])
         (known,) = protocol.router
-        # a recorded or forged datagram from elsewhere: signed right, but with a token of another address
+        # a recorded or forged datagram from elsewhere: signed right, but with a token of another
+        # address
         mover = grid.membership(1)
         thief = await stranger(grid)
         token = protocol.rpc._tokens.give(mover.identity.public, known.address, trio.current_time())
@@ -469,7 +521,9 @@ async def test_bootstrap_survives_heavy_loss(autojump_clock: MockClock, seed: in
 # "80 B in, 724 B out"
 
 
-async def test_no_answer_is_longer_than_its_question_before_the_address_is_proven(autojump_clock: MockClock) -> None:
+async def test_no_answer_is_longer_than_its_question_before_the_address_is_proven(
+    autojump_clock: MockClock,
+) -> None:
     async with trio.open_nursery() as nursery:
         grid = memory_grid(nursery)
         await grid.start_all(6)
@@ -481,7 +535,9 @@ async def test_no_answer_is_longer_than_its_question_before_the_address_is_prove
         for key in (me, insider):
             for kind in [*Kind, 99]:
                 for body in (b"", encode((bytes(20),)), bytes(1_000)):
-                    packet = Packet(int(kind), bytes(8), node.membership.identity.id, bytes(8), body)
+                    packet = Packet(
+                        int(kind), bytes(8), node.membership.identity.id, bytes(8), body
+                    )
                     question = seal(ROOT.public, key, packet)
                     await socket.send_to(question, node.address)
                     with trio.move_on_after(0.1):
@@ -490,7 +546,9 @@ async def test_no_answer_is_longer_than_its_question_before_the_address_is_prove
         nursery.cancel_scope.cancel()
 
 
-async def test_a_stranger_with_a_proven_address_gets_nothing_but_who(autojump_clock: MockClock) -> None:
+async def test_a_stranger_with_a_proven_address_gets_nothing_but_who(
+    autojump_clock: MockClock,
+) -> None:
     async with trio.open_nursery() as nursery:
         grid = memory_grid(nursery)
         await grid.start_all(3)
@@ -500,8 +558,14 @@ async def test_a_stranger_with_a_proven_address_gets_nothing_but_who(autojump_cl
         address = ("stranger", 1)
         for kind in (k for k in Kind if k < Kind.ANSWER and k is not Kind.PROBE):
             token = protocol.rpc._tokens.give(key.public, address, trio.current_time())
-            body = encode((bytes(20),)) if kind is not Kind.HELLO else encode(((), identity(0).public, 0))
-            question = seal(ROOT.public, key, Packet(int(kind), bytes(8), protocol.source_node.id, token, body))
+            body = (
+                encode((bytes(20),))
+                if kind is not Kind.HELLO
+                else encode(((), identity(0).public, 0))
+            )
+            question = seal(
+                ROOT.public, key, Packet(int(kind), bytes(8), protocol.source_node.id, token, body)
+            )
             await socket.send_to(question, node.address)
             with trio.fail_after(1):
                 answer, _ = await socket.receive_from()
@@ -549,7 +613,9 @@ async def test_a_goodbye_is_heard_once(autojump_clock: MockClock) -> None:
         await grid.complete()
         protocol, leaver = protocol_of(grid.nodes[0]), grid.membership(1)
         (known,) = protocol.router
-        token = protocol.rpc._tokens.give(leaver.identity.public, known.address, trio.current_time())
+        token = protocol.rpc._tokens.give(
+            leaver.identity.public, known.address, trio.current_time()
+        )
         packet = Packet(int(Kind.BYE), b"goodbye!", protocol.source_node.id, token, b"")
         goodbye = seal(leaver.grid, leaver.identity, packet)
         socket = protocol_of(grid.nodes[1]).rpc._socket
@@ -600,7 +666,9 @@ async def test_another_protocol_version_is_dropped_and_counted(autojump_clock: M
 # "state saved with pickle"
 
 
-async def test_saved_contacts_are_data_and_a_damaged_file_is_an_empty_one(autojump_clock: MockClock, tmp_path: Path) -> None:
+async def test_saved_contacts_are_data_and_a_damaged_file_is_an_empty_one(
+    autojump_clock: MockClock, tmp_path: Path
+) -> None:
     path = tmp_path / "contacts"
     async with trio.open_nursery() as nursery:
         grid = memory_grid(nursery)
@@ -625,7 +693,9 @@ async def test_saved_contacts_are_data_and_a_damaged_file_is_an_empty_one(autoju
 
 
 @pytest.mark.long
-async def test_no_clock_but_the_injected_ones_is_read(autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_no_clock_but_the_injected_ones_is_read(
+    autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
     class NoTime:
         def __getattr__(self, name: str) -> None:
             raise AssertionError(f"time.{name} was read")

@@ -12,7 +12,9 @@ from simulations.doubles.network import MemoryNetwork
 from simulations.doubles.streams import STREAM_BUFFER_BYTES
 
 
-async def connected(world: MemoryNetwork, port: int = 1) -> tuple[HalfCloseableStream, HalfCloseableStream]:
+async def connected(
+    world: MemoryNetwork, port: int = 1
+) -> tuple[HalfCloseableStream, HalfCloseableStream]:
     listener = await world.host("b").listen_stream(("b", port))
     near = await world.host("a").open_stream(("b", port))
     far, peer = await listener.accept()
@@ -27,7 +29,9 @@ async def read_all(stream: HalfCloseableStream) -> bytes:
     return got
 
 
-async def test_bytes_arrive_in_order_after_the_latency(autojump_clock: trio.testing.MockClock) -> None:
+async def test_bytes_arrive_in_order_after_the_latency(
+    autojump_clock: trio.testing.MockClock,
+) -> None:
     world = MemoryNetwork(random.Random(1), latency_s=0.05, jitter_s=0.05)
     near, far = await connected(world)
     start = trio.current_time()
@@ -41,7 +45,9 @@ async def test_bytes_arrive_in_order_after_the_latency(autojump_clock: trio.test
     assert await near.receive_some() == b"answer"
 
 
-async def test_streams_share_what_their_senders_link_carries(autojump_clock: trio.testing.MockClock) -> None:
+async def test_streams_share_what_their_senders_link_carries(
+    autojump_clock: trio.testing.MockClock,
+) -> None:
     world = MemoryNetwork(latency_s=0.0, bytes_per_s=1e6)
     first, second = await connected(world), await connected(world, 2)
     ended_s: list[float] = []
@@ -56,7 +62,8 @@ async def test_streams_share_what_their_senders_link_carries(autojump_clock: tri
     async with trio.open_nursery() as nursery:
         nursery.start_soon(pass_on, *first, 100_000)
         nursery.start_soon(pass_on, *second, 10_000)
-    assert ended_s == pytest.approx([0.02, 0.11], abs=0.01)  # the short one does not wait for the long one
+    # the short one does not wait for the long one
+    assert ended_s == pytest.approx([0.02, 0.11], abs=0.01)
 
 
 async def test_a_sender_waits_for_a_slow_receiver(autojump_clock: trio.testing.MockClock) -> None:
@@ -93,7 +100,9 @@ async def test_a_cut_link_is_silence_and_what_was_sent_arrives_after_it_heals(
     assert got == [b"late"]
 
 
-async def test_a_one_way_cut_lets_the_other_way_through(autojump_clock: trio.testing.MockClock) -> None:
+async def test_a_one_way_cut_lets_the_other_way_through(
+    autojump_clock: trio.testing.MockClock,
+) -> None:
     world = MemoryNetwork()
     near, far = await connected(world)
     world.partition("a", "b", one_way=True)
@@ -195,7 +204,9 @@ async def test_ports_are_shared_and_taken(autojump_clock: trio.testing.MockClock
     await host.listen_stream(first.address)
 
 
-async def test_datagrams_are_lost_duplicated_and_reordered_by_seed(autojump_clock: trio.testing.MockClock) -> None:
+async def test_datagrams_are_lost_duplicated_and_reordered_by_seed(
+    autojump_clock: trio.testing.MockClock,
+) -> None:
     async def run(seed: int) -> list[bytes]:
         world = MemoryNetwork(random.Random(seed), loss=0.2, duplicate=0.2, reorder=0.3)
         near = await world.host("a").open_datagram(("a", 1))

@@ -66,7 +66,9 @@ async def test_what_can_not_be_sent_is_lost_and_the_socket_lives() -> None:
 @pytest.mark.long
 @pytest.mark.real
 async def test_a_process_that_was_stopped_does_not_blame_the_others() -> None:
-    """As by SIGSTOP or a long garbage collection: all its waits end late, with the answers already there."""
+    """As by SIGSTOP or a long garbage collection: all its waits end late, with the answers already
+    there.
+    """
     async with trio.open_nursery() as nursery:
         grid = loopback_grid(nursery)
         await grid.start_all(3)
@@ -80,7 +82,9 @@ async def test_a_process_that_was_stopped_does_not_blame_the_others() -> None:
                 await trio.lowlevel.checkpoint()
                 time.sleep(0.8)  # noqa: ASYNC251 (the process stands still)
         assert all(grid.knows(n) == 2 for n in grid.nodes)
-        assert not any(protocol.is_missing(c) for protocol in [grid.nodes[0]._protocol] for c in contacts)
+        assert not any(
+            protocol.is_missing(c) for protocol in [grid.nodes[0]._protocol] for c in contacts
+        )
         nursery.cancel_scope.cancel()
 
 

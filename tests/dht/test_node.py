@@ -1,4 +1,6 @@
-"""Nodes find each other, notice who is gone, keep records and answer: in virtual time, and on loopback."""
+"""Nodes find each other, notice who is gone, keep records and answer: in virtual time, and on
+loopback.
+"""
 
 from __future__ import annotations
 
@@ -47,9 +49,15 @@ def protocol_of(node: Node) -> Protocol:
 
 
 def is_settled(node: Node) -> bool:
-    """Whether the node has met whom it heard of, and is answered as fast as nodes that have nothing else to do."""
+    """Whether the node has met whom it heard of, and is answered as fast as nodes that have nothing
+    else to do.
+    """
     protocol = protocol_of(node)
-    return not protocol.named and not protocol.introductions.going_on and protocol.rpc.states.usual_rtt_s < 0.1
+    return (
+        not protocol.named
+        and not protocol.introductions.going_on
+        and protocol.rpc.states.usual_rtt_s < 0.1
+    )
 
 
 def failures(grid: Grid) -> int:
@@ -60,7 +68,9 @@ def failures(grid: Grid) -> int:
 
 
 @pytest.mark.parametrize("count", [2, 3, 5, 12])
-async def test_a_few_peers_all_know_each_other_within_two_seconds(autojump_clock: MockClock, count: int) -> None:
+async def test_a_few_peers_all_know_each_other_within_two_seconds(
+    autojump_clock: MockClock, count: int
+) -> None:
     async with trio.open_nursery() as nursery:
         grid = memory_grid(nursery)
         await grid.start_all(count)
@@ -71,9 +81,13 @@ async def test_a_few_peers_all_know_each_other_within_two_seconds(autojump_clock
 
 @pytest.mark.parametrize("count", [2, 3, 5])
 @pytest.mark.parametrize("seed", range(4))
-async def test_a_few_peers_meet_on_a_bad_network(autojump_clock: MockClock, count: int, seed: int) -> None:
+async def test_a_few_peers_meet_on_a_bad_network(
+    autojump_clock: MockClock, count: int, seed: int
+) -> None:
     async with trio.open_nursery() as nursery:
-        grid = memory_grid(nursery, seed, latency_s=0.05, jitter_s=0.05, loss=0.2, duplicate=0.1, reorder=0.1)
+        grid = memory_grid(
+            nursery, seed, latency_s=0.05, jitter_s=0.05, loss=0.2, duplicate=0.1, reorder=0.1
+        )
         await grid.start_all(count)
         await grid.complete(30)
         assert await grid.nodes[0].publish("test", bytes(20), b"v", 60) >= 1
@@ -82,7 +96,9 @@ async def test_a_few_peers_meet_on_a_bad_network(autojump_clock: MockClock, coun
         nursery.cancel_scope.cancel()
 
 
-async def test_peers_started_before_their_bootstrap_meet_when_it_comes(autojump_clock: MockClock) -> None:
+async def test_peers_started_before_their_bootstrap_meet_when_it_comes(
+    autojump_clock: MockClock,
+) -> None:
     async with trio.open_nursery() as nursery:
         grid = memory_grid(nursery)
         for number in (1, 2, 3):
@@ -93,7 +109,9 @@ async def test_peers_started_before_their_bootstrap_meet_when_it_comes(autojump_
         nursery.cancel_scope.cancel()
 
 
-async def test_a_newcomer_joins_through_another_after_the_founder_stopped(autojump_clock: MockClock) -> None:
+async def test_a_newcomer_joins_through_another_after_the_founder_stopped(
+    autojump_clock: MockClock,
+) -> None:
     async with trio.open_nursery() as nursery:
         grid = memory_grid(nursery)
         await grid.start_all(4)
@@ -106,7 +124,9 @@ async def test_a_newcomer_joins_through_another_after_the_founder_stopped(autoju
 
 
 @pytest.mark.parametrize("count", [2, 3, 5])
-async def test_all_peers_restart_with_saved_contacts_only(autojump_clock: MockClock, tmp_path: Path, count: int) -> None:
+async def test_all_peers_restart_with_saved_contacts_only(
+    autojump_clock: MockClock, tmp_path: Path, count: int
+) -> None:
     """The whole grid loses power: nobody is given a bootstrap address afterwards."""
     async with trio.open_nursery() as nursery:
         grid = memory_grid(nursery)
@@ -124,7 +144,9 @@ async def test_all_peers_restart_with_saved_contacts_only(autojump_clock: MockCl
         nursery.cancel_scope.cancel()
 
 
-async def test_contacts_of_peers_that_are_down_stay_saved(autojump_clock: MockClock, tmp_path: Path) -> None:
+async def test_contacts_of_peers_that_are_down_stay_saved(
+    autojump_clock: MockClock, tmp_path: Path
+) -> None:
     async with trio.open_nursery() as nursery:
         grid = memory_grid(nursery)
         await grid.start(0)
@@ -156,9 +178,14 @@ async def test_a_split_grid_meets_again_when_the_link_heals(autojump_clock: Mock
 
 
 @pytest.mark.long
-async def test_no_subtree_of_ids_stays_unknown(autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Peers that all know only their own side of the id space never find the other by lookups alone."""
-    monkeypatch.setitem(Protocol.__init__.__kwdefaults__, "k", 6)  # as 200 peers with the usual buckets
+async def test_no_subtree_of_ids_stays_unknown(
+    autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Peers that all know only their own side of the id space never find the other by lookups
+    alone.
+    """
+    # as 200 peers with the usual buckets
+    monkeypatch.setitem(Protocol.__init__.__kwdefaults__, "k", 6)
     async with trio.open_nursery() as nursery:
         grid = memory_grid(nursery, latency_s=0.01, jitter_s=0.04)
         await grid.start_all(60)
@@ -191,7 +218,9 @@ async def test_a_long_chain_of_invitations_still_introduces(autojump_clock: Mock
 async def test_a_revoked_or_expired_member_is_nobody(autojump_clock: MockClock) -> None:
     async with trio.open_nursery() as nursery:
         grid = memory_grid(nursery)
-        chain = grid.membership(0).admit(identity(2).public, ROLES["member"], b"", EPOCH_S, lifetime_s=30)
+        chain = grid.membership(0).admit(
+            identity(2).public, ROLES["member"], b"", EPOCH_S, lifetime_s=30
+        )
         grid.members[2] = Membership(ROOT.public, identity(2), chain)
         await grid.start_all(3)
         await grid.complete()
@@ -206,14 +235,18 @@ async def test_a_revoked_or_expired_member_is_nobody(autojump_clock: MockClock) 
 async def test_a_node_without_valid_certificate_does_not_start(autojump_clock: MockClock) -> None:
     async with trio.open_nursery() as nursery:
         grid = memory_grid(nursery)
-        chain = grid.membership(0).admit(identity(2).public, ROLES["member"], b"", EPOCH_S, lifetime_s=-1)
+        chain = grid.membership(0).admit(
+            identity(2).public, ROLES["member"], b"", EPOCH_S, lifetime_s=-1
+        )
         grid.members[2] = Membership(ROOT.public, identity(2), chain)
         with pytest.raises(MembershipError, match="expired"):
             await grid.make(2).run()
         nursery.cancel_scope.cancel()
 
 
-async def test_peers_farther_than_any_first_wait_meet_and_then_ask_once(autojump_clock: MockClock) -> None:
+async def test_peers_farther_than_any_first_wait_meet_and_then_ask_once(
+    autojump_clock: MockClock,
+) -> None:
     async with trio.open_nursery() as nursery:
         grid = memory_grid(nursery, latency_s=0.5)
         await grid.start_all(5)
@@ -229,13 +262,18 @@ async def test_peers_farther_than_any_first_wait_meet_and_then_ask_once(autojump
         nursery.cancel_scope.cancel()
 
 
-async def test_a_record_that_a_near_peer_fails_to_take_goes_to_the_next_nearest(autojump_clock: MockClock) -> None:
+async def test_a_record_that_a_near_peer_fails_to_take_goes_to_the_next_nearest(
+    autojump_clock: MockClock,
+) -> None:
     async with trio.open_nursery() as nursery:
         grid = memory_grid(nursery)
         await grid.start_all(12)
         await grid.complete()
         key = bytes(20)
-        near = sorted((n for n in grid.nodes if n), key=lambda n: Target(identity(n).id).distance_to(Target(key)))
+        near = sorted(
+            (n for n in grid.nodes if n),
+            key=lambda n: Target(identity(n).id).distance_to(Target(key)),
+        )
         for number in near[:2]:
             protocol_of(grid.nodes[number]).rpc_store = lambda *_: 1 / 0  # type: ignore[method-assign,assignment,return-value]
         assert await grid.nodes[0].publish("test", key, b"v", 600) == 8
@@ -271,12 +309,17 @@ def test_loopback_addresses_are_told_on_loopback_only() -> None:
             clock=wall_clock,
             info=bytes,
         )
-        near, far = Contact(identity(1).public, ("127.0.0.1", 2)), Contact(identity(2).public, ("10.0.0.2", 2))
+        near, far = (
+            Contact(identity(1).public, ("127.0.0.1", 2)),
+            Contact(identity(2).public, ("10.0.0.2", 2)),
+        )
         protocol.router.add_contact(near)
         protocol.router.add_contact(far)
         told = protocol._infos(bytes(20), Contact(identity(3).public, ("10.0.0.3", 3)), 20)
         assert [key for key, _, _ in told] == [far.key]
-        assert len(protocol._infos(bytes(20), Contact(identity(3).public, ("127.0.0.1", 3)), 20)) == 2
+        assert (
+            len(protocol._infos(bytes(20), Contact(identity(3).public, ("127.0.0.1", 3)), 20)) == 2
+        )
 
     trio.run(check)
 
@@ -300,7 +343,9 @@ async def test_who_says_goodbye_is_dropped_at_once(autojump_clock: MockClock) ->
 
 
 @pytest.mark.parametrize("count", [2, 5, pytest.param(15, marks=pytest.mark.long)])
-async def test_who_dies_without_a_word_is_dropped_within_ten_seconds(autojump_clock: MockClock, count: int) -> None:
+async def test_who_dies_without_a_word_is_dropped_within_ten_seconds(
+    autojump_clock: MockClock, count: int
+) -> None:
     async with trio.open_nursery() as nursery:
         grid = memory_grid(nursery)
         await grid.start_all(count)
@@ -325,19 +370,29 @@ async def test_nobody_is_dropped_on_a_lossy_network(autojump_clock: MockClock) -
 
 
 @pytest.mark.parametrize(("count", "gone"), [(14, 4), pytest.param(50, 15, marks=pytest.mark.long)])
-async def test_with_many_gone_every_lookup_answers_in_two_seconds(autojump_clock: MockClock, count: int, gone: int) -> None:
+async def test_with_many_gone_every_lookup_answers_in_two_seconds(
+    autojump_clock: MockClock, count: int, gone: int
+) -> None:
     async with trio.open_nursery() as nursery:
         grid = memory_grid(nursery, latency_s=0.01, jitter_s=0.04)
         await grid.start_all(count)
-        # nodes that found a grid in one process are busy with each other's signatures first, which is not asked here
-        await until(lambda: all(grid.knows(n) >= count // 2 and is_settled(node) for n, node in grid.nodes.items()), 60)
+        # nodes that found a grid in one process are busy with each other's signatures first, which
+        # is not asked here
+        await until(
+            lambda: all(
+                grid.knows(n) >= count // 2 and is_settled(node) for n, node in grid.nodes.items()
+            ),
+            60,
+        )
         await _lookups_without(grid, gone, 2.0)
         assert failures(grid) == 0
         nursery.cancel_scope.cancel()
 
 
 @pytest.mark.real
-@pytest.mark.parametrize(("count", "gone"), [(8, 2), pytest.param(50, 15, marks=[pytest.mark.long, pytest.mark.full])])
+@pytest.mark.parametrize(
+    ("count", "gone"), [(8, 2), pytest.param(50, 15, marks=[pytest.mark.long, pytest.mark.full])]
+)
 async def test_with_many_gone_every_lookup_answers_on_loopback(count: int, gone: int) -> None:
     async with trio.open_nursery() as nursery:
         grid = loopback_grid(nursery)
@@ -365,7 +420,9 @@ async def _lookups_without(grid: Grid, gone: int, within_s: float) -> None:
         assert len(await grid.nodes[alive[0]].crawl()) == count - gone - 1
 
 
-async def test_a_thousand_contacts_named_by_a_liar_do_not_stall_a_lookup(autojump_clock: MockClock) -> None:
+async def test_a_thousand_contacts_named_by_a_liar_do_not_stall_a_lookup(
+    autojump_clock: MockClock,
+) -> None:
     async with trio.open_nursery() as nursery:
         grid = memory_grid(nursery)
         await grid.start_all(6)
@@ -415,7 +472,8 @@ async def test_neighbours_sample_and_add(autojump_clock: MockClock) -> None:
         assert added is not None
         assert added.id == identity(2).id
         assert await late.add(("h77", 1)) is None
-        assert await late.add(grid.nodes[1].address, identity(2).public) is None  # somebody else is there
+        # somebody else is there
+        assert await late.add(grid.nodes[1].address, identity(2).public) is None
         await until(lambda: grid.knows(8) == 6, 10)
         nursery.cancel_scope.cancel()
 
@@ -448,7 +506,9 @@ async def test_a_taken_port_is_an_os_error(autojump_clock: MockClock) -> None:
 # records
 
 
-async def test_a_key_holds_one_record_for_each_issuer_and_the_newest_wins(autojump_clock: MockClock) -> None:
+async def test_a_key_holds_one_record_for_each_issuer_and_the_newest_wins(
+    autojump_clock: MockClock,
+) -> None:
     async with trio.open_nursery() as nursery:
         grid = memory_grid(nursery)
         await grid.start_all(5)
@@ -463,7 +523,9 @@ async def test_a_key_holds_one_record_for_each_issuer_and_the_newest_wins(autoju
         nursery.cancel_scope.cancel()
 
 
-async def test_an_old_version_does_not_come_back_with_a_returning_holder(autojump_clock: MockClock) -> None:
+async def test_an_old_version_does_not_come_back_with_a_returning_holder(
+    autojump_clock: MockClock,
+) -> None:
     async with trio.open_nursery() as nursery:
         grid = memory_grid(nursery)
         assert grid.memory is not None
@@ -481,7 +543,9 @@ async def test_an_old_version_does_not_come_back_with_a_returning_holder(autojum
         nursery.cancel_scope.cancel()
 
 
-async def test_many_large_records_under_one_key_are_read_in_pages(autojump_clock: MockClock) -> None:
+async def test_many_large_records_under_one_key_are_read_in_pages(
+    autojump_clock: MockClock,
+) -> None:
     async with trio.open_nursery() as nursery:
         grid = memory_grid(nursery)
         await grid.start_all(12)
@@ -495,7 +559,9 @@ async def test_many_large_records_under_one_key_are_read_in_pages(autojump_clock
 
 @pytest.mark.long
 async def test_records_outlive_their_issuer_and_churn(autojump_clock: MockClock) -> None:
-    """The issuer leaves, then every holder in turn is replaced by a newcomer; the reader was never one of them."""
+    """The issuer leaves, then every holder in turn is replaced by a newcomer; the reader was never
+    one of them.
+    """
     async with trio.open_nursery() as nursery:
         grid = memory_grid(nursery)
         await grid.start_all(10)
@@ -513,7 +579,9 @@ async def test_records_outlive_their_issuer_and_churn(autojump_clock: MockClock)
 
 
 @pytest.mark.long
-async def test_an_issuer_renews_its_record_until_the_end_of_its_life(autojump_clock: MockClock) -> None:
+async def test_an_issuer_renews_its_record_until_the_end_of_its_life(
+    autojump_clock: MockClock,
+) -> None:
     async with trio.open_nursery() as nursery:
         grid = memory_grid(nursery)
         await grid.start_all(2)
@@ -633,7 +701,9 @@ async def test_any_member_can_admit_after_the_inviter_left(autojump_clock: MockC
             register(await grid.start(number))
         await grid.complete()
         inviter = grid.membership(1)
-        invite, grant = make_invite(inviter, ("h1:4743",), ROLES["worker"], b"", 2, wall_clock(), 200, random.Random(5))
+        invite, grant = make_invite(
+            inviter, ("h1:4743",), ROLES["worker"], b"", 2, wall_clock(), 200, random.Random(5)
+        )
         assert await publish_grant(grid.nodes[1], grant) == 3
         grid.stop(1)
         admitter = grid.nodes[2]
@@ -655,8 +725,14 @@ async def test_a_forged_grant_is_not_found(autojump_clock: MockClock) -> None:
         grid.members[1] = member(grid.membership(0), 1, ROLES["worker"])
         await grid.start_all(2)
         await grid.complete()
-        honest = make_invite(grid.membership(0), (), ROLES["worker"], b"", 1, wall_clock(), 600, random.Random(5))[1]
-        forged = type(honest)(*(getattr(honest, f) for f in honest.__struct_fields__[:5]), grid.members[1].chain, bytes(64))
+        honest = make_invite(
+            grid.membership(0), (), ROLES["worker"], b"", 1, wall_clock(), 600, random.Random(5)
+        )[1]
+        forged = type(honest)(
+            *(getattr(honest, f) for f in honest.__struct_fields__[:5]),
+            grid.members[1].chain,
+            bytes(64),
+        )
         await publish_grant(grid.nodes[1], forged)
         assert await find_grant(grid.nodes[0], honest.key, forged.terms) is None
         nursery.cancel_scope.cancel()

@@ -37,14 +37,16 @@ def founder(now_s: float = EPOCH_S) -> Membership:
     return Membership.found(identity(0), ROOT, now_s)
 
 
-def member(of: Membership, number: int, roles: Role = ROLES["member"], now_s: float = EPOCH_S) -> Membership:
+def member(
+    of: Membership, number: int, roles: Role = ROLES["member"], now_s: float = EPOCH_S
+) -> Membership:
     key = identity(number)
     return Membership(of.grid, key, of.admit(key.public, roles, b"", now_s))
 
 
-
-
-async def until(condition: Callable[[], bool], timeout_s: float = 30.0, step_s: float = 0.05) -> float:
+async def until(
+    condition: Callable[[], bool], timeout_s: float = 30.0, step_s: float = 0.05
+) -> float:
     """Wait for `condition`; returns how long it took."""
     start_s = trio.current_time()
     with trio.fail_after(timeout_s):
@@ -71,10 +73,14 @@ class Grid:
     def membership(self, number: int) -> Membership:
         if number not in self.members:
             now_s = self.clock()
-            self.members[number] = founder(now_s) if number == 0 else member(self.membership(0), number, now_s=now_s)
+            self.members[number] = (
+                founder(now_s) if number == 0 else member(self.membership(0), number, now_s=now_s)
+            )
         return self.members[number]
 
-    def make(self, number: int, *, state_path: Path | None = None, advertise: Address | None = None) -> Node:
+    def make(
+        self, number: int, *, state_path: Path | None = None, advertise: Address | None = None
+    ) -> Node:
         return Node(
             membership=self.membership(number),
             network=self.network(number),
@@ -129,9 +135,19 @@ class Grid:
         return await until(lambda: all(self.knows(n) >= wanted for n in self.nodes), timeout_s)
 
 
-def memory_grid(nursery: trio.Nursery, seed: int = 1, tuning: Tuning | None = None, **link: float) -> Grid:
+def memory_grid(
+    nursery: trio.Nursery, seed: int = 1, tuning: Tuning | None = None, **link: float
+) -> Grid:
     world = MemoryNetwork(random.Random(seed), **link)
-    return Grid(nursery, lambda n: world.host(f"h{n}"), lambda n: f"h{n}", PORT, wall_clock, tuning=tuning, memory=world)
+    return Grid(
+        nursery,
+        lambda n: world.host(f"h{n}"),
+        lambda n: f"h{n}",
+        PORT,
+        wall_clock,
+        tuning=tuning,
+        memory=world,
+    )
 
 
 def loopback_grid(nursery: trio.Nursery, tuning: Tuning | None = None) -> Grid:

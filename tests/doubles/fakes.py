@@ -111,7 +111,9 @@ class FakeChild:
         body = next(body for message, body in self.posted if message is run)
         return Path(run.path).read_bytes() if run.path else body
 
-    def finish(self, run: wire.Run, hi: int | None = None, lo: int | None = None, elapsed_us: int = 1) -> None:
+    def finish(
+        self, run: wire.Run, hi: int | None = None, lo: int | None = None, elapsed_us: int = 1
+    ) -> None:
         """Report tasks of a bundle."""
         lo, hi = run.lo if lo is None else lo, run.hi if hi is None else hi
         arguments = json.loads(self.body_of(run))[lo - run.first : hi - run.first]
@@ -119,7 +121,12 @@ class FakeChild:
         self.say(wire.Done(run.bundle, lo, hi, elapsed_us, hi == run.hi), result_bytes(lo, hi))
 
     def fail(self, run: wire.Run, index: int, kind: str = "raised") -> None:
-        self.say(wire.Failed(run.bundle, index, kind, "ValueError", "no", "trace", 1, index + 1 == run.hi), b"pickle")
+        self.say(
+            wire.Failed(
+                run.bundle, index, kind, "ValueError", "no", "trace", 1, index + 1 == run.hi
+            ),
+            b"pickle",
+        )
 
 
 class FakeProcesses:
@@ -168,7 +175,9 @@ class FakeScheduler:
 
 
 class Fetches:
-    """Segments of which a runner has only the names: each fetch waits for its gate if there is one."""
+    """Segments of which a runner has only the names: each fetch waits for its gate if there is
+    one.
+    """
 
     def __init__(self) -> None:
         self.began: list[int] = []
@@ -183,7 +192,9 @@ class Fetches:
             held.body = segment_bytes(held.segment.first, held.segment.end)
 
 
-async def no_requests(post: Callable[[wire.ToChild], None], message: wire.Message, data: bytes) -> None:
+async def no_requests(
+    post: Callable[[wire.ToChild], None], message: wire.Message, data: bytes
+) -> None:
     raise AssertionError("no child asked for anything")
 
 
@@ -203,10 +214,14 @@ class Place:
         self.fetches = Fetches()
         self.spool = payloads.Spool(folder)
         processes = cast(Any, self.processes)
-        self.runner = TaskRunner(self.slots, processes, self.spool, scheduler, nursery, self.fetches, no_requests)
+        self.runner = TaskRunner(
+            self.slots, processes, self.spool, scheduler, nursery, self.fetches, no_requests
+        )
         self.slots.runners.append(self.runner)
         if options is not None:
-            self.runner.store.add_stage(0, options, self.runner.store.add_function(DIGEST, FUNCTION))
+            self.runner.store.add_stage(
+                0, options, self.runner.store.add_function(DIGEST, FUNCTION)
+            )
 
     @property
     def children(self) -> list[FakeChild]:
@@ -215,7 +230,9 @@ class Place:
     def hold(self, first: int, count: int, here: bool = True, stage: int = 0) -> None:
         """A segment of a stage."""
         data = segment_bytes(first, first + count)
-        self.runner.store.hold(stage, Segment(first, count, len(data)), data if here else None, blake3(data).digest())
+        self.runner.store.hold(
+            stage, Segment(first, count, len(data)), data if here else None, blake3(data).digest()
+        )
 
 
 async def settle() -> None:
@@ -279,7 +296,9 @@ class FakeData:
         path.write_bytes(self.blobs[blob])
         return path
 
-    def relay(self, token: int, frame: wire.Message, payload: Payload) -> tuple[int, wire.Message, Payload]:
+    def relay(
+        self, token: int, frame: wire.Message, payload: Payload
+    ) -> tuple[int, wire.Message, Payload]:
         return token, frame, payload
 
     async def put(self, path: str, data: bytes, durable: bool = False) -> bytes:

@@ -36,6 +36,13 @@ def signed_spec(nonce: bytes = b"n") -> SignedSpec:
 
 
 def announcement(
-    nonce: bytes = b"n", *, epoch: int = 1, version: int = 1, state: str = "running", signed: SignedSpec | None = None
+    nonce: bytes = b"n",
+    *,
+    epoch: int = 1,
+    version: int = 1,
+    state: str = "running",
+    signed: SignedSpec | None = None,
 ) -> Announcement:
-    return Announcement(signed or signed_spec(nonce), epoch, LEADER.id, ("127.0.0.1", 4743), version, state, True)
+    return Announcement(
+        signed or signed_spec(nonce), epoch, LEADER.id, ("127.0.0.1", 4743), version, state, True
+    )

@@ -1,4 +1,6 @@
-"""A leader and its helpers in one process: real runners, leaders, remotes and signatures; fake workers, post and blobs."""
+"""A leader and its helpers in one process: real runners, leaders, remotes and signatures; fake
+workers, post and blobs.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +35,9 @@ class Helper:
         self.outgoing = FakeQueue()
         self.data = FakeData(folder / "blobs", team.blobs)
         data, outgoing = cast(Any, self.data), cast(Any, self.outgoing)
-        self.remote = RemoteScheduler(JOB, team.epoch, team.id, data, identity, identity.id, outgoing)
+        self.remote = RemoteScheduler(
+            JOB, team.epoch, team.id, data, identity, identity.id, outgoing
+        )
         self.place = Place(team.nursery, folder / "spool", self.remote, slots)
         self.place.runner.fetches._fetch = self._fetch
         self.remote.attach(self.place.runner)
@@ -41,11 +45,15 @@ class Helper:
 
     async def _fetch(self, held: Any) -> None:
         with contextlib.suppress(OSError):
-            held.body = payloads.whole_file(str(await self.data.path(held.blob, held.segment.size)), owned=False)
+            held.body = payloads.whole_file(
+                str(await self.data.path(held.blob, held.segment.size)), owned=False
+            )
 
 
 class Team:
-    """The leader's peer and its helpers. Messages wait in each one's post until a test hands them over."""
+    """The leader's peer and its helpers. Messages wait in each one's post until a test hands them
+    over.
+    """
 
     def __init__(
         self,
@@ -62,15 +70,23 @@ class Team:
         self.blobs: dict[bytes, bytes] = {}
         self.outgoing = FakeQueue()
         self.data = FakeData(folder / "blobs", self.blobs)
-        self.scheduler = Scheduler(JOB, identity.id, StageOptions(), payloads.Spool(folder / "spool"), lambda *entry: None)
+        self.scheduler = Scheduler(
+            JOB, identity.id, StageOptions(), payloads.Spool(folder / "spool"), lambda *entry: None
+        )
         self.place = Place(nursery, folder / "spool", self.scheduler, slots)
         self.runner = self.scheduler.runner = self.place.runner
-        self.helpers = Helpers(self.scheduler, cast(Any, self.data), identity, epoch, cast(Any, self.outgoing), nursery)
+        self.helpers = Helpers(
+            self.scheduler, cast(Any, self.data), identity, epoch, cast(Any, self.outgoing), nursery
+        )
         self.driver = Driver(self.scheduler.spool)
         self.producer = Producer(self.scheduler, self.driver.post, nested=False)
-        self.thieves = [Helper(self, IDENTITIES[n], folder / f"helper{n}", slots=0) for n in range(thieves)]
+        self.thieves = [
+            Helper(self, IDENTITIES[n], folder / f"helper{n}", slots=0) for n in range(thieves)
+        ]
 
-    def open(self, stage: int = 0, function: bytes = FUNCTION, ordered: bool = True, **options: Any) -> None:
+    def open(
+        self, stage: int = 0, function: bytes = FUNCTION, ordered: bool = True, **options: Any
+    ) -> None:
         self.producer.handle(wire.Define(stage, "f"), function)
         self.producer.handle(wire.Stage(stage, stage, "f", ordered, wire.Options(**options)), b"")
 
@@ -80,12 +96,18 @@ class Team:
         for size in sizes:
             pieces.append(segment_bytes(lo, lo + size) + b" " * filler)
             lo += size
-        self.producer.handle(wire.Page(stage, first, sizes, tuple(map(len, pieces))), b"".join(pieces))
+        self.producer.handle(
+            wire.Page(stage, first, sizes, tuple(map(len, pieces))), b"".join(pieces)
+        )
 
     async def steal(self, helper: Helper, victim: Helper | None = None, slots: int = 1) -> Message:
         """One question and its answer; what it brought is the helper's then."""
         question = helper.remote.ask(slots)
-        answer = await (self.helpers.steal(helper.id, question) if victim is None else victim.remote.steal(helper.id, question))
+        answer = await (
+            self.helpers.steal(helper.id, question)
+            if victim is None
+            else victim.remote.steal(helper.id, question)
+        )
         if isinstance(answer, Give):
             await helper.remote.take(self.id if victim is None else victim.id, answer)
         else:

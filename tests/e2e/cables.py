@@ -1,7 +1,8 @@
-"""Networks for tests: namespaces of their own, joined by a bridge in one more. Nothing outside them is touched.
+"""Networks for tests: namespaces of their own, joined by a bridge in one more. Nothing outside them
+is touched.
 
-A cut in one direction is a wrong, permanent link address in one peer's neighbour table: it loses, silently, what that peer sends
-to the other, and nothing that comes back.
+A cut in one direction is a wrong, permanent link address in one peer's neighbour table: it loses,
+silently, what that peer sends to the other, and nothing that comes back.
 """
 
 from __future__ import annotations
@@ -36,7 +37,20 @@ class Cables:
         ip("-n", self._hub, "link", "set", "hub", "up")
         for i, name in enumerate(self._names):
             ip("netns", "add", name)
-            ip("-n", name, "link", "add", "eth0", "type", "veth", "peer", "name", f"port{i}", "netns", self._hub)
+            ip(
+                "-n",
+                name,
+                "link",
+                "add",
+                "eth0",
+                "type",
+                "veth",
+                "peer",
+                "name",
+                f"port{i}",
+                "netns",
+                self._hub,
+            )
             ip("-n", self._hub, "link", "set", f"port{i}", "master", "hub", "up")
             for interface in ("lo", "eth0"):
                 ip("-n", name, "link", "set", interface, "up")

@@ -1,4 +1,5 @@
-"""Programs that use futures in many ways at once, and an interpreter that runs them on any executor.
+"""Programs that use futures in many ways at once, and an interpreter that runs them on any
+executor.
 
 A program is a list of threads, and a thread is a list of steps. The interpreter returns what each
 step has seen, so the grid can be compared with the standard library, which is the model. Where the
@@ -32,7 +33,9 @@ def work(number, fail_every):
 
 
 class Standard:
-    """The model. Callbacks use a pool of their own, as they may not wait for the one that runs them."""
+    """The model. Callbacks use a pool of their own, as they may not wait for the one that runs
+    them.
+    """
 
     def __init__(self):
         self.executor = concurrent.futures.ThreadPoolExecutor(2)
@@ -79,7 +82,9 @@ class Map:
 
     def run(self, side):
         seen = []
-        with contextlib.closing(side.of(self.way).map(work, range(self.count), [self.fail_every] * self.count)) as results:
+        with contextlib.closing(
+            side.of(self.way).map(work, range(self.count), [self.fail_every] * self.count)
+        ) as results:
             try:
                 for value in results:
                     seen.append(value)
@@ -92,7 +97,9 @@ class Map:
 
 @dataclass(frozen=True)
 class Burst:
-    """Submit calls one by one, perhaps with callbacks, cancel some of them, and collect the rest."""
+    """Submit calls one by one, perhaps with callbacks, cancel some of them, and collect the
+    rest.
+    """
 
     way: str
     count: int
@@ -113,7 +120,9 @@ class Burst:
         assert {number for number, future in enumerate(futures) if future.cancelled()} == cancelled
         for number in set(unsure) - cancelled:
             assert _seen(futures[number]) in (3 * number + 1, repr(ValueError(number)))
-        return [_seen(future) for number, future in enumerate(futures) if number not in unsure], calls.finish()
+        return [
+            _seen(future) for number, future in enumerate(futures) if number not in unsure
+        ], calls.finish()
 
     def _collect(self, futures):
         left = [future for future in futures if not future.cancelled()]
@@ -123,12 +132,16 @@ class Burst:
         elif self.collector == "wait":
             assert not concurrent.futures.wait(left, HANG_S).not_done
         elif self.collector == "as_completed":
-            assert sorted(map(id, concurrent.futures.as_completed(left, HANG_S))) == sorted(map(id, left))
+            assert sorted(map(id, concurrent.futures.as_completed(left, HANG_S))) == sorted(
+                map(id, left)
+            )
         elif self.collector == "first_completed":
             for at in range(0, len(left), 20):
                 window = left[at : at + 20]
                 while window:
-                    done, window = concurrent.futures.wait(window, HANG_S, concurrent.futures.FIRST_COMPLETED)
+                    done, window = concurrent.futures.wait(
+                        window, HANG_S, concurrent.futures.FIRST_COMPLETED
+                    )
                     assert done
         elif self.collector == "polling":
             while left:
@@ -140,7 +153,9 @@ class Burst:
 
 
 async def _gather(futures):
-    await asyncio.wait_for(asyncio.gather(*map(asyncio.wrap_future, futures), return_exceptions=True), HANG_S)
+    await asyncio.wait_for(
+        asyncio.gather(*map(asyncio.wrap_future, futures), return_exceptions=True), HANG_S
+    )
 
 
 def _seen(future):
@@ -192,11 +207,15 @@ class Callbacks:
         for _ in range(self._added):
             assert self._ended.acquire(timeout=HANG_S), "a callback never ran"
         seen = sorted(self._seen, key=lambda row: row[0])
-        return [(*row[:3], row[3].result(HANG_S) if self._kind == "submits" else row[3]) for row in seen]
+        return [
+            (*row[:3], row[3].result(HANG_S) if self._kind == "submits" else row[3]) for row in seen
+        ]
 
 
 def run(program, make_side):
-    """Run each list of steps in a thread of its own, the first in this one. Return what they saw."""
+    """Run each list of steps in a thread of its own, the first in this one. Return what they
+    saw.
+    """
     side = make_side()
     seen = [None] * len(program)
 
@@ -206,7 +225,10 @@ def run(program, make_side):
         except Exception as error:
             seen[number] = error
 
-    threads = [threading.Thread(target=run_thread, args=(number,), daemon=True) for number in range(1, len(program))]
+    threads = [
+        threading.Thread(target=run_thread, args=(number,), daemon=True)
+        for number in range(1, len(program))
+    ]
     for thread in threads:
         thread.start()
     run_thread(0)

@@ -1,4 +1,6 @@
-"""Grids of one peer and of three that scenarios share as long as they leave them as they found them."""
+"""Grids of one peer and of three that scenarios share as long as they leave them as they found
+them.
+"""
 
 from __future__ import annotations
 
@@ -40,7 +42,9 @@ def cables() -> Iterator[Cables]:
 
 @pytest.fixture(scope="session")
 def one(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Peer]:
-    """A grid of one peer with one slot: for what is the same wherever a task runs. It costs half of what three do."""
+    """A grid of one peer with one slot: for what is the same wherever a task runs. It costs half of
+    what three do.
+    """
     with Grid(tmp_path_factory.mktemp("one")) as grid:
         peer = grid.found()
         yield peer
@@ -61,7 +65,9 @@ def three(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Peer]]:
         for peer in peers:
             assert peer.running, peer.log.read_text()
         assert not [log for peer in peers if "this peer failed on" in (log := peer.log.read_text())]
-        assert not any("Traceback" in peer.log.read_text() for peer in peers), "\n".join(p.log.read_text() for p in peers)
+        assert not any("Traceback" in peer.log.read_text() for peer in peers), "\n".join(
+            p.log.read_text() for p in peers
+        )
 
 
 @pytest.fixture(params=["python", "submit"])

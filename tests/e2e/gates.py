@@ -1,12 +1,13 @@
-"""A word from the test that a running job waits for: so no test counts on a job's not being over yet, however slow the machine.
+"""A word from the test that a running job waits for: so no test counts on a job's not being over
+yet, however slow the machine.
 
     gate = Gate(tmp_path / "gate")
     job = peer.detached(GATE + "print('begun', flush=True); gate(); print('done')", *gate.options)
     ...  # whatever must happen while the job runs
     gate.open()
 
-A script's tasks may wait, too: then `seen` tells on which peers. Where a script waits more than once it numbers its gates:
-`gate(2)` passes after `open(2)`.
+A script's tasks may wait, too: then `seen` tells on which peers. Where a script waits more than
+once it numbers its gates: `gate(2)` passes after `open(2)`.
 """
 
 from __future__ import annotations

@@ -1,7 +1,9 @@
-"""Real peers on loopback, each with a home of its own, and the program `grid` run against them as a user would.
+"""Real peers on loopback, each with a home of its own, and the program `grid` run against them as a
+user would.
 
-Rules: every wait has a deadline, the same generous one, so that a hang ends and a slow machine does no harm; every process is
-killed with all its children when the grid closes, whatever happened; nothing of the user's own home is touched.
+Rules: every wait has a deadline, the same generous one, so that a hang ends and a slow machine does
+no harm; every process is killed with all its children when the grid closes, whatever happened;
+nothing of the user's own home is touched.
 """
 
 from __future__ import annotations
@@ -22,7 +24,9 @@ from tests import PATIENCE_S
 from tests.program import PROGRAM, Program, shell, until
 
 NO_PACKAGES = "import sys, cloudpickle, msgspec; sys.path[:] = [p for p in sys.path if 'site-packages' not in p]\n"
-"""What a script begins with that connects to several peers, which would else install all packages of the tests."""
+"""What a script begins with that connects to several peers, which would else install all packages
+of the tests.
+"""
 
 
 @dataclass(frozen=True)
@@ -81,7 +85,8 @@ class Peer:
         self.log = home.parent / f"{home.name}.log"
         self.ready: dict[str, Any] = {}
         self.process: Command | None = None
-        self.wrapper = list(grid.wrapper)  # words before the command that runs the peer: to run it in another network, say
+        # words before the command that runs the peer: to run it in another network, say
+        self.wrapper = list(grid.wrapper)
         self.trusts_all = bool(probe().why)  # without a sandbox it would run only its own jobs
         self._grid = grid
 
@@ -113,7 +118,9 @@ class Peer:
         return str(self("invite", "--json").json["invite"])
 
     def kill(self) -> None:
-        """SIGKILL to the peer alone: nobody tells its children or the others. Its children must end all the same."""
+        """SIGKILL to the peer alone: nobody tells its children or the others. Its children must end
+        all the same.
+        """
         assert self.process is not None
         self.end(lambda process: process.kill())
 
@@ -146,7 +153,9 @@ class Peer:
         """What its user's shell exports."""
         return shell(**{"GRID_HOME": str(self.home), **more})
 
-    def __call__(self, *words: str, stdin: str = "", within_s: float = PATIENCE_S, **environment: str) -> Done:
+    def __call__(
+        self, *words: str, stdin: str = "", within_s: float = PATIENCE_S, **environment: str
+    ) -> Done:
         """Run one command to its end."""
         return self._command([*PROGRAM, *words], stdin, **environment).finish(within_s)
 
@@ -154,7 +163,9 @@ class Peer:
         """Start a command in the background; the grid ends it if the test does not."""
         return self._command([*PROGRAM, *words])
 
-    def _command(self, command: Sequence[str], stdin: str = "", log: Path | None = None, **environment: str) -> Command:
+    def _command(
+        self, command: Sequence[str], stdin: str = "", log: Path | None = None, **environment: str
+    ) -> Command:
         process = Command(command, self.environment(**environment), self.folder, stdin, log)
         self._grid.processes.append(process)
         return process
@@ -198,8 +209,21 @@ class Grid:
     def __enter__(self) -> Grid:
         return self
 
-    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
-        for pid in [*self.orphans, *(pid for process in self.processes if process.poll() is None for pid in tree(process.pid))]:
+    def __exit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        trace: TracebackType | None,
+    ) -> None:
+        for pid in [
+            *self.orphans,
+            *(
+                pid
+                for process in self.processes
+                if process.poll() is None
+                for pid in tree(process.pid)
+            ),
+        ]:
             pid.send(signal.SIGKILL)
         for process in self.processes:
             process.wait(PATIENCE_S)

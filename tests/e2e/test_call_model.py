@@ -27,18 +27,30 @@ ways = st.sampled_from(WAYS)
 counts = st.one_of(st.integers(0, 5), st.integers(0, 150))
 sometimes = st.sampled_from([0, 0, 1, 2, 7])
 steps = st.one_of(
-    st.builds(Burst, ways, counts, st.sampled_from(COLLECTORS), st.sampled_from(CALLBACKS), sometimes, sometimes),
+    st.builds(
+        Burst,
+        ways,
+        counts,
+        st.sampled_from(COLLECTORS),
+        st.sampled_from(CALLBACKS),
+        sometimes,
+        sometimes,
+    ),
     st.builds(Map, ways, counts, sometimes, st.none() | st.integers(1, 20)),
 )
 programs = st.lists(st.lists(steps, min_size=1, max_size=3), min_size=1, max_size=4)
 
 
 def examples(count):
-    return settings(max_examples=count, deadline=None, database=None, suppress_health_check=list(HealthCheck))
+    return settings(
+        max_examples=count, deadline=None, database=None, suppress_health_check=list(HealthCheck)
+    )
 
 
 class Script:
-    """One script on an embedded grid that runs program after program, and starts anew if one fails."""
+    """One script on an embedded grid that runs program after program, and starts anew if one
+    fails.
+    """
 
     def __init__(self, folder):
         self._folder = folder
@@ -79,7 +91,9 @@ def script(tmp_path_factory):
 @examples(25)
 @given(programs)
 @example([[Burst("executor", 200, callback="waits")]])
-@example([[Burst("limited", 200, callback="waits")], [Burst("limited", 200, "asyncio", "submits", 7, 2)]])
+@example(
+    [[Burst("limited", 200, callback="waits")], [Burst("limited", 200, "asyncio", "submits", 7, 2)]]
+)
 def test_script_sees_what_it_would_with_the_standard_library(script, program):
     script.compare(program)
 
@@ -107,7 +121,9 @@ def test_many_more_programs(script, program, in_task):
         pytest.param([[Burst("limited", MANY)]], id="max_workers"),
         pytest.param([[Burst("executor", MANY // 8, "wait")]] * 8, id="eight threads"),
         pytest.param([[Burst("submit", MANY, "as_completed", "submits")]], id="callbacks"),
-        pytest.param([[Burst("executor", MANY, "wait", "records", cancel_every=10)]], id="cancellation"),
+        pytest.param(
+            [[Burst("executor", MANY, "wait", "records", cancel_every=10)]], id="cancellation"
+        ),
         pytest.param([[Burst("executor", MANY, "asyncio")]], id="asyncio"),
         pytest.param([[Burst("executor", MANY, fail_every=50)]], id="failures"),
         pytest.param([[Map("submit", MANY // 2)], [Map("executor", MANY // 2)]], id="maps"),
@@ -119,6 +135,9 @@ def test_a_hundred_thousand_calls(script, program):
 
 @pytest.mark.long
 def test_a_hundred_thousand_calls_of_a_submitted_script(one):
-    program = [[Burst("executor", MANY // 4, collector)] for collector in ("result", "wait", "as_completed", "asyncio")]
+    program = [
+        [Burst("executor", MANY // 4, collector)]
+        for collector in ("result", "wait", "as_completed", "asyncio")
+    ]
     done = one.job(f"{MODEL}\ncompare({program!r})\nprint('same')")
     assert (done.status, done.out) == (0, "same\n"), done.err

@@ -1,4 +1,6 @@
-"""`grid.connect`: a process like a notebook's kernel drives a job on two peers, the second with other packages than its own."""
+"""`grid.connect`: a process like a notebook's kernel drives a job on two peers, the second with
+other packages than its own.
+"""
 
 from __future__ import annotations
 
@@ -48,9 +50,12 @@ def peers(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Peer]]:
     wheel.parent.mkdir(parents=True)
     with zipfile.ZipFile(wheel, "w") as archive:
         for name, text in SHADES.items():
-            archive.writestr(zipfile.ZipInfo(name), text)  # without a date: locks are cached, with its hash
+            # without a date: locks are cached, with its hash
+            archive.writestr(zipfile.ZipInfo(name), text)
     digest = hashlib.sha256(wheel.read_bytes()).hexdigest()
-    (wheel.parent / "index.html").write_text(f'<a href="{wheel.name}#sha256={digest}">{wheel.name}</a>')
+    (wheel.parent / "index.html").write_text(
+        f'<a href="{wheel.name}#sha256={digest}">{wheel.name}</a>'
+    )
     with pytest.MonkeyPatch.context() as patch, Grid(root) as grid:
         patch.setenv("UV_DEFAULT_INDEX", (root / "index").as_uri())
         patch.setenv("UV_CACHE_DIR", str(root / "cache"))
@@ -59,7 +64,9 @@ def peers(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Peer]]:
 
 
 def session(peer: Peer, text: str) -> Done:
-    """Run Python code as a notebook's kernel would: with packages of its own, and modules in its folder."""
+    """Run Python code as a notebook's kernel would: with packages of its own, and modules in its
+    folder.
+    """
     site = peer.home.parent / "site-packages"
     write(site, {**SHADES, **LOCAL})
     for name in ("msgspec", "cloudpickle"):  # what the API itself imports
@@ -137,7 +144,9 @@ grid.submit(say, "three").result()
 list(later)
 """
     done = session(peers[0], text)
-    assert sorted(line.partition(" ")[0] + line.partition("]")[2] for line in done.out.splitlines()) == [
+    assert sorted(
+        line.partition(" ")[0] + line.partition("]")[2] for line in done.out.splitlines()
+    ) == [
         "first one",
         "second two",
         "third three",

@@ -13,7 +13,12 @@ from tests.e2e.grids import runs
 def test_overwrite_replaces_a_file_of_the_user(one, tmp_path):
     mine = tmp_path / "made.txt"
     mine.write_text("mine")
-    done = one.job("import grid; grid.output('made.txt').write_text('new')", "--overwrite", "--output", str(tmp_path))
+    done = one.job(
+        "import grid; grid.output('made.txt').write_text('new')",
+        "--overwrite",
+        "--output",
+        str(tmp_path),
+    )
     assert (done.status, mine.read_text()) == (0, "new")
     mine.write_text("mine again")
     (tmp_path / "output").mkdir()
@@ -36,7 +41,10 @@ def test_call_options_and_newline_reach_the_tasks(one):
             print(ascii(executor.submit(read, grid.files("lines.txt")[0]).result()))
     """
     one.script("é\r\n", "lines.txt")
-    runs(one.job(textwrap.dedent(script), "--file", "lines.txt"), "retried\n" + ascii(("é\n", "é\r\n", "Ã©\n")) + "\n")
+    runs(
+        one.job(textwrap.dedent(script), "--file", "lines.txt"),
+        "retried\n" + ascii(("é\n", "é\r\n", "Ã©\n")) + "\n",
+    )
 
 
 def test_an_executor_refuses_both_names_of_its_options():

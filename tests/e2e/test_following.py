@@ -1,4 +1,6 @@
-"""A job's life seen from several machines: detach, list, follow, wait, results, cancel; and ids that name no job."""
+"""A job's life seen from several machines: detach, list, follow, wait, results, cancel; and ids
+that name no job.
+"""
 
 from __future__ import annotations
 
@@ -36,7 +38,9 @@ sys.exit({status})
 
 
 def steps(count: int = 40, status: int = 0) -> str:
-    """A script that prints, maps, leaves a file and exits. Its tasks wait at the gate, if it is given one."""
+    """A script that prints, maps, leaves a file and exits. Its tasks wait at the gate, if it is
+    given one.
+    """
     return GATE + STEPS.format(count=count, status=status)
 
 
@@ -61,7 +65,8 @@ def state(peer: Peer, job: str) -> str:
     return str((ask(peer, "show", job=job) or {"state": ""})["state"])
 
 
-# ---- the whole way ------------------------------------------------------------------------------------------------------
+# ---- the whole way
+# ------------------------------------------------------------------------------------------------------
 
 
 def test_detached_job_is_followed_from_another_machine(three: list[Peer]) -> None:
@@ -122,7 +127,10 @@ def test_job_cancelled_from_another_machine(three: list[Peer], gate: Gate) -> No
         assert waiting.finish().status == 130
         assert state(owner, job) == "cancelled"
         for peer in (*three, other):
-            until(lambda peer=peer: all(r["slots"]["busy"] == 0 for r in peer.status()["peers"]), "slots are free")  # type: ignore[misc]
+            until(
+                lambda peer=peer: all(r["slots"]["busy"] == 0 for r in peer.status()["peers"]),
+                "slots are free",
+            )  # type: ignore[misc]
         assert other("leave").status == 0
 
 
@@ -194,7 +202,10 @@ def test_explain_says_why_tasks_wait(three: list[Peer]) -> None:
     job = three[0].detached(script)
     try:
         reasons = until(
-            lambda: [r for r in three[1]("explain", "--json", job).json["reasons"] if "gpu" in r["text"]], "the tag is named"
+            lambda: [
+                r for r in three[1]("explain", "--json", job).json["reasons"] if "gpu" in r["text"]
+            ],
+            "the tag is named",
         )
         assert reasons[0]["tasks"] == 1
     finally:
@@ -223,7 +234,8 @@ def test_peer_that_only_submits(grid: Grid) -> None:
     assert lazy.show("last")["peers"][first.id]["done"] == 40
 
 
-# ---- names of jobs --------------------------------------------------------------------------------------------------------
+# ---- names of jobs
+# --------------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.long
@@ -235,7 +247,14 @@ def test_job_ids_that_name_none_or_several(three: list[Peer]) -> None:
         if shared:
             break
         peer.detached("pass")
-    for command, status in (("show", 1), ("logs", 1), ("cancel", 1), ("explain", 1), ("wait", 125), ("result", 125)):
+    for command, status in (
+        ("show", 1),
+        ("logs", 1),
+        ("cancel", 1),
+        ("explain", 1),
+        ("wait", 125),
+        ("result", 125),
+    ):
         for prefix, words in (("zzzz", "job"), ("0" * 64, "job"), (shared, "more of the id")):
             done = peer(command, prefix)
             assert done.status == status, (command, prefix, done)
@@ -253,12 +272,15 @@ def test_last_is_the_newest_of_this_home(three: list[Peer]) -> None:
     assert three[0].show("last")["id"] == mine
 
 
-# ---- losses ---------------------------------------------------------------------------------------------------------------
+# ---- losses
+# ---------------------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.long
 def test_job_is_followed_past_its_leaders_death(grid: Grid, gate: Gate) -> None:
-    """From another machine, in the middle of everything; what ended before is still to be had, there too."""
+    """From another machine, in the middle of everything; what ended before is still to be had,
+    there too.
+    """
     first = grid.found()
     second = grid.join(first)
     ended = first.detached("print('kept')")
@@ -314,7 +336,8 @@ def test_full_disk_fails_the_job_not_the_peer(grid: Grid, small_disk: Path) -> N
     for name, script in scripts.items():
         done = peer.job(script)
         assert peer.running, (name, peer.log.read_text()[-2000:])
-        if name == "stdout" and done.status == 0:  # the log had no room left here first: the peer that has it took the job over
+        # the log had no room left here first: the peer that has it took the job over
+        if name == "stdout" and done.status == 0:
             assert done.out == ("x" * (1 << 20) + "\n") * 200
             assert state(peer, "last") == "finished"
         else:
@@ -324,7 +347,9 @@ def test_full_disk_fails_the_job_not_the_peer(grid: Grid, small_disk: Path) -> N
         again = peer.job(healthy)
         assert again.out == "4950\n", (name, again.err, peer.log.read_text()[-2000:])
     done = peer.job("import grid\nprint(grid.submit(len, bytes(200 << 20)).result())")
-    assert (done.status, done.out) == (0, f"{200 << 20}\n"), "an argument of a task at the same peer needs no disk"
+    assert (done.status, done.out) == (0, f"{200 << 20}\n"), (
+        "an argument of a task at the same peer needs no disk"
+    )
     assert other.job(healthy).out == "4950\n"
     (other.folder / "big.bin").write_bytes(os.urandom(100 << 20))
     reads = """

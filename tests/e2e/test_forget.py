@@ -25,10 +25,16 @@ def until(condition) -> None:
 
 
 def is_called_removed(peer: Peer, job: str) -> None:
-    assert [row["state"] for row in peer("jobs", "--json").json["jobs"] if row["id"] == job] == ["removed"]
+    assert [row["state"] for row in peer("jobs", "--json").json["jobs"] if row["id"] == job] == [
+        "removed"
+    ]
     for command, status in (("show", 1), ("logs", 1), ("result", 125), ("wait", 125)):
         done = peer(command, job[:8])
-        assert (done.status, "was removed" in done.err, "try again" in done.err) == (status, True, False), done.err
+        assert (done.status, "was removed" in done.err, "try again" in done.err) == (
+            status,
+            True,
+            False,
+        ), done.err
 
 
 def test_owner_forgets_a_job_on_every_machine(grid: Grid) -> None:
@@ -59,7 +65,9 @@ def test_owner_forgets_a_job_on_every_machine(grid: Grid) -> None:
     until(lambda: desk("result", job).out == "done\n")  # a replica that still has the job serves it
     runs(desk("result", job, "-o", "fetched"), "done\n")
     assert (desk.folder / "fetched" / "made.txt").read_text() == "a file"
-    assert [row["state"] for row in desk("jobs", "--json").json["jobs"] if row["id"] == job] == ["finished"]
+    assert [row["state"] for row in desk("jobs", "--json").json["jobs"] if row["id"] == job] == [
+        "finished"
+    ]
     until(lambda: laptop("show", job).status == 0)
     assert "is removed from" in laptop("forget", job, running).err
     assert not folders[2].exists()
@@ -89,7 +97,9 @@ def test_a_damaged_file_comes_from_another_machine_or_is_named(grid: Grid, tmp_p
 
     def damage() -> None:
         desk.stop()
-        (blob,) = [path for path in (desk.home / "blobs").rglob("*") if path.stat().st_size == 3_000_000]
+        (blob,) = [
+            path for path in (desk.home / "blobs").rglob("*") if path.stat().st_size == 3_000_000
+        ]
         blob.chmod(0o600)
         blob.write_bytes(b"damage" * 500_000)
         desk.start()
@@ -100,7 +110,10 @@ def test_a_damaged_file_comes_from_another_machine_or_is_named(grid: Grid, tmp_p
     assert (tmp_path / "mended/big.txt").read_text() == "result" * 500_000
     laptop.stop()
     damage()
-    assert "intact copy of the file 'big.txt'" in desk("result", "job.py", "-o", str(tmp_path / "lost")).error
+    assert (
+        "intact copy of the file 'big.txt'"
+        in desk("result", "job.py", "-o", str(tmp_path / "lost")).error
+    )
 
 
 def test_lost_output_is_not_blamed_on_the_network(grid: Grid) -> None:

@@ -24,7 +24,10 @@ print(type(limited.submit(leak, 300).exception()).__name__)
     if sys.platform != "linux":
         pytest.skip("only Linux refuses allocations")
     home = grid.home()
-    runs(home._command([sys.executable, home.script(script)], GRID_SLOTS="1").finish(), "{0}\nMemoryError\n")
+    runs(
+        home._command([sys.executable, home.script(script)], GRID_SLOTS="1").finish(),
+        "{0}\nMemoryError\n",
+    )
 
 
 @pytest.mark.long

@@ -1,4 +1,6 @@
-"""The functions that the grid replaces in users' processes: which they are, and that they change nothing."""
+"""The functions that the grid replaces in users' processes: which they are, and that they change
+nothing.
+"""
 
 from __future__ import annotations
 
@@ -63,30 +65,53 @@ else:
 
 
 def replaced(found: dict[str, list[str]], script: Path) -> set[str]:
-    """Return the registry's names for what differs from a plain process, or our own if it has none."""
+    """Return the registry's names for what differs from a plain process, or our own if it has
+    none.
+    """
     names = json.dumps(list(found))
-    done = subprocess.run([sys.executable, script, "plain"], input=names, capture_output=True, text=True, timeout=PATIENCE_S)
+    done = subprocess.run(
+        [sys.executable, script, "plain"],
+        input=names,
+        capture_output=True,
+        text=True,
+        timeout=PATIENCE_S,
+    )
     assert done.returncode == 0, done.stderr
     plain = json.loads(done.stdout)
-    differing = {name: entry[1] for name, entry in found.items() if name in plain and plain[name] != entry[0]}
+    differing = {
+        name: entry[1] for name, entry in found.items() if name in plain and plain[name] != entry[0]
+    }
     return {registered or f"outside the registry: {name}" for name, registered in differing.items()}
 
 
 def documented(*places: str) -> set[str]:
     """Return the functions that docs/patches.md lists under these headings."""
-    sections = dict(part.split("\n", 1) for part in (ROOT / "docs/patches.md").read_text().split("\n### ")[1:])
-    rows = [line for place in places for line in sections[place].split("\n## ")[0].splitlines() if line.startswith("| `")]
+    sections = dict(
+        part.split("\n", 1) for part in (ROOT / "docs/patches.md").read_text().split("\n### ")[1:]
+    )
+    rows = [
+        line
+        for place in places
+        for line in sections[place].split("\n## ")[0].splitlines()
+        if line.startswith("| `")
+    ]
     return {name for row in rows for name in re.findall("`(.+?)`", row.split("|")[1])}
 
 
 ALL, SCRIPT, WORKER = "Every process", "Every script", "Every worker"
-STARTED, JOB, JOBS_SCRIPT = "Processes that the grid starts", "A submitted script and its workers", "A submitted script"
+STARTED, JOB, JOBS_SCRIPT = (
+    "Processes that the grid starts",
+    "A submitted script and its workers",
+    "A submitted script",
+)
 JOBS_WORKER, UNSENT = "Workers of a submitted script", "Jobs with unsent files"
 
 
 def test_python_has_the_documented_patches_and_no_others(tmp_path: Path) -> None:
     (script := tmp_path / "job.py").write_text(SURVEY)
-    found = json.loads(subprocess.check_output([sys.executable, script], cwd=tmp_path, timeout=PATIENCE_S))
+    found = json.loads(
+        subprocess.check_output([sys.executable, script], cwd=tmp_path, timeout=PATIENCE_S)
+    )
     assert replaced(found["script"], script) == documented(ALL, SCRIPT)
     assert replaced(found["worker"], script) == documented(ALL, STARTED, WORKER)
 
@@ -96,8 +121,12 @@ def test_a_submitted_job_has_the_documented_patches_and_no_others(one: Peer) -> 
         pytest.skip(f"no sandbox here: {probe().why}")
     (one.folder / "stays.csv").touch()
     found, script = one.job(SURVEY).json, one.folder / "job.py"
-    assert replaced(found["script"], script) == documented(ALL, SCRIPT, STARTED, JOB, JOBS_SCRIPT, UNSENT)
-    assert replaced(found["worker"], script) == documented(ALL, WORKER, STARTED, JOB, JOBS_WORKER, UNSENT)
+    assert replaced(found["script"], script) == documented(
+        ALL, SCRIPT, STARTED, JOB, JOBS_SCRIPT, UNSENT
+    )
+    assert replaced(found["worker"], script) == documented(
+        ALL, WORKER, STARTED, JOB, JOBS_WORKER, UNSENT
+    )
 
 
 BEHAVIOUR = """
@@ -170,7 +199,9 @@ Path("last/file").touch()
 
 def test_patched_functions_and_paths_behave_as_in_plain_python(one: Peer, tmp_path: Path) -> None:
     (tmp_path / "job.py").write_text(BEHAVIOUR)
-    expected = subprocess.check_output([sys.executable, "job.py", "plain"], cwd=tmp_path, text=True, timeout=PATIENCE_S)
+    expected = subprocess.check_output(
+        [sys.executable, "job.py", "plain"], cwd=tmp_path, text=True, timeout=PATIENCE_S
+    )
     (one.folder / "stays.csv").touch()
     done = one.job(BEHAVIOUR)
     assert done.out.splitlines() == expected.splitlines(), done.err
@@ -201,11 +232,16 @@ def test_hidden_folders_come_home_if_the_job_itself_has_made_them(one: Peer) -> 
         pytest.skip(f"no sandbox here: {probe().why}")
     runs(one.job(HIDDEN), "")
     home = one.folder / "grid-outside/home"
-    assert {str(path.relative_to(home)) for path in home.glob("_.*/*")} == {"_.script/result", "_.task/result"}
+    assert {str(path.relative_to(home)) for path in home.glob("_.*/*")} == {
+        "_.script/result",
+        "_.task/result",
+    }
 
 
 def test_a_patched_function_that_fails_keeps_no_frame_alive(one: Peer) -> None:
-    """Else a file that nobody closes is left to the garbage collector, which may drop its buffer."""
+    """Else a file that nobody closes is left to the garbage collector, which may drop its
+    buffer.
+    """
     done = one.job(
         """
 import gc, os, weakref, grid

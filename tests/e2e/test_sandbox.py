@@ -1,4 +1,6 @@
-"""Honest scripts in the sandbox: what works as it does outside, and what they are told at its walls."""
+"""Honest scripts in the sandbox: what works as it does outside, and what they are told at its
+walls.
+"""
 
 from __future__ import annotations
 
@@ -48,7 +50,10 @@ def task():
 print(grid.submit(task).result(), ssl.get_default_verify_paths().capath is None)
 """
     done = one.job(script)
-    runs(done, f"{pwd.getpwuid(os.getuid()).pw_name} {not os.path.isdir(ssl.get_default_verify_paths().openssl_capath)}\n")
+    runs(
+        done,
+        f"{pwd.getpwuid(os.getuid()).pw_name} {not os.path.isdir(ssl.get_default_verify_paths().openssl_capath)}\n",
+    )
     assert "sandbox" not in done.err
 
 
@@ -72,9 +77,13 @@ def test_script_is_told_what_to_type_at_each_wall(one: Peer) -> None:
     done = one.job(script)
     for line, advice in zip(done.out.splitlines(), WALLS.values(), strict=True):
         assert advice in line
-    done = one.job("import grid, os; grid.submit(lambda: os.path.exists('/lab/settings.json')).result()")
+    done = one.job(
+        "import grid, os; grid.submit(lambda: os.path.exists('/lab/settings.json')).result()"
+    )
     assert done.status == 0, done.err
-    assert done.err.count("hides /lab/settings.json") == done.err.count("grid: the sandbox") == 1, done.err
+    assert done.err.count("hides /lab/settings.json") == done.err.count("grid: the sandbox") == 1, (
+        done.err
+    )
 
 
 CATCHES = """
@@ -105,7 +114,12 @@ except OSError as error:
 def test_wall_is_told_of_though_its_error_is_caught(one: Peer) -> None:
     done = one.job(CATCHES)
     runs(done, "1\n")
-    for warning in ("hides /settings:", "hides /lab:", "hides /packed:", "grid: the sandbox has no network"):
+    for warning in (
+        "hides /settings:",
+        "hides /lab:",
+        "hides /packed:",
+        "grid: the sandbox has no network",
+    ):
         assert done.err.count(warning) == 1, done.err
     assert "probed" not in done.err
 
@@ -147,9 +161,15 @@ def waiting_sandboxes(peer: Peer, count: int) -> set[str]:
     pid = peer.process.pid
 
     def look() -> set[str] | None:
-        inits = [init for bwrap in children(pid) for init in children(bwrap) if inner_pid(init) == 1]
+        inits = [
+            init for bwrap in children(pid) for init in children(bwrap) if inner_pid(init) == 1
+        ]
         servers = [server for init in inits for server in children(init)]
-        return {os.readlink(f"/proc/{each}/ns/mnt") for each in servers} if len(servers) == count else None
+        return (
+            {os.readlink(f"/proc/{each}/ns/mnt") for each in servers}
+            if len(servers) == count
+            else None
+        )
 
     return until(look, "the spare fork servers have started")
 
@@ -167,7 +187,9 @@ def test_jobs_with_and_without_the_network_find_their_sandbox_waiting(grid: Grid
 
 
 @pytest.mark.long
-def test_share_that_was_replaced_while_the_peer_was_idle_is_seen_as_it_is_now(grid: Grid, tmp_path: Path) -> None:
+def test_share_that_was_replaced_while_the_peer_was_idle_is_seen_as_it_is_now(
+    grid: Grid, tmp_path: Path
+) -> None:
     grid.wrapper = ["env", "GRID_SHARE="]
     (data := tmp_path / "data").mkdir()
     peer = grid.home().start("--share", str(data))
@@ -185,7 +207,9 @@ def test_session_in_the_home_shows_its_modules_and_no_more(grid: Grid) -> None:
     peer.wrapper = ["env", "GRID_SHARE=", f"HOME={peer.folder}"]
     peer.start().script("import os\ndef sees(path): return os.access(path, os.F_OK)", "helper.py")
     key = peer.folder / peer.script("", ".key")
-    script = peer.script(f"import grid, helper; grid.connect(); print(grid.submit(helper.sees, '{key}').result())")
+    script = peer.script(
+        f"import grid, helper; grid.connect(); print(grid.submit(helper.sees, '{key}').result())"
+    )
     runs(Command([sys.executable, script], peer.environment(), peer.folder).finish(), "False\n")
 
 
@@ -193,13 +217,18 @@ def test_session_in_the_home_shows_its_modules_and_no_more(grid: Grid) -> None:
 def test_gpus_go_to_the_jobs_that_ask(grid: Grid, tmp_path: Path) -> None:
     if not os.path.exists("/dev/fuse"):
         pytest.skip("no device here can stand in for a GPU")
-    (tmp_path / "sitecustomize.py").write_text("from grid.worker.sandbox import visible; visible.GPU_DEVICES = ['/dev/fuse']")
+    (tmp_path / "sitecustomize.py").write_text(
+        "from grid.worker.sandbox import visible; visible.GPU_DEVICES = ['/dev/fuse']"
+    )
     grid.wrapper = ["env", f"PYTHONPATH={ROOT}:{tmp_path}"]
     peer = grid.home().start("--tag", "gpu")
     script = "import grid, os; print(grid.submit(os.path.exists, '/dev/fuse').result())  # 'gpu'"
     runs(peer.job(script, "--tag", "gpu"), "True\n")
     runs(peer.job(script), "False\n")
-    runs(peer.job(ASKS_LATER), "False\n{(True, 1048576)} {(False, 1048576)}\nFalse False\nmade\nkept\n")
+    runs(
+        peer.job(ASKS_LATER),
+        "False\n{(True, 1048576)} {(False, 1048576)}\nFalse False\nmade\nkept\n",
+    )
 
 
 ASKS_LATER = """
@@ -273,15 +302,23 @@ def test_files_left_in_tmp_or_the_home_come_home_or_fail_the_job(grid: Grid) -> 
     runs(done, "not here\n")
     assert "what the job left there is in grid-outside/" in done.err
     assert "--share" not in done.err
-    found = {str(path.relative_to(folder)): path.read_bytes() for path in folder.rglob("*") if path.is_file()}
+    found = {
+        str(path.relative_to(folder)): path.read_bytes()
+        for path in folder.rglob("*")
+        if path.is_file()
+    }
     assert gzip.decompress(found.pop("home/own.gz")) == b"script"
     assert found == {"var/tmp/part0": b"part", "var/tmp/part1": b"part", "home/said": b"program\n"}
 
-    done = desk.job("import grid, os; grid.options(tags=['far']).submit(os.system, 'truncate -s 200M ~/large')")
+    done = desk.job(
+        "import grid, os; grid.options(tags=['far']).submit(os.system, 'truncate -s 200M ~/large')"
+    )
     assert done.status == 120
     assert "~/large stayed in a sandbox" in done.err
 
-    script = desk.script(f"import grid, os\n{NO_PACKAGES}with grid.connect(): grid.submit(os.system, 'echo >~/cell')")
+    script = desk.script(
+        f"import grid, os\n{NO_PACKAGES}with grid.connect(): grid.submit(os.system, 'echo >~/cell')"
+    )
     runs(Command([sys.executable, script], desk.environment(), desk.folder).finish(), "")
     assert (folder / "home" / "cell").exists()
 
@@ -330,5 +367,9 @@ def test_leaders_death_loses_no_file_in_tmp_and_no_checkpoint(grid: Grid) -> Non
     runs(peers[1]("result", own.id, "-o", "out"), "step 2\n")
     runs(peers[1]("result", resumes.id, "-o", "out"), "step 0\nstep 1\nstep 2\n0 1 2\n")
     assert resumes.diary.executions()["1"] == 1
-    found = {path.name: path.read_text() for path in peers[1].folder.glob("out/grid-outside/**/*") if path.is_file()}
+    found = {
+        path.name: path.read_text()
+        for path in peers[1].folder.glob("out/grid-outside/**/*")
+        if path.is_file()
+    }
     assert found == {"log": "0\n1\n2\n", **{f"part{step}": str(step) * 9000 for step in range(3)}}

@@ -25,7 +25,8 @@ def test_what_scripts_define_does_in_tasks_what_it_does_at_home(peer: Peer) -> N
     runs(peer.job((Path(__file__).parents[1] / "api" / "names_script.py").read_text()), "done\n")
 
 
-# ---- what tasks do wrong ---------------------------------------------------------------------------------------------------
+# ---- what tasks do wrong
+# ---------------------------------------------------------------------------------------------------
 
 
 def caught(peer: Peer, body: str, *options: str, call: str = "grid.submit(work).result()") -> str:
@@ -113,7 +114,9 @@ def test_task_that_calls_sys_exit(peer: Peer) -> None:
 def test_task_over_its_time(peer: Peer) -> None:
     body = "def work():\n    time.sleep(60)"
     assert caught(peer, body, "--task-timeout", "300ms").startswith("TaskTimeout")
-    assert caught(peer, body, call="grid.options(task_timeout=0.3).submit(work).result()").startswith("TaskTimeout")
+    assert caught(
+        peer, body, call="grid.options(task_timeout=0.3).submit(work).result()"
+    ).startswith("TaskTimeout")
 
 
 def test_task_that_uses_up_memory(peer: Peer) -> None:
@@ -291,7 +294,9 @@ with grid.connect() as connection:
         check=False,
     )
     assert (done.returncode, done.stdout) == (0, "45 64\n"), done.stderr
-    assert ["has no sandbox" in line for line in done.stderr.splitlines()] == [True] * peer.trusts_all
+    assert ["has no sandbox" in line for line in done.stderr.splitlines()] == [
+        True
+    ] * peer.trusts_all
 
 
 @pytest.mark.long

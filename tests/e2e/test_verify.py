@@ -98,7 +98,8 @@ def test_liar_is_quarantined_and_the_script_sees_none_of_its_results(grid: Grid)
     assert first.show(job)["state"] == "running"
     assert "peer2 quarantined" in second("show", job).out
     assert "quarantined" in second("status").out
-    runs(first.job(LIES.replace("while True", "for _ in range(5)")), "")  # this owner's other jobs shun it, too
+    # this owner's other jobs shun it, too
+    runs(first.job(LIES.replace("while True", "for _ in range(5)")), "")
 
     def checked() -> int:
         shown = second.show(job)
@@ -139,12 +140,19 @@ def test_warning_of_a_sandbox_is_no_part_of_a_result(three: list[Peer]) -> None:
 def test_honest_differences_are_told_and_not_punished(three: list[Peer]) -> None:
     done = three[0].job(VARIES, "--verify", "quorum:2")
     runs(done, "15\n15\n15\n")
-    for words in ("it reads the clock", "rounded differently", "nest make calls of their own", "not verified as they vary"):
+    for words in (
+        "it reads the clock",
+        "rounded differently",
+        "nest make calls of their own",
+        "not verified as they vary",
+    ):
         assert words in done.err
     assert "quarantined" not in done.err
 
 
-def test_file_of_one_machine_convicts_nobody_and_owners_that_refuse_do_not_count(grid: Grid) -> None:
+def test_file_of_one_machine_convicts_nobody_and_owners_that_refuse_do_not_count(
+    grid: Grid,
+) -> None:
     first = grid.home().start("--allow-network")
     grid.join(first, "--allow-network")
     grid.join(first)

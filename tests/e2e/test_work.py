@@ -63,7 +63,9 @@ def test_every_peer_takes_part(three: list[Peer], gate: Gate) -> None:
     assert shown["state"] == "finished"
     assert shown["exit_code"] == 0
     assert shown["leader"] == three[1].id
-    assert [(stage["total"], stage["done"], stage["failed"]) for stage in shown["stages"]] == [(COUNT, COUNT, 0)]
+    assert [(stage["total"], stage["done"], stage["failed"]) for stage in shown["stages"]] == [
+        (COUNT, COUNT, 0)
+    ]
     assert sum(done_by(shown).values()) == COUNT
     for peer in three:
         assert peer is three[1] or shown["peers"][peer.id]["stolen"] > 0
@@ -84,7 +86,8 @@ def test_newcomer_takes_part_and_a_killed_peer_costs_no_result(grid: Grid, gate:
     done = first("result", job)
     assert (done.status, done.out) == (0, SUM)
     shown = first.show(job)
-    assert sum(done_by(shown).values()) == COUNT  # by whom is open: what stands at the gate for long runs twice, and one counts
+    # by whom is open: what stands at the gate for long runs twice, and one counts
+    assert sum(done_by(shown).values()) == COUNT
     assert shown["stages"][0]["done"] == COUNT
     assert shown["stages"][0]["failed"] == 0
     assert third.show(job)["peers"] == shown["peers"]
@@ -179,7 +182,15 @@ def test_plain_python_and_submit_print_the_same(three: list[Peer]) -> None:
     done = peer.job(WORDS, "--file", "corpus")
     environment = peer.environment()
     command = [sys.executable, "job.py"]
-    plain = subprocess.run(command, cwd=peer.folder, env=environment, capture_output=True, text=True, timeout=60, check=False)
+    plain = subprocess.run(
+        command,
+        cwd=peer.folder,
+        env=environment,
+        capture_output=True,
+        text=True,
+        timeout=60,
+        check=False,
+    )
     assert plain.stderr == ""
     assert (plain.returncode, plain.stdout) == (0, expected) == (done.status, done.out)
 
@@ -204,7 +215,10 @@ def test_large_input_reaches_every_peer_whole(three: list[Peer]) -> None:
     (three[0].folder / "big.bin").write_bytes(data)
     parts = [hashlib.sha256(data[i << 20 : (i + 1) << 20]).hexdigest() for i in range(40)]
     done = three[0].job(BIG_FILE, "--file", "big.bin")
-    assert (done.status, done.out) == (0, hashlib.sha256("".join(parts).encode()).hexdigest() + "\n")
+    assert (done.status, done.out) == (
+        0,
+        hashlib.sha256("".join(parts).encode()).hexdigest() + "\n",
+    )
 
 
 NUMPY = f"""

@@ -27,7 +27,9 @@ INSTALL_S = 600.0
 
 
 def share_environments(peer: Peer) -> None:
-    """Let a peer that has had no job use the environments of `grid run`: each is then built once for all tests."""
+    """Let a peer that has had no job use the environments of `grid run`: each is then built once
+    for all tests.
+    """
     shared = Path(platformdirs.user_cache_dir("peergrid")) / "environments"
     shared.mkdir(parents=True, exist_ok=True)
     (peer.home / "envs").rmdir()
@@ -60,25 +62,46 @@ class ThreePeers:
         return self.peers
 
     def survives(
-        self, example: str, *options: str, arguments: Sequence[str] = (), before: str = "", when: str = "True"
+        self,
+        example: str,
+        *options: str,
+        arguments: Sequence[str] = (),
+        before: str = "",
+        when: str = "True",
     ) -> Survived:
-        """Run a file of examples/. Its leader dies at the line that begins with `before`, or else after the last one.
+        """Run a file of examples/. Its leader dies at the line that begins with `before`, or else
+        after the last one.
 
         when: an expression of the script, for a line in a loop.
         """
-        shutil.copytree(ROOT / "examples", self.peers[0].folder, dirs_exist_ok=True, ignore=shutil.ignore_patterns("__pycache__"))
+        shutil.copytree(
+            ROOT / "examples",
+            self.peers[0].folder,
+            dirs_exist_ok=True,
+            ignore=shutil.ignore_patterns("__pycache__"),
+        )
         lines = [*(ROOT / "examples" / example).read_text().splitlines(), ""]
-        (at,) = [at for at, line in enumerate(lines) if line.lstrip().startswith(before)] if before else [len(lines) - 1]
+        (at,) = (
+            [at for at, line in enumerate(lines) if line.lstrip().startswith(before)]
+            if before
+            else [len(lines) - 1]
+        )
         indent = lines[at].removesuffix(lines[at].lstrip())
         lines.insert(at, f"{indent}if {when}: import gated; gated.gate()")
         self.peers[0].script(GATE, "gated.py")
         return self.script_survives("\n".join(lines), *options, file=example, arguments=arguments)
 
-    def script_survives(self, text: str, *options: str, file: str = "job.py", arguments: Sequence[str] = ()) -> Survived:
+    def script_survives(
+        self, text: str, *options: str, file: str = "job.py", arguments: Sequence[str] = ()
+    ) -> Survived:
         """Run a script. Its leader dies when it, or one of its tasks, has called `gate()`."""
         peers = self.whole()
         job = jobs.submit(peers[0], peers, text, *options, file=file, arguments=arguments)
-        until(lambda: any(job.gate.seen(peer.id) for peer in peers) or job.over, "the job is at its gate", INSTALL_S)
+        until(
+            lambda: any(job.gate.seen(peer.id) for peer in peers) or job.over,
+            "the job is at its gate",
+            INSTALL_S,
+        )
         assert not job.over, job.output()
         job.kill(job.leader())
         job.gate.open()

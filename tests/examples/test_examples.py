@@ -1,4 +1,6 @@
-"""The examples print and leave the same in plain Python (`map` for `grid.map`), on this machine's grid and on two peers."""
+"""The examples print and leave the same in plain Python (`map` for `grid.map`), on this machine's
+grid and on two peers.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +17,16 @@ from tests.program import PROGRAM, ROOT
 
 pytestmark = [pytest.mark.real, pytest.mark.long]
 
-EXAMPLES = ("thumbnails", "sweep", "weblogs", "external", "gridsearch", "simulation", "checkpoints", "project/main")
+EXAMPLES = (
+    "thumbnails",
+    "sweep",
+    "weblogs",
+    "external",
+    "gridsearch",
+    "simulation",
+    "checkpoints",
+    "project/main",
+)
 PLAIN = "import builtins\nmap = builtins.map\n"
 """The module `grid` for plain Python."""
 PYTHON = "import sys\nprint(sys.executable)\n"
@@ -62,7 +73,8 @@ def test_example_means_the_same_everywhere(peer: Peer, tmp_path: Path, example: 
     shim = tmp_path / "shim"
     shim.mkdir()
     (shim / "grid.py").write_text(PLAIN)
-    python = run("which", *PROGRAM, "run", "which.py")[0].strip()  # the interpreter with the example's packages
+    # the interpreter with the example's packages
+    python = run("which", *PROGRAM, "run", "which.py")[0].strip()
     plain = run("plain", python, script, PYTHONPATH=str(shim))
     assert plain[0]
     assert run("python", *PROGRAM, "run", script) == plain

@@ -1,4 +1,6 @@
-"""The examples of what people use a grid for give right answers on three peers, of which the leader dies."""
+"""The examples of what people use a grid for give right answers on three peers, of which the leader
+dies.
+"""
 
 from __future__ import annotations
 
@@ -19,10 +21,16 @@ pytestmark = [pytest.mark.real, pytest.mark.long, pytest.mark.timeout(3 * INSTAL
 def test_index_of_sources_and_logs_equals_a_plain_count(three_peers: ThreePeers) -> None:
     library = Path(sysconfig.get_path("stdlib"))
     log = three_peers.peers[0].folder.parent / "copied.log"  # the original may grow
-    log.write_bytes(next(path for path in (Path("/var/log/dpkg.log"), three_peers.peers[0].log) if path.exists()).read_bytes())
+    log.write_bytes(
+        next(
+            path for path in (Path("/var/log/dpkg.log"), three_peers.peers[0].log) if path.exists()
+        ).read_bytes()
+    )
     sources = {f"{{stdlib}}/{path.name}": path for path in library.glob("[h-z]*.py")}
     arguments = "--sources", "{stdlib}/[h-z]*.py", "--logs", str(log)
-    run = three_peers.survives("index.py", "--file", str(log), arguments=arguments, before="index = list(")
+    run = three_peers.survives(
+        "index.py", "--file", str(log), arguments=arguments, before="index = list("
+    )
     wanted, hits = [], []
     for kind, paths in ("logs", {str(log): log}), ("sources", sources):
         total: Counter[bytes] = Counter()
@@ -31,13 +39,20 @@ def test_index_of_sources_and_logs_equals_a_plain_count(three_peers: ThreePeers)
             total.update(words)
             if words[b"socket"] and words[b"timeout"]:
                 hits.append((-words[b"socket"] - words[b"timeout"], name))
-        wanted.append(f"{kind}: {len(paths)} files, {total.total():,} words, {len(total):,} different")
-    wanted += ["files with socket and timeout:", *(f"{-times:7,}  {name}" for times, name in sorted(hits)[:5])]
+        wanted.append(
+            f"{kind}: {len(paths)} files, {total.total():,} words, {len(total):,} different"
+        )
+    wanted += [
+        "files with socket and timeout:",
+        *(f"{-times:7,}  {name}" for times, name in sorted(hits)[:5]),
+    ]
     assert run.out.splitlines() == wanted
 
 
 def test_records_are_sorted(three_peers: ThreePeers) -> None:
-    run = three_peers.survives("terasort.py", arguments=("--gb", "0.02", "--task-mb", "4"), before="names =")
+    run = three_peers.survives(
+        "terasort.py", arguments=("--gb", "0.02", "--task-mb", "4"), before="names ="
+    )
     assert run.out == "200,000 records are sorted, in 5 files\n"
 
 
@@ -52,7 +67,9 @@ def test_digits_are_learned(three_peers: ThreePeers) -> None:
 
 def test_landslides_obey_the_energy_line(three_peers: ThreePeers) -> None:
     run = three_peers.survives("landslides.py", before="rows.append", when="len(rows) == 2")
-    rows = [[float(number) for number in re.findall(r"[\d.]+", line)] for line in run.out.splitlines()]
+    rows = [
+        [float(number) for number in re.findall(r"[\d.]+", line)] for line in run.out.splitlines()
+    ]
     frictions, lengths, errors, ratios = zip(*rows, strict=True)
     assert frictions == (0.1, 0.15, 0.2, 0.25, 0.3, 0.35)
     assert ratios == pytest.approx(frictions, abs=0.005)
@@ -62,11 +79,17 @@ def test_landslides_obey_the_energy_line(three_peers: ThreePeers) -> None:
 
 
 def test_anomalies_in_a_stream_are_each_reported_once(three_peers: ThreePeers) -> None:
-    run = three_peers.survives("anomalies.py", before="recent[week.key] =", when="week.start > 1.15e9")
+    run = three_peers.survives(
+        "anomalies.py", before="recent[week.key] =", when="week.start > 1.15e9"
+    )
     weeks: dict[tuple[datetime.date, str], list[float]] = {}
-    for text, measure, value in map(str.split, (run.folder / "quotes.txt").read_text().splitlines()):
+    for text, measure, value in map(
+        str.split, (run.folder / "quotes.txt").read_text().splitlines()
+    ):
         day = datetime.date.fromisoformat(text)
-        weeks.setdefault((day - datetime.timedelta((day.weekday() - 3) % 7), measure), []).append(float(value))
+        weeks.setdefault((day - datetime.timedelta((day.weekday() - 3) % 7), measure), []).append(
+            float(value)
+        )
     means = [(*key, statistics.mean(values)) for key, values in sorted(weeks.items())][:-2]
     wanted = []
     for at, (thursday, measure, mean) in enumerate(means[24:]):

@@ -14,10 +14,15 @@ from tests.filesystem.world import World
 
 @pytest.fixture
 async def world(
-    tmp_path: Path, nursery: trio.Nursery, autojump_clock: trio.abc.Clock, monkeypatch: pytest.MonkeyPatch, caplog
+    tmp_path: Path,
+    nursery: trio.Nursery,
+    autojump_clock: trio.abc.Clock,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog,
 ) -> AsyncIterator[World]:
     monkeypatch.setattr(time, "clock_gettime", lambda which: autojump_clock.current_time())
     monkeypatch.setattr(time, "time", autojump_clock.current_time)
-    monkeypatch.setattr("grid.replication.raft.leader.HEARTBEAT_S", 0.6)  # most of what these tests cost
+    # most of what these tests cost
+    monkeypatch.setattr("grid.replication.raft.leader.HEARTBEAT_S", 0.6)
     yield World(tmp_path, nursery)
     assert "Traceback" not in caplog.text

@@ -63,7 +63,9 @@ def test_a_folder_is_replaced_between_the_pages_of_its_listing() -> None:
     do(state, write(*old, "next/only"))
     first = listings.page(state, List(path="live", depth=-1), False)
     do(state, Rename("next", "live", replace=True))
-    assert [row.path for row in first.rows + listings.page(state, List(cursor=first.cursor), False).rows] == old
+    assert [
+        row.path for row in first.rows + listings.page(state, List(cursor=first.cursor), False).rows
+    ] == old
     assert state.below("") == ["live/only"]
 
 

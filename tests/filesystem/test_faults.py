@@ -32,7 +32,9 @@ async def test_a_grid_without_files_pays_nothing(world: World, autojump_clock) -
     assert (world.messages, list(world.root.glob("*/files"))) == (0, [])
 
 
-async def test_of_three_who_race_to_write_the_first_file_one_wins(world: World, autojump_clock) -> None:
+async def test_of_three_who_race_to_write_the_first_file_one_wins(
+    world: World, autojump_clock
+) -> None:
     hosts, winners = await world.add(3), []
 
     async def claim(host: Host) -> None:
@@ -55,7 +57,9 @@ async def test_catalogues_that_were_founded_apart_become_one(world: World, autoj
 
 
 @pytest.mark.parametrize("survivor", range(3))
-async def test_any_one_of_three_can_read_all_that_was_put(world: World, autojump_clock, survivor: int) -> None:
+async def test_any_one_of_three_can_read_all_that_was_put(
+    world: World, autojump_clock, survivor: int
+) -> None:
     hosts = await world.add(3)
     assert await hosts[0].put(SOME) == 3
     last = hosts.pop(survivor)
@@ -65,7 +69,9 @@ async def test_any_one_of_three_can_read_all_that_was_put(world: World, autojump
         assert await last.files() == SOME
 
 
-async def test_both_sides_of_a_partition_write_and_only_the_majority_decides(world: World, autojump_clock) -> None:
+async def test_both_sides_of_a_partition_write_and_only_the_majority_decides(
+    world: World, autojump_clock
+) -> None:
     a, _, c = await world.add(3)
     await a.put({"old": b"0", "moved": b"1", "changed": b"2"})
     c.side = 1
@@ -94,7 +100,9 @@ async def test_a_survivor_rebuilds_with_new_machines(world: World, autojump_cloc
 
 
 @pytest.mark.long
-async def test_after_a_power_cut_one_comes_back_long_before_the_others(world: World, autojump_clock) -> None:
+async def test_after_a_power_cut_one_comes_back_long_before_the_others(
+    world: World, autojump_clock
+) -> None:
     hosts = await world.add(3)
     await hosts[0].put(SOME)
     for host in hosts:
@@ -112,7 +120,9 @@ async def test_after_a_power_cut_one_comes_back_long_before_the_others(world: Wo
 
 @pytest.mark.long
 @pytest.mark.parametrize("restart", [False, True])
-async def test_those_who_handed_the_names_on_do_not_vouch_for_an_old_log(world: World, autojump_clock, restart: bool) -> None:
+async def test_those_who_handed_the_names_on_do_not_vouch_for_an_old_log(
+    world: World, autojump_clock, restart: bool
+) -> None:
     old, *former = await world.add(3)
     await old.put({"a": b"a"})
     old.kill()
@@ -139,7 +149,9 @@ async def test_those_who_handed_the_names_on_do_not_vouch_for_an_old_log(world: 
 
 
 @pytest.mark.long
-async def test_a_branch_is_not_confirmed_twice_by_the_same_machines(world: World, autojump_clock) -> None:
+async def test_a_branch_is_not_confirmed_twice_by_the_same_machines(
+    world: World, autojump_clock
+) -> None:
     survivor, *first = await world.add(3)
     await survivor.put({"a": b"a"})
     for host in first:
@@ -167,11 +179,17 @@ async def test_a_branch_is_not_confirmed_twice_by_the_same_machines(world: World
 
 
 @pytest.mark.long
-async def test_copies_spread_as_the_grid_grows_and_are_made_anew_as_it_shrinks(world: World, autojump_clock) -> None:
+async def test_copies_spread_as_the_grid_grows_and_are_made_anew_as_it_shrinks(
+    world: World, autojump_clock
+) -> None:
     hosts = await world.add(1)
     await hosts[0].put(SOME)
     hosts += await world.add(5)
-    await until(lambda: sum(host.held for host in hosts) == 60 and all(8 <= host.held <= 12 for host in hosts))
+    await until(
+        lambda: (
+            sum(host.held for host in hosts) == 60 and all(8 <= host.held <= 12 for host in hosts)
+        )
+    )
     hosts.pop(0).kill()
     hosts.pop(0).kill()
     await until(lambda: sum(host.held for host in hosts) == 60)
@@ -180,7 +198,9 @@ async def test_copies_spread_as_the_grid_grows_and_are_made_anew_as_it_shrinks(w
     assert await hosts[0].files() == SOME
 
 
-async def test_a_last_copy_does_not_wait_for_the_others_to_come_back(world: World, autojump_clock) -> None:
+async def test_a_last_copy_does_not_wait_for_the_others_to_come_back(
+    world: World, autojump_clock
+) -> None:
     hosts = await world.add(5)
     await hosts[0].put({"x": b"precious"})
     for host in [host for host in hosts if host.held and not host.node.group.replica.leads()][:2]:
@@ -189,7 +209,9 @@ async def test_a_last_copy_does_not_wait_for_the_others_to_come_back(world: Worl
     assert sum(host.held for host in hosts if host.running) == 2
 
 
-async def test_a_copy_that_cannot_be_synced_is_not_promised_and_takes_no_room(world: World, autojump_clock, monkeypatch) -> None:
+async def test_a_copy_that_cannot_be_synced_is_not_promised_and_takes_no_room(
+    world: World, autojump_clock, monkeypatch
+) -> None:
     (a,) = await world.add(1, quota_bytes=20 * 4096)
 
     def sync(disk: object, path: Path) -> None:
@@ -203,7 +225,9 @@ async def test_a_copy_that_cannot_be_synced_is_not_promised_and_takes_no_room(wo
     await a.put({"last": b"fits"})
 
 
-async def test_a_full_grid_refuses_until_a_removal_has_freed_space(world: World, autojump_clock) -> None:
+async def test_a_full_grid_refuses_until_a_removal_has_freed_space(
+    world: World, autojump_clock
+) -> None:
     a, b = await world.add(2, quota_bytes=20 * 4096)
     await a.put(SOME | {"same": SOME["d/0"]})
     with pytest.raises(OSError, match="--storage"):
@@ -215,7 +239,9 @@ async def test_a_full_grid_refuses_until_a_removal_has_freed_space(world: World,
     assert await b.files() == {"more": b"x", "same": SOME["d/0"]}
 
 
-async def test_content_that_is_put_again_while_it_is_being_freed_stays(world: World, autojump_clock) -> None:
+async def test_content_that_is_put_again_while_it_is_being_freed_stays(
+    world: World, autojump_clock
+) -> None:
     (a,) = await world.add(1)
     await a.put(SOME)
     await trio.sleep(60)
@@ -234,8 +260,11 @@ def rot(path: Path, at: int) -> None:
     os.utime(path, ns=(before.st_atime_ns, before.st_mtime_ns))
 
 
-async def test_a_file_whose_every_copy_has_rotted_is_pieced_together(world: World, autojump_clock, monkeypatch) -> None:
-    monkeypatch.setattr(Holdings, "stamp", lambda self, blob: self.copies[blob].stamp)  # rot leaves no trace
+async def test_a_file_whose_every_copy_has_rotted_is_pieced_together(
+    world: World, autojump_clock, monkeypatch
+) -> None:
+    # rot leaves no trace
+    monkeypatch.setattr(Holdings, "stamp", lambda self, blob: self.copies[blob].stamp)
     hosts, data = await world.add(2), world.rng.randbytes(2 << 20)
     await hosts[0].put({"big": data})
     for number, host in enumerate(hosts):
@@ -270,11 +299,16 @@ async def test_the_only_holder_leaves(world: World, autojump_clock) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.full) for seed in range(2, 40))])
-async def test_whatever_happens_what_was_acknowledged_stays(world: World, autojump_clock, seed: int, monkeypatch) -> None:
+@pytest.mark.parametrize(
+    "seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.full) for seed in range(2, 40))]
+)
+async def test_whatever_happens_what_was_acknowledged_stays(
+    world: World, autojump_clock, seed: int, monkeypatch
+) -> None:
     rng = random.Random(seed)
     hosts = await world.add(rng.randint(2, 7))
-    world.workers = {host.id for host in hosts[seed % 4 // 2 :] if seed % 2}  # none, all, or all but one
+    # none, all, or all but one
+    world.workers = {host.id for host in hosts[seed % 4 // 2 :] if seed % 2}
     kept, removed, calm = {}, [], trio.Event()
 
     dots: dict[str, set] = {}
@@ -322,5 +356,6 @@ async def test_whatever_happens_what_was_acknowledged_stays(world: World, autoju
     found = await hosts[0].files()
     assert kept
     assert kept.items() <= found.items()
-    # A known limit: a write that was sent again across a cut counts on both sides, and a removal undoes only one.
+    # A known limit: a write that was sent again across a cut counts on both sides, and a removal
+    # undoes only one.
     assert not [name for name in removed if name in found and len(dots[name]) == 1]

@@ -31,8 +31,12 @@ async def grid_with_liar(world: World, replica: bool) -> tuple[Host, Host]:
     """Return the leader and the liar: one of three replicas, or a sixth machine."""
     hosts = await world.add(3 if replica else 6, workers=True)
     await hosts[0].put(FILES)
-    leader = next(host for host in hosts if host.node.group.replica and host.node.group.replica.leads())
-    return leader, next(host for host in hosts if host is not leader and bool(host.node.group.replica) == replica)
+    leader = next(
+        host for host in hosts if host.node.group.replica and host.node.group.replica.leads()
+    )
+    return leader, next(
+        host for host in hosts if host is not leader and bool(host.node.group.replica) == replica
+    )
 
 
 async def assert_unchanged(world: World, liar: Host) -> None:
@@ -42,8 +46,12 @@ async def assert_unchanged(world: World, liar: Host) -> None:
 
 
 @pytest.mark.parametrize("replica", [True, pytest.param(False, marks=pytest.mark.long)])
-@pytest.mark.parametrize("history", [bytes(10), pytest.param(None, marks=pytest.mark.long)], ids=["older", "same"])
-async def test_a_worker_does_not_lead_by_its_own_word(world: World, autojump_clock, replica: bool, history: bytes | None) -> None:
+@pytest.mark.parametrize(
+    "history", [bytes(10), pytest.param(None, marks=pytest.mark.long)], ids=["older", "same"]
+)
+async def test_a_worker_does_not_lead_by_its_own_word(
+    world: World, autojump_clock, replica: bool, history: bytes | None
+) -> None:
     leader, liar = await grid_with_liar(world, replica)
     true, node = leader.node.group.replica, raft.NodeId(liar.id, 1)
     claim = asked.Standing(history or true.history, node, liar.id, (node,), (99, 99), False)
@@ -65,32 +73,53 @@ async def test_a_worker_does_not_lead_by_its_own_word(world: World, autojump_clo
             await liar.node.peers.ask(victim, release)
     await trio.sleep(3)
     assert true.leads()
-    assert claim not in witnesses.believed(await leader.node.peers.survey(), leader.node.peers.may_submit)
+    assert claim not in witnesses.believed(
+        await leader.node.peers.survey(), leader.node.peers.may_submit
+    )
     assert await list(world.hosts.values())[-1].files() == FILES
 
 
-@pytest.mark.parametrize("replica", [True, False], ids=["a replica while the leader lives", "an outsider when it has died"])
-async def test_a_worker_installs_no_catalogue_of_its_own(world: World, autojump_clock, replica: bool) -> None:
+@pytest.mark.parametrize(
+    "replica",
+    [True, False],
+    ids=["a replica while the leader lives", "an outsider when it has died"],
+)
+async def test_a_worker_installs_no_catalogue_of_its_own(
+    world: World, autojump_clock, replica: bool
+) -> None:
     leader, liar = await grid_with_liar(world, replica)
     told, data = leader.node.group.replica.standing, Catalogue().encode()
     own = liar.node.group.replica
-    node, members = (own.raft.node, own.raft.log.config.members) if replica else (raft.NodeId(liar.id, 1), told.members)
-    snapshot = raft.encode(raft.InstallSnapshot(99, 999, 99, raft.config_of({node, *members}), 0, len(data), data))
+    node, members = (
+        (own.raft.node, own.raft.log.config.members)
+        if replica
+        else (raft.NodeId(liar.id, 1), told.members)
+    )
+    snapshot = raft.encode(
+        raft.InstallSnapshot(99, 999, 99, raft.config_of({node, *members}), 0, len(data), data)
+    )
     if not replica:
         leader.kill()
     for _ in range(100):
         for to in members:
-            liar.post(to.peer, encode(Mail(CATALOGUE, told.history, node.incarnation, to.incarnation, snapshot)))
+            liar.post(
+                to.peer,
+                encode(Mail(CATALOGUE, told.history, node.incarnation, to.incarnation, snapshot)),
+            )
         await trio.sleep(0.05)
     await assert_unchanged(world, liar)
 
 
 @pytest.mark.parametrize("who", ["replica", "outsider", "prophet"])
-async def test_a_history_that_a_worker_brings_destroys_nothing(world: World, autojump_clock, who: str) -> None:
+async def test_a_history_that_a_worker_brings_destroys_nothing(
+    world: World, autojump_clock, who: str
+) -> None:
     leader, liar = await grid_with_liar(world, who != "outsider")
     if who != "outsider":
         with pytest.raises(NoAnswer):
-            await liar.node.peers.ask(leader.id, asked.Commit(Event(b"", merge(Catalogue()))), Outcome)
+            await liar.node.peers.ask(
+                leader.id, asked.Commit(Event(b"", merge(Catalogue()))), Outcome
+            )
         liar.post = lambda peer, data: None
         await trio.sleep(ALONE_S)
     for history, operation in ((b"x", Rename("a", "b")), (b"y", Remove(("lost+found",), True))):
@@ -114,15 +143,25 @@ async def test_not_even_the_leader_makes_up_a_view(world: World, autojump_clock)
     assert await is_signed()
     files = host.node.group.replica.state.files
     a, b = files.values()
-    worker = Membership(MEMBERSHIP.grid, THIEF, MEMBERSHIP.admit(THIEF.public, ROLES["worker"], b"", NOW_S))
-    for signature in (b"", b"nonsense", a.signature, b.signature, views.sign("views/a.json", b.blob, worker)):
+    worker = Membership(
+        MEMBERSHIP.grid, THIEF, MEMBERSHIP.admit(THIEF.public, ROLES["worker"], b"", NOW_S)
+    )
+    for signature in (
+        b"",
+        b"nonsense",
+        a.signature,
+        b.signature,
+        views.sign("views/a.json", b.blob, worker),
+    ):
         files["views/a.json"] = replace(b, signature=signature)
         assert not await is_signed()
 
 
 @pytest.mark.long
 @pytest.mark.parametrize(("laptops", "workers"), [(1, 1), (1, 3), (2, 1), (4, 1)])
-async def test_workers_write_while_the_laptops_are_closed(world: World, autojump_clock, laptops: int, workers: int) -> None:
+async def test_workers_write_while_the_laptops_are_closed(
+    world: World, autojump_clock, laptops: int, workers: int
+) -> None:
     closed, (server, *_) = await world.add(laptops), await world.add(workers, workers=True)
     await closed[0].put(FILES)
     for host in closed:
@@ -147,7 +186,9 @@ async def test_workers_that_never_met_the_others_lose_no_file(world: World, auto
 
 
 @pytest.mark.long
-async def test_a_laptop_finds_what_workers_wrote_that_it_never_met(world: World, autojump_clock) -> None:
+async def test_a_laptop_finds_what_workers_wrote_that_it_never_met(
+    world: World, autojump_clock
+) -> None:
     (laptop,), (first,) = await world.add(1), await world.add(1, workers=True)
     await laptop.put(FILES)
     laptop.side = 1
@@ -161,7 +202,9 @@ async def test_a_laptop_finds_what_workers_wrote_that_it_never_met(world: World,
     assert (await laptop.files()).items() >= {"a": b"new", "b": b"2", "c": b"3", "d": b"4"}.items()
 
 
-async def test_three_outlive_a_death_after_one_has_run_ahead_in_term(world: World, autojump_clock) -> None:
+async def test_three_outlive_a_death_after_one_has_run_ahead_in_term(
+    world: World, autojump_clock
+) -> None:
     leader, ahead = await grid_with_liar(world, True)
     before, log = ahead.node.group.replica.raft, leader.node.group.replica.raft.log
     before._new_term(5)

@@ -14,7 +14,9 @@ from grid.api.remote_files import fs
 from grid.ipc.control_client import NoPeer
 
 
-def test_duckdbs_threads_seek_and_read_in_one_file_without_a_lock(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_duckdbs_threads_seek_and_read_in_one_file_without_a_lock(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     from grid.data.filesystem import GridFileSystem
 
     monkeypatch.setitem(sys.modules, "duckdb", sys)
@@ -27,18 +29,24 @@ def test_duckdbs_threads_seek_and_read_in_one_file_without_a_lock(monkeypatch: p
         assert file.read() == b"89"
 
 
-def test_without_a_grid_the_error_says_how_to_get_one(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_without_a_grid_the_error_says_how_to_get_one(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("GRID_HOME", str(tmp_path))
     with pytest.raises(NoPeer, match="grid join"):
         fs.stat("x")
 
 
 @pytest.mark.parametrize("how", ["files", "ls", "find"])
-def test_a_script_is_told_once_that_its_listing_may_lack_files(monkeypatch: pytest.MonkeyPatch, how: str) -> None:
+def test_a_script_is_told_once_that_its_listing_may_lack_files(
+    monkeypatch: pytest.MonkeyPatch, how: str
+) -> None:
     from grid.data.filesystem import GridFileSystem
 
     monkeypatch.setattr("grid.api.errors._warned_about", set())
-    monkeypatch.setattr("grid.api.remote_files.fs_link.ask", lambda *_: ([("d/a", 1, "0" * 64)], "", True))
+    monkeypatch.setattr(
+        "grid.api.remote_files.fs_link.ask", lambda *_: ([("d/a", 1, "0" * 64)], "", True)
+    )
     listing = grid.files if how == "files" else getattr(GridFileSystem(), how)
     with pytest.warns(UserWarning, match="are away") as told:
         assert len(listing("grid://d")) == len(listing("grid://d")) == 1

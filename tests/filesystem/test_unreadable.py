@@ -24,7 +24,12 @@ async def test_an_unreadable_catalogue_is_kept(world: World, autojump_clock, fau
         (place / "log").write_bytes(b"garbage")
     else:
         journal = await Journal.open(place, QuickDisk())
-        entry = Entry(index=journal.durable.last_index + 1, term=journal.durable.hard.term, kind=Kind.DATA, data=b"garbage")
+        entry = Entry(
+            index=journal.durable.last_index + 1,
+            term=journal.durable.hard.term,
+            kind=Kind.DATA,
+            data=b"garbage",
+        )
         await journal.write([fx.Persist(fx.Point.PERSIST_FOUNDING, (Appended((entry,)),))])
         await journal.close()
     await third.start()

@@ -60,9 +60,14 @@ class Host:
             store = BlobStore(self.home / "blobs", 1 << 30, disk=QuickDisk())
             store.unpin("restart")
             self._server = BlobServer(store)
-            peers, rng = Peers(self, list, lambda peer: peer not in self.world.workers), self.world.rng
+            peers, rng = (
+                Peers(self, list, lambda peer: peer not in self.world.workers),
+                self.world.rng,
+            )
             parts = peers, Fetcher(store, self.read_blob), self.quota_bytes, self.world.works_for
-            self.node = FileNode(self.home / "files", *parts, store.disk, rng, rng.randbytes, Overseer(self._nursery))
+            self.node = FileNode(
+                self.home / "files", *parts, store.disk, rng, rng.randbytes, Overseer(self._nursery)
+            )
             self.service = FileService(self.node, MEMBERSHIP, bytes.hex)
             await self.node.start()
             self.running = True
@@ -120,7 +125,9 @@ class Host:
 
     async def ask(self, request: file_requests.Request) -> Any:
         job = JOB if self.id in self.world.workers else b""
-        answer = json.loads(await self.service.answer(job, self.staging, msgspec.msgpack.encode(request)))
+        answer = json.loads(
+            await self.service.answer(job, self.staging, msgspec.msgpack.encode(request))
+        )
         if "error" in answer:
             raise OSError(*answer["error"])
         return answer["result"]
@@ -134,7 +141,10 @@ class Host:
     async def files(self) -> dict[str, bytes]:
         rows, _, _ = await self.ask(file_requests.List("", -1))
         return {
-            path: (self.home / await self.ask(file_requests.Read(blob, size, 0, size, ""))).read_bytes() for path, size, blob, *_ in rows
+            path: (
+                self.home / await self.ask(file_requests.Read(blob, size, 0, size, ""))
+            ).read_bytes()
+            for path, size, blob, *_ in rows
         }
 
     def blobs(self) -> list[Path]:
@@ -156,7 +166,9 @@ class World:
     def works_for(self, peer: bytes, job: bytes, grants: object) -> bool:
         return job == JOB
 
-    async def add(self, count: int, quota_bytes: int = 1 << 30, workers: bool = False) -> list[Host]:
+    async def add(
+        self, count: int, quota_bytes: int = 1 << 30, workers: bool = False
+    ) -> list[Host]:
         hosts = [Host(self, quota_bytes) for _ in range(count)]
         self.hosts |= {host.id: host for host in hosts}
         self.workers |= {host.id for host in hosts if workers}
@@ -169,8 +181,12 @@ class World:
             host.side = 0
 
         def united() -> bool:
-            standings = [replica.standing for host in running if (replica := host.node.group.replica)]
-            return len({each.history for each in standings}) == 1 and all(s.leader and not s.provisional for s in standings)
+            standings = [
+                replica.standing for host in running if (replica := host.node.group.replica)
+            ]
+            return len({each.history for each in standings}) == 1 and all(
+                s.leader and not s.provisional for s in standings
+            )
 
         await until(united)
 

@@ -35,7 +35,10 @@ def test_frames_of_any_size_arrive_whole(sizes: list[tuple[int, int]]) -> None:
     def send() -> None:
         for n, (body, (_, parts)) in enumerate(zip(bodies, sizes, strict=True)):
             step = len(body) // parts + 1
-            child.send(wire.Consumed(n, len(body)), *(body[at : at + step] for at in range(0, len(body), step)))
+            child.send(
+                wire.Consumed(n, len(body)),
+                *(body[at : at + step] for at in range(0, len(body), step)),
+            )
 
     thread = threading.Thread(target=send)
     thread.start()
@@ -70,7 +73,9 @@ def test_many_parts_and_threads(pair: Pair) -> None:
 
 def test_a_large_body_is_writable_in_place(pair: Pair) -> None:
     child, peer = pair
-    thread = threading.Thread(target=child.send, args=(wire.Waiting(False), memoryview(bytes(1 << 20))))
+    thread = threading.Thread(
+        target=child.send, args=(wire.Waiting(False), memoryview(bytes(1 << 20)))
+    )
     thread.start()
     _, body = peer.receive()
     thread.join()
@@ -78,7 +83,12 @@ def test_a_large_body_is_writable_in_place(pair: Pair) -> None:
 
 
 @pytest.mark.parametrize(
-    "frame", [struct.pack("<II", 1 << 30, 0), struct.pack("<II", 0, 1 << 30), struct.pack("<II", 3, 0) + b"\xff\xff\xff"]
+    "frame",
+    [
+        struct.pack("<II", 1 << 30, 0),
+        struct.pack("<II", 0, 1 << 30),
+        struct.pack("<II", 3, 0) + b"\xff\xff\xff",
+    ],
 )
 def test_garbage_is_a_wire_error(pair: Pair, frame: bytes) -> None:
     child, peer = pair

@@ -39,7 +39,11 @@ def pausing(items: list[Any], pauses: dict[int, threading.Event]) -> Iterator[An
 
 
 def test_record_is_taken_in_the_order_of_opening_by_name_and_kind(tmp_path: Path) -> None:
-    stages = [segment_hints.StageCuts("f", True, (1, 2, 2)), segment_hints.StageCuts("f", False, (5,)), segment_hints.StageCuts("f", True, (7,))]
+    stages = [
+        segment_hints.StageCuts("f", True, (1, 2, 2)),
+        segment_hints.StageCuts("f", False, (5,)),
+        segment_hints.StageCuts("f", True, (7,)),
+    ]
     record = segment_hints.Record(recorded(tmp_path, *stages))
     taken = [record.take("f", True), record.take("f", True), record.take("f", False)]
     assert [list(cuts) for cuts in taken] == [[1, 2, 2], [7], [5]]
@@ -66,8 +70,11 @@ INPUTS: dict[str, list[Any]] = {
 
 @pytest.mark.parametrize("kind", ["list", "tuple", "generator", "paused"])
 @pytest.mark.parametrize("name", INPUTS)
-def test_map_is_cut_where_it_was_and_then_as_usual(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str, kind: str) -> None:
-    monkeypatch.setattr(map_stage, "STALL_S", 60.0)  # however busy the machine, these pauses are short
+def test_map_is_cut_where_it_was_and_then_as_usual(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str, kind: str
+) -> None:
+    # however busy the machine, these pauses are short
+    monkeypatch.setattr(map_stage, "STALL_S", 60.0)
     items = INPUTS[name]
     pauses = {index: threading.Event() for index in (0, 5, 31, 33, 99)} if kind == "paused" else {}
     feed: Any = {"list": items, "tuple": tuple(items)}.get(kind, pausing(items, pauses))
@@ -87,7 +94,9 @@ def test_map_is_cut_where_it_was_and_then_as_usual(tmp_path: Path, monkeypatch: 
 
 
 def test_map_whose_input_pauses_within_a_recorded_segment_goes_on(tmp_path: Path) -> None:
-    """The generator waits for a result of the segment that it feeds: no deadlock, and the next segments are as recorded."""
+    """The generator waits for a result of the segment that it feeds: no deadlock, and the next
+    segments are as recorded.
+    """
     arrived = threading.Event()
     items = [(n,) for n in range(40)]
     path = recorded(tmp_path, segment_hints.StageCuts("repr", True, (10, 20, 10)))
@@ -127,7 +136,11 @@ def test_stage_says_of_what_kind_it_is(peer: FakePeer) -> None:
     list(grid.map(square, [1]))
     list(grid.map(pow, [1], [2]))
     grid.submit(square, 1).result(PATIENCE_S)
-    assert [stage.kind for stage in peer.of(wire.Stage)] == [segment_format.ONE, segment_format.MANY, segment_format.CALL]
+    assert [stage.kind for stage in peer.of(wire.Stage)] == [
+        segment_format.ONE,
+        segment_format.MANY,
+        segment_format.CALL,
+    ]
 
 
 @pytest.mark.parametrize("batch", [1, 3, 100])
@@ -139,4 +152,6 @@ def test_numbers_of_a_generator_give_the_same_bytes_however_they_were_taken(batc
     for value in ("text", 7, (1,), 8):
         writer.add(value)
     assert writer.count == len(values) + 4
-    assert b"".join(bytes(part) for part in writer.finish()[0]) == segment([*values, "text", 7, (1,), 8])
+    assert b"".join(bytes(part) for part in writer.finish()[0]) == segment(
+        [*values, "text", 7, (1,), 8]
+    )

@@ -50,7 +50,9 @@ def test_block_is_written_anew_whatever_its_size_was(memory: SharedMemory) -> No
 def test_large_parts_writable_or_not_arrive_whole(memory: SharedMemory) -> None:
     data = os.urandom(STEP_BYTES + 12_345)
     for _ in range(2):
-        memory.released(write(memory, b"x", bytearray(data), data, memoryview(bytearray(data))[1:]), True)
+        memory.released(
+            write(memory, b"x", bytearray(data), data, memoryview(bytearray(data))[1:]), True
+        )
 
 
 def test_block_that_somebody_maps_is_not_written_anew(memory: SharedMemory) -> None:
@@ -62,7 +64,9 @@ def test_block_that_somebody_maps_is_not_written_anew(memory: SharedMemory) -> N
     assert held == b"a" * MIB
 
 
-def test_blocks_are_bounded_and_spares_make_room(memory: SharedMemory, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_blocks_are_bounded_and_spares_make_room(
+    memory: SharedMemory, monkeypatch: pytest.MonkeyPatch
+) -> None:
     assert write(memory, b"x" * 65 * MIB) == ""
     first, second = write(memory, b"a" * 30 * MIB), write(memory, b"b" * 30 * MIB)
     assert write(memory, b"c" * 30 * MIB) == ""
@@ -76,7 +80,9 @@ def test_blocks_are_bounded_and_spares_make_room(memory: SharedMemory, monkeypat
 
 
 @pytest.mark.parametrize("again", [False, True])
-def test_machine_without_room_leaves_nothing(memory: SharedMemory, monkeypatch: pytest.MonkeyPatch, again: bool) -> None:
+def test_machine_without_room_leaves_nothing(
+    memory: SharedMemory, monkeypatch: pytest.MonkeyPatch, again: bool
+) -> None:
     def full(*_: Any, **__: Any) -> int:
         raise OSError(errno.ENOSPC, "No space left on device")
 
@@ -84,14 +90,18 @@ def test_machine_without_room_leaves_nothing(memory: SharedMemory, monkeypatch: 
     if again:
         memory.released(write(memory, b"x"), True)
     with monkeypatch.context() as patch:
-        patch.setattr(*((os, "ftruncate") if again else (shared_memory, "open")), full, raising=False)
+        patch.setattr(
+            *((os, "ftruncate") if again else (shared_memory, "open")), full, raising=False
+        )
         assert write(memory, b"x" * MIB) == ""
     assert memory.size == 0
     assert len(os.listdir("/proc/self/fd")) == before
     assert write(memory, b"x" * MIB)
 
 
-async def test_spare_that_is_not_used_goes(memory: SharedMemory, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_spare_that_is_not_used_goes(
+    memory: SharedMemory, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(shared_memory, "SPARE_S", 0.02)
     memory.released(write(memory, b"x" * MIB), True)
     with trio.fail_after(PATIENCE_S):
@@ -110,7 +120,9 @@ def test_large_argument_goes_through_shared_memory(tmp_path: Path) -> None:
 
 @pytest.mark.real
 def test_arguments_that_tasks_keep_and_change_stay_theirs(tmp_path: Path) -> None:
-    """Each page is written where the one before was, unless a task still has that; what a task changes, it alone sees."""
+    """Each page is written where the one before was, unless a task still has that; what a task
+    changes, it alone sees.
+    """
     done = run(
         tmp_path,
         """

@@ -30,10 +30,20 @@ def places(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> list[Path]:
 
 @pytest.mark.parametrize(
     ("rooms", "chosen"),
-    [((20, 900, 900), 0), ((2, 3, 1), 0), ((0.008, 50, 900), 1), ((0.008, 0.008, 5), 2), ((0, 0, 0), 0)],
+    [
+        ((20, 900, 900), 0),
+        ((2, 3, 1), 0),
+        ((0.008, 50, 900), 1),
+        ((0.008, 0.008, 5), 2),
+        ((0, 0, 0), 0),
+    ],
 )
-def test_tmpdir_is_used_unless_another_place_has_far_more_room(places, monkeypatch, rooms, chosen) -> None:
-    monkeypatch.setattr(temporary, "_free_bytes", lambda place: rooms[places.index(Path(place))] * GIB)
+def test_tmpdir_is_used_unless_another_place_has_far_more_room(
+    places, monkeypatch, rooms, chosen
+) -> None:
+    monkeypatch.setattr(
+        temporary, "_free_bytes", lambda place: rooms[places.index(Path(place))] * GIB
+    )
     with temporary.TemporaryFolder() as folder:
         assert folder.parent == places[chosen]
     assert not folder.exists()
@@ -77,15 +87,35 @@ print([len(each) for each in grid.map(work, [bytes(3_000_000)] * 2, [shared] * 2
 
 @pytest.mark.real
 @pytest.mark.long
-@pytest.mark.parametrize("command", ['"$0" job.py', 'GRID_IN_PROCESS=1 "$0" job.py', '"$0" -m cli submit --local 2 job.py'])
+@pytest.mark.parametrize(
+    "command",
+    ['"$0" job.py', 'GRID_IN_PROCESS=1 "$0" job.py', '"$0" -m cli submit --local 2 job.py'],
+)
 def test_large_values_pass_with_a_tmpdir_of_one_megabyte(tmp_path: Path, command: str) -> None:
     (tmp_path / "job.py").write_text(LARGE)
     (tmp_path / "small").mkdir()
-    environment = os.environ | {"TMPDIR": str(tmp_path / "small"), "GRID_HOME": str(tmp_path / "home")}
+    environment = os.environ | {
+        "TMPDIR": str(tmp_path / "small"),
+        "GRID_HOME": str(tmp_path / "home"),
+    }
 
     def with_small_tmpdir(line: str) -> subprocess.CompletedProcess[str]:
-        words = ["unshare", "-rm", "sh", "-c", f'mount -t tmpfs -o size=1m small "$TMPDIR" && {line}', sys.executable]
-        return subprocess.run(["env", *words], cwd=tmp_path, env=environment, capture_output=True, text=True, timeout=PATIENCE_S)
+        words = [
+            "unshare",
+            "-rm",
+            "sh",
+            "-c",
+            f'mount -t tmpfs -o size=1m small "$TMPDIR" && {line}',
+            sys.executable,
+        ]
+        return subprocess.run(
+            ["env", *words],
+            cwd=tmp_path,
+            env=environment,
+            capture_output=True,
+            text=True,
+            timeout=PATIENCE_S,
+        )
 
     if with_small_tmpdir("true").returncode:
         pytest.skip("this user can't mount a file system in a namespace")

@@ -39,7 +39,13 @@ def packed(desk: Path, text: str, args: tuple[str, ...] = (), **options: Any) ->
     script = write(desk, "job.py", text)
     staging = desk.parent / "staging"
     staging.mkdir(exist_ok=True)
-    return pack(script, args, {key.replace("_", "-"): value for key, value in options.items()}, staging, cache=desk.parent)
+    return pack(
+        script,
+        args,
+        {key.replace("_", "-"): value for key, value in options.items()},
+        staging,
+        cache=desk.parent,
+    )
 
 
 def refused(desk: Path, text: str, **options: Any) -> PackError:
@@ -52,25 +58,33 @@ def refused(desk: Path, text: str, **options: Any) -> PackError:
 def members(submission: Submission) -> list[str]:
     """The files of the archive, relative to the folder in which the script starts."""
     with tarfile.open(submission.code) as archive:
-        return [os.path.relpath(member.name, submission.cwd) for member in archive if member.isfile()]
+        return [
+            os.path.relpath(member.name, submission.cwd) for member in archive if member.isfile()
+        ]
 
 
 def manifest(submission: Submission) -> dict[str, bytes]:
     """The inputs as a worker would read them, checked against their names."""
     assert submission.manifest is not None
-    blobs = {blake3(Path(path).read_bytes()).hexdigest(): Path(path).read_bytes() for path in submission.pack_paths}
+    blobs = {
+        blake3(Path(path).read_bytes()).hexdigest(): Path(path).read_bytes()
+        for path in submission.pack_paths
+    }
     rows = json.loads(Path(submission.manifest).read_text())
     found = {name: blobs[blob][offset : offset + size] for name, size, blob, offset, _ in rows}
     with tarfile.open(submission.code) as archive:
         for member in archive:
             if member.isfile() and member.name != submission.script:
-                name = patterns.manifest_name(os.path.relpath(member.name, os.path.dirname(submission.script)))
+                name = patterns.manifest_name(
+                    os.path.relpath(member.name, os.path.dirname(submission.script))
+                )
                 assert name not in found, "it is sent twice"
                 found[name] = archive.extractfile(member).read()
     return found
 
 
-# ---- script, header --------------------------------------------------------------------------------------------------
+# ---- script, header
+# --------------------------------------------------------------------------------------------------
 
 
 def test_plain_script(desk: Path) -> None:
@@ -157,13 +171,19 @@ def test_header_options_are_beaten_by_the_command_line(desk: Path) -> None:
 # ///
 """
     submission = packed(desk, text, retries=5, env={"B": "3"}, files=["b.txt"])
-    assert submission.options == {"task-timeout": 120.0, "memory": 1 << 30, "retries": 5, "tags": ["x"]}
+    assert submission.options == {
+        "task-timeout": 120.0,
+        "memory": 1 << 30,
+        "retries": 5,
+        "tags": ["x"],
+    }
     assert submission.env == {"A": "1", "B": "3"}
     assert manifest(submission) == {"a.txt": b"a", "b.txt": b"b"}
     assert submission.lock is None
 
 
-# ---- imports ---------------------------------------------------------------------------------------------------------
+# ---- imports
+# ---------------------------------------------------------------------------------------------------------
 
 
 def test_undeclared_import_names_the_line_to_type(desk: Path) -> None:
@@ -243,7 +263,9 @@ def test_local_package_holds_too_much_data(desk: Path, monkeypatch: pytest.Monke
     write(desk, "tools/big.bin", "x" * 2000)
     done = packed(desk, "import tools\n")
     assert members(done) == ["job.py", "tools/__init__.py", "tools/small.bin"]
-    assert done.notes == ["too large to go along by itself: tools/big.bin; to send it, add --file tools/big.bin"]
+    assert done.notes == [
+        "too large to go along by itself: tools/big.bin; to send it, add --file tools/big.bin"
+    ]
     write(desk, "tools/large.py", "x = 1\n" * 2000)
     error = refused(desk, "import tools\n")
     assert "are more than" in str(error)
@@ -257,12 +279,15 @@ def test_a_grid_py_in_the_way(desk: Path) -> None:
     assert error.hint == "rename it"
 
 
-# ---- dependencies ----------------------------------------------------------------------------------------------------
+# ---- dependencies
+# ----------------------------------------------------------------------------------------------------
 
 LOCK = "numpy==2.0.0 \\\n    --hash=sha256:00\npillow==11.0\nsix==1.16 ; python_version < '4'\n"
 
 
-def test_declared_imports_are_accepted_and_the_lock_is_remembered(desk: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_declared_imports_are_accepted_and_the_lock_is_remembered(
+    desk: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     asked = []
 
     def compile_(uv: str, text: str, python: str, *options: str) -> str:
@@ -276,13 +301,17 @@ def test_declared_imports_are_accepted_and_the_lock_is_remembered(desk: Path, mo
     assert asked == ["Pillow\nnumpy>=2\n"]
 
 
-def test_import_that_no_declared_package_brings(desk: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_import_that_no_declared_package_brings(
+    desk: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(lock, "_compile", lambda *_: LOCK)
     error = refused(desk, "import numpy\nimport nosuch\n", **{"with": ["numpy"]})
     assert "job.py:2 imports nosuch, which" in str(error)
 
 
-def test_package_of_another_name_gets_the_benefit_of_the_doubt(desk: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_package_of_another_name_gets_the_benefit_of_the_doubt(
+    desk: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(lock, "_compile", lambda *_: LOCK + "strange-name==1\n")
     packed(desk, "import numpy\nimport nosuch\n", **{"with": ["numpy", "strange-name"]})
 
@@ -298,7 +327,8 @@ def test_uv_says_no(desk: Path, monkeypatch: pytest.MonkeyPatch, tmp_path: Path)
     assert str(error) == "the dependencies (x>9) can't be resolved: Because x"
 
 
-# ---- inputs ----------------------------------------------------------------------------------------------------------
+# ---- inputs
+# ----------------------------------------------------------------------------------------------------------
 
 
 def test_a_recovery_key_never_travels(desk: Path) -> None:
@@ -353,8 +383,12 @@ def test_pythons_own_library_has_the_same_names_everywhere(desk: Path) -> None:
     assert all(name.startswith("{stdlib}/json/") for name in found)
 
 
-def test_inputs_relative_to_where_the_user_stands(desk: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    script = write(desk, "jobs/job.py", "# /// script\n# [tool.grid]\n# files = ['here.txt']\n# ///\n")
+def test_inputs_relative_to_where_the_user_stands(
+    desk: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    script = write(
+        desk, "jobs/job.py", "# /// script\n# [tool.grid]\n# files = ['here.txt']\n# ///\n"
+    )
     write(desk, "jobs/here.txt", "h")
     write(desk, "data/x.txt", "x")
     staging = desk.parent / "staging"
@@ -382,7 +416,9 @@ def test_inputs_that_are_not_there(desk: Path, spec: str, message: str) -> None:
     assert message in str(refused(desk, "", files=[spec]))
 
 
-def test_inputs_small_ones_share_packs_and_large_ones_have_their_own(desk: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_inputs_small_ones_share_packs_and_large_ones_have_their_own(
+    desk: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("grid.packing.archive.BYTES_MAX", 0)
     for number in range(300):
         write(desk, f"corpus/{number:03}.txt", f"{number}" * 4000)

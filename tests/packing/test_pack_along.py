@@ -1,4 +1,6 @@
-"""What goes along with a script by itself: the files that it names, and modules imported by name."""
+"""What goes along with a script by itself: the files that it names, and modules imported by
+name.
+"""
 
 from __future__ import annotations
 
@@ -57,9 +59,18 @@ def sent(home: Path, text: str, *arguments: str) -> list[str]:
         ("import glob\nglob.glob('photos/*')", PHOTOS),
         ("import glob\nglob.glob('*.npy')", ["part1.npy", "part2.npy"]),
         ("from pathlib import Path\nsorted(Path().glob('*.npy'))", ["part1.npy", "part2.npy"]),
-        ("from pathlib import Path\nopen(Path(__file__).parent / 'data' / 'a.csv')", ["data/a.csv"]),
-        ("from pathlib import Path\nHERE = Path(__file__).resolve().parent\nopen(HERE / 'data' / 'a.csv')", ["data/a.csv"]),
-        ("import os\nopen(os.path.join(os.path.dirname(os.path.abspath(__file__)), 'data', 'b.csv'))", ["data/b.csv"]),
+        (
+            "from pathlib import Path\nopen(Path(__file__).parent / 'data' / 'a.csv')",
+            ["data/a.csv"],
+        ),
+        (
+            "from pathlib import Path\nHERE = Path(__file__).resolve().parent\nopen(HERE / 'data' / 'a.csv')",
+            ["data/a.csv"],
+        ),
+        (
+            "import os\nopen(os.path.join(os.path.dirname(os.path.abspath(__file__)), 'data', 'b.csv'))",
+            ["data/b.csv"],
+        ),
         ("import os\nopen(os.path.join('data', 'b.csv'))", ["data/b.csv"]),
         ("import os\nDATA = 'data'\nopen(os.path.join(DATA, 'b.csv'))", ["data/b.csv"]),
         ("def f(name): open(f'data/{name}.csv')", DATA),
@@ -67,10 +78,19 @@ def sent(home: Path, text: str, *arguments: str) -> list[str]:
         ("def f(name): open('data/{}.csv'.format(name))", DATA),
         ("def f(i): open(f'part{i}.npy')", ["part1.npy", "part2.npy"]),
         ("for name in ['a', 'b']: open(f'data/{name}.csv')", ["data/a.csv", "data/b.csv"]),
-        ("NAMES = ('a', 'b')\nx = [open('data/' + name + '.csv') for name in NAMES]", ["data/a.csv", "data/b.csv"]),
-        ("import argparse\np = argparse.ArgumentParser()\np.add_argument('--config', default='config.json')", ["config.json"]),
+        (
+            "NAMES = ('a', 'b')\nx = [open('data/' + name + '.csv') for name in NAMES]",
+            ["data/a.csv", "data/b.csv"],
+        ),
+        (
+            "import argparse\np = argparse.ArgumentParser()\np.add_argument('--config', default='config.json')",
+            ["config.json"],
+        ),
         ("import os\nos.listdir('photos')", PHOTOS),
-        ("import subprocess\nsubprocess.run(['./tool.sh', 'data/a.csv'])", ["data/a.csv", "tool.sh"]),
+        (
+            "import subprocess\nsubprocess.run(['./tool.sh', 'data/a.csv'])",
+            ["data/a.csv", "tool.sh"],
+        ),
         ("import os\nos.system('./tool.sh < data/a.csv > out.txt')", ["data/a.csv", "tool.sh"]),
         ("query = \"select * from 'data/a.csv'\"", ["data/a.csv"]),
         ("import grid\ngrid.files('photos/*.jpg')", PHOTOS),
@@ -98,7 +118,9 @@ def test_what_a_script_names_goes_along(home: Path, text: str, found: list[str])
     assert sent(home, text) == found
 
 
-def test_names_of_what_stays_at_home_go_along_if_the_script_asks(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_names_of_what_stays_at_home_go_along_if_the_script_asks(
+    home: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def names(text: str) -> list[str]:
         path = packed(home, text).unsent
         top = [] if path is None else json.loads(Path(path).read_text())
@@ -110,7 +132,9 @@ def test_names_of_what_stays_at_home_go_along_if_the_script_asks(home: Path, mon
     assert names("open('data/a.csv')") == []
     assert names(asks) == sorted(everything)
     monkeypatch.setattr(unsent, "NAMES_MAX", 10)
-    assert names(asks) == sorted(everything - {"data/deep/c.csv", "results/old.txt"} | {"data/deep/", "results/"})
+    assert names(asks) == sorted(
+        everything - {"data/deep/c.csv", "results/old.txt"} | {"data/deep/", "results/"}
+    )
 
 
 def test_arguments_that_name_files_go_along(home: Path) -> None:
@@ -125,7 +149,11 @@ def test_arguments_that_name_files_go_along(home: Path) -> None:
 
 
 def test_files_that_a_configuration_names_go_along(home: Path) -> None:
-    write(home, "settings.json", '{"input": "photos", "model": "part1.npy", "next": "more/list.txt", "size": 3}')
+    write(
+        home,
+        "settings.json",
+        '{"input": "photos", "model": "part1.npy", "next": "more/list.txt", "size": 3}',
+    )
     write(home, "more/list.txt", "a.txt 1\ndata/a.csv 2\nresults\n")
     write(home, "more/a.txt")
     assert sent(home, "import json\njson.load(open('settings.json'))") == [
@@ -140,7 +168,11 @@ def test_files_that_a_configuration_names_go_along(home: Path) -> None:
 
 
 def test_files_that_a_shell_script_names_go_along(home: Path) -> None:
-    write(home, "tools/run.sh", '. "$(dirname "$0")/lib.sh"\nawk -f ${HERE}/sum.awk data/a.csv\ntool results photos\n')
+    write(
+        home,
+        "tools/run.sh",
+        '. "$(dirname "$0")/lib.sh"\nawk -f ${HERE}/sum.awk data/a.csv\ntool results photos\n',
+    )
     write(home, "tools/lib.sh", "echo tool\n")
     write(home, "tools/sum.awk")
     names = ["data/a.csv", "tools/lib.sh", "tools/run.sh", "tools/sum.awk"]
@@ -149,7 +181,9 @@ def test_files_that_a_shell_script_names_go_along(home: Path) -> None:
 
 def test_one_line_says_what_was_sent(home: Path) -> None:
     text = "open('config.json'); open(f'data/{1 + 1}.csv'); import os; os.listdir('photos')"
-    assert packed(home, text).notes == ["sent along: config.json, photos/ (2 files, 1 kB), data/ (3 files, 1 kB)"]
+    assert packed(home, text).notes == [
+        "sent along: config.json, photos/ (2 files, 1 kB), data/ (3 files, 1 kB)"
+    ]
     assert packed(home, "print()").notes == []
 
 
@@ -185,12 +219,20 @@ def test_too_much_stays_at_home_and_is_named(home: Path, monkeypatch: pytest.Mon
     ]
 
 
-def test_folder_that_is_listed_comes_or_the_job_is_refused(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_folder_that_is_listed_comes_or_the_job_is_refused(
+    home: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("grid.packing.archive.BYTES_MAX", 3000)
     write(home, "photos/large.jpg", "x" * 4000)
-    for text in ("import os\nos.listdir('photos')", "from pathlib import Path\n[*Path('photos').glob('*.jpg')]"):
+    for text in (
+        "import os\nos.listdir('photos')",
+        "from pathlib import Path\n[*Path('photos').glob('*.jpg')]",
+    ):
         error = refused(home, text)
-        assert str(error) == "the script asks what is in photos/ (3 files, 5 kB), which is too large to go along by itself"
+        assert (
+            str(error)
+            == "the script asks what is in photos/ (3 files, 5 kB), which is too large to go along by itself"
+        )
         assert error.hint == "grid submit --file photos job.py"
         assert members(packed(home, text, files=["photos"])) == ["job.py", *PHOTOS]
     assert members(packed(home, "import glob\nglob.glob('photos/?.jpg')")) == ["job.py", *PHOTOS]
@@ -200,10 +242,15 @@ def test_links_that_lead_out_stay_at_home(home: Path) -> None:
     (home / "link.csv").symlink_to(home.parent / "outside.csv")
     (home / "hidden.json").symlink_to(home / ".secret.json")
     (home / "inside.json").symlink_to("config.json")
-    assert sent(home, "open('link.csv'); open('hidden.json'); open('inside.json')") == ["config.json", "inside.json"]
+    assert sent(home, "open('link.csv'); open('hidden.json'); open('inside.json')") == [
+        "config.json",
+        "inside.json",
+    ]
 
 
-@pytest.mark.parametrize("text", ["open('data/far/a.csv')", "import glob; glob.glob('data/*/*.csv')"])
+@pytest.mark.parametrize(
+    "text", ["open('data/far/a.csv')", "import glob; glob.glob('data/*/*.csv')"]
+)
 def test_link_that_stays_at_home_is_told_of(home: Path, text: str) -> None:
     (home / "data/far").symlink_to(write(home.parent, "lab/a.csv").parent)
     assert "add --file data/far" in str(packed(home, text).notes)
@@ -217,7 +264,11 @@ def test_peers_home_never_goes_along(home: Path) -> None:
 
 
 def test_files_of_a_script_elsewhere(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    script = write(home, "jobs/job.py", "open('here.txt'); from pathlib import Path; open(Path(__file__).parent / 'there.txt')")
+    script = write(
+        home,
+        "jobs/job.py",
+        "open('here.txt'); from pathlib import Path; open(Path(__file__).parent / 'there.txt')",
+    )
     write(home, "jobs/there.txt")
     write(home, "data/here.txt")
     monkeypatch.chdir(home / "data")
@@ -228,14 +279,25 @@ def test_files_of_a_script_elsewhere(home: Path, monkeypatch: pytest.MonkeyPatch
     assert members(submission) == ["here.txt", "../jobs/job.py", "../jobs/there.txt"]
 
 
-# ---- what is asked for -----------------------------------------------------------------------------------------------
+# ---- what is asked for
+# -----------------------------------------------------------------------------------------------
 
 
 def test_inputs_lie_at_their_places(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (home / "tool.sh").chmod(0o755)
-    done = packed(home, "", files=["data/*.csv", "tool.sh", "../outside.csv", str(home.parent / "outside.csv")])
+    done = packed(
+        home,
+        "",
+        files=["data/*.csv", "tool.sh", "../outside.csv", str(home.parent / "outside.csv")],
+    )
     assert members(done) == ["data/a.csv", "data/b.csv", "job.py", "tool.sh", "../outside.csv"]
-    named = ["@" + str(home.parent / "outside.csv"), "@up1/outside.csv", "data/a.csv", "data/b.csv", "tool.sh"]
+    named = [
+        "@" + str(home.parent / "outside.csv"),
+        "@up1/outside.csv",
+        "data/a.csv",
+        "data/b.csv",
+        "tool.sh",
+    ]
     assert sorted(manifest(done)) == named
     assert not done.lay_out
     monkeypatch.setattr("grid.packing.archive.BYTES_MAX", 1000)
@@ -247,11 +309,15 @@ def test_inputs_lie_at_their_places(home: Path, monkeypatch: pytest.MonkeyPatch)
         ("import grid\ngrid.files('data/*.bin')\nopen('data/large.bin')", True),
     ):
         done = packed(home, text, files=["data"])
-        assert (done.lay_out, members(done)) == (lay_out, ["data/a.csv", "data/b.csv", "data/deep/c.csv", "job.py"]), text
+        assert (done.lay_out, members(done)) == (
+            lay_out,
+            ["data/a.csv", "data/b.csv", "data/deep/c.csv", "job.py"],
+        ), text
         assert done.notes == []
 
 
-# ---- modules ---------------------------------------------------------------------------------------------------------
+# ---- modules
+# ---------------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -285,7 +351,9 @@ def test_modules_imported_by_name_come_whole(desk: Path, text: str, namespace: b
 def test_module_of_its_own_imported_by_a_name_from_a_list(desk: Path) -> None:
     write(desk, "one.py")
     write(desk, "two.py")
-    assert members(packed(desk, "import importlib\nfor name in ['one', 'two']: importlib.import_module(name)")) == [
+    assert members(
+        packed(desk, "import importlib\nfor name in ['one', 'two']: importlib.import_module(name)")
+    ) == [
         "job.py",
         "one.py",
         "two.py",
@@ -317,7 +385,10 @@ def test_folder_added_to_the_search_path(desk: Path, text: str) -> None:
     write(desk, "lib/inner.py", "import deeper\n")
     write(desk, "lib/deeper.py")
     write(desk, "first.py", "import sys\nsys.path.append('lib')\n")
-    assert [name for name in members(packed(desk, text)) if name.startswith("lib")] == ["lib/deeper.py", "lib/inner.py"]
+    assert [name for name in members(packed(desk, text)) if name.startswith("lib")] == [
+        "lib/deeper.py",
+        "lib/inner.py",
+    ]
 
 
 def test_archive_keeps_names_that_are_not_utf8(desk: Path) -> None:
@@ -327,12 +398,19 @@ def test_archive_keeps_names_that_are_not_utf8(desk: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    "text", ['glob.glob("../data/*.csv")', '(Path(__file__).parent.parent / "data").glob("*")', 'os.listdir("../data")']
+    "text",
+    [
+        'glob.glob("../data/*.csv")',
+        '(Path(__file__).parent.parent / "data").glob("*")',
+        'os.listdir("../data")',
+    ],
 )
 def test_folder_outside_that_the_script_reads_is_told(desk: Path, text: str) -> None:
     write(desk.parent, "data/a.csv")
     notes = packed(desk, f"import glob, os\nfrom pathlib import Path\nprint({text})").notes
-    assert notes == ["not sent, for it lies outside the script's folder: ../data; to send it, add --file ../data"]
+    assert notes == [
+        "not sent, for it lies outside the script's folder: ../data; to send it, add --file ../data"
+    ]
 
 
 def test_pattern_in_the_folder_above_is_told(desk: Path) -> None:
@@ -344,12 +422,16 @@ def test_pattern_in_the_folder_above_is_told(desk: Path) -> None:
     assert packed(desk, text, files=["../*.csv"]).notes == []
 
 
-def test_file_outside_and_variables_of_the_shell_are_told(desk: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_file_outside_and_variables_of_the_shell_are_told(
+    desk: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     write(desk.parent, "a.csv")
     for name in ("SITE", "RATE", "PLACE", "TZ"):
         monkeypatch.setenv(name, "x")
     reads = 'os.environ["SITE"], os.getenv("RATE"), os.environ.get("PLACE", ""), os.environ["TZ"], os.environ["HOME"]'
-    notes = packed(desk, f'import os\nprint(os.path.exists("../a.csv"), {reads})', env={"PLACE": "y"}).notes
+    notes = packed(
+        desk, f'import os\nprint(os.path.exists("../a.csv"), {reads})', env={"PLACE": "y"}
+    ).notes
     assert notes == [
         "not sent, for it lies outside the script's folder: ../a.csv; to send it, add --file ../a.csv",
         "the script reads SITE, RATE, set here but not for the job: to send it, add --env SITE --env RATE",
@@ -366,7 +448,9 @@ def test_file_outside_and_variables_of_the_shell_are_told(desk: Path, monkeypatc
         "os.system('sh run.sh')",
     ],
 )
-def test_variables_that_are_read_in_other_ways_are_told(desk: Path, monkeypatch: pytest.MonkeyPatch, text: str) -> None:
+def test_variables_that_are_read_in_other_ways_are_told(
+    desk: Path, monkeypatch: pytest.MonkeyPatch, text: str
+) -> None:
     write(desk, "run.sh", "tool $APP_A ${APP_B}")
     for name in ("APP_A", "APP_B", "OTHER"):
         monkeypatch.setenv(name, "x")
@@ -376,16 +460,27 @@ def test_variables_that_are_read_in_other_ways_are_told(desk: Path, monkeypatch:
     ]
 
 
-@pytest.mark.parametrize("write_to", ["open('{}/a.txt', 'w')", "plt.savefig(f'{}/{{1 + 1}}.png')", "os.makedirs('{}')"])
+@pytest.mark.parametrize(
+    "write_to", ["open('{}/a.txt', 'w')", "plt.savefig(f'{}/{{1 + 1}}.png')", "os.makedirs('{}')"]
+)
 def test_folders_elsewhere_that_are_written_to_are_told(desk: Path, write_to: str) -> None:
     notes = packed(desk, "import os\n" + write_to.format(desk.parent)).notes
     assert [note.partition(":")[0] for note in notes] == [f"each machine has its own {desk.parent}"]
-    assert packed(desk, "open('/dev/null', 'w'); open('/tmp/no such folder/a', 'w'); print('/', '/tmp/x')").notes == []
+    assert (
+        packed(
+            desk, "open('/dev/null', 'w'); open('/tmp/no such folder/a', 'w'); print('/', '/tmp/x')"
+        ).notes
+        == []
+    )
 
 
 def test_script_that_seeds_what_its_tasks_draw_from_is_told_how_they_are_seeded(desk: Path) -> None:
     text = "import random\nrandom.seed(1)\n"
-    assert packed(desk, text).notes == packed(desk, text.replace("random.seed", "numpy.random.seed")).notes != []
+    assert (
+        packed(desk, text).notes
+        == packed(desk, text.replace("random.seed", "numpy.random.seed")).notes
+        != []
+    )
     assert packed(desk, text, seed=3).notes == []
     assert packed(desk, "import random; random.seed (1)").notes != []
     assert packed(desk, f'"""An example:\n{text}"""').notes == []

@@ -53,7 +53,10 @@ def test_what_is_no_answer(data: bytes) -> None:
 
 def test_a_job_that_leaves_many_files_can_tell_its_end() -> None:
     names = [f"output/{'long name ' * 8}{at}.txt" for at in range(NAMED_FILES_MAX)]
-    files = tuple(OutputFile(name, BlobRef(hashlib.blake2b(name.encode(), digest_size=32).digest(), 1)) for name in names)
+    files = tuple(
+        OutputFile(name, BlobRef(hashlib.blake2b(name.encode(), digest_size=32).digest(), 1))
+        for name in names
+    )
     outcome = Outcome(FINISHED, 0, files=files)
     data = pack_outcome(outcome)
     assert len(data) + len(pack_shown({})) < ENTRY_BYTES_MAX
@@ -64,7 +67,10 @@ def test_a_job_that_leaves_many_files_can_tell_its_end() -> None:
 
 def test_a_job_with_many_stages_can_tell_its_end() -> None:
     """A script that calls `map` in a loop has tens of thousands."""
-    stages = [{"index": at, "name": "f", "total": 1, "open": False, "done": 1, "failed": 0} for at in range(50_000)]
+    stages = [
+        {"index": at, "name": "f", "total": 1, "open": False, "done": 1, "failed": 0}
+        for at in range(50_000)
+    ]
     shown = {"state": "finished", "stages": stages}
     data = pack_shown(shown)
     assert len(data) < ENTRY_BYTES_MAX // 2

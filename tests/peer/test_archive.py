@@ -1,4 +1,6 @@
-"""Ended jobs on one peer: how long they stay, which go first, and what survives restarts and damage."""
+"""Ended jobs on one peer: how long they stay, which go first, and what survives restarts and
+damage.
+"""
 
 from __future__ import annotations
 
@@ -29,12 +31,16 @@ SIGNED = signed_spec()
 
 def stored_job(jobs: Path, number: int, owner=LEADER.id, files=(), stdout=b"out"):
     """Write a folder as the releases without a time limit did, for a job that ended in 1970."""
-    payload = codec.encode(replace(spec(b"%d" % number), owner=owner, name=f"job{number}.py", created_s=float(number)))
+    payload = codec.encode(
+        replace(spec(b"%d" % number), owner=owner, name=f"job{number}.py", created_s=float(number))
+    )
     job = job_id(payload)
     folder = jobs / job.hex()
     folder.mkdir(parents=True)
     (folder / "spec").write_bytes(codec.encode(replace(SIGNED, payload=payload)))
-    (folder / "outcome").write_bytes(codec.encode(Outcome(FINISHED, 0, "", number + 1.0, files, len(stdout))))
+    (folder / "outcome").write_bytes(
+        codec.encode(Outcome(FINISHED, 0, "", number + 1.0, files, len(stdout)))
+    )
     (folder / "shown.json").write_text(json.dumps({"leader": LEADER.id.hex(), "epoch": 1}))
     (folder / "stdout").write_bytes(stdout)
     return job
@@ -50,7 +56,13 @@ class Machine:
 
     def start(self, quota_bytes=1 << 30, free_bytes=1 << 39) -> None:
         self.store = BlobStore(self.home / "blobs", quota_bytes)
-        self.jobs = JobRegistry(self.home / "jobs", LEADER.id, JobBoard(), partial(delete_pinned, self.store), self.store.pin)
+        self.jobs = JobRegistry(
+            self.home / "jobs",
+            LEADER.id,
+            JobBoard(),
+            partial(delete_pinned, self.store),
+            self.store.pin,
+        )
         self.jobs.load()
         self.store.unpin(RESTART)
         self.archive = self.jobs.archived
@@ -61,7 +73,11 @@ class Machine:
         self.count += 1
         self.now_s += 1
         blob = await self.store.put(content, durable=True) if content else None
-        files = (OutputFile("file", BlobRef(bytes(blob), len(content)), size=len(content)),) if blob else ()
+        files = (
+            (OutputFile("file", BlobRef(bytes(blob), len(content)), size=len(content)),)
+            if blob
+            else ()
+        )
         job = stored_job(self.home / "jobs", self.count, owner, files)
         folder = str(self.folder(job))
         self.jobs.archive(job, folders.read_spec(folder)[1], *folders.read_end(folder, LEADER.id))
@@ -95,7 +111,12 @@ async def test_job_stays_for_thirty_days_and_is_then_called_removed(machine):
     assert list((machine.home / "jobs").iterdir()) == []
     machine.start()
     row = machine.jobs.known()[job]
-    assert (row["state"], row["ended_as"], row["name"], row["removed_s"]) == ("removed", FINISHED, "job1.py", machine.now_s)
+    assert (row["state"], row["ended_as"], row["name"], row["removed_s"]) == (
+        "removed",
+        FINISHED,
+        "job1.py",
+        machine.now_s,
+    )
 
 
 async def test_time_of_an_earlier_releases_job_counts_from_when_it_is_first_seen(machine):
@@ -159,15 +180,23 @@ async def test_file_that_several_jobs_left_counts_once_and_stays_for_the_last(ma
     assert not machine.store.has(blob)
 
 
-async def test_start_reads_no_folder_that_the_index_knows_and_old_jobs_are_found(machine, monkeypatch):
+async def test_start_reads_no_folder_that_the_index_knows_and_old_jobs_are_found(
+    machine, monkeypatch
+):
     jobs = [stored_job(machine.home / "jobs", number) for number in range(RECENT_JOBS + 50)]
     machine.start()
     read, real = [], folders.read_end
-    monkeypatch.setattr(folders, "read_end", lambda *arguments: read.append(arguments) or real(*arguments))
+    monkeypatch.setattr(
+        folders, "read_end", lambda *arguments: read.append(arguments) or real(*arguments)
+    )
     machine.start()
     assert list(machine.jobs.known()) == jobs[::-1][:RECENT_JOBS]
     assert list(machine.archive.rows(jobs)) == jobs
-    assert machine.archive.matching("job0.py", 8) == machine.archive.matching(jobs[0].hex()[:9].upper(), 8) == [jobs[0]]
+    assert (
+        machine.archive.matching("job0.py", 8)
+        == machine.archive.matching(jobs[0].hex()[:9].upper(), 8)
+        == [jobs[0]]
+    )
     assert read == []
     assert all(machine.archive[job].output.stdout.read(0, 9) == b"out" for job in jobs)
     assert len(machine.archive._loaded) == archive.LOADED_MAX
@@ -175,7 +204,13 @@ async def test_start_reads_no_folder_that_the_index_knows_and_old_jobs_are_found
 
 @pytest.mark.parametrize("restart", [True, False])
 @pytest.mark.parametrize(
-    "damage", [lambda data: b"", lambda data: data[:-9], lambda data: b"\xff" * 99, lambda data: data.replace(b"job2", b"job7")]
+    "damage",
+    [
+        lambda data: b"",
+        lambda data: data[:-9],
+        lambda data: b"\xff" * 99,
+        lambda data: data.replace(b"job2", b"job7"),
+    ],
 )
 async def test_damaged_index_loses_nothing(machine, damage, restart):
     for _ in range(3):
@@ -200,7 +235,8 @@ async def test_folders_that_came_went_or_changed_while_the_peer_was_off(machine)
     shutil.copytree(machine.folder(restored), machine.home / "backup")
     machine.archive.remove([restored], "")
     (machine.home / "backup").rename(machine.folder(restored))
-    machine.folder(gone).rename(f"{machine.folder(gone)}{archive.DOOMED}")  # the peer was killed as it removed the job
+    # the peer was killed as it removed the job
+    machine.folder(gone).rename(f"{machine.folder(gone)}{archive.DOOMED}")
     (machine.folder(changed) / "outcome").write_bytes(codec.encode(Outcome("failed", 1)))
     came = stored_job(machine.home / "jobs", 9)
     machine.start()
@@ -233,4 +269,7 @@ async def test_tombstones_and_their_files_are_bounded(machine, monkeypatch):
         machine.archive.remove(jobs[-1:], "")
     machine.start()
     assert list(machine.jobs.known()) == jobs[:-4:-1]
-    assert all(len((machine.home / name).read_bytes().splitlines()) <= 6 for name in ("jobs.index", "jobs.removed"))
+    assert all(
+        len((machine.home / name).read_bytes().splitlines()) <= 6
+        for name in ("jobs.index", "jobs.removed")
+    )

@@ -1,4 +1,6 @@
-"""What a peer finds in its jobs' folder when it starts, however damaged: it starts, tells once, and looks no more."""
+"""What a peer finds in its jobs' folder when it starts, however damaged: it starts, tells once, and
+looks no more.
+"""
 
 from __future__ import annotations
 
@@ -36,12 +38,16 @@ DAMAGE: dict[str, Callable[[Path], object]] = {
     "garbage for a spec": lambda folder: (folder / "spec").write_bytes(b"\xff" * 100),
     "an empty spec": lambda folder: (folder / "spec").write_bytes(b""),
     "half an outcome": lambda folder: (folder / "outcome").write_bytes(b"\x93\xa8finished"),
-    "another type for an outcome": lambda folder: (folder / "outcome").write_bytes(codec.encode([1, 2, 3])),
+    "another type for an outcome": lambda folder: (folder / "outcome").write_bytes(
+        codec.encode([1, 2, 3])
+    ),
 }
 
 
 @pytest.mark.parametrize("damage", DAMAGE)
-async def test_a_damaged_job_is_set_aside_the_second_time(damage: str, tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+async def test_a_damaged_job_is_set_aside_the_second_time(
+    damage: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     folder = tmp_path / "jobs" / JOB.hex()
     whole(folder)
     DAMAGE[damage](folder)
@@ -50,11 +56,15 @@ async def test_a_damaged_job_is_set_aside_the_second_time(damage: str, tmp_path:
     for _ in range(3):
         caplog.clear()
         assert load(tmp_path).archived == {}
-        told.append([record.getMessage() for record in caplog.records if record.levelno >= logging.WARNING])
+        told.append(
+            [record.getMessage() for record in caplog.records if record.levelno >= logging.WARNING]
+        )
     assert [len(lines) for lines in told] == [1, 2, 0]
     kept = tmp_path / "aside" / JOB.hex()
     assert str(kept) in told[1][1]
-    assert {path.name: path.read_bytes() for path in kept.iterdir() if path.name != aside.FAILED} == files
+    assert {
+        path.name: path.read_bytes() for path in kept.iterdir() if path.name != aside.FAILED
+    } == files
 
 
 @pytest.mark.parametrize("shown", [b"[]", b"{", b'{"leader": 5}', b"\xff", b"null"])

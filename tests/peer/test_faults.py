@@ -30,7 +30,9 @@ async def test_a_fault_in_one_task_leaves_the_others(caplog: pytest.LogCaptureFi
     assert "KeyError" in caplog.text
 
 
-async def test_what_is_to_last_begins_anew(autojump_clock: object, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_what_is_to_last_begins_anew(
+    autojump_clock: object, monkeypatch: pytest.MonkeyPatch
+) -> None:
     begun: list[float] = []
 
     async def lasts(limit: int) -> None:
@@ -40,7 +42,11 @@ async def test_what_is_to_last_begins_anew(autojump_clock: object, monkeypatch: 
 
     async with trio.open_nursery() as nursery:
         Overseer(nursery).keep(lasts, 3)
-    assert [round(at - begun[0], 3) for at in begun] == [0, supervision.AGAIN_S, 2 * supervision.AGAIN_S]
+    assert [round(at - begun[0], 3) for at in begun] == [
+        0,
+        supervision.AGAIN_S,
+        2 * supervision.AGAIN_S,
+    ]
 
 
 async def test_cancellation_passes_whatever_else_happens() -> None:

@@ -39,7 +39,10 @@ class Peer:
         self.outgoing = FakeQueue()
         links = [NEAR, FAR, OTHER]
         mesh = SimpleNamespace(
-            connected=lambda: links, neighbours=lambda: [NEAR, FAR], learn=lambda *known: None, unkeep=lambda peer: None
+            connected=lambda: links,
+            neighbours=lambda: [NEAR, FAR],
+            learn=lambda *known: None,
+            unkeep=lambda peer: None,
         )
         self.gossip = Gossip(
             ME,
@@ -62,12 +65,20 @@ class Peer:
 
 
 def first(version: int = 1, state: str = RUNNING) -> Announcement:
-    return sign_announcement(Announcement(SIGNED, 1, LEADER.id, ("h", 1), version, state, True), LEADER)
+    return sign_announcement(
+        Announcement(SIGNED, 1, LEADER.id, ("h", 1), version, state, True), LEADER
+    )
 
 
-def second(version: int = 1, voters: tuple[Identity, ...] = (LEADER, NEXT), epoch: int = 2) -> Announcement:
-    proof = LeaderProof(tuple(v.id for v in voters), tuple(endorse(JOB, b"", epoch, NEXT.id, v) for v in voters))
-    return sign_announcement(Announcement(SIGNED, epoch, NEXT.id, ("h", 1), version, RUNNING, True, proof=proof), NEXT)
+def second(
+    version: int = 1, voters: tuple[Identity, ...] = (LEADER, NEXT), epoch: int = 2
+) -> Announcement:
+    proof = LeaderProof(
+        tuple(v.id for v in voters), tuple(endorse(JOB, b"", epoch, NEXT.id, v) for v in voters)
+    )
+    return sign_announcement(
+        Announcement(SIGNED, epoch, NEXT.id, ("h", 1), version, RUNNING, True, proof=proof), NEXT
+    )
 
 
 @pytest.fixture
@@ -93,8 +104,12 @@ async def test_neighbours_are_asked_what_they_know_when_they_are_chosen_or_come(
     assert peer.outgoing.sent[1:] == [(PeerId(b"\x05" * 20), JobsWanted())]
 
 
-async def test_who_has_just_joined_has_neighbours_as_soon_as_it_knows_others(autojump_clock: Clock, peer: Peer) -> None:
-    """News are told to neighbours only: a job of which a newcomer does not hear at its start it hears of seconds later."""
+async def test_who_has_just_joined_has_neighbours_as_soon_as_it_knows_others(
+    autojump_clock: Clock, peer: Peer
+) -> None:
+    """News are told to neighbours only: a job of which a newcomer does not hear at its start it
+    hears of seconds later.
+    """
     contacts: list[Any] = []
     kept: dict[PeerId, float] = {}
     peer.gossip.node = cast(Any, SimpleNamespace(contacts=lambda: contacts))
@@ -118,7 +133,9 @@ async def test_leader_that_nobody_elected_is_not_heard(peer: Peer) -> None:
     assert peer.board.get(JOB) is None
 
 
-async def test_who_tells_of_an_earlier_epoch_learns_of_the_present_one_now_and_then(autojump_clock: Clock, peer: Peer) -> None:
+async def test_who_tells_of_an_earlier_epoch_learns_of_the_present_one_now_and_then(
+    autojump_clock: Clock, peer: Peer
+) -> None:
     peer.gossip.hear(second(), FAR)
     peer.told(NEAR)
     for version in range(5):
@@ -144,7 +161,9 @@ async def test_older_word_of_the_same_leader_is_no_reason_to_answer(peer: Peer) 
     assert peer.told(NEAR) == []
 
 
-async def test_replicas_that_were_all_replaced_are_known_to_a_newcomer_by_their_lineage(peer: Peer) -> None:
+async def test_replicas_that_were_all_replaced_are_known_to_a_newcomer_by_their_lineage(
+    peer: Peer,
+) -> None:
     peer.gossip.hear(first(), NEAR)
     peer.gossip.hear(second(), NEAR)
     stranger = Identity(b"3" * 32)
@@ -161,18 +180,29 @@ async def test_replicas_that_were_all_replaced_are_known_to_a_newcomer_by_their_
 
 
 def alone(name: bytes) -> Announcement:
-    """A branch that one replica opened when it had lost the others, and in which the job has ended."""
+    """A branch that one replica opened when it had lost the others, and in which the job has
+    ended.
+    """
     proof = LeaderProof((LEADER.id,), (endorse(JOB, name, 2, LEADER.id, LEADER),))
     branch = Branch(name, (b"",), 1, 1)
-    return sign_announcement(Announcement(SIGNED, 2, LEADER.id, ("h", 1), 1, FINISHED, True, proof=proof, branch=branch), LEADER)
+    return sign_announcement(
+        Announcement(SIGNED, 2, LEADER.id, ("h", 1), 1, FINISHED, True, proof=proof, branch=branch),
+        LEADER,
+    )
 
 
 async def test_where_two_ends_of_a_job_meet_both_sides_hear_of_both(peer: Peer) -> None:
-    """After a long cut neither counts the other among its neighbours: the one that is told first knows both."""
+    """After a long cut neither counts the other among its neighbours: the one that is told first
+    knows both.
+    """
     peer.gossip.hear(alone(b"z"), FAR)
     peer.outgoing.sent.clear()
     peer.gossip.hear(alone(b"a"), NEAR)
-    assert [(to, message.branch.name) for to, message in peer.outgoing.sent] == [(FAR, b"a"), (NEAR, b"z"), (FAR, b"z")]
+    assert [(to, message.branch.name) for to, message in peer.outgoing.sent] == [
+        (FAR, b"a"),
+        (NEAR, b"z"),
+        (FAR, b"z"),
+    ]
     peer.outgoing.sent.clear()
     peer.gossip.hear(alone(b"a"), FAR)
     assert peer.outgoing.sent == []

@@ -13,13 +13,23 @@ from grid.peer.jobs.job_list import JobList
 
 @pytest.fixture
 def jobs() -> JobList:
-    rows = [("2b2f2095", "old.py", 1.0), ("e9e2e509", "2b", 2.0), ("2b77aa00", "2b", 3.0), ("a1292e06", "job.py", 4.0)]
+    rows = [
+        ("2b2f2095", "old.py", 1.0),
+        ("e9e2e509", "2b", 2.0),
+        ("2b77aa00", "2b", 3.0),
+        ("a1292e06", "job.py", 4.0),
+    ]
     known = {id_: {"id": id_, "name": name, "submitted_s": at_s} for id_, name, at_s in rows}
-    part = SimpleNamespace(known=lambda also: known, contacts=list, archived=SimpleNamespace(matching=lambda *_: []))
+    part = SimpleNamespace(
+        known=lambda also: known, contacts=list, archived=SimpleNamespace(matching=lambda *_: [])
+    )
     return JobList(**cast(Any, dict.fromkeys(JobList.__annotations__, part)))
 
 
-@pytest.mark.parametrize(("text", "found"), [("2b", "2b77aa00"), ("job.py", "a1292e06"), ("2b2", "2b2f2095"), ("E9", "e9e2e509")])
+@pytest.mark.parametrize(
+    ("text", "found"),
+    [("2b", "2b77aa00"), ("job.py", "a1292e06"), ("2b2", "2b2f2095"), ("E9", "e9e2e509")],
+)
 async def test_name_goes_before_the_start_of_an_id(jobs: JobList, text: str, found: str) -> None:
     assert await jobs.resolve(text) == found
 

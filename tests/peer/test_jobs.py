@@ -1,4 +1,6 @@
-"""The registry of jobs over restarts of the peer: what goes on, what is failed, what is forgotten, what is kept."""
+"""The registry of jobs over restarts of the peer: what goes on, what is failed, what is forgotten,
+what is kept.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +27,13 @@ from tests.doubles.material import signed_spec, spec
 ME, OTHER = PeerId(b"m" * 20), PeerId(b"o" * 20)
 SPEC, SIGNED = spec(), signed_spec()
 JOB = job_id(SIGNED.payload)
-SHOWN = {"leader": OTHER.hex(), "epoch": 4, "replicas": [OTHER.hex(), ME.hex()], "stages": [], "peers": {}}
+SHOWN = {
+    "leader": OTHER.hex(),
+    "epoch": 4,
+    "replicas": [OTHER.hex(), ME.hex()],
+    "stages": [],
+    "peers": {},
+}
 
 
 class Home:
@@ -98,18 +106,32 @@ async def test_outcome_is_kept_with_what_its_leader_said(home: Home) -> None:
     assert jobs.hosted == {}
     for life in (jobs, home.start()):
         shown = life.describe(JOB)
-        assert (shown["state"], shown["leader"], shown["epoch"], shown["branch"]) == (FINISHED, OTHER.hex(), 4, "ab")
+        assert (shown["state"], shown["leader"], shown["epoch"], shown["branch"]) == (
+            FINISHED,
+            OTHER.hex(),
+            4,
+            "ab",
+        )
         assert shown["replicas"] == [OTHER.hex(), ME.hex()]
         answer, body = await answer_of(life, "poll", {"stdout": 0, "stderr": 0, "print": -1})
         assert (body, answer["final"]) == (b"output", True)
         row = life.known()[JOB]
-        assert (row["leader"], row["epoch"], row["replicas"], row["conflict"]) == (OTHER.hex(), 4, 2, False)
+        assert (row["leader"], row["epoch"], row["replicas"], row["conflict"]) == (
+            OTHER.hex(),
+            4,
+            2,
+            False,
+        )
 
 
 async def test_who_led_the_job_knows_more_than_its_log(home: Home) -> None:
     jobs = home.start()
     jobs.archive(JOB, SPEC, Outcome(FINISHED, 0), SHOWN)
-    mine = SHOWN | {"leader": ME.hex(), "epoch": 5, "peers": {ME.hex(): {"done": 1, "executed": 2, "stolen": 3}}}
+    mine = SHOWN | {
+        "leader": ME.hex(),
+        "epoch": 5,
+        "peers": {ME.hex(): {"done": 1, "executed": 2, "stolen": 3}},
+    }
     jobs.archive(JOB, SPEC, Outcome(FINISHED, 0), mine)
     jobs.archive(JOB, SPEC, Outcome(FINISHED, 0), SHOWN)
     shown = jobs.describe(JOB)
@@ -124,11 +146,19 @@ async def test_prints_of_tasks_are_not_at_a_replica(home: Home) -> None:
     assert caught.value.code == "not-here"
 
 
-async def test_a_follower_that_was_shown_more_than_is_here_gets_the_rest_at_the_end(home: Home, autojump_clock: object) -> None:
+async def test_a_follower_that_was_shown_more_than_is_here_gets_the_rest_at_the_end(
+    home: Home, autojump_clock: object
+) -> None:
     jobs = home.start()
     followed = home.follow(jobs)
     followed.output.write_at(1, 0, b"one ")
-    asked = {"replica": True, "stdout": 8, "history": "?", "shown": [(1, 0, 8, digest(b"one two "))], "wait_s": 5.0}
+    asked = {
+        "replica": True,
+        "stdout": 8,
+        "history": "?",
+        "shown": [(1, 0, 8, digest(b"one two "))],
+        "wait_s": 5.0,
+    }
 
     async def end() -> None:
         await trio.sleep(0.1)
@@ -185,7 +215,9 @@ async def test_jobs_that_nobody_can_take_over(home: Home) -> None:
 
     def led(voters: tuple[PeerId, ...] | None) -> Any:
         replica = SimpleNamespace(voters=voters, branch=Branch()) if voters is not None else None
-        return SimpleNamespace(replica=replica, output=SimpleNamespace(outcome=None), abandoned=False)
+        return SimpleNamespace(
+            replica=replica, output=SimpleNamespace(outcome=None), abandoned=False
+        )
 
     names = [job_id(b"%d" % number) for number in range(3)]
     jobs.led.update(zip(names, (led((ME, OTHER)), led((ME,)), led(None)), strict=True))

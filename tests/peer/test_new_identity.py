@@ -34,7 +34,11 @@ def test_member_that_may_invite_admits_itself(tmp_path: Path) -> None:
     after = load(home, identity_of(home))
     assert after is not None
     assert after[0].identity.id != before[0].identity.id
-    assert (after[0].grid, after[0].roles, after[0].owner) == (before[0].grid, before[0].roles, before[0].owner)
+    assert (after[0].grid, after[0].roles, after[0].owner) == (
+        before[0].grid,
+        before[0].roles,
+        before[0].owner,
+    )
     assert after[1] == before[1]
     assert list(home.jobs.iterdir()) == []  # its copies of jobs' logs are the other machine's
     assert (home.path / "aside" / "job" / "raft-ab").exists()

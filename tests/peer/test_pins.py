@@ -21,7 +21,15 @@ from tests.doubles.material import LEADER, MEMBERSHIP
 def submissions(store: BlobStore) -> Submissions:
     mesh, node = SimpleNamespace(connected=list), SimpleNamespace(contacts=list)
     access: Any = SimpleNamespace(runners=lambda peers, spec: [], refusal=lambda spec: None)
-    return Submissions(MEMBERSHIP, store, cast(Any, node), cast(Any, mesh), lambda spec: [LEADER.id], Random(1), access)
+    return Submissions(
+        MEMBERSHIP,
+        store,
+        cast(Any, node),
+        cast(Any, mesh),
+        lambda spec: [LEADER.id],
+        Random(1),
+        access,
+    )
 
 
 def submission(folder: Path) -> dict[str, Any]:

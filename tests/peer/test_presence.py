@@ -26,12 +26,19 @@ class World:
         self.left: set[PeerId] = set()
         self.leader, self.state, self.live = LAP, RUNNING, True
         board = SimpleNamespace(entries=self.entries)
-        jobs = SimpleNamespace(me=ME, board=board, counted=lambda job: (81, 500), describe=lambda job: {})
-        node = SimpleNamespace(
-            contacts=lambda: [SimpleNamespace(id=peer) for peer in self.answer], has_left=lambda peer: peer in self.left
+        jobs = SimpleNamespace(
+            me=ME, board=board, counted=lambda job: (81, 500), describe=lambda job: {}
         )
-        mesh = self.mesh = SimpleNamespace(connected=lambda: list(self.answer), twins=SimpleNamespace(found={}))
-        self.presence = Presence("desk", cast(Any, node), cast(Any, mesh), cast(Any, jobs), self.told.append)
+        node = SimpleNamespace(
+            contacts=lambda: [SimpleNamespace(id=peer) for peer in self.answer],
+            has_left=lambda peer: peer in self.left,
+        )
+        mesh = self.mesh = SimpleNamespace(
+            connected=lambda: list(self.answer), twins=SimpleNamespace(found={})
+        )
+        self.presence = Presence(
+            "desk", cast(Any, node), cast(Any, mesh), cast(Any, jobs), self.told.append
+        )
         self.presence.met(LAP, "lap")
         self.presence.met(OLD, "old")
 
@@ -41,7 +48,10 @@ class World:
             (
                 b"job",
                 SimpleNamespace(
-                    spec=SimpleNamespace(name="pi.py"), leader=self.leader, live=self.live, announcement=announcement
+                    spec=SimpleNamespace(name="pi.py"),
+                    leader=self.leader,
+                    live=self.live,
+                    announcement=announcement,
                 ),
             )
         ]
@@ -62,7 +72,9 @@ async def world(nursery: trio.Nursery, autojump_clock: MockClock) -> World:
     return world
 
 
-async def test_leader_that_vanishes_is_told_with_who_continues(autojump_clock: MockClock, world: World) -> None:
+async def test_leader_that_vanishes_is_told_with_who_continues(
+    autojump_clock: MockClock, world: World
+) -> None:
     world.answer, world.leader = {OLD}, ME
     assert await world.look() == ["lap is gone; pi.py (81/500) continues here"]
     assert list(world.presence.gone()) == [LAP]
@@ -72,7 +84,9 @@ async def test_leader_that_vanishes_is_told_with_who_continues(autojump_clock: M
     assert world.presence.gone() == {}
 
 
-async def test_job_that_moves_while_its_machine_stays(autojump_clock: MockClock, world: World) -> None:
+async def test_job_that_moves_while_its_machine_stays(
+    autojump_clock: MockClock, world: World
+) -> None:
     world.leader = OLD
     assert await world.look() == ["pi.py (81/500) continues on old"]
 
@@ -89,14 +103,18 @@ async def test_machines_that_vanish_alone_or_all_at_once(
     assert world.presence.gone() == {}
 
 
-async def test_machines_that_leave_are_not_told_of_as_lost(autojump_clock: MockClock, world: World) -> None:
+async def test_machines_that_leave_are_not_told_of_as_lost(
+    autojump_clock: MockClock, world: World
+) -> None:
     world.answer, world.leader, world.left = {OLD}, ME, {LAP}
     assert await world.look() == ["lap has left; pi.py (81/500) continues here"]
     world.answer, world.left = set(), {LAP, OLD}
     assert await world.look() == ["old has left"]
 
 
-async def test_machine_that_came_and_left_between_two_looks_is_told_of(autojump_clock: MockClock, world: World) -> None:
+async def test_machine_that_came_and_left_between_two_looks_is_told_of(
+    autojump_clock: MockClock, world: World
+) -> None:
     world.left = {NEW}
     world.presence.met(NEW, "new")
     assert await world.look() == ["new has left"]

@@ -1,4 +1,6 @@
-"""Questions about a job find whoever leads or keeps it, and follow it when that one goes: several registries, one fake mesh."""
+"""Questions about a job find whoever leads or keeps it, and follow it when that one goes: several
+registries, one fake mesh.
+"""
 
 from __future__ import annotations
 
@@ -45,7 +47,9 @@ class Lead:
 
     def __init__(self, peer: Peer, epoch: int) -> None:
         self.job, self.spec, self.epoch = JOB, SPEC, epoch
-        self.output = peer.jobs.hosted[JOB].output if JOB in peer.jobs.hosted else JobOutput(peer.folder)
+        self.output = (
+            peer.jobs.hosted[JOB].output if JOB in peer.jobs.hosted else JobOutput(peer.folder)
+        )
         self.output.state = RUNNING
         self.scheduler = object()
         self.abandoned = False
@@ -56,7 +60,12 @@ class Lead:
     def describe(self, stages_max: int | None = None) -> dict[str, Any]:
         stages = [{"index": 0, "name": "f", "total": 9, "open": False, "done": 3, "failed": 0}]
         replicas = [peer.hex() for peer in IDS[:3]]
-        known = {"epoch": self.epoch, "leader": self._peer.id.hex(), "stages": stages, "replicas": replicas}
+        known = {
+            "epoch": self.epoch,
+            "leader": self._peer.id.hex(),
+            "stages": stages,
+            "replicas": replicas,
+        }
         return describe(JOB, SPEC, self.output.state, self.output.outcome, known)
 
     def end(self, state: str, exit_code: int | None, why: str) -> None:
@@ -82,7 +91,9 @@ class Peer:
 
     def heard(self, leader: PeerId, epoch: int, version: int = 1, state: str = RUNNING) -> None:
         voters = tuple(IDS[:3])
-        announcement = Announcement(SIGNED, epoch, leader, ("", 0), version, state, True, proof=LeaderProof(voters))
+        announcement = Announcement(
+            SIGNED, epoch, leader, ("", 0), version, state, True, proof=LeaderProof(voters)
+        )
         self.board.hear(JOB, SPEC, announcement, trio.current_time())
 
     def lead(self, epoch: int) -> Lead:
@@ -93,7 +104,15 @@ class Peer:
     def follow(self) -> Any:
         followed = self.jobs.host(JOB, SIGNED, SPEC, extend((), JOB, self.id, LEADER))
         followed.replica = cast(
-            Any, SimpleNamespace(job_state=JobState(), term=1, leader=None, voters=tuple(IDS[:3]), branch=Branch(), empty=False)
+            Any,
+            SimpleNamespace(
+                job_state=JobState(),
+                term=1,
+                leader=None,
+                voters=tuple(IDS[:3]),
+                branch=Branch(),
+                empty=False,
+            ),
         )
         return followed
 
@@ -130,13 +149,19 @@ class World:
 
 
 class Mesh:
-    """Requests go straight to the other registry, as `grid.peer.router` hands them on; the dead don't answer."""
+    """Requests go straight to the other registry, as `grid.peer.router` hands them on; the dead
+    don't answer.
+    """
 
     def __init__(self, world: World, me: PeerId) -> None:
         self._world, self._me = world, me
 
     def connected(self) -> list[PeerId]:
-        return [peer.id for peer in self._world.peers.values() if peer.id != self._me and not peer.gone.is_set()]
+        return [
+            peer.id
+            for peer in self._world.peers.values()
+            if peer.id != self._me and not peer.gone.is_set()
+        ]
 
     async def send(self, peer: PeerId, message: bytes) -> None:
         assert decode(message) == JobsWanted()
@@ -162,7 +187,9 @@ class Mesh:
                 await trio.sleep(0.001)
                 try:
                     job = JobId(bytes.fromhex(params["job"]))
-                    result, body = await other.answers.answer(job, question.method, params, self._me)
+                    result, body = await other.answers.answer(
+                        job, question.method, params, self._me
+                    )
                     found.append(encode(Answer(json.dumps(result).encode(), body)))
                 except ControlError as caught:
                     error = RemoteError(caught.code, f"{caught.message}\n{caught.hint}")
@@ -186,10 +213,13 @@ def peers(world: World) -> list[Peer]:
     return list(world.peers.values())
 
 
-# ---- while a leader lives ----------------------------------------------------------------------------------------------
+# ---- while a leader lives
+# ----------------------------------------------------------------------------------------------
 
 
-async def test_leader_answers_from_anywhere(autojump_clock: Clock, world: World, peers: list[Peer]) -> None:
+async def test_leader_answers_from_anywhere(
+    autojump_clock: Clock, world: World, peers: list[Peer]
+) -> None:
     peers[0].lead(1)
     world.tell(peers[0], 1)
     for peer in peers:
@@ -199,7 +229,9 @@ async def test_leader_answers_from_anywhere(autojump_clock: Clock, world: World,
         assert "branch" not in shown
 
 
-async def test_error_of_the_leader_is_the_answer(autojump_clock: Clock, world: World, peers: list[Peer]) -> None:
+async def test_error_of_the_leader_is_the_answer(
+    autojump_clock: Clock, world: World, peers: list[Peer]
+) -> None:
     peers[0].lead(1)
     world.tell(peers[0], 1)
     with pytest.raises(ControlError) as caught:
@@ -207,7 +239,9 @@ async def test_error_of_the_leader_is_the_answer(autojump_clock: Clock, world: W
     assert caught.value.code == "unknown-task"
 
 
-async def test_unknown_job_is_told_at_once_by_who_runs_for_a_while(autojump_clock: Clock, peers: list[Peer]) -> None:
+async def test_unknown_job_is_told_at_once_by_who_runs_for_a_while(
+    autojump_clock: Clock, peers: list[Peer]
+) -> None:
     began_s = trio.current_time()
     with pytest.raises(ControlError) as caught:
         await peers[0].ask()
@@ -215,7 +249,9 @@ async def test_unknown_job_is_told_at_once_by_who_runs_for_a_while(autojump_cloc
     assert trio.current_time() - began_s < 1.0
 
 
-async def test_peer_that_was_just_started_waits_for_the_news(tmp_path: Path, autojump_clock: Clock) -> None:
+async def test_peer_that_was_just_started_waits_for_the_news(
+    tmp_path: Path, autojump_clock: Clock
+) -> None:
     world = World(tmp_path)
     first, second, *_ = world.peers.values()
     first.lead(1)
@@ -235,10 +271,13 @@ async def test_peer_that_was_just_started_waits_for_the_news(tmp_path: Path, aut
         raise AssertionError("no answer")
 
 
-# ---- leaders that go ---------------------------------------------------------------------------------------------------
+# ---- leaders that go
+# ---------------------------------------------------------------------------------------------------
 
 
-async def test_long_poll_goes_over_to_the_new_leader(autojump_clock: Clock, world: World, peers: list[Peer]) -> None:
+async def test_long_poll_goes_over_to_the_new_leader(
+    autojump_clock: Clock, world: World, peers: list[Peer]
+) -> None:
     first = peers[0].lead(1)
     first.output.write_at(1, first.output.log(1).length, b"one ")
     world.tell(peers[0], 1)
@@ -261,7 +300,9 @@ async def test_long_poll_goes_over_to_the_new_leader(autojump_clock: Clock, worl
     assert 5.0 <= trio.current_time() - began_s < 5.1
 
 
-async def test_stopped_leader_is_left_when_news_name_another(autojump_clock: Clock, world: World, peers: list[Peer]) -> None:
+async def test_stopped_leader_is_left_when_news_name_another(
+    autojump_clock: Clock, world: World, peers: list[Peer]
+) -> None:
     """It does not answer, but its connection stands: a long poll of 20 s would wait for it."""
     peers[0].lead(1)
     world.tell(peers[0], 1)
@@ -278,7 +319,9 @@ async def test_stopped_leader_is_left_when_news_name_another(autojump_clock: Clo
     assert body == b"new"
 
 
-async def test_leader_that_resigned_is_asked_for_news(autojump_clock: Clock, world: World, peers: list[Peer]) -> None:
+async def test_leader_that_resigned_is_asked_for_news(
+    autojump_clock: Clock, world: World, peers: list[Peer]
+) -> None:
     peers[0].follow()
     world.tell(peers[0], 1)
     with trio.move_on_after(5.0):
@@ -286,7 +329,9 @@ async def test_leader_that_resigned_is_asked_for_news(autojump_clock: Clock, wor
     assert world.wanted == [IDS[0]]
 
 
-async def test_cancel_waits_for_the_next_leader(autojump_clock: Clock, world: World, peers: list[Peer]) -> None:
+async def test_cancel_waits_for_the_next_leader(
+    autojump_clock: Clock, world: World, peers: list[Peer]
+) -> None:
     world.tell(peers[0], 1)
     world.kill(peers[0])
     async with trio.open_nursery() as nursery:
@@ -323,11 +368,15 @@ async def test_cancel_at_a_leader_that_loses_its_epoch_goes_to_the_next(
     assert answer == {"state": CANCELLED}
 
 
-async def test_cancel_that_is_not_final_yet_says_when_it_counts(autojump_clock: Clock, world: World, peers: list[Peer]) -> None:
+async def test_cancel_that_is_not_final_yet_says_when_it_counts(
+    autojump_clock: Clock, world: World, peers: list[Peer]
+) -> None:
     lead = peers[0].lead(1)
     lead.replica.job_state.provisional = cast(Any, SimpleNamespace(groups=((IDS[0], IDS[1]),)))
     world.tell(peers[0], 1)
-    with pytest.raises(ControlError, match=r"was stopped here.*counts as cancelled once they are back") as caught:
+    with pytest.raises(
+        ControlError, match=r"was stopped here.*counts as cancelled once they are back"
+    ) as caught:
         await peers[3].ask("cancel")
     assert caught.value.code == "not-final"
 
@@ -355,7 +404,8 @@ async def test_nobody_takes_over(autojump_clock: Clock, world: World, peers: lis
     assert GIVE_UP_S <= trio.current_time() - began_s <= GIVE_UP_S + 3 * RETRY_S
 
 
-# ---- replicas ----------------------------------------------------------------------------------------------------------
+# ---- replicas
+# ----------------------------------------------------------------------------------------------------------
 
 
 def said(followed: Any, data: bytes) -> None:
@@ -365,7 +415,9 @@ def said(followed: Any, data: bytes) -> None:
     followed.output.updated.unpark_all()
 
 
-async def test_replica_shows_committed_output_without_a_leader(autojump_clock: Clock, world: World, peers: list[Peer]) -> None:
+async def test_replica_shows_committed_output_without_a_leader(
+    autojump_clock: Clock, world: World, peers: list[Peer]
+) -> None:
     followed = peers[1].follow()
     said(followed, b"committed")
     followed.replica.job_state.apply(StageOpened(0, b"f" * 32, 1, "f", True, StageOptions()))
@@ -380,7 +432,9 @@ async def test_replica_shows_committed_output_without_a_leader(autojump_clock: C
         assert [stage["name"] for stage in shown["stages"]] == ["f"]
 
 
-async def test_replica_does_not_answer_for_a_leader_that_lives(autojump_clock: Clock, world: World, peers: list[Peer]) -> None:
+async def test_replica_does_not_answer_for_a_leader_that_lives(
+    autojump_clock: Clock, world: World, peers: list[Peer]
+) -> None:
     lead = peers[0].lead(1)
     lead.output.write_at(1, lead.output.log(1).length, b"all of it")
     said(peers[1].follow(), b"all")
@@ -392,7 +446,9 @@ async def test_replica_does_not_answer_for_a_leader_that_lives(autojump_clock: C
     assert caught.value.code == "not-leader"
 
 
-async def test_poll_at_a_replica_never_gives_up(autojump_clock: Clock, world: World, peers: list[Peer]) -> None:
+async def test_poll_at_a_replica_never_gives_up(
+    autojump_clock: Clock, world: World, peers: list[Peer]
+) -> None:
     peers[1].follow()
     world.tell(peers[0], 1)
     for peer in (peers[0], peers[2], peers[3]):
@@ -403,17 +459,27 @@ async def test_poll_at_a_replica_never_gives_up(autojump_clock: Clock, world: Wo
     assert trio.current_time() > 5 * limits.POLL_S_MAX
 
 
-async def test_explain_says_why_there_is_no_leader(autojump_clock: Clock, world: World, peers: list[Peer]) -> None:
+async def test_explain_says_why_there_is_no_leader(
+    autojump_clock: Clock, world: World, peers: list[Peer]
+) -> None:
     peers[1].follow()
     peers[1].jobs.why_leaderless = lambda job: "2 of 3 replicas are gone, and it is --strict"
     world.tell(peers[0], 1)
     world.kill(peers[0])
     for asker in (peers[1], peers[3]):
         answer, _ = await asker.ask("explain")
-        assert answer["reasons"] == [{"code": "no-leader", "text": "2 of 3 replicas are gone, and it is --strict", "tasks": 0}]
+        assert answer["reasons"] == [
+            {
+                "code": "no-leader",
+                "text": "2 of 3 replicas are gone, and it is --strict",
+                "tasks": 0,
+            }
+        ]
 
 
-async def test_poll_at_a_replica_goes_on_when_this_peer_leads(autojump_clock: Clock, world: World, peers: list[Peer]) -> None:
+async def test_poll_at_a_replica_goes_on_when_this_peer_leads(
+    autojump_clock: Clock, world: World, peers: list[Peer]
+) -> None:
     followed = peers[1].follow()
     said(followed, b"one ")
     world.tell(peers[0], 1)
@@ -431,7 +497,9 @@ async def test_poll_at_a_replica_goes_on_when_this_peer_leads(autojump_clock: Cl
     assert body == b"two"
 
 
-async def test_output_that_a_replica_missed_comes_from_another(autojump_clock: Clock, world: World, peers: list[Peer]) -> None:
+async def test_output_that_a_replica_missed_comes_from_another(
+    autojump_clock: Clock, world: World, peers: list[Peer]
+) -> None:
     whole, part = peers[1].follow(), peers[2].follow()
     said(whole, b"the whole output")
     part.output.stdout.expect(10)
@@ -446,14 +514,17 @@ async def test_output_that_a_replica_missed_comes_from_another(autojump_clock: C
     assert (IDS[1], "poll") not in world.asked
 
 
-# ---- jobs that are over ------------------------------------------------------------------------------------------------
+# ---- jobs that are over
+# ------------------------------------------------------------------------------------------------
 
 
 def archive(peer: Peer, shown: dict[str, Any]) -> None:
     peer.jobs.archive(JOB, SPEC, DONE, shown)
 
 
-async def test_outcome_is_to_be_had_at_each_replica(autojump_clock: Clock, world: World, peers: list[Peer]) -> None:
+async def test_outcome_is_to_be_had_at_each_replica(
+    autojump_clock: Clock, world: World, peers: list[Peer]
+) -> None:
     lead = peers[0].lead(3)
     lead.output.write_at(1, lead.output.log(1).length, b"result")
     lead.output.finish(DONE)
@@ -470,7 +541,9 @@ async def test_outcome_is_to_be_had_at_each_replica(autojump_clock: Clock, world
         told, _ = await asker.ask()
         assert (told["leader"], told["epoch"], told["state"]) == (IDS[0].hex(), 3, FINISHED)
         assert (await asker.ask("files"))[0] == []
-        assert (await asker.ask("cancel"))[0] == {"state": FINISHED} if asker is not peers[3] else True
+        assert (
+            (await asker.ask("cancel"))[0] == {"state": FINISHED} if asker is not peers[3] else True
+        )
 
 
 async def test_outcome_is_found_by_a_peer_that_never_heard_of_the_job(
@@ -483,23 +556,34 @@ async def test_outcome_is_found_by_a_peer_that_never_heard_of_the_job(
 
 
 @pytest.mark.parametrize("shows", ["nothing", "its own word", "another's lineage", "another job"])
-async def test_who_never_kept_a_job_supplies_nothing_of_it(autojump_clock: Clock, peers: list[Peer], shows: str) -> None:
+async def test_who_never_kept_a_job_supplies_nothing_of_it(
+    autojump_clock: Clock, peers: list[Peer], shows: str
+) -> None:
     asker, liar = peers[0], peers[3]
     own = replace(spec(submitter=THIEF), owner=THIEF.id, replicas=(liar.id,))
     signed, lineage = {
         "nothing": (SIGNED, ()),
         "its own word": (SIGNED, extend((), JOB, liar.id, THIEF)),
         "another's lineage": (SIGNED, extend((), JOB, IDS[1], LEADER)),
-        "another job": (sign_spec(own, THIEF, MEMBERSHIP.admit(THIEF.public, ROLES["member"], b"", NOW_S)), ()),
+        "another job": (
+            sign_spec(own, THIEF, MEMBERSHIP.admit(THIEF.public, ROLES["member"], b"", NOW_S)),
+            (),
+        ),
     }[shows]
     liar.jobs.host(JOB, signed, SPEC, lineage)
     archive(liar, {"leader": IDS[0].hex(), "epoch": 2, "replicas": [liar.id.hex()]})
-    for ask in (asker.poll, lambda: asker.ask("files"), lambda: asker.queries.request(liar.id, JOB, "outcome", {})):
+    for ask in (
+        asker.poll,
+        lambda: asker.ask("files"),
+        lambda: asker.queries.request(liar.id, JOB, "outcome", {}),
+    ):
         with pytest.raises(ControlError, match="no job"):
             await ask()
 
 
-async def test_outcome_that_nobody_keeps_any_more(autojump_clock: Clock, world: World, peers: list[Peer]) -> None:
+async def test_outcome_that_nobody_keeps_any_more(
+    autojump_clock: Clock, world: World, peers: list[Peer]
+) -> None:
     world.tell(peers[0], 1, 2, FINISHED)
     world.kill(peers[0])
     began_s = trio.current_time()
@@ -552,7 +636,9 @@ async def test_ended_job_that_all_its_holders_deny_is_called_removed(
         await peers[3].poll()
 
 
-async def test_two_outcomes_are_shown(autojump_clock: Clock, world: World, peers: list[Peer]) -> None:
+async def test_two_outcomes_are_shown(
+    autojump_clock: Clock, world: World, peers: list[Peer]
+) -> None:
     archive(peers[1], {"leader": IDS[1].hex(), "epoch": 4, "branch": "aa"})
     branches = Branch(b"\xaa", (b"",)), Branch(b"\xbb", (b"",))
     for branch, state in zip(branches, (FINISHED, CANCELLED), strict=True):

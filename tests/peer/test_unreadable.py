@@ -42,7 +42,11 @@ def reported(home: Path) -> list[Path]:
 def test_setting_aside_never_replaces_an_earlier_item(tmp_path):
     for spec in (b"first", b"second", b"third"):
         aside.set_aside(job_folder(tmp_path, spec))
-    assert [(path / "spec").read_bytes() for path in reported(tmp_path)] == [b"first", b"second", b"third"]
+    assert [(path / "spec").read_bytes() for path in reported(tmp_path)] == [
+        b"first",
+        b"second",
+        b"third",
+    ]
 
 
 def test_a_job_is_reported_from_its_first_failure_until_it_is_deleted(tmp_path):
@@ -104,7 +108,9 @@ async def test_blobs_of_an_unreadable_job_are_kept_until_it_is_deleted(tmp_path)
 
 
 @pytest.mark.parametrize("fault", ["flipped bit", "newer format", "unknown snapshot"])
-async def test_an_unreadable_journal_is_kept_with_the_output_of_its_job(tmp_path, autojump_clock, monkeypatch, fault):
+async def test_an_unreadable_journal_is_kept_with_the_output_of_its_job(
+    tmp_path, autojump_clock, monkeypatch, fault
+):
     async with world_of(tmp_path, 1) as world:
         host = world[1]
         job = await world.found(replicas=1)
@@ -116,7 +122,14 @@ async def test_an_unreadable_journal_is_kept_with_the_output_of_its_job(tmp_path
             patch.setattr(journal, "FORMAT", journal.FORMAT + (fault == "newer format"))
             written = await journal.Journal.create(place, replica.info, host.disk)
             state = random.Random(0).randbytes(50)
-            await written.write([fx.Persist(fx.Point.PERSIST_FOUNDING, founding(config_of([replica.node]), replica.node, state))])
+            await written.write(
+                [
+                    fx.Persist(
+                        fx.Point.PERSIST_FOUNDING,
+                        founding(config_of([replica.node]), replica.node, state),
+                    )
+                ]
+            )
             await written.close()
         if fault == "flipped bit":
             data = (place / "log").read_bytes()

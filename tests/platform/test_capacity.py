@@ -14,7 +14,11 @@ CGROUP, MOUNTS, TOP = "/proc/self/cgroup", "/proc/self/mountinfo", "/sys/fs/cgro
 def kernel(monkeypatch):
     """The files in /proc and /sys of a machine with 64 cores."""
     files = {}
-    monkeypatch.setattr(capacity, "read_kernel_file", lambda path: f"{files[path]}\n".encode() if path in files else b"")
+    monkeypatch.setattr(
+        capacity,
+        "read_kernel_file",
+        lambda path: f"{files[path]}\n".encode() if path in files else b"",
+    )
     monkeypatch.setattr(capacity, "allowed_cores", lambda: set(range(64)))
     return files
 
@@ -41,17 +45,25 @@ def test_quota_of_a_container(kernel, content, cores):
     assert capacity.cpus() == cores
 
 
-@pytest.mark.parametrize(("outer", "inner", "cores"), [(300000, "max", 3), (300000, 800000, 3), (800000, 200000, 2)])
+@pytest.mark.parametrize(
+    ("outer", "inner", "cores"), [(300000, "max", 3), (300000, 800000, 3), (800000, 200000, 2)]
+)
 def test_lowest_quota_of_nested_cgroups_counts_and_a_siblings_does_not(kernel, outer, inner, cores):
     kernel[CGROUP] = "0::/user.slice/grid.service/peer"
-    quotas = {"user.slice": outer, "user.slice/grid.service": inner, "user.slice/other.service": 100000}
+    quotas = {
+        "user.slice": outer,
+        "user.slice/grid.service": inner,
+        "user.slice/other.service": 100000,
+    }
     kernel |= {f"{TOP}/{name}/cpu.max": f"{quota} 100000" for name, quota in quotas.items()}
     assert capacity.cpus() == cores
 
 
 def test_version_1_beside_version_2(kernel):
     kernel[CGROUP] = "5:cpuset:/other\n4:cpu,cpuacct:/slurm/job:7\n0::/init.scope"
-    kernel[MOUNTS] = f"35 25 0:30 / {TOP}/cpu,cpuacct rw,nosuid shared:14 - cgroup cgroup rw,cpu,cpuacct"
+    kernel[MOUNTS] = (
+        f"35 25 0:30 / {TOP}/cpu,cpuacct rw,nosuid shared:14 - cgroup cgroup rw,cpu,cpuacct"
+    )
     kernel |= version_1(f"{TOP}/cpu,cpuacct", -1) | version_1(f"{TOP}/cpu,cpuacct/other", 100000)
     assert capacity.cpus() == 64
     kernel |= version_1(f"{TOP}/cpu,cpuacct/slurm/job:7", 450000)

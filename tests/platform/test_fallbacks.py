@@ -41,7 +41,9 @@ def test_anonymous_file_has_no_name_and_a_memfd_keeps_its_size(native, monkeypat
 def test_copy_starts_at_the_offset_and_ends_with_the_source(tmp_path):
     (tmp_path / "source").write_bytes(b"0123456789")
     with open(tmp_path / "source", "rb") as source, open(tmp_path / "target", "wb") as target:
-        counts = [files.copy_some(source.fileno(), target.fileno(), offset, 4) for offset in (2, 8, 10)]
+        counts = [
+            files.copy_some(source.fileno(), target.fileno(), offset, 4) for offset in (2, 8, 10)
+        ]
     assert (counts, (tmp_path / "target").read_bytes()) == ([4, 2, 0], b"234589")
 
 
@@ -93,11 +95,16 @@ def test_umask_is_read_and_left_as_it_was():
 
 def test_memory_of_a_child_is_counted_until_it_ends():
     program = "data = b'x' * (40 << 20); print(flush=True); input()"
-    with subprocess.Popen([sys.executable, "-S", "-c", program], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as child:
+    with subprocess.Popen(
+        [sys.executable, "-S", "-c", program], stdin=subprocess.PIPE, stdout=subprocess.PIPE
+    ) as child:
         child.stdout.readline()
         assert child.pid in resources.tree(os.getpid())
         assert 40 << 20 < resources.own_bytes(child.pid) < 60 << 20
         assert 40 << 20 < sum(resources.proportional_bytes([child.pid])) < 60 << 20
         assert processes.may_have_children()
         child.communicate(b"\n", PATIENCE_S)
-    assert (resources.tree_bytes(child.pid), resources.proportional_bytes([child.pid])) == (0, (0, 0))
+    assert (resources.tree_bytes(child.pid), resources.proportional_bytes([child.pid])) == (
+        0,
+        (0, 0),
+    )

@@ -13,18 +13,25 @@ from tests import PATIENCE_S
 from tests.platform.bare.sitecustomize import LINUX_ONLY, LINUX_ONLY_IN_C
 from tests.program import ROOT
 
-MAY_USE_LINUX = ("grid/platform/", "grid/worker/sandbox/", "cli/__init__.py")  # the last only recognizes Windows
+# the last only recognizes Windows
+MAY_USE_LINUX = ("grid/platform/", "grid/worker/sandbox/", "cli/__init__.py")
 NAME = re.compile("|".join([*LINUX_ONLY.values(), LINUX_ONLY_IN_C, "epoll", "madvise"]))
 PATH = re.compile(r"/(proc|sys)/.|/dev/(shm|fd)\b")
-"""A file in one of Linux's own folders. To name just the folder, as one to keep out of, is portable."""
+"""A file in one of Linux's own folders. To name just the folder, as one to keep out of, is
+portable.
+"""
 
 
 def linux_only(source: str) -> list[str]:
-    """Return the names and paths in a module that only Linux has, and its looks at the system's name."""
+    """Return the names and paths in a module that only Linux has, and its looks at the system's
+    name.
+    """
     found = []
     for node in ast.walk(ast.parse(source)):
         match node:
-            case ast.Attribute(value=ast.Name(id="sys"), attr="platform") | ast.Attribute(ast.Name(id="platform"), "system"):
+            case ast.Attribute(value=ast.Name(id="sys"), attr="platform") | ast.Attribute(
+                ast.Name(id="platform"), "system"
+            ):
                 found.append(ast.unparse(node))
             case ast.Attribute(attr=name) | ast.alias(name=name) if NAME.fullmatch(name):
                 found.append(name)
@@ -52,15 +59,30 @@ def test_the_search_finds_each_way_to_use_linux(source):
 
 
 def test_linux_only_names_stay_in_the_platform_layer_and_the_sandbox():
-    paths = [str(path.relative_to(ROOT)) for package in ("grid", "cli", "dht") for path in (ROOT / package).rglob("*.py")]
-    found = {path: linux_only((ROOT / path).read_text()) for path in paths if not path.startswith(MAY_USE_LINUX)}
-    assert {path: names for path, names in found.items() if names} == {}, "give these a fallback in grid/platform"
+    paths = [
+        str(path.relative_to(ROOT))
+        for package in ("grid", "cli", "dht")
+        for path in (ROOT / package).rglob("*.py")
+    ]
+    found = {
+        path: linux_only((ROOT / path).read_text())
+        for path in paths
+        if not path.startswith(MAY_USE_LINUX)
+    }
+    assert {path: names for path, names in found.items() if names} == {}, (
+        "give these a fallback in grid/platform"
+    )
 
 
 @pytest.mark.parametrize("program", ["import grid", "from cli.main import main; main(['--help'])"])
 def test_windows_is_pointed_to_wsl2(program):
     windows = "import os, sys; sys.platform = 'win32'; del os.environb, os.fork; sys.modules.update(fcntl=None, resource=None)"
-    done = subprocess.run([sys.executable, "-c", f"{windows}\n{program}"], capture_output=True, text=True, timeout=PATIENCE_S)
+    done = subprocess.run(
+        [sys.executable, "-c", f"{windows}\n{program}"],
+        capture_output=True,
+        text=True,
+        timeout=PATIENCE_S,
+    )
     (line,) = done.stderr.splitlines()
     assert (done.returncode, done.stdout) == (1, "")
     assert "WSL2" in line

@@ -54,11 +54,17 @@ PRINTED = "task 1\ntask 2\n[False, False] False\nabab\n[20971520]\nWorkerDied\n"
 def posix(request, tmp_path, monkeypatch):
     """An empty grid whose machines have only POSIX, with homes too deep for a socket's address."""
     environment = Peer.environment
-    monkeypatch.setattr(Peer, "environment", lambda peer, **more: environment(peer, **more) | WAYS[request.param])
+    monkeypatch.setattr(
+        Peer, "environment", lambda peer, **more: environment(peer, **more) | WAYS[request.param]
+    )
     (root := tmp_path / ("deep" * 25)).mkdir()
     with Grid(root) as grid:
         yield grid
-        assert not [log for peer in grid.peers if peer.log.exists() and "Traceback" in (log := peer.log.read_text())]
+        assert not [
+            log
+            for peer in grid.peers
+            if peer.log.exists() and "Traceback" in (log := peer.log.read_text())
+        ]
 
 
 def machine(grid: Grid) -> Peer:
@@ -71,7 +77,14 @@ def machine(grid: Grid) -> Peer:
 def test_script_runs_on_the_embedded_grid(posix):
     peer = machine(posix)
     command = [sys.executable, peer.script(ORDINARY)]
-    done = subprocess.run(command, env=peer.environment(), cwd=peer.folder, capture_output=True, text=True, timeout=PATIENCE_S)
+    done = subprocess.run(
+        command,
+        env=peer.environment(),
+        cwd=peer.folder,
+        capture_output=True,
+        text=True,
+        timeout=PATIENCE_S,
+    )
     runs(Done(done.returncode, done.stdout, done.stderr), PRINTED)
 
 
@@ -100,9 +113,19 @@ list(grid.map(lambda letter: path.write_text(letter + path.read_text()), "xy"))
 @pytest.mark.long
 def test_process_with_linuxs_facilities_sends_large_arguments_to_such_a_peer(posix):
     peer = machine(posix).start()
-    script = NO_PACKAGES + "import grid\nwith grid.connect():\n    print(list(grid.map(len, [bytes(20 << 20)])))"
+    script = (
+        NO_PACKAGES
+        + "import grid\nwith grid.connect():\n    print(list(grid.map(len, [bytes(20 << 20)])))"
+    )
     command, environment = [sys.executable, peer.script(script)], shell(GRID_HOME=str(peer.home))
-    done = subprocess.run(command, env=environment, cwd=peer.folder, capture_output=True, text=True, timeout=PATIENCE_S)
+    done = subprocess.run(
+        command,
+        env=environment,
+        cwd=peer.folder,
+        capture_output=True,
+        text=True,
+        timeout=PATIENCE_S,
+    )
     runs(Done(done.returncode, done.stdout, done.stderr), "[20971520]\n")
 
 

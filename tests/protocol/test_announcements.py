@@ -31,7 +31,9 @@ SPEC = JobSpec(
     created_s=0.0,
 )
 ROOT_BRANCH = Branch()
-NEWS = Announcement(sign_spec(SPEC, LEADER, MEMBER.chain), 1, LEADER.id, ("127.0.0.1", 1), 1, "running", True)
+NEWS = Announcement(
+    sign_spec(SPEC, LEADER, MEMBER.chain), 1, LEADER.id, ("127.0.0.1", 1), 1, "running", True
+)
 
 
 def test_leader_is_believed() -> None:
@@ -40,7 +42,13 @@ def test_leader_is_believed() -> None:
 
 @pytest.mark.parametrize(
     "change",
-    [{"state": "cancelled"}, {"version": 9}, {"work": False}, {"leader_address": ("127.0.0.1", 2)}, {"signature": b""}],
+    [
+        {"state": "cancelled"},
+        {"version": 9},
+        {"work": False},
+        {"leader_address": ("127.0.0.1", 2)},
+        {"signature": b""},
+    ],
 )
 def test_changed_news_is_not_believed(change: dict[str, object]) -> None:
     with pytest.raises(BadSignature):
@@ -48,7 +56,9 @@ def test_changed_news_is_not_believed(change: dict[str, object]) -> None:
 
 
 def test_member_that_does_not_lead_the_job_is_not_believed() -> None:
-    forged = sign_announcement(msgspec.structs.replace(NEWS, leader=STRANGER.id, state="failed"), STRANGER)
+    forged = sign_announcement(
+        msgspec.structs.replace(NEWS, leader=STRANGER.id, state="failed"), STRANGER
+    )
     with pytest.raises(RefusedError):
         check_announcement(forged, SPEC)
 
@@ -58,7 +68,8 @@ def test_epoch_that_nobody_was_elected_to_is_fenced() -> None:
         check_announcement(sign_announcement(msgspec.structs.replace(NEWS, epoch=2), LEADER), SPEC)
 
 
-# ---- later leaders and branches -----------------------------------------------------------------------------------------
+# ---- later leaders and branches
+# -----------------------------------------------------------------------------------------
 
 JOB = job_id(NEWS.spec.payload)
 REPLICAS = [Identity.from_seed(bytes([n]) * 32) for n in range(10, 15)]
@@ -66,13 +77,29 @@ HELD = msgspec.structs.replace(SPEC, replicas=tuple(peer.id for peer in REPLICAS
 NEWCOMERS = [Identity.from_seed(bytes([n]) * 32) for n in range(20, 26)]
 
 
-def proof(leader: Identity, voters: list[Identity], count: int = 3, epoch: int = 2, branch: Branch = ROOT_BRANCH) -> LeaderProof:
-    endorsements = tuple(endorse(JOB, branch.name, epoch, leader.id, voter) for voter in voters[:count])
+def proof(
+    leader: Identity,
+    voters: list[Identity],
+    count: int = 3,
+    epoch: int = 2,
+    branch: Branch = ROOT_BRANCH,
+) -> LeaderProof:
+    endorsements = tuple(
+        endorse(JOB, branch.name, epoch, leader.id, voter) for voter in voters[:count]
+    )
     return LeaderProof(tuple(voter.id for voter in voters), endorsements)
 
 
-def led_by(leader: Identity, known: LeaderProof, epoch: int = 2, branch: Branch = ROOT_BRANCH, **changes: object) -> Announcement:
-    news = msgspec.structs.replace(NEWS, leader=leader.id, epoch=epoch, branch=branch, proof=known, **changes)
+def led_by(
+    leader: Identity,
+    known: LeaderProof,
+    epoch: int = 2,
+    branch: Branch = ROOT_BRANCH,
+    **changes: object,
+) -> Announcement:
+    news = msgspec.structs.replace(
+        NEWS, leader=leader.id, epoch=epoch, branch=branch, proof=known, **changes
+    )
     return sign_announcement(news, leader)
 
 
@@ -82,7 +109,9 @@ def test_elected_leader_is_believed() -> None:
 
 def test_leader_of_a_branch_is_believed() -> None:
     branch = Branch(b"b" * 20, (b"",), 2, 7)
-    check_announcement(led_by(REPLICAS[1], proof(REPLICAS[1], REPLICAS[:2], 2, 3, branch), 3, branch), HELD)
+    check_announcement(
+        led_by(REPLICAS[1], proof(REPLICAS[1], REPLICAS[:2], 2, 3, branch), 3, branch), HELD
+    )
 
 
 def test_minority_elects_nobody() -> None:
@@ -115,7 +144,8 @@ def test_replicas_of_an_accepted_leader_proof_vouch_for_later_ones() -> None:
     known = proof(NEWCOMERS[0], NEWCOMERS[:3], 2)
     check_announcement(led_by(NEWCOMERS[0], known), HELD, [NEWCOMERS[1].id])
     with pytest.raises(RefusedError, match="nobody who is known"):
-        check_announcement(led_by(NEWCOMERS[0], known), HELD, [NEWCOMERS[2].id])  # it is named, but said nothing
+        # it is named, but said nothing
+        check_announcement(led_by(NEWCOMERS[0], known), HELD, [NEWCOMERS[2].id])
 
 
 def test_lineage_ties_replicas_nobody_here_knows_to_the_spec() -> None:
@@ -124,14 +154,22 @@ def test_lineage_ties_replicas_nobody_here_knows_to_the_spec() -> None:
     step = extend((), job, NEWCOMERS[0].id, REPLICAS[0])
     lineage = extend(step, job, NEWCOMERS[1].id, NEWCOMERS[0])
     check_announcement(led_by(NEWCOMERS[1], last, 5, lineage=lineage), HELD)
-    assert prove(extend(lineage, job, NEWCOMERS[0].id, NEWCOMERS[1]), job, HELD, NEWCOMERS[0].id) == step
-    by_itself, of_another_job = extend(step, job, NEWCOMERS[1].id, NEWCOMERS[1]), extend((), b"j", NEWCOMERS[1].id, REPLICAS[0])
+    assert (
+        prove(extend(lineage, job, NEWCOMERS[0].id, NEWCOMERS[1]), job, HELD, NEWCOMERS[0].id)
+        == step
+    )
+    by_itself, of_another_job = (
+        extend(step, job, NEWCOMERS[1].id, NEWCOMERS[1]),
+        extend((), b"j", NEWCOMERS[1].id, REPLICAS[0]),
+    )
     for forged in (step, lineage[1:], by_itself, of_another_job):
         with pytest.raises(RefusedError):
             check_announcement(led_by(NEWCOMERS[1], last, 5, lineage=forged), HELD)
 
 
-def test_leader_proof_that_was_accepted_is_not_verified_again(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_leader_proof_that_was_accepted_is_not_verified_again(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     news = led_by(REPLICAS[1], proof(REPLICAS[1], REPLICAS))
     check_announcement(news, HELD)
     newer = led_by(REPLICAS[1], news.proof, version=8)
@@ -153,4 +191,6 @@ def test_leader_proof_that_was_accepted_is_not_verified_again(monkeypatch: pytes
 )
 def test_branches_that_make_no_sense_are_refused(branch: Branch) -> None:
     with pytest.raises(RefusedError):
-        check_announcement(led_by(REPLICAS[0], proof(REPLICAS[0], REPLICAS, 3, 2, branch), branch=branch), HELD)
+        check_announcement(
+            led_by(REPLICAS[0], proof(REPLICAS[0], REPLICAS, 3, 2, branch), branch=branch), HELD
+        )

@@ -31,7 +31,9 @@ from tests.doubles.material import LEADER, OTHER, THIEF
 
 JOB = b"j" * 32
 EPOCH = 3
-DECLARATION = Declaration(JOB, EPOCH, 0, b"f" * 32, 100, "count", StageOptions(retries=2, tags=("gpu",)))
+DECLARATION = Declaration(
+    JOB, EPOCH, 0, b"f" * 32, 100, "count", StageOptions(retries=2, tags=("gpu",))
+)
 
 
 def refs(*cuts: tuple[int, int, int]) -> tuple[SegmentRef, ...]:
@@ -65,11 +67,19 @@ def test_any_changed_byte_is_noticed() -> None:
         payload = bytearray(signed.payload)
         payload[at] ^= 1
         with pytest.raises(BadSignature):
-            open_signed(Signed(bytes(payload), signed.key, signed.signature), DECLARATION_DOMAIN, Declaration)
+            open_signed(
+                Signed(bytes(payload), signed.key, signed.signature),
+                DECLARATION_DOMAIN,
+                Declaration,
+            )
     with pytest.raises(BadSignature):
-        open_signed(Signed(signed.payload, THIEF.public, signed.signature), DECLARATION_DOMAIN, Declaration)
+        open_signed(
+            Signed(signed.payload, THIEF.public, signed.signature), DECLARATION_DOMAIN, Declaration
+        )
     with pytest.raises(BadSignature):
-        open_signed(Signed(signed.payload, b"short", signed.signature), DECLARATION_DOMAIN, Declaration)
+        open_signed(
+            Signed(signed.payload, b"short", signed.signature), DECLARATION_DOMAIN, Declaration
+        )
 
 
 def test_well_signed_nonsense() -> None:
@@ -104,7 +114,9 @@ def test_function_over_its_bound() -> None:
 
 def test_grant_names_its_ranges() -> None:
     works = ((0, 2, 9), (1, 0, 30))
-    assert check(grant(works, refs((1, 20, 10), (0, 0, 10), (1, 0, 20)))) == [TaskRange(*work) for work in works]
+    assert check(grant(works, refs((1, 20, 10), (0, 0, 10), (1, 0, 20)))) == [
+        TaskRange(*work) for work in works
+    ]
 
 
 def test_grant_from_another_peer_than_its_sender() -> None:

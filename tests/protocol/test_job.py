@@ -59,18 +59,26 @@ def test_spec_signed_by_another_member_in_the_submitters_name() -> None:
 def test_spec_with_the_chain_of_another_member() -> None:
     chain = MEMBERSHIP.admit(THIEF.public, Role.SUBMIT, THIEF.id, NOW_S)
     with pytest.raises(RefusedError, match="its submitter"):
-        open_spec(SignedSpec(signed_spec().payload, signed_spec().signature, chain), check, ROOT.public)
+        open_spec(
+            SignedSpec(signed_spec().payload, signed_spec().signature, chain), check, ROOT.public
+        )
 
 
 def test_signature_made_for_something_else() -> None:
     payload = codec.encode(spec())
     with pytest.raises(BadSignature):
-        open_spec(SignedSpec(payload, LEADER.sign("grid/bundle/1", payload), MEMBERSHIP.chain), check, ROOT.public)
+        open_spec(
+            SignedSpec(payload, LEADER.sign("grid/bundle/1", payload), MEMBERSHIP.chain),
+            check,
+            ROOT.public,
+        )
 
 
 def test_submitter_that_is_no_member() -> None:
     stranger = Membership(
-        OTHER.public, OTHER, (issue(OTHER.public, OTHER, OTHER.public, Role.SUBMIT, OTHER.id, int(NOW_S) + 99),)
+        OTHER.public,
+        OTHER,
+        (issue(OTHER.public, OTHER, OTHER.public, Role.SUBMIT, OTHER.id, int(NOW_S) + 99),),
     )
     signed = sign_spec(spec(submitter=OTHER), OTHER, stranger.chain)
     with pytest.raises(MembershipError):
@@ -91,7 +99,9 @@ def test_job_in_another_persons_name() -> None:
         open_spec(sign_spec(boast, THIEF, chain), check, ROOT.public)
 
 
-@pytest.mark.parametrize("payload", [b"", b"\xc1", b"\x90", codec.encode(spec())[:-3], codec.encode(("x",) * 17)])
+@pytest.mark.parametrize(
+    "payload", [b"", b"\xc1", b"\x90", codec.encode(spec())[:-3], codec.encode(("x",) * 17)]
+)
 def test_payload_that_is_no_spec(payload: bytes) -> None:
     with pytest.raises(codec.CodecError):
         open_spec(SignedSpec(payload, bytes(64), MEMBERSHIP.chain), check, ROOT.public)

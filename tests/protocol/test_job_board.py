@@ -24,8 +24,21 @@ def job(number: int) -> JobId:
     return JobId(number.to_bytes(32, "big"))
 
 
-def hear(board: JobBoard, number: int, now_s: float, *, epoch: int = 1, version: int = 1, state: str = RUNNING) -> bool:
-    return board.hear(job(number), SPEC, announcement(epoch=epoch, version=version, state=state, signed=SIGNED), now_s)
+def hear(
+    board: JobBoard,
+    number: int,
+    now_s: float,
+    *,
+    epoch: int = 1,
+    version: int = 1,
+    state: str = RUNNING,
+) -> bool:
+    return board.hear(
+        job(number),
+        SPEC,
+        announcement(epoch=epoch, version=version, state=state, signed=SIGNED),
+        now_s,
+    )
 
 
 def test_news_is_passed_on_once() -> None:
@@ -79,7 +92,9 @@ CHILD = Branch(b"c" * 20, (b"",), 2, 5)
 SIBLING = Branch(b"d" * 20, (b"",), 2, 5)
 
 
-def on(branch: Branch, epoch: int, version: int, state: str = RUNNING, voters: tuple[bytes, ...] = ()) -> Announcement:
+def on(
+    branch: Branch, epoch: int, version: int, state: str = RUNNING, voters: tuple[bytes, ...] = ()
+) -> Announcement:
     known = announcement(epoch=epoch, version=version, state=state, signed=SIGNED)
     return msgspec.structs.replace(known, branch=branch, proof=LeaderProof(voters))
 
@@ -224,14 +239,22 @@ class Twin(RuleBasedStateMachine):
     def hear(self, number: int, epoch: int, version: int, state: str) -> None:
         self.now_s += 1.0
         known = self.twin.get(number)
-        fresh = known is None or (known.state not in FINAL and (state in FINAL or (epoch, version) > known.order))
-        assert hear(self.real, number, self.now_s, epoch=epoch, version=version, state=state) == fresh
+        fresh = known is None or (
+            known.state not in FINAL and (state in FINAL or (epoch, version) > known.order)
+        )
+        assert (
+            hear(self.real, number, self.now_s, epoch=epoch, version=version, state=state) == fresh
+        )
         if fresh:
             self.twin[number] = Known((epoch, version), state, self.now_s)
 
     @invariant()
     def same(self) -> None:
-        live = {n for n, k in self.twin.items() if k.state not in FINAL and self.now_s - k.heard_s <= limits.JOB_FORGET_S}
+        live = {
+            n
+            for n, k in self.twin.items()
+            if k.state not in FINAL and self.now_s - k.heard_s <= limits.JOB_FORGET_S
+        }
         assert {known for known, _ in self.real.live(self.now_s)} == {job(n) for n in live}
         assert len(self.real) == len(self.twin)
 

@@ -27,7 +27,13 @@ ROOT = Branch()
 
 
 def proof(endorsers: int, voters: int = 5, **changed: object) -> LeaderProof:
-    said: dict[str, object] = {"job": JOB, "branch": b"", "epoch": EPOCH, "leader": LEADER.id, **changed}
+    said: dict[str, object] = {
+        "job": JOB,
+        "branch": b"",
+        "epoch": EPOCH,
+        "leader": LEADER.id,
+        **changed,
+    }
     endorsements = tuple(endorse(voter=peer, **said) for peer in PEERS[:endorsers])  # type: ignore[arg-type]
     return LeaderProof(tuple(peer.id for peer in PEERS[:voters]), endorsements)
 
@@ -107,14 +113,25 @@ def test_leader_proof_survives_the_wire() -> None:
 def test_branch_is_named_by_all_it_is_based_on() -> None:
     def child(**changed: object) -> Branch:
         based: dict[str, object] = {
-            "last_term": 3, "last_index": 70, "state": b"state", "opener": LEADER.id, "epoch": 3, "version": 5, **changed
+            "last_term": 3,
+            "last_index": 70,
+            "state": b"state",
+            "opener": LEADER.id,
+            "epoch": 3,
+            "version": 5,
+            **changed,
         }
         return ROOT.child(**based)  # type: ignore[arg-type]
 
     branch = child()
     assert branch == child()
     assert (branch.ancestors, branch.base_epoch, branch.base_version) == ((b"",), 3, 5)
-    others = [child(last_term=4), child(last_index=71), child(state=b"other"), child(opener=PEERS[1].id)]
+    others = [
+        child(last_term=4),
+        child(last_index=71),
+        child(state=b"other"),
+        child(opener=PEERS[1].id),
+    ]
     others.append(branch.child(3, 70, b"state", LEADER.id, 3, 5))
     assert len({branch.name, *(other.name for other in others)}) == 6
     assert others[-1].ancestors == (b"", branch.name)

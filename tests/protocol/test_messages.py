@@ -151,7 +151,9 @@ def test_fields_of_a_later_version_are_ignored() -> None:
     assert decode(msgspec.msgpack.encode([*raw, "new", 5])) == Poke(J)
 
 
-@pytest.mark.parametrize("raw", [[], [999], [10, J], ["x", J], {"a": 1}, None, [14, "no bytes"], [11, [], [], [], []]])
+@pytest.mark.parametrize(
+    "raw", [[], [999], [10, J], ["x", J], {"a": 1}, None, [14, "no bytes"], [11, [], [], [], []]]
+)
 def test_what_is_no_message(raw: Any) -> None:
     with pytest.raises(CodecError):
         decode(msgspec.msgpack.encode(raw))
@@ -168,7 +170,9 @@ def test_garbage_raises_nothing_but_codec_error(data: bytes) -> None:
 
 
 @given(st.sampled_from(EXAMPLES), st.data())
-def test_damaged_message_raises_nothing_but_codec_error(message: Message, data: st.DataObject) -> None:
+def test_damaged_message_raises_nothing_but_codec_error(
+    message: Message, data: st.DataObject
+) -> None:
     raw = bytearray(encode(message))
     for _ in range(data.draw(st.integers(1, 3))):
         raw[data.draw(st.integers(0, len(raw) - 1))] = data.draw(st.integers(0, 255))

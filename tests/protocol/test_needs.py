@@ -17,7 +17,9 @@ from tests.doubles.material import LEADER, spec
 
 
 def test_only_a_spec_with_needs_has_the_field():
-    plain, needy = (sign_spec(replace(spec(), needs=names), LEADER, ()).payload for names in ((), ("actors",)))
+    plain, needy = (
+        sign_spec(replace(spec(), needs=names), LEADER, ()).payload for names in ((), ("actors",))
+    )
     assert len(codec.decode(plain, list)) == 23  # as in the release 871222d
     assert codec.decode(needy, list) == [*codec.decode(plain, list), ["actors"]]
     assert codec.decode(needy, JobSpec).needs == ("actors",)
@@ -27,7 +29,11 @@ def test_needs_outlast_a_checkpoint_and_a_snapshot_that_earlier_releases_refuse(
     state = JobState()
     fields = codec.decode(encode_state(state), list)
     assert (fields[0], len(fields)) == (3, 15)  # as in the release 871222d
-    for event in (Needed(("actors",)), Needed(("priorities", "actors")), Checkpointed(0, (), (0, 0), b"state")):
+    for event in (
+        Needed(("actors",)),
+        Needed(("priorities", "actors")),
+        Checkpointed(0, (), (0, 0), b"state"),
+    ):
         state.apply(event)
     assert decode_state(encode_state(state)).needs == ("actors", "priorities")
     assert codec.decode(encode_state(state), list)[0] != 3
@@ -35,7 +41,9 @@ def test_needs_outlast_a_checkpoint_and_a_snapshot_that_earlier_releases_refuse(
 
 def test_the_log_of_an_ended_job_mentions_needs_only_if_it_has_some():
     def logged(*names):
-        return unpack_shown(pack_shown(describe(job_id(b""), spec(), "finished", None, {"needs": names})))
+        return unpack_shown(
+            pack_shown(describe(job_id(b""), spec(), "finished", None, {"needs": names}))
+        )
 
     assert "needs" not in logged()
     assert logged("actors")["needs"] == ["actors"]
@@ -43,7 +51,10 @@ def test_the_log_of_an_ended_job_mentions_needs_only_if_it_has_some():
 
 def test_the_table_is_bounded_and_keeps_the_jobs_that_are_asked_about(monkeypatch):
     monkeypatch.setattr(needs, "JOBS_MAX", 2)
-    table, (one, two, three) = needs.NeedTable(), (replace(spec(), nonce=bytes([n])) for n in range(3))
+    table, (one, two, three) = (
+        needs.NeedTable(),
+        (replace(spec(), nonce=bytes([n])) for n in range(3)),
+    )
     table.add(one, ["a"])
     table.add(two, ["b"])
     assert table.missing(one, ["b"]) == ("a",)

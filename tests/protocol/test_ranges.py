@@ -83,7 +83,9 @@ def test_decode_refuses_all_but_the_one_encoding(deltas: list[int]) -> None:
     assert found.to_compact() == tuple(deltas)
 
 
-@pytest.mark.parametrize("deltas", [(1,), (0, 0), (0, 2, 0, 1), (-1, 2), (0, INDEX_MAX + 1), (INDEX_MAX, 1), (3, -1)])
+@pytest.mark.parametrize(
+    "deltas", [(1,), (0, 0), (0, 2, 0, 1), (-1, 2), (0, INDEX_MAX + 1), (INDEX_MAX, 1), (3, -1)]
+)
 def test_decode_refuses(deltas: tuple[int, ...]) -> None:
     with pytest.raises(ValueError, match=r"ranges|index|numbers"):
         RangeSet.from_compact(deltas)

@@ -19,17 +19,27 @@ def reasons(own, *others):
 
 
 def test_nobody_is_named_in_a_grid_of_one_release():
-    assert reasons(machine("desk"), machine("lap"), machine("far", has=None), machine("silent", "", None)) == {}
+    assert (
+        reasons(
+            machine("desk"), machine("lap"), machine("far", has=None), machine("silent", "", None)
+        )
+        == {}
+    )
 
 
 def test_a_machine_without_a_feature_is_named_with_what_it_cannot_do():
     found = reasons(machine("desk", has=(features.PREPARE,)), machine("lap", "0.1.0", ()))
-    assert found == {"lap": "it runs peergrid 0.1.0 and can't prepare a job's packages ahead of a takeover"}
+    assert found == {
+        "lap": "it runs peergrid 0.1.0 and can't prepare a job's packages ahead of a takeover"
+    }
 
 
 def test_this_machine_is_named_when_another_has_an_unknown_feature():
     (entry,) = updates(machine("desk"), [machine("lap", "0.3.0", (*features.SUPPORTED, "warp"))])
-    assert entry["text"] == "desk (this machine) should be updated: it runs peergrid 0.2.0 and can't use the feature 'warp'"
+    assert (
+        entry["text"]
+        == "desk (this machine) should be updated: it runs peergrid 0.2.0 and can't use the feature 'warp'"
+    )
     assert entry["missing"] == ["warp"]
 
 
@@ -39,31 +49,45 @@ def test_versions_are_compared_as_numbers():
 
 
 def test_of_two_machines_that_cannot_talk_the_older_is_named():
-    assert reasons(machine("desk"), machine("old", "0.1.0", (), 1), machine("new", "", None, 3)) == {
+    assert reasons(
+        machine("desk"), machine("old", "0.1.0", (), 1), machine("new", "", None, 3)
+    ) == {
         "desk": "it runs peergrid 0.2.0, which is too old to talk to new",
         "old": "it runs peergrid 0.1.0, which is too old to talk to desk",
     }
 
 
 def test_nonsense_from_a_machine_makes_a_short_sentence():
-    found = reasons(machine("desk"), machine("odd", "9" * 5000, (*features.SUPPORTED, *(f"\x1b{n}" for n in range(50)))))
+    found = reasons(
+        machine("desk"),
+        machine("odd", "9" * 5000, (*features.SUPPORTED, *(f"\x1b{n}" for n in range(50)))),
+    )
     assert len(found["desk"]) < 400
     assert "\x1b" not in found["desk"]
 
 
 def test_the_status_line_of_the_first_release_is_read():
     found = read_any_info(codec.encode(("old", bytes(20), 4, 1, (), "0.1.0", "alive", "ann@old")))
-    assert (found["name"], found["state"], found["protocol"], found["slots"]["total"]) == ("old", "incompatible", 1, 0)
+    assert (found["name"], found["state"], found["protocol"], found["slots"]["total"]) == (
+        "old",
+        "incompatible",
+        1,
+        0,
+    )
     with pytest.raises(codec.CodecError):
         read_any_info(codec.encode(("new", bytes(20), 0, 0, (), "0.2.0", "newer", "ann@new")))
 
 
 def test_only_the_first_release_is_answered_in_its_own_format():
-    info = codec.encode(("desk", bytes(20), 4, 1, (), "0.2.0", "alive", "ann@desk", "", True, False, "all"))
+    info = codec.encode(
+        ("desk", bytes(20), 4, 1, (), "0.2.0", "alive", "ann@desk", "", True, False, "all")
+    )
     mesh = SimpleNamespace(incompatible=lambda: {b"first": 1, b"future": 3})
     node = SimpleNamespace()
     Releases(node, mesh, SimpleNamespace(info=lambda: info), None, None, None).start()
     assert (node.info_for(b"future"), node.info_for(b"ours")) == (None, None)
-    name, *_, version, state, _ = codec.decode(node.info_for(b"first"), tuple[str, bytes, int, int, tuple, str, str, str])
+    name, *_, version, state, _ = codec.decode(
+        node.info_for(b"first"), tuple[str, bytes, int, int, tuple, str, str, str]
+    )
     assert (name, version) == ("desk", "0.2.0")
     assert "update peergrid" in state

@@ -17,7 +17,9 @@ A, B = PeerId(b"a" * 20), PeerId(b"b" * 20)
 BEAT = limits.HEARTBEAT_S
 
 
-def sweeps(claims: ClaimTable, missing: dict[int, list[tuple[int, int]]], at_s: float, count: int) -> list[tuple[int, int, int]]:
+def sweeps(
+    claims: ClaimTable, missing: dict[int, list[tuple[int, int]]], at_s: float, count: int
+) -> list[tuple[int, int, int]]:
     found = []
     for number in range(count):
         found += claims.sweep(missing, {}, at_s + number * BEAT)
@@ -169,7 +171,9 @@ class Naive(RuleBasedStateMachine):
     @rule(step_s=st.sampled_from([BEAT, BEAT, BEAT, 2.0]))
     def sweep(self, step_s: float) -> None:
         self.now_s += step_s
-        for peer in [peer for peer, heard_s in self.heard_s.items() if self.now_s - heard_s > limits.LEASE_S]:
+        for peer in [
+            peer for peer, heard_s in self.heard_s.items() if self.now_s - heard_s > limits.LEASE_S
+        ]:
             del self.heard_s[peer], self.claimed[peer]
         missing = RangeSet((task, task + 1) for task in self.wanted)
         own = RangeSet((task, task + 1) for task in self.own)
@@ -177,7 +181,9 @@ class Naive(RuleBasedStateMachine):
         claimed = self.own.union(*self.claimed.values())
         expected = set()
         for task in range(TASKS):
-            self.missed[task] = self.missed[task] + 1 if task in self.wanted and task not in claimed else 0
+            self.missed[task] = (
+                self.missed[task] + 1 if task in self.wanted and task not in claimed else 0
+            )
             if self.missed[task] == limits.CLAIM_MISSED_MAX:
                 self.missed[task] = 0
                 expected.add(task)
@@ -201,9 +207,11 @@ def test_many_claimants_are_heard_less_often_and_kept_longer() -> None:
     for peer in peers:
         claims.claim(peer, {0: [(0, 1)]}, 100.0)
     assert claims.pace() == 4 * limits.HEARTBEAT_S
-    assert len(peers) / claims.interval_s <= limits.CLAIMANTS_MAX / limits.HEARTBEAT_S  # the leader's load stays
+    # the leader's load stays
+    assert len(peers) / claims.interval_s <= limits.CLAIMANTS_MAX / limits.HEARTBEAT_S
     claims.sweep({}, {}, 100.0 + 1.5 * limits.LEASE_S)
     assert len(claims.peers()) == len(peers)
     claims.sweep({}, {}, 100.0 + 4 * limits.LEASE_S + 0.1)
     assert claims.peers() == []
-    assert claims.pace() == 4 * limits.HEARTBEAT_S  # whoever comes back may not have been told otherwise
+    # whoever comes back may not have been told otherwise
+    assert claims.pace() == 4 * limits.HEARTBEAT_S

@@ -115,7 +115,9 @@ class Twin(RuleBasedStateMachine):
             waiting = set(range(len(self.added))) - {item for _, _, item in self.out}
             if self.ordered:
                 at = self.out[-1][1] if self.out else 0
-                assert at not in {self.added[item][0] for item in waiting}, "held back though there is credit"
+                assert at not in {self.added[item][0] for item in waiting}, (
+                    "held back though there is credit"
+                )
             else:
                 assert not waiting
 

@@ -210,7 +210,10 @@ class DictTwin(RuleBasedStateMachine):
     @rule(counts=st.lists(st.integers(1, 5), max_size=3))
     def page(self, counts: list[int]) -> None:
         first = len(self.state)
-        assert self.ledger.add_segments(0, first, [(c, 1, ()) for c in counts]) == (first, first + sum(counts))
+        assert self.ledger.add_segments(0, first, [(c, 1, ()) for c in counts]) == (
+            first,
+            first + sum(counts),
+        )
         for task in range(first, first + sum(counts)):
             self.state[task] = "cancelled" if self.all_cancelled else None
 
@@ -237,7 +240,9 @@ class DictTwin(RuleBasedStateMachine):
         if self.state[task] is not None:
             assert again is None
             return
-        counts, allowed = (self.died, limits.RETRIES_LOST_MAX) if kind == DIED else (self.raised, RETRIES)
+        counts, allowed = (
+            (self.died, limits.RETRIES_LOST_MAX) if kind == DIED else (self.raised, RETRIES)
+        )
         counts[task] = counts.get(task, 0) + 1
         assert again is (counts[task] <= allowed)
         if not again:
@@ -262,7 +267,9 @@ class DictTwin(RuleBasedStateMachine):
         assert stage.unsettled == self.ledger.unsettled == len(wanted)
         assert [task for lo, hi in self.ledger.missing(0) for task in range(lo, hi)] == wanted
         assert stage.complete == ((self.closed or self.all_cancelled) and not wanted)
-        assert all(self.ledger.attempt(0, t) == self.raised.get(t, 0) + self.died.get(t, 0) for t in wanted)
+        assert all(
+            self.ledger.attempt(0, t) == self.raised.get(t, 0) + self.died.get(t, 0) for t in wanted
+        )
         assert set(stage.attempts) | set(stage.lost) <= set(wanted)
 
 

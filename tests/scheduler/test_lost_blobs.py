@@ -21,17 +21,23 @@ KNOWN = Stored(b"k" * 32, 1, 0, 1, (P,))
 
 
 class World:
-    """A job whose first task stored KNOWN; its stage 0 has two tasks in this epoch, and none yet in another one."""
+    """A job whose first task stored KNOWN; its stage 0 has two tasks in this epoch, and none yet in
+    another one.
+    """
 
     def __init__(self, nursery: trio.Nursery) -> None:
-        job_state = fold(opened(), cut(0, 2), msgspec.structs.replace(done(0, 2), blobs=((0, (KNOWN,)),)))
+        job_state = fold(
+            opened(), cut(0, 2), msgspec.structs.replace(done(0, 2), blobs=((0, (KNOWN,)),))
+        )
         ledger = Ledger()
         ledger.open_stage("f", True, StageOptions(), b"f", 1)
         ledger.add_segments(0, 0, [(2, 1, ())])
         self.job_state, self.counts, self.why = job_state, StoredBlobs(), ""
         self.there = False
         self.restarts = 0
-        self.lost_blobs = LostBlobs(job_state, ledger, cast(Any, self), self.restart, self.counts, trio.lowlevel.checkpoint)
+        self.lost_blobs = LostBlobs(
+            job_state, ledger, cast(Any, self), self.restart, self.counts, trio.lowlevel.checkpoint
+        )
         nursery.start_soon(self.lost_blobs.run)
 
     async def fetch(self, stored: Stored) -> bytes | None:
@@ -73,7 +79,9 @@ async def test_task_that_an_earlier_leader_gave_out_never_fails(world: World) ->
     assert world.lost_blobs.runs_again((1, 0), b"?" * 32)
 
 
-async def test_late_reader_of_what_the_script_has_discarded_starts_nothing_anew(world: World) -> None:
+async def test_late_reader_of_what_the_script_has_discarded_starts_nothing_anew(
+    world: World,
+) -> None:
     world.counts.add(KNOWN.blob, (0, 0))
     world.counts.discard(KNOWN.blob)
     await world.lost_blobs.recover((0, 1), KNOWN.blob)

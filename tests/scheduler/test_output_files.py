@@ -20,15 +20,23 @@ from grid.storage.payload import Spool
 
 
 def workspace(tmp_path: Path, **env: str) -> Any:
-    setup = SimpleNamespace(workdir=str(tmp_path / "code/job"), code=str(tmp_path / "code"), env=env)
+    setup = SimpleNamespace(
+        workdir=str(tmp_path / "code/job"), code=str(tmp_path / "code"), env=env
+    )
     return SimpleNamespace(folder=tmp_path, setup=setup, spool=Spool(tmp_path))
 
 
-async def keep(tmp_path: Path, **env: str) -> tuple[tuple[OutputFile, ...], list[dict[str, Any]], str]:
-    """Keep the driver's folder. Return the outcome's entries, the files with their data, and the error."""
+async def keep(
+    tmp_path: Path, **env: str
+) -> tuple[tuple[OutputFile, ...], list[dict[str, Any]], str]:
+    """Keep the driver's folder. Return the outcome's entries, the files with their data, and the
+    error.
+    """
     store: Any = BlobStore(tmp_path / "blobs", 1 << 30)
     services: Any = SimpleNamespace(store=store, name="this peer")
-    entries, error = await keep_output(workspace(tmp_path, **env), tmp_path / "work/driver", services, "outcome")
+    entries, error = await keep_output(
+        workspace(tmp_path, **env), tmp_path / "work/driver", services, "outcome"
+    )
     files = [listing.entry_of(entry) for entry in entries if entry.name != listing.STAND_IN]
     for entry in entries:
         if entry.name == listing.STAND_IN and entry.start:
@@ -36,7 +44,8 @@ async def keep(tmp_path: Path, **env: str) -> tuple[tuple[OutputFile, ...], list
     for file in files:
         file["data"] = await store.read(bytes.fromhex(file["blob"]), file["start"], file["size"])
     assert listing.count(entries) == len(files)
-    assert set(store.pinned_by("outcome")) == {entry.blob.id for entry in entries}  # which is what replicas keep
+    # which is what replicas keep
+    assert set(store.pinned_by("outcome")) == {entry.blob.id for entry in entries}
     return entries, files, error
 
 
@@ -76,7 +85,9 @@ async def test_what_is_new_or_changed_is_kept(tmp_path: Path) -> None:
     }
 
 
-async def test_long_list_of_files_goes_into_pages(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_long_list_of_files_goes_into_pages(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(listing, "PAGE_BYTES", 5_000)
     monkeypatch.setattr(output_files, "PACKED_FILES_MAX", 70)
     monkeypatch.setattr(output_search, "SORTED_AT_ONCE", 30)
@@ -87,35 +98,57 @@ async def test_long_list_of_files_goes_into_pages(tmp_path: Path, monkeypatch: p
     assert {file["name"]: len(file["data"]) for file in files} == sizes
     assert {entry.name for entry in entries} == {listing.STAND_IN}
     assert sum(bool(entry.start) for entry in entries) == 4
-    assert [file["name"] for file in files if file["name"] != "3/large"] == sorted(sizes.keys() - {"3/large"})
+    assert [file["name"] for file in files if file["name"] != "3/large"] == sorted(
+        sizes.keys() - {"3/large"}
+    )
 
 
 @pytest.mark.parametrize(
     ("count", "name", "fits"),
-    [(10_000, lambda i: f"out/{i}.txt", True), (10_001, str, False), (10_000, lambda i: f"{'x' * 300}{i}", False),
-     (10_000, lambda _: os.urandom(90).hex(), False)],
+    [
+        (10_000, lambda i: f"out/{i}.txt", True),
+        (10_001, str, False),
+        (10_000, lambda i: f"{'x' * 300}{i}", False),
+        (10_000, lambda _: os.urandom(90).hex(), False),
+    ],
     ids=["usual", "one too many", "too long for a command", "too long for the log"],
 )
-def test_outcome_names_the_files_that_earlier_versions_could_fetch(count: int, name: Any, fits: bool) -> None:
-    files = [OutputFile(name(i), BlobRef(bytes(32), 1 << 20), start=i, size=1, time_ns=1 << 60) for i in range(count)]
+def test_outcome_names_the_files_that_earlier_versions_could_fetch(
+    count: int, name: Any, fits: bool
+) -> None:
+    files = [
+        OutputFile(name(i), BlobRef(bytes(32), 1 << 20), start=i, size=1, time_ns=1 << 60)
+        for i in range(count)
+    ]
     assert output_files._fit_outcome(files) == fits
 
 
 def test_outcome_stored_by_an_earlier_version_opens() -> None:
-    stored = codec.encode([FINISHED, 0, "", 1.0, [["a.txt", [bytes(32), 9], 0o644, 4, 5, 7]], 0, 0, False, 0, ""])
+    stored = codec.encode(
+        [FINISHED, 0, "", 1.0, [["a.txt", [bytes(32), 9], 0o644, 4, 5, 7]], 0, 0, False, 0, ""]
+    )
     assert listing.count(codec.decode(stored, Outcome).files) == 1
 
 
-async def test_too_many_files_are_taken_from_the_fullest_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_too_many_files_are_taken_from_the_fullest_folder(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(limits, "OUTPUT_FILES_MAX", 50)
-    write(tmp_path, {**{f"parts/{i}": 1 for i in range(300)}, "a/report": 1, "summary": 1, "z/report": 1})
+    write(
+        tmp_path,
+        {**{f"parts/{i}": 1 for i in range(300)}, "a/report": 1, "summary": 1, "z/report": 1},
+    )
     _, files, error = await keep(tmp_path)
     assert len(files) == 50
     assert {"a/report", "summary", "z/report"} < {file["name"] for file in files}
-    assert error.startswith("253 of 303 files that the script left on this peer are lost: a job brings home at most 50 files")
+    assert error.startswith(
+        "253 of 303 files that the script left on this peer are lost: a job brings home at most 50 files"
+    )
 
 
-async def test_too_many_bytes_cost_only_the_largest_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_too_many_bytes_cost_only_the_largest_files(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(limits, "OUTPUT_FILE_BYTES_MAX", 100)
     write(tmp_path, {"a": 500, "b": 40, "c": 40, "d": 40, "e": 10})
     _, files, error = await keep(tmp_path)
@@ -130,7 +163,12 @@ async def test_job_is_told_while_it_runs_that_it_has_passed_the_limit(
     monkeypatch.setattr(trio.to_thread, "run_sync", inline)
     told: list[str] = []
     write(tmp_path, {f"out/{i}/part": 1 for i in range(20)})
-    watched = workspace(tmp_path), tmp_path / "work/driver", trio.Event(), lambda key, text: told.append(text)
+    watched = (
+        workspace(tmp_path),
+        tmp_path / "work/driver",
+        trio.Event(),
+        lambda key, text: told.append(text),
+    )
     with trio.fail_after(100):
         async with trio.open_nursery() as nursery:
             nursery.start_soon(output_search.warn_of_limits, *watched)
@@ -147,7 +185,14 @@ async def inline(function: Any, *arguments: Any, **_: Any) -> Any:
 @pytest.mark.parametrize("mask", [0o022, 0o002, 0o027])
 async def test_modes_are_recorded_as_the_script_asked_for_them(tmp_path: Path, mask: int) -> None:
     write(tmp_path, {"plain": 1, "program": 1, "key": 1, "private/large": 2 << 20, "open/file": 1})
-    made = {"plain": 0o666, "program": 0o777, "key": 0o600, "private": 0o700, "private/large": 0o666, "open/file": 0o666}
+    made = {
+        "plain": 0o666,
+        "program": 0o777,
+        "key": 0o600,
+        "private": 0o700,
+        "private/large": 0o666,
+        "open/file": 0o666,
+    }
     for name, mode in (made | {"open": 0o777}).items():
         (tmp_path / "work/driver/job" / name).chmod(mode & ~mask)
     _, files, _ = await keep(tmp_path, GRID_UMASK=f"{mask:03o}")

@@ -19,7 +19,14 @@ from grid.protocol.signed import StageOptions
 from grid.replication.state.events import DIGEST_BYTES, Ended, Output, RangeDone, SegmentsCut
 from grid.scheduler import recorder
 from grid.scheduler.ledger import StageState
-from grid.scheduler.recorder import ALONE_BYTES, COPY_S, INLINE_JOB_BYTES, INLINE_RANGE_BYTES, PACK_BYTES, EventRecorder
+from grid.scheduler.recorder import (
+    ALONE_BYTES,
+    COPY_S,
+    INLINE_JOB_BYTES,
+    INLINE_RANGE_BYTES,
+    PACK_BYTES,
+    EventRecorder,
+)
 from grid.storage import payload as payloads
 from grid.storage.blobs.blob import StoreFull, blob_id
 from grid.storage.blobs.store import BlobStore
@@ -37,7 +44,9 @@ class FakeReplica:
     """A log that commits at once."""
 
     def __init__(self) -> None:
-        self.job_state = SimpleNamespace(output_length={1: 0, 2: 0}, inline_bytes=0, provisional=None)
+        self.job_state = SimpleNamespace(
+            output_length={1: 0, 2: 0}, inline_bytes=0, provisional=None
+        )
         self.events: list[Any] = []
         self.told = trio.lowlevel.ParkingLot()
         self.leading = True
@@ -66,7 +75,12 @@ class World:
         self.spool = payloads.Spool(folder / "spool")
         self.kept: list[tuple[bytes, int, float, list[PeerId]]] = []
         self.recorder = EventRecorder(
-            JOB, ME, self.replica, self.store, self.spool, lambda *kept: self.kept.append(kept)  # type: ignore[arg-type]
+            JOB,
+            ME,
+            self.replica,
+            self.store,
+            self.spool,
+            lambda *kept: self.kept.append(kept),  # type: ignore[arg-type]
         )
 
     def done(self, lo: int, data: bytes, elapsed_us: int = SLOW_US, pure: bool = True) -> None:
@@ -99,14 +113,21 @@ async def test_blobs_that_tasks_stored_are_named_with_their_results(world: World
     world.recorder.stored(ME, (0, 1), b"a" * 32, 5)
     world.recorder.stored(other, (0, 1), b"b" * 32, 6)
     world.recorder.stored(other, (0, 2), b"c" * 32, 7)
-    assert world.kept == [(b"a" * 32, 5, math.inf, [])]  # of the others' blobs the copy manager hears from them
+    # of the others' blobs the copy manager hears from them
+    assert world.kept == [(b"a" * 32, 5, math.inf, [])]
     for task in range(3):
         world.done(task, b"x")
-    a, b, c = Stored(b"a" * 32, 5, 0, 5, (ME,)), Stored(b"b" * 32, 6, 0, 6, (other,)), Stored(b"c" * 32, 7, 0, 7, (other,))
+    a, b, c = (
+        Stored(b"a" * 32, 5, 0, 5, (ME,)),
+        Stored(b"b" * 32, 6, 0, 6, (other,)),
+        Stored(b"c" * 32, 7, 0, 7, (other,)),
+    )
     assert [event.blobs for event in world.replica.events] == [(), ((0, (a, b)),), ((0, (c,)),)]
 
 
-async def test_output_waits_for_the_results_that_the_driver_had_seen(world: World, nursery: trio.Nursery) -> None:
+async def test_output_waits_for_the_results_that_the_driver_had_seen(
+    world: World, nursery: trio.Nursery
+) -> None:
     large = bytes(range(256)) * 64
     world.done(0, large)
     await world.recorder.output(1, b"seen\n")
@@ -128,7 +149,9 @@ async def test_several_results_share_a_blob(world: World, nursery: trio.Nursery)
     await settled(world, len(results))
     assert [await world.stored(event.result) for event in world.replica.events] == results
     assert len({event.result.blob for event in world.replica.events}) == 1
-    assert world.kept == [(world.replica.events[0].result.blob, sum(map(len, results)), pytest.approx(80.0), [])]
+    assert world.kept == [
+        (world.replica.events[0].result.blob, sum(map(len, results)), pytest.approx(80.0), [])
+    ]
 
 
 async def test_results_that_come_one_by_one_share_a_blob_until_output_stands_behind_them(
@@ -170,7 +193,9 @@ async def test_a_large_result_is_a_blob_of_its_own(world: World, nursery: trio.N
     assert events[1].result.blob_size == ALONE_BYTES
 
 
-async def test_results_in_files_are_kept_though_their_owner_releases_them(world: World, nursery: trio.Nursery) -> None:
+async def test_results_in_files_are_kept_though_their_owner_releases_them(
+    world: World, nursery: trio.Nursery
+) -> None:
     data = b"f" * ALONE_BYTES
     file = world.spool.write("result", data)
     body = payloads.FileSlice(file, 0, len(data))
@@ -189,7 +214,9 @@ async def test_what_is_cheaper_to_make_than_to_copy_is_not_kept(world: World) ->
     assert world.replica.events[0].result is None
 
 
-async def test_small_results_quicker_made_than_kept_are_not_kept(world: World, nursery: trio.Nursery) -> None:
+async def test_small_results_quicker_made_than_kept_are_not_kept(
+    world: World, nursery: trio.Nursery
+) -> None:
     """Once their bytes don't fit into the log itself any more; those that took longer are."""
     data = b"c" * (INLINE_RANGE_BYTES + 1)
     quick_us = int(COPY_S * 1e6)
@@ -209,7 +236,9 @@ async def test_impure_results_are_kept_however_cheap(world: World, nursery: trio
     assert await world.stored(world.replica.events[0].result) == data
 
 
-async def test_the_log_itself_holds_so_much_and_no_more(world: World, nursery: trio.Nursery) -> None:
+async def test_the_log_itself_holds_so_much_and_no_more(
+    world: World, nursery: trio.Nursery
+) -> None:
     nursery.start_soon(world.recorder.run)
     count = INLINE_JOB_BYTES // INLINE_RANGE_BYTES + 3
     for number in range(count):
@@ -219,7 +248,9 @@ async def test_the_log_itself_holds_so_much_and_no_more(world: World, nursery: t
     assert len(inline) == INLINE_JOB_BYTES // INLINE_RANGE_BYTES
 
 
-async def test_full_disk_is_a_result_without_bytes(world: World, nursery: trio.Nursery, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_full_disk_is_a_result_without_bytes(
+    world: World, nursery: trio.Nursery, monkeypatch: pytest.MonkeyPatch
+) -> None:
     async def full(*buffers: bytes, durable: bool = False, owner: str = "") -> bytes:
         raise StoreFull(10, 10, "no room")
 
@@ -228,7 +259,10 @@ async def test_full_disk_is_a_result_without_bytes(world: World, nursery: trio.N
     await world.recorder.output(2, b"after")
     nursery.start_soon(world.recorder.run)
     await settled(world, 2)
-    assert world.replica.events == [RangeDone(0, 0, 1, 0, None, ME, SLOW_US), Output(2, 0, b"after")]
+    assert world.replica.events == [
+        RangeDone(0, 0, 1, 0, None, ME, SLOW_US),
+        Output(2, 0, b"after"),
+    ]
 
 
 async def test_outcome_comes_last_even_when_the_storing_task_is_gone(world: World) -> None:
@@ -253,7 +287,9 @@ async def test_arguments_are_kept_only_where_asked(world: World) -> None:
     assert dropped.arguments is None
 
 
-async def test_a_large_segment_is_named_before_its_result_is_told(world: World, nursery: trio.Nursery) -> None:
+async def test_a_large_segment_is_named_before_its_result_is_told(
+    world: World, nursery: trio.Nursery
+) -> None:
     data = b"argument" * ALONE_BYTES
     file = world.spool.write("page", data)
     file.owners = 1
@@ -275,6 +311,8 @@ async def test_a_large_segment_is_named_before_its_result_is_told(world: World, 
 async def test_the_outcome_waits_for_a_large_segment(world: World) -> None:
     file = world.spool.write("page", b"argument")
     file.owners = 1
-    world.recorder.large_segment(0, HeldSegment(Segment(0, 1, 8, ()), payloads.FileSlice(file, 0, 8)))
+    world.recorder.large_segment(
+        0, HeldSegment(Segment(0, 1, 8, ()), payloads.FileSlice(file, 0, 8))
+    )
     await world.recorder.end(b"outcome")
     assert [type(event) for event in world.replica.events] == [SegmentsCut, Ended]

@@ -1,4 +1,6 @@
-"""A job's leader with its producer and a runner of fakes: every task's final word reaches the producer once, in order."""
+"""A job's leader with its producer and a runner of fakes: every task's final word reaches the
+producer once, in order.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +25,16 @@ from grid.scheduler.scheduler import Scheduler
 from grid.storage import payload as payloads
 from grid.storage.payload import FileSlice, Payload
 from grid.worker.worker_handle import WorkerHandle
-from tests.doubles.fakes import DIGEST, FUNCTION, JOB, FakeChild, Place, result_bytes, segment_bytes, settle
+from tests.doubles.fakes import (
+    DIGEST,
+    FUNCTION,
+    JOB,
+    FakeChild,
+    Place,
+    result_bytes,
+    segment_bytes,
+    settle,
+)
 
 ME, THIEF = PeerId(b"m" * 20), PeerId(b"t" * 20)
 
@@ -42,10 +53,14 @@ class Driver:
         self.got.append((message, data))
 
     def results(self, stage: int = 0) -> list[tuple[int, int]]:
-        return [(m.lo, m.hi) for m, _ in self.got if isinstance(m, wire.Result) and m.stage == stage]
+        return [
+            (m.lo, m.hi) for m, _ in self.got if isinstance(m, wire.Result) and m.stage == stage
+        ]
 
     def values(self, stage: int = 0) -> dict[int, int]:
-        """The value of each task, read as a child reads it: of a segment only what the frame names, a file once."""
+        """The value of each task, read as a child reads it: of a segment only what the frame names,
+        a file once.
+        """
         found: dict[int, int] = {}
         for message, data in self.got:
             if not isinstance(message, wire.Result) or message.stage != stage:
@@ -65,12 +80,16 @@ class Driver:
 
 
 class World:
-    """A leader whose own runner has no slot unless it is given some: the tests finish tasks themselves."""
+    """A leader whose own runner has no slot unless it is given some: the tests finish tasks
+    themselves.
+    """
 
     def __init__(self, nursery: trio.Nursery, folder: Path, slots: int = 0) -> None:
         self.prints: list[tuple[PeerId, int, int, int, bytes]] = []
         self.spool = payloads.Spool(folder)
-        self.scheduler = Scheduler(JOB, ME, StageOptions(), self.spool, lambda *entry: self.prints.append(entry))
+        self.scheduler = Scheduler(
+            JOB, ME, StageOptions(), self.spool, lambda *entry: self.prints.append(entry)
+        )
         self.place = Place(nursery, folder, self.scheduler, slots)
         self.scheduler.runner = self.place.runner
         self.driver = Driver(self.spool)
@@ -93,9 +112,19 @@ class World:
     def job_stage(self, stage: int) -> int:
         return self.producer._stages[stage].index
 
-    def done(self, lo: int, hi: int, stage: int = 0, peer: PeerId = THIEF, body: Payload | None = None, first: int = -1) -> int:
+    def done(
+        self,
+        lo: int,
+        hi: int,
+        stage: int = 0,
+        peer: PeerId = THIEF,
+        body: Payload | None = None,
+        first: int = -1,
+    ) -> int:
         first = lo if first < 0 else first
-        return self.scheduler.complete(peer, stage, DIGEST, lo, hi, first, result_bytes(first, hi) if body is None else body)
+        return self.scheduler.complete(
+            peer, stage, DIGEST, lo, hi, first, result_bytes(first, hi) if body is None else body
+        )
 
     def fails(self, index: int, kind: str = "raised", stage: int = 0) -> None:
         failed = wire.Failed(0, index, kind, "ValueError", "no", "trace", 1, False)
@@ -130,7 +159,8 @@ def values(lo: int, hi: int) -> dict[int, int]:
     return {index: index * 10 for index in range(lo, hi)}
 
 
-# ---- delivery --------------------------------------------------------------------------------------------------------
+# ---- delivery
+# --------------------------------------------------------------------------------------------------------
 
 
 async def test_ordered_stage_delivers_in_order(world: World) -> None:
@@ -190,7 +220,9 @@ async def test_completion_of_another_function_is_refused(world: World) -> None:
     assert world.scheduler.unsettled == 4
 
 
-async def test_reader_that_does_not_read_gets_no_more_than_its_credit(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_reader_that_does_not_read_gets_no_more_than_its_credit(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
     world.open()
     world.page(100)
     piece = b" " * 1_000_000
@@ -202,7 +234,9 @@ async def test_reader_that_does_not_read_gets_no_more_than_its_credit(world: Wor
     assert len(world.driver.results()) == sent + 2
 
 
-async def test_unread_results_are_spilled_and_come_back_whole(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_unread_results_are_spilled_and_come_back_whole(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(limits, "RESULT_MEMORY_BYTES_MAX", 10_000)
     world.open()
     world.page(3000)
@@ -216,8 +250,12 @@ async def test_unread_results_are_spilled_and_come_back_whole(world: World, monk
     assert world.producer._result_bytes == 0
 
 
-async def test_results_of_an_unread_stage_make_room_for_another(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Not every small result of the second stage may cost a file because the first holds the memory."""
+async def test_results_of_an_unread_stage_make_room_for_another(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Not every small result of the second stage may cost a file because the first holds the
+    memory.
+    """
     world.open()
     world.open(stage=1)
     world.page(100)
@@ -234,7 +272,8 @@ async def test_results_of_an_unread_stage_make_room_for_another(world: World, mo
     assert world.driver.values(1) == values(0, 1000)
 
 
-# ---- failures --------------------------------------------------------------------------------------------------------
+# ---- failures
+# --------------------------------------------------------------------------------------------------------
 
 
 async def test_failure_is_delivered_in_its_place(world: World) -> None:
@@ -246,7 +285,12 @@ async def test_failure_is_delivered_in_its_place(world: World) -> None:
     kinds = [type(message) for message, _ in world.driver.got]
     assert kinds == [wire.Result, wire.Failure, wire.Result]
     failure, body = world.driver.got[1]
-    assert (failure.index, failure.kind, failure.type_name, body) == (1, "raised", "ValueError", b"pickle")
+    assert (failure.index, failure.kind, failure.type_name, body) == (
+        1,
+        "raised",
+        "ValueError",
+        b"pickle",
+    )
     assert world.scheduler.ledger.stage(0).failed == 1
 
 
@@ -289,7 +333,8 @@ async def test_large_exception_goes_into_the_frame(world: World) -> None:
     assert [type(message) for message, _ in world.driver.got] == [wire.Failure]
 
 
-# ---- cancel, close ---------------------------------------------------------------------------------------------------
+# ---- cancel, close
+# ---------------------------------------------------------------------------------------------------
 
 
 async def test_cancel_of_one_task_is_told_in_its_place(world: World) -> None:
@@ -299,10 +344,16 @@ async def test_cancel_of_one_task_is_told_in_its_place(world: World) -> None:
     assert world.place.runner.queue.ranges() == [TaskRange(0, 0, 1), TaskRange(0, 2, 3)]
     world.done(0, 1)
     world.done(2, 3)
-    assert [type(message) for message, _ in world.driver.got] == [wire.Result, wire.Cancelled, wire.Result]
+    assert [type(message) for message, _ in world.driver.got] == [
+        wire.Result,
+        wire.Cancelled,
+        wire.Result,
+    ]
 
 
-async def test_cancelled_stage_leaves_nothing_behind(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_cancelled_stage_leaves_nothing_behind(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """A script that breaks off its loops over large maps, again and again."""
     monkeypatch.setattr(limits, "RESULT_MEMORY_BYTES_MAX", 10_000)
     for stage in range(5):
@@ -381,7 +432,8 @@ async def test_function_over_its_bound(world: World, monkeypatch: pytest.MonkeyP
         world.producer.handle(wire.Define(0, "f"), b"123456")
 
 
-# ---- arguments -------------------------------------------------------------------------------------------------------
+# ---- arguments
+# -------------------------------------------------------------------------------------------------------
 
 
 async def test_arguments_over_the_memory_bound_are_on_disk_until_they_are_used(
@@ -406,7 +458,9 @@ async def test_arguments_over_the_memory_bound_are_on_disk_until_they_are_used(
     assert len(world.place.runner.store.stages[0].segments) == 0
 
 
-async def test_producer_that_runs_ahead_is_held_and_goes_on(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_producer_that_runs_ahead_is_held_and_goes_on(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(limits, "TASKS_AHEAD_MAX", 100)
     world.open()
     for _ in range(11):
@@ -439,7 +493,8 @@ async def test_stage_held_for_the_bytes_of_another_goes_on_when_they_are_gone(
     assert not world.scheduler.throttled
 
 
-# ---- its own runner ----------------------------------------------------------------------------------------------------
+# ---- its own runner
+# ----------------------------------------------------------------------------------------------------
 
 
 async def run_all(world: World) -> None:
@@ -481,7 +536,9 @@ async def test_children_of_a_task_run_before_what_waits_and_end_with_it(busy: Wo
     second.finish(second.runs[0])
     await settle()
     results = [message for message, _ in child.posted if isinstance(message, wire.Result)]
-    assert [(result.stage, result.lo, result.hi) for result in results] == [(0, 0, 1)], "in the child's own numbers"
+    assert [(result.stage, result.lo, result.hi) for result in results] == [(0, 0, 1)], (
+        "in the child's own numbers"
+    )
     assert worker.blocked
     child.cell = (0, 1)
     child.die(-9)
@@ -511,7 +568,8 @@ async def test_prints_are_told_with_their_peer(busy: World) -> None:
     assert busy.prints == [(ME, 0, 0, 2, b"oh")]
 
 
-# ---- what is lost ----------------------------------------------------------------------------------------------------
+# ---- what is lost
+# ----------------------------------------------------------------------------------------------------
 
 
 async def test_range_that_nobody_claims_any_more_is_queued_again(world: World) -> None:
@@ -549,7 +607,9 @@ async def test_producers_of_a_lost_peer_are_closed(world: World) -> None:
     driver = Driver(world.spool)
     for key in ((THIEF, 1), (ME, 1), (THIEF, 2)):
         world.scheduler.relay_from(key, driver.post, wire.Define(0, "f"), FUNCTION)
-        world.scheduler.relay_from(key, driver.post, wire.Stage(0, 0, "g", True, parent_stage=0), b"")
+        world.scheduler.relay_from(
+            key, driver.post, wire.Stage(0, 0, "g", True, parent_stage=0), b""
+        )
     assert world.scheduler.close_children(THIEF) == [1, 2]
     assert [stage.complete for stage in world.scheduler.ledger.stages] == [True, False, True]
     world.scheduler.close_child((ME, 1))
@@ -557,7 +617,8 @@ async def test_producers_of_a_lost_peer_are_closed(world: World) -> None:
     assert world.scheduler.ledger.stage(1).complete
 
 
-# ---- bodies to a child -----------------------------------------------------------------------------------------------
+# ---- bodies to a child
+# -----------------------------------------------------------------------------------------------
 
 
 async def test_file_that_others_need_too_is_linked(world: World) -> None:
@@ -576,7 +637,12 @@ async def test_file_that_others_need_too_is_linked(world: World) -> None:
 async def test_file_of_the_blob_store_is_never_given_away(world: World) -> None:
     path = world.spool.folder / "blob"
     path.write_bytes(b"x" * 2_000_000)
-    post_body(world.spool, world.driver._frame, wire.Result(0, 0, 1), payloads.whole_file(str(path), owned=False))
+    post_body(
+        world.spool,
+        world.driver._frame,
+        wire.Result(0, 0, 1),
+        payloads.whole_file(str(path), owned=False),
+    )
     (message,) = world.driver.of(wire.Result)
     assert message.path != str(path)
     await trio.Path(message.path).unlink()

@@ -1,4 +1,6 @@
-"""Second copies of what runs too long: each rule of the core, the leader's side of it, then a stage with peers gone bad."""
+"""Second copies of what runs too long: each rule of the core, the leader's side of it, then a stage
+with peers gone bad.
+"""
 
 from __future__ import annotations
 
@@ -30,10 +32,16 @@ EACH_S = 0.1
 class Watched:
     """A scheduler whose own queue is empty: what its tasks' holders say is all it knows."""
 
-    def __init__(self, team: Team, tasks: int = 40, each_s: float = EACH_S, slots: int = 1, **options: Any) -> None:
+    def __init__(
+        self, team: Team, tasks: int = 40, each_s: float = EACH_S, slots: int = 1, **options: Any
+    ) -> None:
         self.team, self.claims = team, team.scheduler.claims
         self.speculator = Speculator(
-            LEADER.id, team.scheduler.ledger, self.claims, team.runner, lambda peer: 0 if peer == LEADER.id else slots
+            LEADER.id,
+            team.scheduler.ledger,
+            self.claims,
+            team.runner,
+            lambda peer: 0 if peer == LEADER.id else slots,
         )
         team.open(**options)
         team.page(tasks)
@@ -51,7 +59,9 @@ class Watched:
         self.speculator.sweep(trio.current_time())
         return [(work.lo, work.hi) for _, _, work in self.speculator._late]
 
-    def copies(self, peer: PeerId = C, slots: int = 1000, tags: tuple[str, ...] = ()) -> list[TaskRange]:
+    def copies(
+        self, peer: PeerId = C, slots: int = 1000, tags: tuple[str, ...] = ()
+    ) -> list[TaskRange]:
         return self.speculator.copies(peer, frozenset(tags), 0, slots)
 
 
@@ -63,10 +73,13 @@ def watched(tmp_path: Path, nursery: Any, autojump_clock: Any) -> Start:
     return lambda *args, **options: Watched(Team(nursery, tmp_path, thieves=0), *args, **options)
 
 
-# ---- what is late ---------------------------------------------------------------------------------------------------------
+# ---- what is late
+# ---------------------------------------------------------------------------------------------------------
 
 
-async def test_nothing_is_late_before_its_time_and_two_heartbeats(autojump_clock: object, watched: Start) -> None:
+async def test_nothing_is_late_before_its_time_and_two_heartbeats(
+    autojump_clock: object, watched: Start
+) -> None:
     short = watched(each_s=0.01)
     assert short.late(a=[(0, 1)]) == []
     await trio.sleep(LATE_S - 0.1)
@@ -87,21 +100,27 @@ async def test_long_tasks_have_twice_their_median(autojump_clock: object, watche
     assert long.late(a=[(0, 1)]) == [(0, 1)]
 
 
-async def test_tasks_that_a_replay_has_not_declared_yet_are_not_late(autojump_clock: object, watched: Start) -> None:
+async def test_tasks_that_a_replay_has_not_declared_yet_are_not_late(
+    autojump_clock: object, watched: Start
+) -> None:
     job = watched(tasks=38)
     job.late(a=[(36, 40), (42, 44)])
     await trio.sleep(5.0)
     assert job.late(a=[(36, 40), (42, 44)]) == [(36, 38)]
 
 
-async def test_nothing_is_late_while_the_pace_is_unknown(autojump_clock: object, watched: Start) -> None:
+async def test_nothing_is_late_while_the_pace_is_unknown(
+    autojump_clock: object, watched: Start
+) -> None:
     new = watched(each_s=0)
     new.late(a=[(0, 1)])
     await trio.sleep(5.0)
     assert new.late(a=[(0, 1)]) == []
 
 
-async def test_nothing_is_late_while_tasks_of_the_stage_are_queued(autojump_clock: object, watched: Start) -> None:
+async def test_nothing_is_late_while_tasks_of_the_stage_are_queued(
+    autojump_clock: object, watched: Start
+) -> None:
     busy = watched()
     busy.late(a=[(0, 1)])
     await trio.sleep(5.0)
@@ -109,7 +128,9 @@ async def test_nothing_is_late_while_tasks_of_the_stage_are_queued(autojump_cloc
     assert busy.late(a=[(0, 1)]) == []
 
 
-async def test_queue_that_is_worked_off_is_not_late_until_it_stands_still(autojump_clock: object, watched: Start) -> None:
+async def test_queue_that_is_worked_off_is_not_late_until_it_stands_still(
+    autojump_clock: object, watched: Start
+) -> None:
     job = watched(each_s=1.0, slots=4)
     for task in range(4):
         assert job.late(a=[(task, 40)]) == []
@@ -121,7 +142,9 @@ async def test_queue_that_is_worked_off_is_not_late_until_it_stands_still(autoju
     assert job.speculator.suspect(A)
 
 
-async def test_last_tasks_of_a_slow_peer_are_late_though_it_finishes_some(autojump_clock: object, watched: Start) -> None:
+async def test_last_tasks_of_a_slow_peer_are_late_though_it_finishes_some(
+    autojump_clock: object, watched: Start
+) -> None:
     job = watched(each_s=1.0, slots=4)
     for _ in range(9):
         job.finish(C, 1.0)
@@ -134,7 +157,9 @@ async def test_last_tasks_of_a_slow_peer_are_late_though_it_finishes_some(autoju
     assert not job.speculator.suspect(A)
 
 
-async def test_what_two_peers_hold_never_goes_out_again_until_one_is_lost(autojump_clock: object, watched: Start) -> None:
+async def test_what_two_peers_hold_never_goes_out_again_until_one_is_lost(
+    autojump_clock: object, watched: Start
+) -> None:
     job = watched()
     job.late(a=[(0, 4)], b=[(2, 6)])
     await trio.sleep(5.0)
@@ -144,7 +169,8 @@ async def test_what_two_peers_hold_never_goes_out_again_until_one_is_lost(autoju
 
 
 async def test_results_on_a_slow_way_are_made_again_by_idle_slots_of_the_leader_the_last_ones_first(
-    autojump_clock: object, watched: Start,
+    autojump_clock: object,
+    watched: Start,
 ) -> None:
     job = watched(each_s=2.0)
     job.late(a=[(0, 4)])
@@ -152,10 +178,14 @@ async def test_results_on_a_slow_way_are_made_again_by_idle_slots_of_the_leader_
     arrivals = [Arrival(TaskRange(0, task, task + 1), A, 1.0 + task) for task in range(4)]
     job.speculator.sweep(trio.current_time(), arrivals)
     assert job.copies(B) == [], "its results would come by the same way"
-    assert job.copies(LEADER.id) == [TaskRange(0, 3, 4), TaskRange(0, 2, 3)], "the others come sooner than they could be made"
+    assert job.copies(LEADER.id) == [TaskRange(0, 3, 4), TaskRange(0, 2, 3)], (
+        "the others come sooner than they could be made"
+    )
 
 
-async def test_range_that_moves_to_another_peer_is_young_there(autojump_clock: object, watched: Start) -> None:
+async def test_range_that_moves_to_another_peer_is_young_there(
+    autojump_clock: object, watched: Start
+) -> None:
     job = watched()
     job.late(a=[(0, 2)])
     await trio.sleep(5.0)
@@ -164,7 +194,9 @@ async def test_range_that_moves_to_another_peer_is_young_there(autojump_clock: o
     assert job.late(b=[(0, 2)]) == [(0, 2)]
 
 
-async def test_leader_itself_runs_what_two_helpers_still_wait_for(autojump_clock: object, watched: Start) -> None:
+async def test_leader_itself_runs_what_two_helpers_still_wait_for(
+    autojump_clock: object, watched: Start
+) -> None:
     job = watched()
     held = {"a": [(0, 1)], "b": [(0, 1)]}
     job.late(**held)
@@ -175,7 +207,9 @@ async def test_leader_itself_runs_what_two_helpers_still_wait_for(autojump_clock
     assert job.copies(LEADER.id) == []
 
 
-async def test_silent_peer_is_suspect_after_two_missed_heartbeats(autojump_clock: object, watched: Start) -> None:
+async def test_silent_peer_is_suspect_after_two_missed_heartbeats(
+    autojump_clock: object, watched: Start
+) -> None:
     job = watched()
     job.late(a=[])
     await trio.sleep(2.1 * limits.HEARTBEAT_S)
@@ -186,7 +220,8 @@ async def test_silent_peer_is_suspect_after_two_missed_heartbeats(autojump_clock
     assert not job.speculator.suspect(A)
 
 
-# ---- who gets a copy -----------------------------------------------------------------------------------------------------
+# ---- who gets a copy
+# -----------------------------------------------------------------------------------------------------
 
 
 async def all_late(job: Watched) -> Watched:
@@ -197,14 +232,18 @@ async def all_late(job: Watched) -> Watched:
     return job
 
 
-async def test_copy_goes_once_to_anybody_but_its_holder(autojump_clock: object, watched: Start) -> None:
+async def test_copy_goes_once_to_anybody_but_its_holder(
+    autojump_clock: object, watched: Start
+) -> None:
     job = await all_late(watched())
     assert job.copies(A) == []
     assert job.copies(B) == [TaskRange(0, 0, 40)]
     assert job.copies(C) == []
 
 
-async def test_idle_slot_gets_a_task_or_what_it_does_in_two_heartbeats(autojump_clock: object, watched: Start) -> None:
+async def test_idle_slot_gets_a_task_or_what_it_does_in_two_heartbeats(
+    autojump_clock: object, watched: Start
+) -> None:
     job = await all_late(watched(each_s=0.1))
     assert job.copies(B, slots=2) == [TaskRange(0, 0, 20)]
     for _ in range(99):
@@ -212,24 +251,35 @@ async def test_idle_slot_gets_a_task_or_what_it_does_in_two_heartbeats(autojump_
     assert job.copies(B, slots=2) == [TaskRange(0, 20, 22)]
 
 
-async def test_copy_of_a_tagged_stage_goes_to_peers_with_the_tag(autojump_clock: object, watched: Start) -> None:
+async def test_copy_of_a_tagged_stage_goes_to_peers_with_the_tag(
+    autojump_clock: object, watched: Start
+) -> None:
     job = await all_late(watched(tags=("gpu",)))
     assert job.copies(B, tags=("big",)) == []
     assert job.copies(B, tags=("big", "gpu")) == [TaskRange(0, 0, 40)]
 
 
-async def test_task_that_waits_for_children_is_not_copied(autojump_clock: object, watched: Start) -> None:
+async def test_task_that_waits_for_children_is_not_copied(
+    autojump_clock: object, watched: Start
+) -> None:
     job = await all_late(watched())
     ledger = job.team.scheduler.ledger
     child = ledger.open_stage(
-        name="child", ordered=True, options=ledger.stage(0).options, function=b"f", function_size=1, parent=(0, 7)
+        name="child",
+        ordered=True,
+        options=ledger.stage(0).options,
+        function=b"f",
+        function_size=1,
+        parent=(0, 7),
     )
     assert job.late(a=[(0, 40)]) == [(0, 7), (8, 40)]
     ledger.close_stage(child.index, 0)
     assert job.late(a=[(0, 40)]) == [(0, 40)]
 
 
-async def test_other_holder_is_told_at_its_next_heartbeat_that_a_copy_is_done(tmp_path: Path, nursery: Any) -> None:
+async def test_other_holder_is_told_at_its_next_heartbeat_that_a_copy_is_done(
+    tmp_path: Path, nursery: Any
+) -> None:
     team = Team(nursery, tmp_path, thieves=2)
     team.open()
     team.page(1)
@@ -242,7 +292,9 @@ async def test_other_holder_is_told_at_its_next_heartbeat_that_a_copy_is_done(tm
     assert team.outgoing.take(Drop) == [Drop(JOB, 1, ((0, ((0, 1),)),))]
 
 
-async def test_copies_in_a_grant_fit_into_it(tmp_path: Path, nursery: Any, autojump_clock: Any) -> None:
+async def test_copies_in_a_grant_fit_into_it(
+    tmp_path: Path, nursery: Any, autojump_clock: Any
+) -> None:
     team = Team(nursery, tmp_path, thieves=0)
     team.open()
     for _ in range(40):
@@ -255,7 +307,8 @@ async def test_copies_in_a_grant_fit_into_it(tmp_path: Path, nursery: Any, autoj
     assert not team.runner.queue
 
 
-# ---- a stage with peers gone bad ------------------------------------------------------------------------------------------
+# ---- a stage with peers gone bad
+# ------------------------------------------------------------------------------------------
 
 LATENCY_S = 0.001
 REPORT_S = 0.05
@@ -342,9 +395,18 @@ class Post(FakeQueue):
 
 
 class World:
-    """A leader and helpers; `stopped` ones compute nothing and answer nobody, and `silent` ones send nothing either."""
+    """A leader and helpers; `stopped` ones compute nothing and answer nobody, and `silent` ones
+    send nothing either.
+    """
 
-    def __init__(self, nursery: trio.Nursery, folder: Path, thieves: int, speculates: bool = True, slots: int = 1) -> None:
+    def __init__(
+        self,
+        nursery: trio.Nursery,
+        folder: Path,
+        thieves: int,
+        speculates: bool = True,
+        slots: int = 1,
+    ) -> None:
         self.nursery = nursery
         self.cost_s: Callable[[int], float] = lambda index: 0.05
         self.factors: dict[PeerId, float] = {}
@@ -357,14 +419,18 @@ class World:
         self.dropped: list[tuple[PeerId, Drop]] = []
         self.wires: dict[tuple[PeerId, PeerId], deque[Any]] = {}
         self.team = team = Team(nursery, folder, thieves=0, slots=slots)
-        team.helpers._outgoing = team.helpers._completions._outgoing = cast(Any, Post(self, LEADER.id))
+        team.helpers._outgoing = team.helpers._completions._outgoing = cast(
+            Any, Post(self, LEADER.id)
+        )
         team.runner._processes = cast(Any, Processes(self, LEADER.id))
         if not speculates:
             assert team.scheduler.speculator is not None
             team.scheduler.speculator.sweep = lambda *_: False  # type: ignore[method-assign]
         self.peers: dict[PeerId, Helper] = {}
         for number in range(thieves):
-            helper = Helper(team, Identity(bytes([100 + number]) * 32), folder / f"helper{number}", slots=1)
+            helper = Helper(
+                team, Identity(bytes([100 + number]) * 32), folder / f"helper{number}", slots=1
+            )
             helper.runner._processes = cast(Any, Processes(self, helper.id))
             helper.remote._outgoing = cast(Any, Post(self, helper.id))
             self.peers[helper.id] = helper
@@ -422,7 +488,11 @@ class World:
                     got = True
                     break
                 if victim is None and isinstance(answer, Nothing):
-                    victims += [self.peers[PeerId(hint)] for hint in answer.hints if PeerId(hint) in self.peers]
+                    victims += [
+                        self.peers[PeerId(hint)]
+                        for hint in answer.hints
+                        if PeerId(hint) in self.peers
+                    ]
             backoff_s = limits.STEAL_BACKOFF_S if got else min(2 * backoff_s, 0.3)
 
     # ---- the stage ----
@@ -432,7 +502,9 @@ class World:
         self.silent |= set(peers) if silent else set()
 
     async def run(self, tasks: int, limit_s: float, **options: Any) -> float:
-        """Declare a stage and see it through; returns the seconds that took. Raises TooSlowError."""
+        """Declare a stage and see it through; returns the seconds that took. Raises
+        TooSlowError.
+        """
         team = self.team
         team.open(**options)
         for at in range(0, tasks, 40):
@@ -454,7 +526,9 @@ GOOD = 3
 
 
 async def gone_bad(world: World) -> None:
-    """After a second one helper is stopped, another claims and does nothing; a third has been slow all the time."""
+    """After a second one helper is stopped, another claims and does nothing; a third has been slow
+    all the time.
+    """
     paused, half_dead, slow = list(world.peers)[2:]
     world.factors[slow] = SLOW
     await trio.sleep(1.0)
@@ -470,8 +544,10 @@ async def test_paused_half_dead_and_slow_peers_do_not_hold_a_stage_up(
         world = World(nursery, tmp_path, thieves=5)
         nursery.start_soon(gone_bad, world)
         took_s = await world.run(TASKS, 60.0)
-        assert took_s < 2 * ALONE_S / GOOD  # a thief may be waiting for a stopped peer's answer meanwhile
-        assert world.most_helpers <= 2 <= world.most <= 3  # the leader also runs what two helpers are late with
+        # a thief may be waiting for a stopped peer's answer meanwhile
+        assert took_s < 2 * ALONE_S / GOOD
+        # the leader also runs what two helpers are late with
+        assert world.most_helpers <= 2 <= world.most <= 3
         again = sum(count - 1 for count in world.executed.values() if count > 1)
         assert again <= TASKS // 10
         nursery.cancel_scope.cancel()
@@ -520,7 +596,9 @@ async def test_tasks_stuck_in_the_leaders_own_worker_are_run_by_a_thief(
         nursery.cancel_scope.cancel()
 
 
-async def test_impure_tasks_never_run_twice_however_slow(tmp_path: Path, autojump_clock: trio.testing.MockClock) -> None:
+async def test_impure_tasks_never_run_twice_however_slow(
+    tmp_path: Path, autojump_clock: trio.testing.MockClock
+) -> None:
     async with trio.open_nursery() as nursery:
         world = World(nursery, tmp_path, thieves=3)
         world.cost_s = lambda index: 1.0
@@ -533,7 +611,9 @@ async def test_impure_tasks_never_run_twice_however_slow(tmp_path: Path, autojum
         nursery.cancel_scope.cancel()
 
 
-async def test_peer_that_wakes_up_again_changes_nothing(tmp_path: Path, autojump_clock: trio.testing.MockClock) -> None:
+async def test_peer_that_wakes_up_again_changes_nothing(
+    tmp_path: Path, autojump_clock: trio.testing.MockClock
+) -> None:
     async with trio.open_nursery() as nursery:
         world = World(nursery, tmp_path, thieves=5)
         nursery.start_soon(gone_bad, world)

@@ -45,7 +45,9 @@ class Machine(Host):
 
     def sees(self, *others: Machine) -> bool:
         """Whether it is connected to just these."""
-        return self.up and set(self.members.mesh.connected()) == {each.identity.id for each in others if each is not self}
+        return self.up and set(self.members.mesh.connected()) == {
+            each.identity.id for each in others if each is not self
+        }
 
     async def on(self) -> Machine:
         self.start(self.setting.nursery)
@@ -71,11 +73,17 @@ class Lab(Setting):
         Home(made.home).membership.unlink()
         return made
 
-    async def join(self, invite: str | None = None, at: Machine | None = None, made: Machine | None = None) -> Machine:
-        """Start one more machine; without an invite it founds the grid. at: the member that it asks."""
+    async def join(
+        self, invite: str | None = None, at: Machine | None = None, made: Machine | None = None
+    ) -> Machine:
+        """Start one more machine; without an invite it founds the grid. at: the member that it
+        asks.
+        """
         made = made or self.machine()
         if invite and at:
-            invite = msgspec.structs.replace(Invite.decode(invite), addresses=(f"{at.name}:{PORT}",)).encode()
+            invite = msgspec.structs.replace(
+                Invite.decode(invite), addresses=(f"{at.name}:{PORT}",)
+            ).encode()
         token = sources.here.set(made)
         try:
             await enrol(Home(made.home), invite, made.identity, made.network, made.name)
@@ -97,8 +105,10 @@ class Lab(Setting):
     async def together(self, *machines: Machine) -> None:
         """These are connected to each other and nobody else, and agree."""
         await self.soon(
-            lambda: all(each.sees(*machines) for each in machines)
-            and len({each.members.sync.roster.digest for each in machines}) == 1
+            lambda: (
+                all(each.sees(*machines) for each in machines)
+                and len({each.members.sync.roster.digest for each in machines}) == 1
+            )
         )
 
     def split(self, one: list[Machine], other: list[Machine]) -> None:

@@ -14,7 +14,16 @@ from dht.core.identity import BadSignature, Identity
 from grid.ipc import wire
 from grid.protocol import codec
 from grid.protocol.errors import RefusedError
-from grid.protocol.messages import Claims, Completed, Drop, Give, GrantChain, Printed, Relay, RelayClosed
+from grid.protocol.messages import (
+    Claims,
+    Completed,
+    Drop,
+    Give,
+    GrantChain,
+    Printed,
+    Relay,
+    RelayClosed,
+)
 from grid.protocol.signed import (
     COMPLETION_DOMAIN,
     GRANT_DOMAIN,
@@ -44,15 +53,25 @@ async def team(tmp_path: Path, nursery: trio.Nursery) -> Team:
     return made
 
 
-def report(team: Team, who: Identity, *ranges: tuple[int, int], failed: tuple[int, ...] = ()) -> list[tuple[int, int]]:
+def report(
+    team: Team, who: Identity, *ranges: tuple[int, int], failed: tuple[int, ...] = ()
+) -> list[tuple[int, int]]:
     """Return what is settled after this report."""
-    results = tuple(ResultRange(0, DIGEST, lo, hi, lo, result_bytes(lo, hi), b"", 1, 1) for lo, hi in ranges)
-    failures = tuple(TaskFailure(0, DIGEST, task, "raised", "E", "", "", b"pickle", 1) for task in failed)
-    team.helpers.handle(who.id, Completed(sign(Completion(JOB, 1, 1, results, failures), COMPLETION_DOMAIN, who)))
+    results = tuple(
+        ResultRange(0, DIGEST, lo, hi, lo, result_bytes(lo, hi), b"", 1, 1) for lo, hi in ranges
+    )
+    failures = tuple(
+        TaskFailure(0, DIGEST, task, "raised", "E", "", "", b"pickle", 1) for task in failed
+    )
+    team.helpers.handle(
+        who.id, Completed(sign(Completion(JOB, 1, 1, results, failures), COMPLETION_DOMAIN, who))
+    )
     return list(team.scheduler.ledger.stage(0).settled)
 
 
-def grant(giver: Identity, to: Identity, lo: int, hi: int, stage: int = 0, epoch: int = 1) -> Signed:
+def grant(
+    giver: Identity, to: Identity, lo: int, hi: int, stage: int = 0, epoch: int = 1
+) -> Signed:
     segments = (SegmentRef(stage, lo, hi - lo, b"", 0),)
     return sign(Grant(JOB, epoch, to.id, 1, ((stage, lo, hi),), segments), GRANT_DOMAIN, giver)
 
@@ -84,7 +103,9 @@ async def test_claims_prints_calls_and_give_backs_count_only_for_granted_tasks(t
     assert [stage.parent for stage in team.scheduler.ledger.stages] == [None, (0, 26)]
     assert {closed.token for closed in team.outgoing.take(RelayClosed)} == {25, 5, -1}
 
-    reclaimer = Reclaimer(team.scheduler, team.helpers.hints, 1, cast(Any, team.outgoing), cast(Any, None))
+    reclaimer = Reclaimer(
+        team.scheduler, team.helpers.hints, 1, cast(Any, team.outgoing), cast(Any, None)
+    )
     assert not reclaimer._take(OTHER.id, Give(grant(OTHER, LEADER, 20, 40), (), (), ()))
 
 
@@ -99,9 +120,13 @@ async def test_tasks_count_after_two_steals_between_helpers(team: Team) -> None:
 
 
 async def test_nobody_grants_what_it_was_not_granted(team: Team) -> None:
-    team.helpers.handle(OTHER.id, GrantChain(JOB, (grant(OTHER, THIEF, 0, 40), grant(THIEF, OTHER, 0, 30))))
+    team.helpers.handle(
+        OTHER.id, GrantChain(JOB, (grant(OTHER, THIEF, 0, 40), grant(THIEF, OTHER, 0, 30)))
+    )
     with pytest.raises(BadSignature):
-        team.helpers.handle(OTHER.id, GrantChain(JOB, (replace(grant(OTHER, OTHER, 30, 40), key=THIEF.public),)))
+        team.helpers.handle(
+            OTHER.id, GrantChain(JOB, (replace(grant(OTHER, OTHER, 30, 40), key=THIEF.public),))
+        )
     assert report(team, OTHER, (0, 20), (20, 30), (30, 40)) == [(20, 30)]
 
 
@@ -112,7 +137,9 @@ async def test_helper_runs_no_tasks_or_arguments_that_another_helper_made_up(tea
     honest = codec.decode(give.grant.payload, Grant)
     forged = replace(honest, segments=(replace(honest.segments[0], blob=blake3(b"evil").digest()),))
     with pytest.raises(RefusedError, match="no leader has named"):
-        await taker.remote.take(giver.id, replace(give, grant=sign(forged, GRANT_DOMAIN, THIEF), inline=(b"evil",)))
+        await taker.remote.take(
+            giver.id, replace(give, grant=sign(forged, GRANT_DOMAIN, THIEF), inline=(b"evil",))
+        )
     with pytest.raises(RefusedError, match="was not granted"):
         await taker.remote.take(giver.id, replace(give, chain=(grant(THIEF, THIEF, 0, 40),)))
     assert not taker.runner.queue
@@ -121,5 +148,12 @@ async def test_helper_runs_no_tasks_or_arguments_that_another_helper_made_up(tea
 def test_earlier_leader_grants_only_in_its_epoch_and_its_stages() -> None:
     granted = Granted(JOB, OTHER.id, recorded_stages=1)
     granted.leaders = [(LEADER.id, 1)]
-    granted.show(THIEF.id, [grant(LEADER, THIEF, 0, 5), grant(LEADER, THIEF, 5, 9, epoch=2), grant(LEADER, THIEF, 0, 9, stage=1)])
+    granted.show(
+        THIEF.id,
+        [
+            grant(LEADER, THIEF, 0, 5),
+            grant(LEADER, THIEF, 5, 9, epoch=2),
+            grant(LEADER, THIEF, 0, 9, stage=1),
+        ],
+    )
     assert [granted.parts(THIEF.id, stage, 0, 9) for stage in (0, 1)] == [[(0, 5)], []]

@@ -34,15 +34,29 @@ def test_admissions_in_a_circle_hide_no_inviter() -> None:
 
 def test_a_used_invite_gives_no_second_owner() -> None:
     (invite, grant), puppet = invite_of(FOUNDER), member(MALLORY, 10)
-    again = Admitted(disguised(puppet), make_claim(MALLORY.identity, "", invite), grant.chain, replace(grant, chain=()), NOW_S)
+    again = Admitted(
+        disguised(puppet),
+        make_claim(MALLORY.identity, "", invite),
+        grant.chain,
+        replace(grant, chain=()),
+        NOW_S,
+    )
     assert Owners(()).of(told(signed(again, puppet.identity)).origin(again.chain)) == MALLORY.owner
 
 
 def test_a_member_that_invites_itself_gets_no_second_owner() -> None:
-    invite, grant = invites.make_invite(MALLORY, (), MALLORY.roles, b"", 1, NOW_S, 60, random.Random(1))
-    puppet = Membership(MALLORY.grid, invite.key, MALLORY.admit(grant.key, MALLORY.roles, b"", NOW_S))
-    payload = invites._signed(MALLORY.grid, grant.key, grant.roles, puppet.owner, 1, grant.expires_s)
-    grant = replace(grant, owner=puppet.owner, signature=MALLORY.identity.sign(invites.GRANT_DOMAIN, payload))
+    invite, grant = invites.make_invite(
+        MALLORY, (), MALLORY.roles, b"", 1, NOW_S, 60, random.Random(1)
+    )
+    puppet = Membership(
+        MALLORY.grid, invite.key, MALLORY.admit(grant.key, MALLORY.roles, b"", NOW_S)
+    )
+    payload = invites._signed(
+        MALLORY.grid, grant.key, grant.roles, puppet.owner, 1, grant.expires_s
+    )
+    grant = replace(
+        grant, owner=puppet.owner, signature=MALLORY.identity.sign(invites.GRANT_DOMAIN, payload)
+    )
     claim = replace(make_claim(MALLORY.identity, "", invite), terms=grant.terms)
     claim = replace(claim, signature=MALLORY.identity.sign(CLAIM_DOMAIN, _payload(claim)))
     again = Admitted(disguised(puppet), claim, grant.chain, replace(grant, chain=()), NOW_S)
@@ -51,7 +65,10 @@ def test_a_member_that_invites_itself_gets_no_second_owner() -> None:
 
 def test_each_use_of_an_admins_invite_is_an_owner() -> None:
     invite, grant = invite_of(FOUNDER, uses=3)
-    joined = [admitted(by, claim(number, invite), grant) for number, by in enumerate((FOUNDER, FOUNDER, MALLORY), 10)]
+    joined = [
+        admitted(by, claim(number, invite), grant)
+        for number, by in enumerate((FOUNDER, FOUNDER, MALLORY), 10)
+    ]
     roster, owners = told(*joined), Owners(())
     assert len({owners.of(roster.origin(each.chain)) for each in joined}) == 3
 
@@ -59,5 +76,6 @@ def test_each_use_of_an_admins_invite_is_an_owner() -> None:
 def test_a_renewal_that_is_not_known_yet_gives_no_owner() -> None:
     founded = self_admitted(FOUNDER.chain, FOUNDER.identity, "", ROOT, NOW_S)
     assert told(founded).origin(member(FOUNDER, 10).chain) == ()
-    copy = FOUNDER.admit(MALLORY.identity.public, FOUNDER.roles, FOUNDER.owner, NOW_S)  # `grid join --new-identity`
+    # `grid join --new-identity`
+    copy = FOUNDER.admit(MALLORY.identity.public, FOUNDER.roles, FOUNDER.owner, NOW_S)
     assert told(founded).origin(copy) == copy

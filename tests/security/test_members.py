@@ -67,7 +67,9 @@ async def test_revoked_invite_is_refused_by_every_member(lab: Lab) -> None:
     invite = await founder.invite(uses=3)
     early = await lab.join(invite, other)
     id_ = Invite.decode(invite).key.id.hex()
-    assert [row["used_by"] for row in (await founder.ask("invites", {}))["invites"] if row["id"] == id_] == [[early.name]]
+    assert [
+        row["used_by"] for row in (await founder.ask("invites", {}))["invites"] if row["id"] == id_
+    ] == [[early.name]]
     await founder.ask("revoke_invite", {"id": id_[:8]})
     assert id_ not in str(await founder.ask("invites", {}))
     await founder.stop()
@@ -157,9 +159,16 @@ async def test_stolen_founder_is_revoked_with_the_recovery_key(lab: Lab) -> None
     import_key(Home(fresh.home), key)
     await fresh.on()
     await lab.together(fresh, desk, old)
-    assert (await fresh.revoke(founder))["kept"] == {desk.name, old.name, fresh.name, "recovery-key"}
+    assert (await fresh.revoke(founder))["kept"] == {
+        desk.name,
+        old.name,
+        fresh.name,
+        "recovery-key",
+    }
     assert "revoked" in (await founder.on()).why_out
-    desk.members.sync.take(encode([signed(Revocation(stolen.chain, (fresh.identity.public,), ()), stolen.identity)]))
+    desk.members.sync.take(
+        encode([signed(Revocation(stolen.chain, (fresh.identity.public,), ()), stolen.identity)])
+    )
     await lab.together(fresh, desk, old, await lab.join(await desk.invite()))
 
 
@@ -173,7 +182,9 @@ async def test_machines_say_so_when_two_admins_have_revoked_each_other(lab: Lab)
     lab.network.heal()
     await trio.sleep(SPREAD_S)
     for here, there, revoked in ((one, other, admin), (other, one, founder)):
-        assert f"{there.name} disagrees on who is a member: it has believed {revoked.name}" in str(await here.ask("status", {}))
+        assert f"{there.name} disagrees on who is a member: it has believed {revoked.name}" in str(
+            await here.ask("status", {})
+        )
 
 
 @pytest.mark.long
@@ -186,7 +197,9 @@ async def test_revocation_reaches_forty_machines_that_joined_in_a_row(lab: Lab) 
         await trio.sleep(2)
     bad, began_s = row.pop(1), trio.current_time()
     await row[0].revoke(bad)
-    await lab.soon(lambda: all(bad.identity.public in each.member.amendments.revoked for each in row))
+    await lab.soon(
+        lambda: all(bad.identity.public in each.member.amendments.revoked for each in row)
+    )
     print(f"everybody knows after {trio.current_time() - began_s:.2f} simulated seconds")
     await lab.soon(lambda: bad.why_out)
     assert all(each.up for each in row)
@@ -210,14 +223,24 @@ async def test_grid_outlives_its_founders_certificate(lab: Lab) -> None:
     await lab.together(desk, worker, await lab.join(await desk.invite(), made=newcomer))
     assert "expired" in (await founder.on()).why_out
     with pytest.raises(MembershipError, match="expired"):
-        desk.member.check(expired.admit(Identity.generate().public, Role.WORK, b"", desk.wall_s()), desk.wall_s())
+        desk.member.check(
+            expired.admit(Identity.generate().public, Role.WORK, b"", desk.wall_s()), desk.wall_s()
+        )
 
 
 @simulated
 async def test_worse_certificate_is_not_adopted(lab: Lab) -> None:
     founder, _, victim = await lab.row("member", "member")
-    admit, key, roles, before = founder.member.admit, victim.identity.public, ROLES["member"], victim.member.chain
-    now_s, stranger = time.time(), Membership.found(Identity.generate(), Identity.generate(), time.time())
+    admit, key, roles, before = (
+        founder.member.admit,
+        victim.identity.public,
+        ROLES["member"],
+        victim.member.chain,
+    )
+    now_s, stranger = (
+        time.time(),
+        Membership.found(Identity.generate(), Identity.generate(), time.time()),
+    )
     for chain, why in (
         (admit(key, roles, b"", now_s, lifetime_s=4), "ends sooner"),
         (admit(key, Role.WORK, b"", now_s), "something else"),

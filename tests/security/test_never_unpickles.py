@@ -1,7 +1,8 @@
 """The peer, the scheduler and the command line never unpickle: by their source, and as they run.
 
-They share modules of `grid.api` with users' processes, which do. So the walk goes from name to name: through
-each import, also those inside functions, to each function, class or constant that is used, and on from there.
+They share modules of `grid.api` with users' processes, which do. So the walk goes from name to
+name: through each import, also those inside functions, to each function, class or constant that is
+used, and on from there.
 """
 
 from __future__ import annotations
@@ -19,17 +20,28 @@ from tests.program import ROOT
 
 pytestmark = pytest.mark.long
 
-USERS = ("grid.api",  "grid.data", "grid.worker.child")
+USERS = ("grid.api", "grid.data", "grid.worker.child")
 LOADERS = tuple(
     f"{module}.{name}"
     for module in ("pickle", "_pickle", "cloudpickle", "cloudpickle.cloudpickle", "marshal")
     for name in ("load", "_load", "Unpickler", "_Unpickler")
 )
-LIBRARIES = ("shelve", "multiprocessing", "dill", "joblib", "numpy", "pandas", "dask", "concurrent.futures.Process")
+LIBRARIES = (
+    "shelve",
+    "multiprocessing",
+    "dill",
+    "joblib",
+    "numpy",
+    "pandas",
+    "dask",
+    "concurrent.futures.Process",
+)
 """They unpickle by themselves."""
 NOT_FOLLOWED = {
-    "grid.api.settings.modules.Modules",  # `import grid` makes one; only a worker gives it pickled state
-    "grid.api.session.current.current",  # the session of a script, for files that a job stored; those in grid:// need none
+    # `import grid` makes one; only a worker gives it pickled state
+    "grid.api.settings.modules.Modules",
+    # the session of a script, for files that a job stored; those in grid:// need none
+    "grid.api.session.current.current",
 }
 """Where a name is too coarse. The audit hook below runs through both."""
 FILES = {
@@ -67,11 +79,21 @@ def uses(module: str) -> dict[str, set[str]]:
 
 
 def dotted(node: ast.AST) -> str:
-    return f"{dotted(node.value)}.{node.attr}" if isinstance(node, ast.Attribute) else getattr(node, "id", "?")
+    return (
+        f"{dotted(node.value)}.{node.attr}"
+        if isinstance(node, ast.Attribute)
+        else getattr(node, "id", "?")
+    )
 
 
 def ways_to_unpickling(modules: list[str]) -> list[str]:
-    came_from = {used: module for module in modules for names in uses(module).values() for used in names if used[0] != "="}
+    came_from = {
+        used: module
+        for module in modules
+        for names in uses(module).values()
+        for used in names
+        if used[0] != "="
+    }
     ways, left = [], sorted(came_from)
     for name in left:
         if name.startswith(LOADERS + LIBRARIES):
@@ -93,8 +115,15 @@ def ways_to_unpickling(modules: list[str]) -> list[str]:
 
 
 def test_no_import_leads_to_code_that_unpickles() -> None:
-    assert ways_to_unpickling([module for module in FILES if module != "grid" and not module.startswith(USERS)]) == []
-    assert ways_to_unpickling(["grid.worker.child.worker"]), "the walk finds nothing even where there is something"
+    assert (
+        ways_to_unpickling(
+            [module for module in FILES if module != "grid" and not module.startswith(USERS)]
+        )
+        == []
+    )
+    assert ways_to_unpickling(["grid.worker.child.worker"]), (
+        "the walk finds nothing even where there is something"
+    )
 
 
 WATCHED = """
@@ -118,7 +147,9 @@ print(*(type(each).__name__ for each in grid.map(task, [0, 2], return_exceptions
 
 @pytest.mark.real
 @pytest.mark.parametrize("with_sql", [False, pytest.param(True, marks=pytest.mark.full)])
-def test_an_audit_hook_sees_no_unpickling(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, with_sql: bool) -> None:
+def test_an_audit_hook_sees_no_unpickling(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, with_sql: bool
+) -> None:
     with Grid(tmp_path) as grid:
         monkeypatch.setattr("tests.e2e.grids.PROGRAM", [sys.executable, "-c", WATCHED])
         leader = grid.home().start("--no-work")

@@ -1,7 +1,7 @@
 """Whatever another peer answers is either refused where it arrives, or can be shown.
 
-A real peer's answers get each odd value at each place, so keys that are added later are covered. They then
-pass through the real handlers and the real commands, without the sockets between them.
+A real peer's answers get each odd value at each place, so keys that are added later are covered.
+They then pass through the real handlers and the real commands, without the sockets between them.
 """
 
 from __future__ import annotations
@@ -57,10 +57,14 @@ def job_list(*told: Any) -> JobList:
     async def request(peer: bytes, *_: object) -> bytes:
         return codec.encode(messages.Answer(json.dumps(told[peer[0]]).encode()))
 
-    node = SimpleNamespace(contacts=lambda: [SimpleNamespace(id=bytes([number])) for number in range(len(told))])
+    node = SimpleNamespace(
+        contacts=lambda: [SimpleNamespace(id=bytes([number])) for number in range(len(told))]
+    )
     mesh = SimpleNamespace(request=request, counters={"malformed": 0})
     archive = SimpleNamespace(newest=lambda count: [], count_listed=int, matching=lambda *_: [])
-    return JobList(SimpleNamespace(me=b"me", known=lambda also: {}, archived=archive), node, mesh, PRESENCE)
+    return JobList(
+        SimpleNamespace(me=b"me", known=lambda also: {}, archived=archive), node, mesh, PRESENCE
+    )
 
 
 class Asker:
@@ -74,9 +78,13 @@ class Asker:
 
     def stream(self, method: str, **params: Any) -> Events:
         commands, events = object.__new__(Commands), Events()
-        vars(commands).update(queries=self, presence=PRESENCE, job_list=job_list(self.odd.get("jobs")))
+        vars(commands).update(
+            queries=self, presence=PRESENCE, job_list=job_list(self.odd.get("jobs"))
+        )
         commands.owner_requests = SimpleNamespace(result_sent=lambda job, files: None)
-        events.result = trio.run(getattr(commands, method), LocalCall(params, lambda *event: events.append(event)))
+        events.result = trio.run(
+            getattr(commands, method), LocalCall(params, lambda *event: events.append(event))
+        )
         frames.encode(Reply(1, [events.result, *events]))
         return events
 
@@ -90,7 +98,9 @@ class Asker:
 
 @pytest.mark.long
 @pytest.mark.real
-def test_no_answer_breaks_a_command(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
+def test_no_answer_breaks_a_command(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
     async def record() -> dict[str, Any]:
         async with member_beside(peer, peer.ready["invite"], random.Random(1)) as member:
             return {method: (await member.ask(method, job=job, print=0))[0] for method in COMMANDS}
@@ -100,19 +110,30 @@ def test_no_answer_breaks_a_command(tmp_path: Path, monkeypatch: pytest.MonkeyPa
         runs(peer.job(JOB), "done\n")
         job = peer.show("last")["id"]
         honest = trio.run(record)
-    honest["show"] |= {"conflicts": [{"state": "failed", "leader": "ab"}], "uncopied_bytes": 1, "branch": "ab"}
-    verified = dict.fromkeys(answers.Verified.__annotations__, 1) | {"mode": "quorum:2", "quarantined": [peer.id]}
+    honest["show"] |= {
+        "conflicts": [{"state": "failed", "leader": "ab"}],
+        "uncopied_bytes": 1,
+        "branch": "ab",
+    }
+    verified = dict.fromkeys(answers.Verified.__annotations__, 1) | {
+        "mode": "quorum:2",
+        "quarantined": [peer.id],
+    }
     honest["show"]["verify"] = honest["jobs"][0]["verify"] = verified
     honest["explain"]["reasons"] = [{"code": "running", "text": "it runs", "tasks": 1}]
     honest["jobs"].append(honest["jobs"][0] | {"id": "ab" * 32, "state": "running", "total": 2})
     asker, faults = Asker(honest), {}
     for module in (jobs, results):
-        monkeypatch.setattr(module, "open_client", lambda: (SimpleNamespace(last_job=job, path=peer.home), asker))
+        monkeypatch.setattr(
+            module, "open_client", lambda: (SimpleNamespace(last_job=job, path=peer.home), asker)
+        )
     for method, commands in COMMANDS.items():
         answers.read(method, json.dumps(honest[method]).encode())
         for path, odd in ((path, odd) for path in places(honest[method]) for odd in (*ODD, ...)):
             try:
-                told = answers.read(method, json.dumps(replaced(honest[method], path, odd)).encode())
+                told = answers.read(
+                    method, json.dumps(replaced(honest[method], path, odd)).encode()
+                )
             except codec.CodecError:
                 continue
             try:
@@ -121,7 +142,9 @@ def test_no_answer_breaks_a_command(tmp_path: Path, monkeypatch: pytest.MonkeyPa
                     with suppress(typer.Exit, ControlError):
                         command()
                 if method == "jobs":
-                    overview.overview({"jobs": told, "peers": [{"id": peer.id, "state": "gone"}]}, 120, 50)
+                    overview.overview(
+                        {"jobs": told, "peers": [{"id": peer.id, "state": "gone"}]}, 120, 50
+                    )
                 assert not HARMFUL.search("".join(capsys.readouterr()))
             except Exception as error:
                 faults[method, *path] = f"{odd!r:.30}: {error!r:.100}"
@@ -130,15 +153,21 @@ def test_no_answer_breaks_a_command(tmp_path: Path, monkeypatch: pytest.MonkeyPa
 
 async def test_bad_rows_and_floods_of_rows_hide_no_other_job(autojump_clock: object) -> None:
     row = {"id": "ff" * 32, "name": "job.py", "state": "running", "leader": "", "submitted_s": 1.0}
-    floods = [[row | {"id": f"{peer:032x}{n:032x}", "more": "x" * 7_000} for n in range(140)] for peer in range(5)]
-    rows = await job_list(*floods, "nonsense", [row | {"id": "ee" * 32, "ended_s": 1e300}, row]).rows()
+    floods = [
+        [row | {"id": f"{peer:032x}{n:032x}", "more": "x" * 7_000} for n in range(140)]
+        for peer in range(5)
+    ]
+    rows = await job_list(
+        *floods, "nonsense", [row | {"id": "ee" * 32, "ended_s": 1e300}, row]
+    ).rows()
     assert [each["id"] for each in rows if "more" not in each] == [row["id"]]
     frames.encode(Reply(1, rows))
 
 
 @simulated
 async def test_an_entry_that_nobody_could_list_stays_out_of_the_catalogue(lab: Lab) -> None:
-    machines = sorted(await lab.row("member"), key=lambda machine: machine.identity.id)  # the first founds the catalogue
+    # the first founds the catalogue
+    machines = sorted(await lab.row("member"), key=lambda machine: machine.identity.id)
     leader, liar = (machine.peer.files.node for machine in machines)
     sources.here.set(machines[0])
     await leader.catalogue.ensure()

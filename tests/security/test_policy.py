@@ -34,10 +34,16 @@ def test_who_runs_which_job() -> None:
         ("worker", Policy(), FOREIGN, None),
         ("member", Policy(sandbox=False), OWN, None),
         ("admin", Policy(sandbox=False), FOREIGN, Refusal.TRUST),
-        ("member", Policy(sandbox=False, trusted=(OTHER.id,), trusts_owner=True), FOREIGN, Refusal.TRUST),
+        (
+            "member",
+            Policy(sandbox=False, trusted=(OTHER.id,), trusts_owner=True),
+            FOREIGN,
+            Refusal.TRUST,
+        ),
         ("member", Policy(sandbox=False, trusted=(LEADER.id,)), FOREIGN, None),
         ("member", Policy(sandbox=False, trusts_all=True), FOREIGN, None),
-        ("member", Policy(sandbox=False), SAME_OWNER, Refusal.TRUST),  # an admin can sign for any owner
+        # an admin can sign for any owner
+        ("member", Policy(sandbox=False), SAME_OWNER, Refusal.TRUST),
         ("member", Policy(sandbox=False, trusts_owner=True), SAME_OWNER, None),
         ("member", Policy(trusts_all=True), replace(OWN, options=ONLINE), Refusal.NETWORK),
         ("member", Policy(network=True), replace(FOREIGN, options=ONLINE), None),
@@ -58,12 +64,21 @@ async def test_a_machine_gains_no_trust_by_the_name_that_it_gives_itself(tmp_pat
             await trust.add(["lap", word], members)
     assert trust.policy == Policy(sandbox=False)
     await trust.add(["lap", "2222"], members)
-    assert TrustList(tmp_path / "trusted", MEMBERSHIP, NONE, False).policy.trusted == (b"\x55" * 20, b"\x22" * 20)
-    assert not TrustList(tmp_path / "trusted", Membership.found(LEADER, OTHER, NOW_S), NONE, False).names
+    assert TrustList(tmp_path / "trusted", MEMBERSHIP, NONE, False).policy.trusted == (
+        b"\x55" * 20,
+        b"\x22" * 20,
+    )
+    assert not TrustList(
+        tmp_path / "trusted", Membership.found(LEADER, OTHER, NOW_S), NONE, False
+    ).names
 
 
-def test_trust_in_the_owners_machines_can_be_undone_and_damage_does_not_restore_it(tmp_path: Path) -> None:
-    mine = Membership(ROOT.public, THIEF, MEMBERSHIP.admit(THIEF.public, ROLES["member"], LEADER.id, NOW_S))
+def test_trust_in_the_owners_machines_can_be_undone_and_damage_does_not_restore_it(
+    tmp_path: Path,
+) -> None:
+    mine = Membership(
+        ROOT.public, THIEF, MEMBERSHIP.admit(THIEF.public, ROLES["member"], LEADER.id, NOW_S)
+    )
     trust = TrustList(tmp_path / "trusted", mine, NONE, False)
     assert trust.policy.trusts_owner
     trust.remove(["owner"])
@@ -87,7 +102,12 @@ def test_only_the_jobs_key_opens_its_values() -> None:
 
 
 def test_values_travel_in_pickles_as_references() -> None:
-    value = ["open sesame", {"Bearer open sesame, open sesame \udce9!": "1"}, Path("/a/collections"), pickle.Pickler] * 2
+    value = [
+        "open sesame",
+        {"Bearer open sesame, open sesame \udce9!": "1"},
+        Path("/a/collections"),
+        pickle.Pickler,
+    ] * 2
     paths.set_sealed(["open sesame", "1", "open sesame \udce9", "collections", "PosixPath"])
     try:
         data = paths.relocatable(pickle.dumps(value, 5))
@@ -98,7 +118,9 @@ def test_values_travel_in_pickles_as_references() -> None:
 
 
 @pytest.mark.parametrize("text", ["open sesame", "/peer/code"])
-def test_nor_do_large_arguments_hold_values_or_the_peers_paths(text: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_nor_do_large_arguments_hold_values_or_the_peers_paths(
+    text: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(paths, "_code", "/peer/code")
     monkeypatch.setattr(paths, "_code_bytes", b"/peer/code")
     paths.set_sealed(["open sesame"])
@@ -113,7 +135,9 @@ def test_nor_do_large_arguments_hold_values_or_the_peers_paths(text: str, monkey
         paths.set_sealed([])
 
 
-def test_a_function_that_names_environ_does_not_carry_the_callers_variables(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_function_that_names_environ_does_not_carry_the_callers_variables(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setenv("DECOY", "open sesame")
     data = cloud_dumps((os.environ, os.environb, os.environ.get))
     assert b"sesame" not in data

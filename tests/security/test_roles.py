@@ -33,17 +33,50 @@ from grid.replication import placement
 from grid.storage.blobs.blob import BlobId
 from grid.transport.hello import Hello
 from simulations.experiments.nonsense import Nonsense
-from tests.doubles.material import LEADER, MEMBERSHIP, NOW_S, OTHER, ROOT, THIEF, announcement, signed_spec, spec
+from tests.doubles.material import (
+    LEADER,
+    MEMBERSHIP,
+    NOW_S,
+    OTHER,
+    ROOT,
+    THIEF,
+    announcement,
+    signed_spec,
+    spec,
+)
 
 JOB = job_id(signed_spec().payload)
-REPLIES = {"Give", "Nothing", "Answer", "Holders", "Renewed", "Enlisted", "Surveyed", "Endorsed", "Chunks", "RosterPage"}
+REPLIES = {
+    "Give",
+    "Nothing",
+    "Answer",
+    "Holders",
+    "Renewed",
+    "Enlisted",
+    "Surveyed",
+    "Endorsed",
+    "Chunks",
+    "RosterPage",
+}
 REPLIES |= {"Prepared"}
-FOR_ALL = {"Announcement", "JobsWanted", "PolicyChanged", "Ask", "Renew", "Fetching", "Files", "RosterDigest", "RosterWanted"}
+FOR_ALL = {
+    "Announcement",
+    "JobsWanted",
+    "PolicyChanged",
+    "Ask",
+    "Renew",
+    "Fetching",
+    "Files",
+    "RosterDigest",
+    "RosterWanted",
+}
 FOR_ALL |= {"Evidence", "Survey"}
 
 
 def grant(giver: Identity, to: Identity, epoch: int = 1, job: bytes = JOB) -> signed.Signed:
-    one_task = signed.Grant(job=job, epoch=epoch, number=1, to=to.id, works=((0, 0, 1),), segments=())
+    one_task = signed.Grant(
+        job=job, epoch=epoch, number=1, to=to.id, works=((0, 0, 1),), segments=()
+    )
     return signed.sign(one_task, signed.GRANT_DOMAIN, giver)
 
 
@@ -54,7 +87,9 @@ def meeting(role: str, policy: Policy | None = None, owner: bytes = b"") -> Acce
     """The peer that leads JOB, when THIEF has connected in this role."""
     board = JobBoard()
     board.hear(JOB, spec(), announcement(), math.inf)
-    parts: Any = SimpleNamespace(me=LEADER.id, board=board, get=lambda job: None, hello=lambda peer: None)
+    parts: Any = SimpleNamespace(
+        me=LEADER.id, board=board, get=lambda job: None, hello=lambda peer: None
+    )
     access = Access(MEMBERSHIP, Policy, parts, parts)
     chain = MEMBERSHIP.admit(THIEF.public, ROLES[role], owner, NOW_S)
     access.up(THIEF.id, Hello(THIEF.public, b"", chain, "", info=placement.hello_info(1.0, policy)))
@@ -66,12 +101,19 @@ async def handled(access: Access) -> set[str]:
     router, reached = MessageRouter(cast(Any, None)), set()
     router.check = access.check
     kinds = typing.get_args(messages.AnyMessage)
-    router.messages = dict.fromkeys(kinds, lambda peer, message: reached.add(type(message).__name__))
+    router.messages = dict.fromkeys(
+        kinds, lambda peer, message: reached.add(type(message).__name__)
+    )
     nonsense = Nonsense(random.Random(1), THIEF, [JOB])
-    completion = signed.sign(replace(nonsense.message(signed.Completion), job=JOB), signed.COMPLETION_DOMAIN, THIEF)
+    completion = signed.sign(
+        replace(nonsense.message(signed.Completion), job=JOB), signed.COMPLETION_DOMAIN, THIEF
+    )
     meant = {"job": JOB, "spec": signed_spec(), "signed": completion, "sizes": (1,)}
     for kind in kinds:
-        message = replace(nonsense.message(kind), **{name: meant[name] for name in kind.__struct_fields__ if name in meant})
+        message = replace(
+            nonsense.message(kind),
+            **{name: meant[name] for name in kind.__struct_fields__ if name in meant},
+        )
         try:
             await router._handle(router.messages, THIEF.id, message)
         except RefusedError:
@@ -80,8 +122,12 @@ async def handled(access: Access) -> set[str]:
 
 
 def test_every_verb_has_a_rule() -> None:
-    assert {kind.__name__ for kind in typing.get_args(messages.AnyMessage) if kind not in RULES} == REPLIES
-    assert {*typing.get_args(asked.Request), *typing.get_args(events.Operation)} - {asked.Commit} == set(files.RULES)
+    assert {
+        kind.__name__ for kind in typing.get_args(messages.AnyMessage) if kind not in RULES
+    } == REPLIES
+    assert {*typing.get_args(asked.Request), *typing.get_args(events.Operation)} - {
+        asked.Commit
+    } == set(files.RULES)
 
 
 async def test_a_submitter_neither_works_for_nor_leads_anothers_job() -> None:
@@ -96,9 +142,18 @@ async def test_a_peer_that_will_not_run_a_job_gets_neither_work_nor_key() -> Non
     assert "Steal" in await handled(access)
 
 
-@pytest.mark.parametrize(("role", "owner", "why"), [("worker", THIEF.id, "may not submit"), ("member", LEADER.id, "an owner")])
-def test_a_job_of_a_worker_or_in_anothers_name_is_refused(role: str, owner: bytes, why: str) -> None:
-    job = sign_spec(replace(spec(submitter=THIEF), owner=owner), THIEF, MEMBERSHIP.admit(THIEF.public, ROLES[role], b"", NOW_S))
+@pytest.mark.parametrize(
+    ("role", "owner", "why"),
+    [("worker", THIEF.id, "may not submit"), ("member", LEADER.id, "an owner")],
+)
+def test_a_job_of_a_worker_or_in_anothers_name_is_refused(
+    role: str, owner: bytes, why: str
+) -> None:
+    job = sign_spec(
+        replace(spec(submitter=THIEF), owner=owner),
+        THIEF,
+        MEMBERSHIP.admit(THIEF.public, ROLES[role], b"", NOW_S),
+    )
     with pytest.raises(RefusedError, match=why):
         open_spec(job, lambda chain: MEMBERSHIP.check(chain, NOW_S), ROOT.public)
 
@@ -107,7 +162,11 @@ def test_only_its_owner_or_an_admin_who_insists_cancels_a_job() -> None:
     run: Any = SimpleNamespace(job=JOB, spec=spec())
     meeting("submitter", owner=LEADER.id).check_cancel(run, THIEF.id, False)
     meeting("admin").check_cancel(run, THIEF.id, True)
-    for access, force in ((meeting("worker", owner=LEADER.id), True), (meeting("member"), True), (meeting("admin"), False)):
+    for access, force in (
+        (meeting("worker", owner=LEADER.id), True),
+        (meeting("member"), True),
+        (meeting("admin"), False),
+    ):
         with pytest.raises(ControlError):
             access.check_cancel(run, THIEF.id, force)
 
@@ -117,14 +176,30 @@ async def test_a_worker_changes_files_only_for_a_running_job_and_never_views() -
         return False
 
     async def allows(access: Access, what: Any, job: bytes = JOB) -> bool:
-        request = asked.Commit(events.Event(b"", what), job, GRANTED) if isinstance(what, events.Operation) else what
-        parts: Any = SimpleNamespace(may_submit=access.may_submit, replica=None, is_leader=is_leader)
-        return await files.FileAccess(parts, parts, parts, access.works_for).allows(THIEF.id, request)
+        request = (
+            asked.Commit(events.Event(b"", what), job, GRANTED)
+            if isinstance(what, events.Operation)
+            else what
+        )
+        parts: Any = SimpleNamespace(
+            may_submit=access.may_submit, replica=None, is_leader=is_leader
+        )
+        return await files.FileAccess(parts, parts, parts, access.works_for).allows(
+            THIEF.id, request
+        )
 
-    worker, remove, views = meeting("worker"), events.Remove(("data",)), FOLDER.removeprefix("grid://").rstrip("/")
+    worker, remove, views = (
+        meeting("worker"),
+        events.Remove(("data",)),
+        FOLDER.removeprefix("grid://").rstrip("/"),
+    )
     for what in (
         *(events.Confirmed(), asked.Found(anyway=True), asked.Enlist(b"")),
-        *(events.Remove(("",), True), events.Rename("data", views), events.Write(((f"{views}/v", BlobId(b"")),), (), 0.0)),
+        *(
+            events.Remove(("",), True),
+            events.Rename("data", views),
+            events.Write(((f"{views}/v", BlobId(b"")),), (), 0.0),
+        ),
     ):
         assert not await allows(worker, what), what
         assert await allows(meeting("member"), what), what
@@ -174,12 +249,16 @@ def test_a_helper_shows_each_of_its_grants_and_at_last_the_latest() -> None:
 
 def test_who_passes_news_on_can_not_name_itself_as_an_earlier_leader() -> None:
     with pytest.raises(BadSignature):
-        check_announcement(replace(sign_announcement(announcement(), LEADER), leaders=((THIEF.id, 1),)), spec())
+        check_announcement(
+            replace(sign_announcement(announcement(), LEADER), leaders=((THIEF.id, 1),)), spec()
+        )
 
 
 async def test_a_worker_writes_nothing_for_a_revoked_members_job() -> None:
     worker = meeting("worker")
-    worker.membership = Membership(ROOT.public, LEADER, MEMBERSHIP.chain, Amendments(revoked={LEADER.public}))
+    worker.membership = Membership(
+        ROOT.public, LEADER, MEMBERSHIP.chain, Amendments(revoked={LEADER.public})
+    )
     assert not worker.works_for(THIEF.id, JOB, GRANTED)
 
 
@@ -189,7 +268,9 @@ async def test_a_write_that_overtakes_the_news_of_its_job_is_asked_for_again() -
 
 
 def test_who_passes_news_on_can_not_make_the_job_depend_on_itself() -> None:
-    thief = Membership(ROOT.public, THIEF, MEMBERSHIP.admit(THIEF.public, ROLES["member"], b"", NOW_S))
+    thief = Membership(
+        ROOT.public, THIEF, MEMBERSHIP.admit(THIEF.public, ROLES["member"], b"", NOW_S)
+    )
     news = sign_announcement(announcement(), LEADER)
     check_announcement(news, spec())
     chain = thief.admit(LEADER.public, ROLES["member"], b"", NOW_S)

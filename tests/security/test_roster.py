@@ -14,7 +14,16 @@ from dht.core.codec import encode
 from dht.core.invite import Grant, Invite, make_invite
 from dht.core.membership import ALL_ROLES, CERTIFICATE_LIFETIME_S, ROLES, Membership, Role
 from dht.core.roster import DISPUTE_S, Roster
-from dht.core.statements import Admitted, Claim, Extension, Revocation, Statement, Withdrawal, make_claim, signed
+from dht.core.statements import (
+    Admitted,
+    Claim,
+    Extension,
+    Revocation,
+    Statement,
+    Withdrawal,
+    make_claim,
+    signed,
+)
 from tests.dht.world import EPOCH_S, ROOT, founder, identity, member
 
 NOW_S = int(EPOCH_S)
@@ -39,7 +48,12 @@ def admitted(by: Membership, claim: Claim, grant: Grant = GRANT, at_s: int = NOW
 
 
 def revocation(by: Membership, whom: Membership, *kept: Membership) -> Revocation:
-    return signed(Revocation(by.chain, (whom.identity.public,), tuple(each.certificate.subject for each in kept)), by.identity)
+    return signed(
+        Revocation(
+            by.chain, (whom.identity.public,), tuple(each.certificate.subject for each in kept)
+        ),
+        by.identity,
+    )
 
 
 def told(*statements: Statement, now_s: float = NOW_S, vouched: bool = True) -> Roster:
@@ -61,13 +75,22 @@ def test_nobody_uses_up_or_ends_an_invite_without_holding_it() -> None:
 
 def test_another_grant_can_not_be_put_behind_an_invite() -> None:
     payload = invites._signed(ROOT.public, GRANT.key, GRANT.roles, b"", 9, GRANT.expires_s)
-    rival = replace(GRANT, uses=9, chain=MALLORY.chain, signature=MALLORY.identity.sign(invites.GRANT_DOMAIN, payload))
+    rival = replace(
+        GRANT,
+        uses=9,
+        chain=MALLORY.chain,
+        signature=MALLORY.identity.sign(invites.GRANT_DOMAIN, payload),
+    )
     invites.check_grant(ROOT.public, rival, NOW_S)
     assert not told(admitted(MALLORY, claim(10), rival)).statements
 
 
 def test_the_same_joiner_wins_in_any_order() -> None:
-    ranked = [admitted(ALICE, claim(10), at_s=NOW_S + 9), admitted(MALLORY, claim(11), at_s=0), admitted(ADMIN, claim(12))]
+    ranked = [
+        admitted(ALICE, claim(10), at_s=NOW_S + 9),
+        admitted(MALLORY, claim(11), at_s=0),
+        admitted(ADMIN, claim(12)),
+    ]
     for uses in (ranked, ranked[1:]):
         for order in itertools.permutations(uses):
             known = told(*order).amendments
@@ -75,8 +98,15 @@ def test_the_same_joiner_wins_in_any_order() -> None:
 
 
 def test_inviter_can_not_throw_out_whom_it_admitted_nor_an_old_member() -> None:
-    rivals = admitted(ALICE, claim(11), at_s=0), signed(Withdrawal(ALICE.chain, GRANT.key, ()), ALICE.identity)
-    for by, now_s, stays in ((ALICE, NOW_S, True), (ADMIN, NOW_S + 2 * DISPUTE_S, True), (ADMIN, NOW_S, False)):
+    rivals = (
+        admitted(ALICE, claim(11), at_s=0),
+        signed(Withdrawal(ALICE.chain, GRANT.key, ()), ALICE.identity),
+    )
+    for by, now_s, stays in (
+        (ALICE, NOW_S, True),
+        (ADMIN, NOW_S + 2 * DISPUTE_S, True),
+        (ADMIN, NOW_S, False),
+    ):
         joiner = admitted(by, claim(10))
         for rival in rivals:
             assert told(joiner, rival, now_s=now_s).amendments.holds(joiner.chain, now_s) == stays
@@ -86,18 +116,24 @@ def test_only_an_admin_revokes() -> None:
     borrowed = signed(revocation(ADMIN, ALICE), MALLORY.identity)
     altered = replace(revocation(ADMIN, MALLORY), keys=(ALICE.identity.public,))
     foreign = revocation(Membership.found(identity(20), identity(21), NOW_S), ALICE)
-    assert not told(revocation(MALLORY, ALICE), borrowed, altered, foreign, replace(borrowed, chain=())).statements
+    assert not told(
+        revocation(MALLORY, ALICE), borrowed, altered, foreign, replace(borrowed, chain=())
+    ).statements
 
 
 def test_revoked_admin_can_not_strike_back_and_its_earlier_word_stands() -> None:
     second_key = member(FOUNDER, 30, ALL_ROLES)
     before = revocation(FOUNDER, MALLORY), revocation(ADMIN, FOUNDER, ADMIN, ALICE)
-    roster, newcomer = told(*before, revocation(FOUNDER, ADMIN), revocation(second_key, ADMIN)), told()
+    roster, newcomer = (
+        told(*before, revocation(FOUNDER, ADMIN), revocation(second_key, ADMIN)),
+        told(),
+    )
     newcomer.take(roster.page(), NOW_S, vouched=True)
     for known in (roster.amendments, newcomer.amendments):
         assert known.revoked == {MALLORY.identity.public, FOUNDER.identity.public}
         assert not known.is_revoked(ALICE.chain)
-        assert known.is_revoked(FOUNDER.admit(ALICE.identity.public, ALL_ROLES, b"", NOW_S))  # it promotes nobody
+        # it promotes nobody
+        assert known.is_revoked(FOUNDER.admit(ALICE.identity.public, ALL_ROLES, b"", NOW_S))
 
 
 def test_no_extension_for_who_is_revoked_or_expired_or_asks_too_much() -> None:

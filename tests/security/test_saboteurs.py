@@ -1,4 +1,6 @@
-"""The validator alone against saboteurs: the worlds of `simulations.experiments.sabotage`, cheap enough for many seeds."""
+"""The validator alone against saboteurs: the worlds of `simulations.experiments.sabotage`, cheap
+enough for many seeds.
+"""
 
 from __future__ import annotations
 
@@ -25,9 +27,21 @@ def validator_of(trust: Trust, rng: random.Random, share: float = TRUSTED_SHARE)
     return Validator(Mode(2, share, TRUST_RESULTS), ME, trust, rng, lambda right, other: "", 0.0)
 
 
-def job(kind: Saboteur, peers: list[PeerId], tasks: int, caught: list[PeerId], rng: random.Random, total: Counter[str]) -> bool:
+def job(
+    kind: Saboteur,
+    peers: list[PeerId],
+    tasks: int,
+    caught: list[PeerId],
+    rng: random.Random,
+    total: Counter[str],
+) -> bool:
     """Run a job of which the last two peers are saboteurs. Return whether it has finished."""
-    validator, begun, runs, relied = validator_of(Trust(quarantined=caught), rng), 0, Counter[PeerId](), set[frozenset[PeerId]]()
+    validator, begun, runs, relied = (
+        validator_of(Trust(quarantined=caught), rng),
+        0,
+        Counter[PeerId](),
+        set[frozenset[PeerId]](),
+    )
     queues: dict[PeerId, list[int]] = {peer: [] for peer in peers}
     lost: list[int] = []
     end, total["late runs"] = total["results"] + tasks, 0
@@ -48,10 +62,14 @@ def job(kind: Saboteur, peers: list[PeerId], tasks: int, caught: list[PeerId], r
             runs[peer] += 1
             total["late runs"] += task >= tasks // 2
             lies = peer in peers[-2:] and runs[peer] > kind.honest and rng.random() < kind.share
-            votes[task] = Vote(peer, peer, (b"wrong" if kind.colludes else peer) if lies else b"right", probed=True)
+            votes[task] = Vote(
+                peer, peer, (b"wrong" if kind.colludes else peer) if lies else b"right", probed=True
+            )
         del queue[:BATCH]
         now = Conditions(able, TASK_S, step // len(peers) * BATCH * TASK_S, begun < tasks)
-        decisions = validator.take(0, votes, now) + (validator.sweep(0, now) if step % (20 * len(peers)) == 0 else [])
+        decisions = validator.take(0, votes, now) + (
+            validator.sweep(0, now) if step % (20 * len(peers)) == 0 else []
+        )
         relied.update(frozenset(vote.peer for vote in each.ruling.witnesses) for each in decisions)
         if caught and any(map({*caught}.issuperset, relied)):
             return False
@@ -72,22 +90,38 @@ def world(kind: Saboteur, seed: int, peers: int, tasks: int) -> Counter[str]:
 
 @pytest.mark.parametrize("seed", range(3))
 def test_peer_that_turns_liar_once_trusted_gets_nothing_through(seed: int) -> None:
-    assert world(KINDS["once-trusted"]._replace(colludes=False), seed, peers=5, tasks=1500)["wrong"] == 0
+    assert (
+        world(KINDS["once-trusted"]._replace(colludes=False), seed, peers=5, tasks=1500)["wrong"]
+        == 0
+    )
 
 
-def test_no_long_stretch_of_a_batch_escapes_the_sample_and_nothing_leaves_before_its_check() -> None:
-    validator, now = validator_of(Trust({A: TRUST_RESULTS}), random.Random(1)), Conditions({A: A, B: B}, 0.0, 0.0)
+def test_no_long_stretch_of_a_batch_escapes_the_sample_and_nothing_leaves_before_its_check() -> (
+    None
+):
+    validator, now = (
+        validator_of(Trust({A: TRUST_RESULTS}), random.Random(1)),
+        Conditions({A: A, B: B}, 0.0, 0.0),
+    )
     assert not validator.take(0, {task: Vote(A, A, b"right") for task in range(512)}, now)
     assert not validator.sweep(0, now := now._replace(now_s=LAG_S))
     sample = validator.due[B].of(0)
     assert max(hi - lo for lo, hi in sample.gaps(0, 512)) < 64
-    assert len(validator.take(0, {task: Vote(B, B, b"right") for task in sample.indexes()}, now)) == 512
+    assert (
+        len(validator.take(0, {task: Vote(B, B, b"right") for task in sample.indexes()}, now))
+        == 512
+    )
 
 
 def test_results_do_not_wait_long_for_later_ones() -> None:
-    validator, now = validator_of(Trust({A: TRUST_RESULTS}), random.Random(1), 0.0), Conditions({A: A}, 0.0, 0.0, queued=True)
+    validator, now = (
+        validator_of(Trust({A: TRUST_RESULTS}), random.Random(1), 0.0),
+        Conditions({A: A}, 0.0, 0.0, queued=True),
+    )
     assert not validator.take(0, {0: Vote(A, A, b"right")}, now)
-    assert [each.ruling.basis for each in validator.sweep(0, now._replace(now_s=LAG_S))] == [Basis.TRUSTED]
+    assert [each.ruling.basis for each in validator.sweep(0, now._replace(now_s=LAG_S))] == [
+        Basis.TRUSTED
+    ]
 
 
 @pytest.mark.long
@@ -95,9 +129,20 @@ def test_results_do_not_wait_long_for_later_ones() -> None:
 @pytest.mark.parametrize("share", [1, 0.3, 0.1, 0.03, 0.02, 0.01, 0.003])
 def test_a_tenth_of_saboteurs_at_any_rate(share: float) -> None:
     tasks = 10_000
-    worlds = [world(KINDS["once-trusted"]._replace(share=share), seed, len(PEERS), tasks) for seed in range(30)]
-    total, each = sum(worlds, Counter[str]()), sorted(1000 * found["wrong"] / found["results"] for found in worlds)
-    wrong, extra = 1000 * total["wrong"] / total["results"], 2 * total["late runs"] / tasks / len(worlds) - 1
-    print(f"{share}: {wrong:.2f} in 1,000, at worst {each[-1]:.2f}, over 1 in {sum(x > 1 for x in each)} worlds; {extra:.1%}")
+    worlds = [
+        world(KINDS["once-trusted"]._replace(share=share), seed, len(PEERS), tasks)
+        for seed in range(30)
+    ]
+    total, each = (
+        sum(worlds, Counter[str]()),
+        sorted(1000 * found["wrong"] / found["results"] for found in worlds),
+    )
+    wrong, extra = (
+        1000 * total["wrong"] / total["results"],
+        2 * total["late runs"] / tasks / len(worlds) - 1,
+    )
+    print(
+        f"{share}: {wrong:.2f} in 1,000, at worst {each[-1]:.2f}, over 1 in {sum(x > 1 for x in each)} worlds; {extra:.1%}"
+    )
     assert wrong <= 1
     assert extra <= 0.15

@@ -63,7 +63,9 @@ def test_cells_of_a_table_have_not_even_colours() -> None:
 
 def on_a_terminal(peer: Peer, *words: str) -> str:
     ours, theirs = pty.openpty()
-    with subprocess.Popen([*PROGRAM, *words], stdout=theirs, stderr=theirs, env=peer.environment(), cwd=peer.folder):
+    with subprocess.Popen(
+        [*PROGRAM, *words], stdout=theirs, stderr=theirs, env=peer.environment(), cwd=peer.folder
+    ):
         os.close(theirs)
         data = b""
         with open(ours, "rb", buffering=0) as terminal, contextlib.suppress(OSError):
@@ -78,7 +80,9 @@ def test_a_job_can_not_drive_the_terminal_and_a_pipe_gets_every_byte(tmp_path: P
     with Grid(tmp_path) as grid:
         peer = grid.found()
         script = f"import grid\nE = {EVIL!a}\nlist(grid.map(print, [E]))\nopen(E, 'w').close()\nraise ValueError(E)"
-        assert peer.job(script, "--name", EVIL).out == peer("logs", "--task", "0:0").out == f"{EVIL}\n"
+        assert (
+            peer.job(script, "--name", EVIL).out == peer("logs", "--task", "0:0").out == f"{EVIL}\n"
+        )
         for words in (["logs", "--task", "0:0"], ["logs"], ["result"]):
             text = on_a_terminal(peer, *words)
             assert "\x1b[0m" in text.rpartition("\x1b[31mred")[2]
@@ -100,5 +104,8 @@ def test_a_flood_of_log_entries_is_counted_and_hides_no_other() -> None:
     log(2, "the disk is full")
     now_s = 61.0
     log(1, "again")
-    assert entries[WARNINGS[1] :] == ["error: the disk is full", "error: (after 500 more like it) again"]
+    assert entries[WARNINGS[1] :] == [
+        "error: the disk is full",
+        "error: (after 500 more like it) again",
+    ]
     assert len(entries[0]) < ENTRY_CHARS_MAX + 20

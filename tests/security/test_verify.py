@@ -21,7 +21,16 @@ from msgspec.structs import replace
 from dht.core.identity import BadSignature, Identity, PeerId
 from dht.core.membership import ROLES, Membership
 from grid.api.pickling import serialize
-from grid.ipc.verification import CHANCE, CLOCK, LOCAL, MACHINE, NUMERIC, TRUST_RESULTS, Mode, parse_mode
+from grid.ipc.verification import (
+    CHANCE,
+    CLOCK,
+    LOCAL,
+    MACHINE,
+    NUMERIC,
+    TRUST_RESULTS,
+    Mode,
+    parse_mode,
+)
 from grid.peer.policy.quarantine import Quarantine
 from grid.protocol.errors import RefusedError
 from grid.protocol.evidence import QUARANTINE_S, RECEIPT_DOMAIN, Receipt
@@ -47,9 +56,18 @@ SEEN: list[int] = []
 class Panel:
     """A validator, and peers that run at once what it asks for. Each is its own owner."""
 
-    def __init__(self, *peers: PeerId, share: float = 1.0, seed: int = 0, trust: Trust | None = None, cause: str = "") -> None:
+    def __init__(
+        self,
+        *peers: PeerId,
+        share: float = 1.0,
+        seed: int = 0,
+        trust: Trust | None = None,
+        cause: str = "",
+    ) -> None:
         mode = Mode(2, share, TRUST_RESULTS)
-        self.validator = Validator(mode, ME, trust or Trust(), random.Random(seed), lambda right, other: cause, 0.0)
+        self.validator = Validator(
+            mode, ME, trust or Trust(), random.Random(seed), lambda right, other: cause, 0.0
+        )
         self.now = Conditions({peer: peer for peer in peers}, 0.0, 100.0)
         self.task = 0
 
@@ -57,7 +75,13 @@ class Panel:
         """A peer runs a new task. Return what comes of it."""
         self.task += 1
         while peer is not None:
-            vote = Vote(peer, self.now.able[peer], b"wrong" if peer in liars else b"right", probed=True, reads=reads)
+            vote = Vote(
+                peer,
+                self.now.able[peer],
+                b"wrong" if peer in liars else b"right",
+                probed=True,
+                reads=reads,
+            )
             for decision in self.validator.take(0, {self.task: vote}, self.now):
                 return decision
             peer = self.validator.ballots[0][self.task].checker
@@ -104,48 +128,71 @@ def test_leader_without_slots_goes_by_the_majority_and_never_by_a_tie() -> None:
 
 def test_time_stamps_that_agree_by_chance_convict_nobody() -> None:
     decision = Panel(ME, A, B).decide(A, A, reads=CLOCK)
-    assert (decision.liars, [cause for _, cause in decision.ruling.dissent]) == ([], ["it reads the clock"])
+    assert (decision.liars, [cause for _, cause in decision.ruling.dissent]) == (
+        [],
+        ["it reads the clock"],
+    )
 
 
 @pytest.mark.parametrize("witnesses", [(ME, B), (ME,)])
-def test_later_leader_fails_the_job_when_it_catches_a_peer_that_an_earlier_one_trusted(witnesses: tuple[PeerId, ...]) -> None:
+def test_later_leader_fails_the_job_when_it_catches_a_peer_that_an_earlier_one_trusted(
+    witnesses: tuple[PeerId, ...],
+) -> None:
     failures: list[str] = []
 
     def lead(state: JobState) -> Account:
         recorder = SimpleNamespace(again=state.apply, tell=lambda key, text: None)
-        return Account(state.notes, cast(Any, recorder), lambda peers: b"+".join(peers).decode(), failures.append)
+        return Account(
+            state.notes,
+            cast(Any, recorder),
+            lambda peers: b"+".join(peers).decode(),
+            failures.append,
+        )
 
     first = lead(state := JobState())
     panel = Panel(ME, A, B, C, share=0.1, trust=first.trust)
-    assert first.enter("f", [panel.decide(C, C), *(panel.decide(A) for _ in range(2 * TRUST_RESULTS))])
+    assert first.enter(
+        "f", [panel.decide(C, C), *(panel.decide(A) for _ in range(2 * TRUST_RESULTS))]
+    )
     second = lead(decode_state(encode_state(state)))
     assert (second.describe(), second.trust.quarantined) == (first.describe(), [C])
     assert not second.enter("f", [Panel(A, *witnesses, trust=second.trust).decide(A, A)])
     assert "output may be wrong" in failures[0]
 
 
-def test_difference_that_may_have_grown_from_rounding_is_no_lie_but_fails_a_job_that_relied_on_it() -> None:
+def test_difference_that_may_have_grown_from_rounding_is_no_lie_but_fails_a_job_that_relied_on_it() -> (
+    None
+):
     def probed(value: Any) -> bytes:
         return result_hashes.join([pickle.dumps(value, 5)], NUMERIC)
 
-    assert [differences.explain(probed((1, 0.5)), probed(other)) for other in ((1, 0.7), (2, 0.7))] == [differences.DRIFT, ""]
+    assert [
+        differences.explain(probed((1, 0.5)), probed(other)) for other in ((1, 0.7), (2, 0.7))
+    ] == [differences.DRIFT, ""]
     failures: list[str] = []
     account = Account({}, cast(Any, SimpleNamespace(again=id, tell=max)), str, failures.append)
     panel = Panel(ME, A, B, share=0.1, trust=account.trust, cause=differences.DRIFT)
-    assert account.enter("f", [panel.decide(A, A), *(panel.decide(A) for _ in range(2 * TRUST_RESULTS))])
+    assert account.enter(
+        "f", [panel.decide(A, A), *(panel.decide(A) for _ in range(2 * TRUST_RESULTS))]
+    )
     assert not account.enter("f", [panel.decide(A, A) for _ in range(100)])
     assert (account.trust.quarantined, account.trust.streaks[A]) == ([], 0)
     assert differences.DRIFT in failures[0]
 
 
 def member(sponsor: Membership, identity: Identity) -> Membership:
-    return Membership(sponsor.grid, identity, sponsor.admit(identity.public, ROLES["member"], b"", NOW_S))
+    return Membership(
+        sponsor.grid, identity, sponsor.admit(identity.public, ROLES["member"], b"", NOW_S)
+    )
 
 
 def test_owners_that_a_member_makes_up_count_as_that_member() -> None:
     minter, other = member(MEMBERSHIP, THIEF), member(MEMBERSHIP, OTHER)
     puppet = member(minter, Identity(b"1" * 32))
-    owners, members = Owners({other.owner}), (member(puppet, Identity(b"2" * 32)), puppet, minter, other, MEMBERSHIP)
+    owners, members = (
+        Owners({other.owner}),
+        (member(puppet, Identity(b"2" * 32)), puppet, minter, other, MEMBERSHIP),
+    )
     assert [owners.of(each.chain) for each in members] == [THIEF.id] * 3 + [OTHER.id, LEADER.id]
 
 
@@ -157,7 +204,13 @@ def test_evidence_is_checked_by_all_and_binds_only_its_judges_owner(tmp_path: Pa
     sent: list[Evidence] = []
 
     def quarantine(who: Membership, now_s: float = NOW_S) -> Quarantine:
-        return Quarantine(tmp_path / who.owner.hex(), who, lambda: now_s, lambda _, each: sent.append(each), lambda: [A])
+        return Quarantine(
+            tmp_path / who.owner.hex(),
+            who,
+            lambda: now_s,
+            lambda _, each: sent.append(each),
+            lambda: [A],
+        )
 
     judge, other = quarantine(MEMBERSHIP), member(MEMBERSHIP, OTHER)
     wrong, own, witness = receipt(THIEF, b"w"), receipt(LEADER, b"r"), receipt(OTHER, b"r")
@@ -177,7 +230,10 @@ def test_evidence_is_checked_by_all_and_binds_only_its_judges_owner(tmp_path: Pa
     with pytest.raises(RefusedError):
         quarantine(other).hear(A, replace(evidence, chain=other.chain))
     quarantine(other).hear(A, evidence)
-    assert [quarantine(other).bars(owner.id, THIEF.id) for owner in (LEADER, OTHER)] == [True, False]
+    assert [quarantine(other).bars(owner.id, THIEF.id) for owner in (LEADER, OTHER)] == [
+        True,
+        False,
+    ]
     assert not quarantine(other, NOW_S + QUARANTINE_S).findings()
 
 
@@ -240,12 +296,18 @@ def test_damaged_results_are_refused_or_have_other_hashes() -> None:
         data[rng.randrange(len(data))] = rng.randrange(256)
         differences.explain(whole, bytes(data))
         with suppress(RefusedError):
-            for value, right, part in zip(values, singles, cast(list[bytes], result_hashes.split(bytes(data), 3)), strict=True):
+            for value, right, part in zip(
+                values, singles, cast(list[bytes], result_hashes.split(bytes(data), 3)), strict=True
+            ):
                 differences.explain(right, part)
-                assert result_hashes.hash_of(part) != result_hashes.hash_of(right) or serialize.load_results(part) == [value]
+                assert result_hashes.hash_of(part) != result_hashes.hash_of(
+                    right
+                ) or serialize.load_results(part) == [value]
 
 
-@pytest.mark.parametrize("text", ["spot", "spot:0%", "spot:101%", "spot:nan%", "quorum:1", "quorum:10", "all"])
+@pytest.mark.parametrize(
+    "text", ["spot", "spot:0%", "spot:101%", "spot:nan%", "quorum:1", "quorum:10", "all"]
+)
 def test_mode_that_makes_no_sense_is_refused(text: str) -> None:
     with pytest.raises(ValueError, match="quorum:N"):
         parse_mode(text)

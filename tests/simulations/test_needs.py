@@ -36,7 +36,9 @@ long = pytest.mark.long
 
 
 class Story(test_takeover.Story):
-    """The script begins a slow map, waits for `go`, needs the feature, and then uses it in a map."""
+    """The script begins a slow map, waits for `go`, needs the feature, and then uses it in a
+    map.
+    """
 
     def prepare(self, monkeypatch, releases, in_task):
         self.releases = {f"h{number}": letter for number, letter in enumerate(releases)}
@@ -75,7 +77,8 @@ class Story(test_takeover.Story):
 
         async def run_task(worker, function, argument):
             self.ran.setdefault(function.name, set()).add(here.get().name)
-            if function.name == "asks" and here.get().name != "h0":  # The request has to be relayed.
+            # The request has to be relayed.
+            if function.name == "asks" and here.get().name != "h0":
                 await need(worker.session)
             return await task(worker, function, argument)
 
@@ -85,7 +88,9 @@ class Story(test_takeover.Story):
                 assert self.names(replica.members) <= self.capable
 
         async def checked_message(router, peer, data):
-            assert self.releases[here.get().name] != "o" or not isinstance(messages.decode(data), messages.Needs)
+            assert self.releases[here.get().name] != "o" or not isinstance(
+                messages.decode(data), messages.Needs
+            )
             await on_message(router, peer, data)
 
         self.downgraded = False
@@ -93,7 +98,11 @@ class Story(test_takeover.Story):
         monkeypatch.setattr(children._Worker, "_task", run_task)
         monkeypatch.setattr(Replica, "_apply", checked_apply)
         monkeypatch.setattr(MessageRouter, "on_message", checked_message)
-        monkeypatch.setattr(Profile, "hello", lambda it: replace(hello(it), features=RELEASES[self.releases[it.name]]))
+        monkeypatch.setattr(
+            Profile,
+            "hello",
+            lambda it: replace(hello(it), features=RELEASES[self.releases[it.name]]),
+        )
 
     @property
     def capable(self):
@@ -111,10 +120,22 @@ class Story(test_takeover.Story):
     async def submit(self, needs=(), **options):
         archive, told = self.folder / "job.tar", {}
         world._pack(archive, f'["{JOB.program}", {JOB.tasks}, {JOB.mean_s}]'.encode())
-        submission = {"name": "job", "script": "job.py", "argv": [], "code": str(archive), "python": python_minor()}
+        submission = {
+            "name": "job",
+            "script": "job.py",
+            "argv": [],
+            "code": str(archive),
+            "python": python_minor(),
+        }
         submission |= {"needs": needs, "options": {"alone-after": 5.0, **options}}
-        await self.hosts[0].ask("submit", {"submission": submission, "detach": True}, lambda _, data, body: told.update(data))
-        self.job = SimJob(0, JOB, serial(JOB.program, JOB.tasks, JOB.mean_s), self.hosts[0], told["job"])
+        await self.hosts[0].ask(
+            "submit",
+            {"submission": submission, "detach": True},
+            lambda _, data, body: told.update(data),
+        )
+        self.job = SimJob(
+            0, JOB, serial(JOB.program, JOB.tasks, JOB.mean_s), self.hosts[0], told["job"]
+        )
         self.jobs.append(self.job)
         self.checks.accepted(self.job)
         return told
@@ -146,7 +167,9 @@ def play(monkeypatch):
                 story.plot = plot
                 return story
 
-            violations = world.run(Scenario("needs", "", peers=len(releases)), seed, make=make).violations
+            violations = world.run(
+                Scenario("needs", "", peers=len(releases)), seed, make=make
+            ).violations
             assert not violations, "\n".join(violations)
 
     return play
@@ -157,7 +180,11 @@ def test_a_need_in_the_spec_keeps_other_machines_out_from_the_start(play):
         told = await story.submit([FEATURE])
         assert told["copies"] == [new.name]
         assert (await story.ask(old, "show"))["needs"] == [FEATURE]
-        (text,) = [each["text"] for each in (await story.ask(old, "explain"))["reasons"] if each["code"] == "no-feature"]
+        (text,) = [
+            each["text"]
+            for each in (await story.ask(old, "explain"))["reasons"]
+            if each["code"] == "no-feature"
+        ]
         assert all(word in text for word in (old.name, this.name, FEATURE, "update"))
         assert new.name not in text
         assert text in told["notes"]
@@ -199,7 +226,9 @@ def test_a_helper_passes_no_tasks_to_a_machine_without_the_feature(play):
         await story.submit(replicas=1)
         await story.use()
         late.start(story.nursery)  # It has no replica and was not told when the need arose.
-        await story.until(lambda: late.name in story.ran.get("slow", set()) | story.ran.get("new", set()))
+        await story.until(
+            lambda: late.name in story.ran.get("slow", set()) | story.ran.get("new", set())
+        )
         steal = messages.encode(messages.Steal(bytes.fromhex(story.job.id), 1, 4))
         for victim in (laptop, new, late):
             with pytest.raises(RemoteError, match="only a peer that runs the job"):
@@ -233,7 +262,10 @@ MOMENTS = [-1.0, 0.0, 0.1, 0.3, 0.6, 0.9, 1.2, 1.5, 1.8, 3.0]
 """Seconds from the request to the death. The group changes one member every quarter of a second."""
 
 
-@pytest.mark.parametrize("after_s", [pytest.param(s, marks=long if s in (-1.0, 0.9, 3.0) else pytest.mark.full) for s in MOMENTS])
+@pytest.mark.parametrize(
+    "after_s",
+    [pytest.param(s, marks=long if s in (-1.0, 0.9, 3.0) else pytest.mark.full) for s in MOMENTS],
+)
 def test_the_leader_dies_before_during_or_after_the_need(play, after_s):
     async def plot(story, laptop, *others):
         await story.submit(replicas=3)
@@ -305,7 +337,12 @@ def test_a_replica_that_has_lost_the_feature_stops_at_the_need(play):
         story.releases[one.name], story.downgraded = "t", True
         story.ran.pop("new", None)  # It had the feature until now.
         one.start(story.nursery)
-        await story.until(lambda: story.names(story.replica(laptop).members) == story.capable and one.name not in story.keepers())
+        await story.until(
+            lambda: (
+                story.names(story.replica(laptop).members) == story.capable
+                and one.name not in story.keepers()
+            )
+        )
         await story.ends_well(laptop)
 
     play(plot, "NNN")

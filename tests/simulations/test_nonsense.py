@@ -44,7 +44,12 @@ from simulations.host import memberships
 from simulations.scenario import Job, Scenario
 from simulations.world import World
 
-SCENARIO = Scenario("nonsense", "", peers=3, job=(Job("mixed", 200, 0.5, submitter=0), Job("mixed", 20, 0.2, submitter=1)))
+SCENARIO = Scenario(
+    "nonsense",
+    "",
+    peers=3,
+    job=(Job("mixed", 200, 0.5, submitter=0), Job("mixed", 20, 0.2, submitter=1)),
+)
 MESSAGES = 500
 PAUSE_S = 0.02
 ALLOWED = ("logged on h2", "a child on", "job 0", "the ledger:", "broke a rule and is given up")
@@ -63,7 +68,9 @@ ANSWERS: dict[type, Any] = {
 
 
 class Hostile(World):
-    """The third member leads a job, or helps with it, and sends nonsense about it; then it is gone, and there is another job."""
+    """The third member leads a job, or helps with it, and sends nonsense about it; then it is gone,
+    and there is another job.
+    """
 
     async def run(self) -> None:
         admit = memberships(random.Random(f"grid {self.seed}"))
@@ -72,7 +79,9 @@ class Hostile(World):
         async with trio.open_nursery() as self.nursery:
             await self._begin()
             first = SCENARIO.job[0]
-            await self._submit(0, msgspec.structs.replace(first, submitter=2) if self.seed % 2 else first)
+            await self._submit(
+                0, msgspec.structs.replace(first, submitter=2) if self.seed % 2 else first
+            )
             await trio.sleep(2)
             with trio.move_on_after(MESSAGES * PAUSE_S + 60):
                 await self.talk()
@@ -80,7 +89,9 @@ class Hostile(World):
             for host in self.hosts[:2]:
                 if not host.up or host.peer is None:
                     self.violation(f"the peer on {host.name} ended")
-            self.violations = [each for each in self.violations if not any(text in each for text in ALLOWED)]
+            self.violations = [
+                each for each in self.violations if not any(text in each for text in ALLOWED)
+            ]
             await self._submit(1, SCENARIO.job[1])
             if not await self.until(lambda: len(self.jobs[1].outcomes) == 2, 60.0):
                 self.violation("no work gets done any more")
@@ -96,12 +107,25 @@ class Hostile(World):
         assert entry is not None
         others = [PeerId(host.identity.id) for host in self.hosts[:2]]
         replica = peer.replicas.get(job)
-        known = [job, job, *(bytes(host.identity.id) for host in self.hosts), entry.spec.code.id, b"", b""]
+        known = [
+            job,
+            job,
+            *(bytes(host.identity.id) for host in self.hosts),
+            entry.spec.code.id,
+            b"",
+            b"",
+        ]
         if replica is not None:
             known += [stage.function for stage in replica.job_state.stages.values()]
         rng = random.Random(self.seed)
         structs = [entry.announcement.spec, entry.announcement.proof, entry.announcement.branch]
-        named = {"job": [job], "epoch": [entry.announcement.epoch], "to": others, "stage": [0, 1], "leader": others}
+        named = {
+            "job": [job],
+            "epoch": [entry.announcement.epoch],
+            "to": others,
+            "stage": [0, 1],
+            "leader": others,
+        }
         nonsense = Nonsense(rng, peer.identity, known, structs, named)
         handled = peer.router._handle
 
@@ -142,8 +166,11 @@ class Hostile(World):
 @pytest.mark.parametrize("seed", [1, 2])
 def test_a_member_that_talks_nonsense_ends_no_peer(seed: int) -> None:
     violations = world.run(SCENARIO, seed, make=Hostile).violations
-    # The leader tells why the member "can't help", which moves all that the first job writes to stderr later.
-    assert [each for each in violations if "job 0's fd 2, which no serial run prints" not in each] == []
+    # The leader tells why the member "can't help", which moves all that the first job writes to
+    # stderr later.
+    assert [
+        each for each in violations if "job 0's fd 2, which no serial run prints" not in each
+    ] == []
 
 
 class Untold(World):
@@ -162,7 +189,9 @@ class Untold(World):
             self.nursery.cancel_scope.cancel()
 
 
-def test_an_outcome_that_can_not_be_told_is_a_failure_for_all_who_follow(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_outcome_that_can_not_be_told_is_a_failure_for_all_who_follow(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     packed = iter([ValueError("too much")])
 
     def pack(shown: dict[str, Any]) -> bytes:
@@ -179,4 +208,6 @@ def test_an_outcome_that_can_not_be_told_is_a_failure_for_all_who_follow(monkeyp
 
     report = world.run(SCENARIO, 1, make=make)
     assert made[0].told == ["the job's outcome can't be kept: ValueError: too much"] * 3
-    assert [each for each in report.violations if "can't be told" not in each and "job 0" not in each] == []
+    assert [
+        each for each in report.violations if "can't be told" not in each and "job 0" not in each
+    ] == []

@@ -1,4 +1,6 @@
-"""Bugs put into the product on purpose: the checkers must find each, within 200 seeds of a scenario in which it does harm."""
+"""Bugs put into the product on purpose: the checkers must find each, within 200 seeds of a scenario
+in which it does harm.
+"""
 
 from __future__ import annotations
 
@@ -20,4 +22,6 @@ def test_planted_bug_is_caught(bug: str) -> None:
             planted = world.run(of, seed)
         if not planted.ok and world.run(of, seed).ok:  # it is the bug that was found
             return
-    pytest.fail(f"a product that {bug} ran {SEEDS} worlds of {of.name} without a violation of its own")
+    pytest.fail(
+        f"a product that {bug} ran {SEEDS} worlds of {of.name} without a violation of its own"
+    )

@@ -1,4 +1,6 @@
-"""Ended jobs in a simulated grid: they outlive a crash, expire by each machine's clock, and are forgotten."""
+"""Ended jobs in a simulated grid: they outlive a crash, expire by each machine's clock, and are
+forgotten.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""A machine that can't start a job passes it on or waits. The job fails only if it never started."""
+"""A machine that can't start a job passes it on or waits. The job fails only if it never
+started.
+"""
 
 from __future__ import annotations
 
@@ -48,11 +50,19 @@ class Story(world.World):
         """Submit the job as `grid submit -d` does. Return what the user is told."""
         archive, told = self.folder / "job.tar", {}
         world._pack(archive, f'["{JOB.program}", {JOB.tasks}, {JOB.mean_s}]'.encode())
-        submission = {"name": "job", "script": "job.py", "argv": [], "code": str(archive), "python": python_minor()}
+        submission = {
+            "name": "job",
+            "script": "job.py",
+            "argv": [],
+            "code": str(archive),
+            "python": python_minor(),
+        }
         submission |= {"env": {"TOKEN": "sealed"}, "options": {"alone-after": 5.0, **options}}
         params = {"submission": submission, "detach": True}
         await self.hosts[0].ask("submit", params, lambda name, data, body: told.update(data))
-        self.job = SimJob(0, JOB, serial(JOB.program, JOB.tasks, JOB.mean_s), self.hosts[0], told["job"])
+        self.job = SimJob(
+            0, JOB, serial(JOB.program, JOB.tasks, JOB.mean_s), self.hosts[0], told["job"]
+        )
         self.jobs.append(self.job)
         self.checks.accepted(self.job)
         return told
@@ -73,7 +83,9 @@ class Story(world.World):
         return shown["names"][shown["leader"]]
 
     async def waits(self, host):
-        """Return the lines of `grid explain` once the job waits and all machines have been tried."""
+        """Return the lines of `grid explain` once the job waits and all machines have been
+        tried.
+        """
         with trio.fail_after(60):
             while True:
                 await trio.sleep(2)
@@ -100,7 +112,9 @@ def disable(*hosts, step="workspace"):
         host.fails_at = step
 
 
-@pytest.mark.parametrize("step", ["workspace", pytest.param("worker", marks=long), pytest.param("driver", marks=long)])
+@pytest.mark.parametrize(
+    "step", ["workspace", pytest.param("worker", marks=long), pytest.param("driver", marks=long)]
+)
 def test_the_only_replica_that_can_start_the_job_gets_it(step):
     async def plot(story, laptop, *others):
         disable(*others[:-1], step=step)
@@ -269,7 +283,9 @@ def test_only_the_leader_or_the_submitter_has_a_job_prepared():
         request = encode(Prepare(job, one.peer.replicas.get(job).key))
         with pytest.raises(RemoteError, match="only the leader or the submitter"):
             await one.peer.mesh.request(two.identity.id, request, 1.0)
-        assert isinstance(decode(await laptop.peer.mesh.request(two.identity.id, request, 1.0)), Prepared)
+        assert isinstance(
+            decode(await laptop.peer.mesh.request(two.identity.id, request, 1.0)), Prepared
+        )
 
     play(plot, 3)
 

@@ -1,4 +1,6 @@
-"""One member lies about who leads a job, or that it is over. The job ends as if it had said nothing."""
+"""One member lies about who leads a job, or that it is over. The job ends as if it had said
+nothing.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +19,18 @@ from grid.protocol.branches import END_MAX, Branch, LeaderProof, endorse
 from grid.protocol.gossip.announcements import sign_announcement
 from grid.protocol.job import FINISHED, RUNNING, JobId
 from grid.protocol.lineage import extend
-from grid.protocol.messages import Announcement, Ask, Dismissed, Enlist, Mail, Nothing, Steal, Survey, Surveyed, encode
+from grid.protocol.messages import (
+    Announcement,
+    Ask,
+    Dismissed,
+    Enlist,
+    Mail,
+    Nothing,
+    Steal,
+    Survey,
+    Surveyed,
+    encode,
+)
 from grid.replication.raft import messages as raft
 from grid.replication.raft_loop import STEPPED_DOWN
 from grid.transport.errors import TransportError
@@ -25,16 +38,22 @@ from simulations import world
 from simulations.host import Host, memberships
 from simulations.scenario import Job, Scenario
 
-SCENARIO = Scenario("usurpers", "", peers=6, job=(Job("arrivals", 90, 3.0, submitter=0, replicas=4),))
+SCENARIO = Scenario(
+    "usurpers", "", peers=6, job=(Job("arrivals", 90, 3.0, submitter=0, replicas=4),)
+)
 INVENTED = Branch().child(END_MAX, END_MAX, b"", b"", 1 << 30, 1 << 30)
 
 Lie = Callable[[Peer, JobId, Announcement, PeerId], Awaitable[None]]
 
 
-async def announce(branch: Branch, state: str, liar: Peer, job: JobId, true: Announcement, victim: PeerId) -> None:
+async def announce(
+    branch: Branch, state: str, liar: Peer, job: JobId, true: Announcement, victim: PeerId
+) -> None:
     me = liar.identity
     proof = LeaderProof((me.id,), (endorse(job, branch.name, 99, me.id, me),))
-    claim = Announcement(true.spec, 99, me.id, true.leader_address, 1, state, False, branch=branch, proof=proof)
+    claim = Announcement(
+        true.spec, 99, me.id, true.leader_address, 1, state, False, branch=branch, proof=proof
+    )
     liar.mesh.post(victim, encode(sign_announcement(claim, me)))
 
 
@@ -53,17 +72,31 @@ async def enlist(liar: Peer, job: JobId, true: Announcement, victim: PeerId) -> 
 
 async def write(liar: Peer, job: JobId, true: Announcement, victim: PeerId) -> None:
     if found := await liar.replicas.survey(victim, Survey(job, b"")):
-        liar.mesh.post(victim, encode(Mail(job, b"", 1, found.incarnation, raft.encode(raft.AppendEntries(99, 0, 0, 0)))))
+        liar.mesh.post(
+            victim,
+            encode(
+                Mail(job, b"", 1, found.incarnation, raft.encode(raft.AppendEntries(99, 0, 0, 0)))
+            ),
+        )
 
 
 async def depose(liar: Peer, job: JobId, true: Announcement, victim: PeerId) -> None:
     if true.leader not in liar.mesh.connected():  # then it could as well win the election
         return
-    claims = raft.AppendEntries(1, 0, 0, 0), raft.AppendEntries(99, 0, 0, 0), raft.AppendReply(99, False, 0)
+    claims = (
+        raft.AppendEntries(1, 0, 0, 0),
+        raft.AppendEntries(99, 0, 0, 0),
+        raft.AppendReply(99, False, 0),
+    )
     for replica in liar.replicas.all():
         for node in replica.raft.log.config.members:
-            for data in (STEPPED_DOWN, *map(raft.encode, (*claims, raft.RequestVote(99, 1 << 20, 98, force=True)))):
-                liar.mesh.post(victim, encode(Mail(job, b"", replica.node.incarnation, node.incarnation, data)))
+            for data in (
+                STEPPED_DOWN,
+                *map(raft.encode, (*claims, raft.RequestVote(99, 1 << 20, 98, force=True))),
+            ):
+                liar.mesh.post(
+                    victim, encode(Mail(job, b"", replica.node.incarnation, node.incarnation, data))
+                )
 
 
 class Usurped(world.World):
@@ -83,7 +116,9 @@ class Usurped(world.World):
             await self._submit(0, SCENARIO.job[0])
             await trio.sleep(2)
             await self.attack(JobId(bytes.fromhex(self.jobs[0].id)))
-            if not await self.until(lambda: len(self.jobs[0].outcomes) == len(self.followers), 120.0):
+            if not await self.until(
+                lambda: len(self.jobs[0].outcomes) == len(self.followers), 120.0
+            ):
                 self.violation("the job is lost")
             for host in self.followers:
                 await host.stop()
@@ -91,7 +126,9 @@ class Usurped(world.World):
 
     async def attack(self, job: JobId) -> None:
         peers = [host.peer for host in self.hosts if host.peer is not None]
-        liar = next(peer for peer in peers[1:] if (peer.replicas.get(job) is not None) == self.replica)
+        liar = next(
+            peer for peer in peers[1:] if (peer.replicas.get(job) is not None) == self.replica
+        )
         peers.remove(liar)
         for replica in liar.replicas.all():  # a leader that was really elected is believed
             replica.raft.may_stand = lambda: False  # type: ignore[method-assign]
@@ -132,8 +169,12 @@ class Usurped(world.World):
     ("lie", "replica"),
     [
         pytest.param(partial(announce, INVENTED, FINISHED), True, id="a branch that has ended"),
-        pytest.param(partial(announce, INVENTED, RUNNING), True, id="a branch", marks=pytest.mark.long),
-        pytest.param(partial(announce, Branch(), FINISHED), True, id="an epoch", marks=pytest.mark.long),
+        pytest.param(
+            partial(announce, INVENTED, RUNNING), True, id="a branch", marks=pytest.mark.long
+        ),
+        pytest.param(
+            partial(announce, Branch(), FINISHED), True, id="an epoch", marks=pytest.mark.long
+        ),
         pytest.param(dismiss, True, id="dismissals", marks=pytest.mark.long),
         pytest.param(enlist, True, id="new replicas", marks=pytest.mark.long),
         pytest.param(depose, True, id="a higher term", marks=pytest.mark.long),

@@ -16,7 +16,8 @@ from simulations.programs import PROGRAMS, serial
 from tests import PATIENCE_S
 
 LONG_ONES = [
-    pytest.param(*world, marks=pytest.mark.long) for world in (("leaders", 1), ("partitions", 2), ("suspend", 3), ("dht", 4))
+    pytest.param(*world, marks=pytest.mark.long)
+    for world in (("leaders", 1), ("partitions", 2), ("suspend", 3), ("dht", 4))
 ]
 """A scenario and its seed: a world that takes several seconds."""
 
@@ -26,7 +27,9 @@ def _hash(name: str, seed: int, hash_seed: int) -> str:
     code = f"from simulations import scenario, world; print(world.run(scenario.load({name!r}), {seed}).trace_hash)"
     environment = {**os.environ, "PYTHONHASHSEED": str(hash_seed)}
     command = [sys.executable, "-c", code]
-    done = subprocess.run(command, env=environment, capture_output=True, text=True, check=True, timeout=PATIENCE_S)
+    done = subprocess.run(
+        command, env=environment, capture_output=True, text=True, check=True, timeout=PATIENCE_S
+    )
     return done.stdout.strip()
 
 
@@ -45,7 +48,11 @@ QUICK = ("pair", "strict")
 
 
 @pytest.mark.parametrize(
-    "name", [name if name in QUICK else pytest.param(name, marks=pytest.mark.long) for name in scenario.names(swarm=True)]
+    "name",
+    [
+        name if name in QUICK else pytest.param(name, marks=pytest.mark.long)
+        for name in scenario.names(swarm=True)
+    ],
 )
 def test_scenario_runs_clean(name: str) -> None:
     report = world.run(scenario.load(name), 1)
@@ -85,7 +92,14 @@ def test_a_trace_tells_messages_syncs_and_releases() -> None:
 
 @pytest.mark.parametrize(
     ("name", "seed"),
-    [("points", 20238), ("points", 20564), ("suspend", 20189), ("oneway", 2), ("overnet", 20008), ("overnet", 30004)],
+    [
+        ("points", 20238),
+        ("points", 20564),
+        ("suspend", 20189),
+        ("oneway", 2),
+        ("overnet", 20008),
+        ("overnet", 30004),
+    ],
 )
 @pytest.mark.long
 def test_worlds_in_which_faults_were_found_stay_clean(name: str, seed: int) -> None:

@@ -1,4 +1,6 @@
-"""Copies of a job's blobs on several peers: real stores, fetchers, managers and holders; the mesh is a table."""
+"""Copies of a job's blobs on several peers: real stores, fetchers, managers and holders; the mesh
+is a table.
+"""
 
 from __future__ import annotations
 
@@ -63,7 +65,9 @@ class Machine:
 
 
 class World:
-    """A leader's copy manager (machine 0) and other machines; those not in `up` neither send nor get anything."""
+    """A leader's copy manager (machine 0) and other machines; those not in `up` neither send nor
+    get anything.
+    """
 
     def __init__(
         self,
@@ -90,7 +94,15 @@ class World:
         self.leader = machine
         others = [peer for peer in self.ids if peer in self.up and peer != machine.id]
         self.copies = CopyManager(
-            JOB, machine.id, machine.copy_holder, machine.post, others, self.ids[:3], machine.read, copies, result_copies
+            JOB,
+            machine.id,
+            machine.copy_holder,
+            machine.post,
+            others,
+            self.ids[:3],
+            machine.read,
+            copies,
+            result_copies,
         )
         return self.copies
 
@@ -128,7 +140,11 @@ class World:
 
     def keeping(self, blob: bytes) -> list[int]:
         """Machines that are up and keep it."""
-        return [n for n, machine in enumerate(self.machines) if machine.id in self.up and machine.pinned(blob)]
+        return [
+            n
+            for n, machine in enumerate(self.machines)
+            if machine.id in self.up and machine.pinned(blob)
+        ]
 
     async def until(self, condition: Callable[[], Any], limit_s: float = 5.0) -> None:
         """Virtual time: nothing happens between two looks that are this close."""
@@ -150,10 +166,13 @@ def world(nursery: trio.Nursery, tmp_path: Path, autojump_clock: MockClock) -> W
     return made
 
 
-# ---- copies ---------------------------------------------------------------------------------------------------------------
+# ---- copies
+# ---------------------------------------------------------------------------------------------------------------
 
 
-async def test_dear_result_gets_a_second_holder_and_a_cheap_one_does_not(world: World, autojump_clock: MockClock) -> None:
+async def test_dear_result_gets_a_second_holder_and_a_cheap_one_does_not(
+    world: World, autojump_clock: MockClock
+) -> None:
     dear, cheap = await put(world.leader, 1000, 1), await put(world.leader, 1000, 2)
     world.copies.made(dear.blob, 1000, 5.0)
     world.copies.made(cheap.blob, 1000, 1e-6)
@@ -176,7 +195,9 @@ async def test_job_that_wants_one_replica_gets_no_second_copies(
     assert world.copies.uncopied_bytes == 0
 
 
-async def test_helper_that_made_a_result_is_its_second_holder_without_a_copy(world: World, autojump_clock: MockClock) -> None:
+async def test_helper_that_made_a_result_is_its_second_holder_without_a_copy(
+    world: World, autojump_clock: MockClock
+) -> None:
     here = await put(world.leader, 300_000)
     await put(world.machines[4], 300_000)
     world.copies.made(here.blob, 300_000, 5.0, holders=[world.ids[4]])
@@ -184,12 +205,16 @@ async def test_helper_that_made_a_result_is_its_second_holder_without_a_copy(wor
     assert world.copied == []
 
 
-async def test_what_is_said_to_be_kept_survives_a_power_cut(world: World, autojump_clock: MockClock) -> None:
+async def test_what_is_said_to_be_kept_survives_a_power_cut(
+    world: World, autojump_clock: MockClock
+) -> None:
     small = await put(world.leader, 1000)  # in memory as yet
     large = await put(world.leader, 3 * CHUNK_BYTES)
     for stored in (small, large):
         world.copies.add(stored.blob, stored.blob_size, vital=True)
-    await world.until(lambda: all(len(world.copies.holders(each.blob)) == 3 for each in (small, large)))
+    await world.until(
+        lambda: all(len(world.copies.holders(each.blob)) == 3 for each in (small, large))
+    )
     for number in (0, 1, 2):
         machine = world.machines[number]
         machine.disk.lose_power()
@@ -198,7 +223,9 @@ async def test_what_is_said_to_be_kept_survives_a_power_cut(world: World, autoju
         assert await machine.store.intact(BlobId(large.blob))
 
 
-async def test_lost_holder_is_replaced_within_a_second(world: World, autojump_clock: MockClock) -> None:
+async def test_lost_holder_is_replaced_within_a_second(
+    world: World, autojump_clock: MockClock
+) -> None:
     stored = await put(world.leader)
     world.copies.made(stored.blob, stored.size, 5.0)
     await world.until(lambda: len(world.keeping(stored.blob)) == 2)
@@ -208,7 +235,9 @@ async def test_lost_holder_is_replaced_within_a_second(world: World, autojump_cl
     assert holder not in world.keeping(stored.blob)
 
 
-async def test_vital_blobs_are_kept_by_the_replicas(world: World, autojump_clock: MockClock) -> None:
+async def test_vital_blobs_are_kept_by_the_replicas(
+    world: World, autojump_clock: MockClock
+) -> None:
     stored = await put(world.leader)
     world.copies.add(stored.blob, stored.size, vital=True)
     await world.until(lambda: len(world.copies.holders(stored.blob)) == 3)
@@ -226,10 +255,13 @@ async def test_many_blobs_travel_in_few_messages(world: World, autojump_clock: M
     assert len(world.keeps) < 40
 
 
-# ---- durability -----------------------------------------------------------------------------------------------------------
+# ---- durability
+# -----------------------------------------------------------------------------------------------------------
 
 
-async def test_durable_returns_once_a_majority_of_the_replicas_keeps_all(world: World, autojump_clock: MockClock) -> None:
+async def test_durable_returns_once_a_majority_of_the_replicas_keeps_all(
+    world: World, autojump_clock: MockClock
+) -> None:
     blobs = {}
     for number in range(4):
         stored = await put(world.leader, 200_000, number, owner="submit:1")
@@ -239,7 +271,9 @@ async def test_durable_returns_once_a_majority_of_the_replicas_keeps_all(world: 
     assert all({0, 2} <= set(world.keeping(blob)) for blob in blobs)
 
 
-async def test_what_is_missing_is_told_while_files_are_copied(world: World, autojump_clock: MockClock) -> None:
+async def test_what_is_missing_is_told_while_files_are_copied(
+    world: World, autojump_clock: MockClock
+) -> None:
     large = await put(world.leader, 8 * CHUNK_BYTES, owner="submit:1")
     blobs, replicas = {large.blob: large.size}, world.ids[:3]
     assert await world.copies.missing_bytes(blobs, replicas) == large.size
@@ -251,7 +285,9 @@ async def test_what_is_missing_is_told_while_files_are_copied(world: World, auto
     assert await world.copies.missing_bytes(blobs, replicas) == 0
 
 
-async def test_durable_is_false_while_no_majority_can_be_reached(world: World, autojump_clock: MockClock) -> None:
+async def test_durable_is_false_while_no_majority_can_be_reached(
+    world: World, autojump_clock: MockClock
+) -> None:
     stored = await put(world.leader)
     world.down(1, 2)
     began_s = trio.current_time()
@@ -261,10 +297,13 @@ async def test_durable_is_false_while_no_majority_can_be_reached(world: World, a
     assert await world.copies.durable({stored.blob: stored.size}, world.ids[:3], 5.0)
 
 
-async def test_durable_counts_peers_that_keep_all_not_blobs_that_somebody_keeps(world: World, autojump_clock: MockClock) -> None:
+async def test_durable_counts_peers_that_keep_all_not_blobs_that_somebody_keeps(
+    world: World, autojump_clock: MockClock
+) -> None:
     first, second = await put(world.leader, 1000, 1), await put(world.leader, 1000, 2)
     blobs = {first.blob: 1000, second.blob: 1000}
-    for number, stored in ((1, first), (2, second)):  # each replica has the other's blob not, and takes none
+    # each replica has the other's blob not, and takes none
+    for number, stored in ((1, first), (2, second)):
         await put(world.machines[number], 1000, 1 if stored is first else 2)
         world.machines[number].copy_holder.bytes_max = 1000
     assert not await world.copies.durable(blobs, [world.ids[1], world.ids[2]], 5.0)
@@ -272,17 +311,22 @@ async def test_durable_counts_peers_that_keep_all_not_blobs_that_somebody_keeps(
     assert await world.copies.durable(blobs, [world.ids[1], world.ids[2]], 120.0)
 
 
-# ---- the holder -----------------------------------------------------------------------------------------------------------
+# ---- the holder
+# -----------------------------------------------------------------------------------------------------------
 
 
-async def test_share_for_kept_blobs_does_not_count_what_is_in_use_anyway(world: World, autojump_clock: MockClock) -> None:
+async def test_share_for_kept_blobs_does_not_count_what_is_in_use_anyway(
+    world: World, autojump_clock: MockClock
+) -> None:
     helper = world.machines[3]
     helper.copy_holder.bytes_max = 2500
     blobs = []
     for number in range(4):
         stored = await put(world.leader, 1000, number)
         blobs.append((stored.blob, 1000))
-    kept = [await helper.copy_holder.keep(JOB, blob, size, [world.leader.id]) for blob, size in blobs]
+    kept = [
+        await helper.copy_holder.keep(JOB, blob, size, [world.leader.id]) for blob, size in blobs
+    ]
     assert kept == [True, True, False, False]
     assert helper.copy_holder.kept_bytes == 2000
     mine = await put(helper, 1000, 3, owner="job")
@@ -293,7 +337,9 @@ async def test_share_for_kept_blobs_does_not_count_what_is_in_use_anyway(world: 
     assert helper.pinned(mine.blob)
 
 
-async def test_blob_of_another_size_than_said_is_refused(world: World, autojump_clock: MockClock) -> None:
+async def test_blob_of_another_size_than_said_is_refused(
+    world: World, autojump_clock: MockClock
+) -> None:
     helper = world.machines[3]
     stored = await put(helper, 1000)
     assert not await helper.copy_holder.keep(JOB, stored.blob, 999)
@@ -301,7 +347,9 @@ async def test_blob_of_another_size_than_said_is_refused(world: World, autojump_
     assert helper.copy_holder.kept_bytes == 0
 
 
-async def test_full_disk_is_answered_with_a_refusal_and_another_peer_takes_it(world: World, autojump_clock: MockClock) -> None:
+async def test_full_disk_is_answered_with_a_refusal_and_another_peer_takes_it(
+    world: World, autojump_clock: MockClock
+) -> None:
     for machine in world.machines[1:4]:
         machine.disk.free_bytes = 0
     stored = await put(world.leader, 300_000)
@@ -309,7 +357,9 @@ async def test_full_disk_is_answered_with_a_refusal_and_another_peer_takes_it(wo
     await world.until(lambda: world.keeping(stored.blob) == [0, 4], 10.0)
 
 
-async def test_release_ends_fetches_under_way_and_late_orders_pin_nothing(world: World, autojump_clock: MockClock) -> None:
+async def test_release_ends_fetches_under_way_and_late_orders_pin_nothing(
+    world: World, autojump_clock: MockClock
+) -> None:
     helper = world.machines[3]
     stored = await put(world.leader, 300_000)
     world.stalled.add(world.leader.id)
@@ -331,7 +381,9 @@ async def test_release_ends_fetches_under_way_and_late_orders_pin_nothing(world:
     assert await helper.copy_holder.keep(OTHER_JOB, stored.blob, 300_000, [world.leader.id])
 
 
-async def test_released_job_that_was_only_silent_may_come_back(world: World, autojump_clock: MockClock) -> None:
+async def test_released_job_that_was_only_silent_may_come_back(
+    world: World, autojump_clock: MockClock
+) -> None:
     helper = world.machines[3]
     stored = await put(helper)
     assert await helper.copy_holder.keep(JOB, stored.blob, stored.size)
@@ -340,7 +392,9 @@ async def test_released_job_that_was_only_silent_may_come_back(world: World, aut
     assert await helper.copy_holder.keep(JOB, stored.blob, stored.size)
 
 
-async def test_outcome_files_stay_when_the_job_is_over(world: World, autojump_clock: MockClock) -> None:
+async def test_outcome_files_stay_when_the_job_is_over(
+    world: World, autojump_clock: MockClock
+) -> None:
     helper = world.machines[1]
     file, result = await put(helper, 1000, 1), await put(helper, 1000, 2)
     for stored in (file, result):
@@ -365,10 +419,13 @@ async def test_too_many_orders_at_once_are_refused(
     assert {blob for answer in answers for blob in answer.blobs} == {blobs[0][0], blobs[1][0]}
 
 
-# ---- a later leader -------------------------------------------------------------------------------------------------------
+# ---- a later leader
+# -------------------------------------------------------------------------------------------------------
 
 
-async def test_new_leader_fetches_from_recorded_holders(world: World, autojump_clock: MockClock) -> None:
+async def test_new_leader_fetches_from_recorded_holders(
+    world: World, autojump_clock: MockClock
+) -> None:
     stored = await put(world.machines[4], 3 * CHUNK_BYTES + 5)
     body = await world.copies.fetch(stored)
     assert body is not None
@@ -378,7 +435,9 @@ async def test_new_leader_fetches_from_recorded_holders(world: World, autojump_c
     assert await world.copies.fetch(part) == bytes_of(3 * CHUNK_BYTES + 5)[10:110]
 
 
-async def test_new_leader_finds_the_copy_that_no_fact_tells_of(world: World, autojump_clock: MockClock) -> None:
+async def test_new_leader_finds_the_copy_that_no_fact_tells_of(
+    world: World, autojump_clock: MockClock
+) -> None:
     stored = await put(world.leader)
     world.copies.made(stored.blob, stored.size, 5.0)
     await world.until(lambda: len(world.keeping(stored.blob)) == 2)
@@ -397,13 +456,17 @@ async def test_later_leader_that_lacks_what_the_job_needs_gets_it_from_a_replica
     await world.until(lambda: world.keeping(stored.blob) == [0, 1, 2])
 
 
-async def test_recorded_results_get_their_second_holder_under_a_later_leader(world: World, autojump_clock: MockClock) -> None:
+async def test_recorded_results_get_their_second_holder_under_a_later_leader(
+    world: World, autojump_clock: MockClock
+) -> None:
     alone, paired = await put(world.machines[4], 1000, 1), await put(world.leader, 1000, 2)
     world.copies.made(paired.blob, 1000, 5.0)
     await world.until(lambda: len(world.keeping(paired.blob)) == 2)
     second = world.keeping(paired.blob)[1]
     world.copied.clear()
-    copies = world.lead(next(machine for n, machine in enumerate(world.machines) if n not in (0, second, 4)))
+    copies = world.lead(
+        next(machine for n, machine in enumerate(world.machines) if n not in (0, second, 4))
+    )
     world.nursery.start_soon(copies.run)
     copies.recorded([alone, paired])
     await world.until(lambda: all(len(copies.holders(each.blob)) == 2 for each in (alone, paired)))
@@ -411,7 +474,9 @@ async def test_recorded_results_get_their_second_holder_under_a_later_leader(wor
     assert len(world.copied) <= 2
 
 
-async def test_what_tasks_stored_gets_a_second_copy(world: World, autojump_clock: MockClock) -> None:
+async def test_what_tasks_stored_gets_a_second_copy(
+    world: World, autojump_clock: MockClock
+) -> None:
     stored = await put(world.machines[4], 1000)
     world.copies.have(world.ids[4], (stored.blob,), (), (1000,))
     world.copies.have(world.ids[4], (b"?" * 32,), (), (-1,))
@@ -427,7 +492,9 @@ async def test_whether_anybody_has_a_blob(world: World, autojump_clock: MockCloc
     assert [await world.copies.has(each) for each in (here, there)] == [True, False]
 
 
-async def test_dead_and_stalled_holders_cost_little_time(world: World, autojump_clock: MockClock) -> None:
+async def test_dead_and_stalled_holders_cost_little_time(
+    world: World, autojump_clock: MockClock
+) -> None:
     stored = await put(world.machines[4])
     world.stalled |= {world.ids[1], world.ids[2]}
     world.down(3)
@@ -437,11 +504,15 @@ async def test_dead_and_stalled_holders_cost_little_time(world: World, autojump_
     assert trio.current_time() - began_s < 2 * keeping.ASK_S + 1.0
     more = await put(world.machines[4], 1000, 7)
     began_s = trio.current_time()
-    assert await world.copies.fetch(Stored(more.blob, 1000, 0, 1000, tuple(world.ids[1:4]))) == bytes_of(1000, 7)
+    assert await world.copies.fetch(
+        Stored(more.blob, 1000, 0, 1000, tuple(world.ids[1:4]))
+    ) == bytes_of(1000, 7)
     assert trio.current_time() - began_s < 1.0  # whom nothing was heard of is asked last
 
 
-async def test_bytes_that_nobody_has_are_none_within_seconds(world: World, autojump_clock: MockClock) -> None:
+async def test_bytes_that_nobody_has_are_none_within_seconds(
+    world: World, autojump_clock: MockClock
+) -> None:
     began_s = trio.current_time()
     assert await world.copies.fetch(Stored(b"?" * 32, 1000, 0, 1000, (world.ids[3],))) is None
     assert trio.current_time() - began_s < 3 * keeping.ASK_S
@@ -449,7 +520,9 @@ async def test_bytes_that_nobody_has_are_none_within_seconds(world: World, autoj
     assert await world.copies.fetch(Stored(b"?" * 32, 10, 5, 0)) == b""
 
 
-async def test_blob_of_dead_peers_only_is_copied_once_one_is_back(world: World, autojump_clock: MockClock) -> None:
+async def test_blob_of_dead_peers_only_is_copied_once_one_is_back(
+    world: World, autojump_clock: MockClock
+) -> None:
     stored = await put(world.machines[4])
     world.down(4)
     world.copies.add(stored.blob, stored.size, copies=2, holders=[world.ids[4]])

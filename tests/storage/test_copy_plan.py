@@ -1,4 +1,6 @@
-"""Who shall hold copies of a job's blobs: each rule by itself, then all of them against a world of peers that come and go."""
+"""Who shall hold copies of a job's blobs: each rule by itself, then all of them against a world of
+peers that come and go.
+"""
 
 from __future__ import annotations
 
@@ -47,10 +49,15 @@ def obey(plan: CopyPlan, now_s: float = 0.0) -> dict[PeerId, list[bytes]]:
 
 def short(plan: CopyPlan) -> list[bytes]:
     """Blobs with fewer copies than wanted."""
-    return [each for each, blob in plan._blobs.items() if len(blob.holders) < max(blob.copies, len(blob.required))]
+    return [
+        each
+        for each, blob in plan._blobs.items()
+        if len(blob.holders) < max(blob.copies, len(blob.required))
+    ]
 
 
-# ---- what is worth a copy -----------------------------------------------------------------------------------------------
+# ---- what is worth a copy
+# -----------------------------------------------------------------------------------------------
 
 
 def test_speed_of_copies_is_that_of_the_last_ones() -> None:
@@ -81,7 +88,8 @@ def test_slow_link_gets_few_copies_at_a_time_and_more_patience() -> None:
     assert plan.wake_s() > 10.0 + 4 * 10
 
 
-# ---- whom to ask ----------------------------------------------------------------------------------------------------------
+# ---- whom to ask
+# ----------------------------------------------------------------------------------------------------------
 
 
 def test_who_has_the_bytes_already_is_asked_before_anyone_copies() -> None:
@@ -142,7 +150,9 @@ def test_in_flight_is_bounded_for_each_peer_and_in_bytes() -> None:
     for number in range(500):
         plan.add(name(number), 10, 3, near=(ME,))
     orders = asked(plan.plan(0.0))
-    assert {peer: len(blobs) for peer, blobs in orders.items()} == dict.fromkeys((ME, A, B), copy_plan.ASKS_PER_PEER_MAX)
+    assert {peer: len(blobs) for peer, blobs in orders.items()} == dict.fromkeys(
+        (ME, A, B), copy_plan.ASKS_PER_PEER_MAX
+    )
     large = table(A)
     for number in range(10):
         large.add(name(number), copy_plan.ASKED_BYTES_PER_PEER_MAX - 1, 2, near=(ME,))
@@ -176,7 +186,8 @@ def test_required_peers_are_asked_beyond_the_wanted_copies() -> None:
     assert asked(plan.plan(0.0)) == {D: [name(1)]}
 
 
-# ---- losses ---------------------------------------------------------------------------------------------------------------
+# ---- losses
+# ---------------------------------------------------------------------------------------------------------------
 
 
 def test_lost_holder_is_replaced_at_once() -> None:
@@ -305,7 +316,9 @@ def test_who_refused_while_nobody_had_the_blob_is_asked_again_once_somebody_has(
     assert all(order.sources == (B,) for order in orders)
 
 
-def test_table_of_results_is_bounded_and_vital_blobs_always_fit(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_table_of_results_is_bounded_and_vital_blobs_always_fit(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     plan = table()
     monkeypatch.setattr(copy_plan, "BLOBS_MAX", 3)
     assert [plan.add(name(n), 1, 1, near=(ME,)) for n in range(4)] == [True, True, True, False]
@@ -314,7 +327,8 @@ def test_table_of_results_is_bounded_and_vital_blobs_always_fit(monkeypatch: pyt
     assert plan.add(name(5), 1, 1, near=(ME,))
 
 
-# ---- all together ---------------------------------------------------------------------------------------------------------
+# ---- all together
+# ---------------------------------------------------------------------------------------------------------
 
 
 class World(RuleBasedStateMachine):
@@ -332,7 +346,12 @@ class World(RuleBasedStateMachine):
 
     # ---- what happens ----
 
-    @rule(number=st.integers(0, 11), copies=st.integers(1, 4), vital=st.booleans(), at=st.sampled_from([ME, *PEERS]))
+    @rule(
+        number=st.integers(0, 11),
+        copies=st.integers(1, 4),
+        vital=st.booleans(),
+        at=st.sampled_from([ME, *PEERS]),
+    )
     def add(self, number: int, copies: int, vital: bool, at: PeerId) -> None:
         blob = name(number)
         self.disks[at].add(blob)
@@ -385,7 +404,9 @@ class World(RuleBasedStateMachine):
     def _answer(self, peer: PeerId, blob: bytes, sources: tuple[PeerId, ...]) -> None:
         found = blob in self.disks[peer]
         if not found and peer not in self.full:
-            found = any(blob in self.disks[source] for source in [*sources, ME] if source in self.up)
+            found = any(
+                blob in self.disks[source] for source in [*sources, ME] if source in self.up
+            )
             if found:
                 self.disks[peer].add(blob)
         if found:
@@ -398,7 +419,9 @@ class World(RuleBasedStateMachine):
     @invariant()
     def in_flight_is_bounded(self) -> None:
         assert len(self.plan._asked) <= copy_plan.ASKS_MAX
-        assert all(0 <= known.asks <= copy_plan.ASKS_PER_PEER_MAX for known in self.plan._peers.values())
+        assert all(
+            0 <= known.asks <= copy_plan.ASKS_PER_PEER_MAX for known in self.plan._peers.values()
+        )
         assert sum(known.asks for known in self.plan._peers.values()) == len(self.plan._asked)
 
     def teardown(self) -> None:
@@ -417,7 +440,9 @@ class World(RuleBasedStateMachine):
             keeping_it = [peer for peer in self.up if self.plan.keeps(peer, blob)]
             assert all(blob in self.disks[peer] for peer in keeping_it)
             if on_disk:
-                assert len(keeping_it) >= min(copies, len(self.up)), f"{len(keeping_it)} of {copies} copies"
+                assert len(keeping_it) >= min(copies, len(self.up)), (
+                    f"{len(keeping_it)} of {copies} copies"
+                )
         if all(any(blob in self.disks[peer] for peer in self.up) for blob in self.wanted):
             assert not self.plan._asked
             assert all(known.asks == known.asked_bytes == 0 for known in self.plan._peers.values())

@@ -12,7 +12,13 @@ import trio.testing
 from dht.core.identity import PeerId
 from grid.protocol import limits
 from grid.protocol.job import FINISHED, PENDING, RUNNING, Outcome
-from grid.storage.job_output import CHUNK_BYTES_MAX, PRINT_ENTRY_BYTES, PROGRESS_S, JobOutput, Prints
+from grid.storage.job_output import (
+    CHUNK_BYTES_MAX,
+    PRINT_ENTRY_BYTES,
+    PROGRESS_S,
+    JobOutput,
+    Prints,
+)
 
 P = PeerId(b"p" * 20)
 
@@ -105,7 +111,9 @@ async def test_what_is_not_wanted_is_not_waited_for(output: JobOutput) -> None:
     assert body == b""
 
 
-async def test_output_ends_a_long_poll_at_once(output: JobOutput, autojump_clock: trio.testing.MockClock) -> None:
+async def test_output_ends_a_long_poll_at_once(
+    output: JobOutput, autojump_clock: trio.testing.MockClock
+) -> None:
     follower = Follower(output)
     await follower.ask()
     async with trio.open_nursery() as nursery:
@@ -116,7 +124,9 @@ async def test_output_ends_a_long_poll_at_once(output: JobOutput, autojump_clock
     assert follower.err == b"oh"
 
 
-async def test_end_of_the_job_ends_a_long_poll(output: JobOutput, autojump_clock: trio.testing.MockClock) -> None:
+async def test_end_of_the_job_ends_a_long_poll(
+    output: JobOutput, autojump_clock: trio.testing.MockClock
+) -> None:
     follower = Follower(output)
     await follower.ask()
     async with trio.open_nursery() as nursery:
@@ -127,7 +137,9 @@ async def test_end_of_the_job_ends_a_long_poll(output: JobOutput, autojump_clock
     assert follower.final
 
 
-async def test_progress_alone_ends_a_poll_after_a_moment(output: JobOutput, autojump_clock: trio.testing.MockClock) -> None:
+async def test_progress_alone_ends_a_poll_after_a_moment(
+    output: JobOutput, autojump_clock: trio.testing.MockClock
+) -> None:
     follower = Follower(output)
     await follower.ask()
     began_s = trio.current_time()
@@ -139,7 +151,9 @@ async def test_progress_alone_ends_a_poll_after_a_moment(output: JobOutput, auto
     assert trio.current_time() - began_s == pytest.approx(10.0)
 
 
-async def test_long_poll_is_bounded(output: JobOutput, autojump_clock: trio.testing.MockClock) -> None:
+async def test_long_poll_is_bounded(
+    output: JobOutput, autojump_clock: trio.testing.MockClock
+) -> None:
     follower = Follower(output)
     await follower.ask()
     began_s = trio.current_time()
@@ -168,7 +182,6 @@ def test_outcome_is_written_once(tmp_path: Path) -> None:
     output.finish(Outcome(FINISHED, 0))
     with pytest.raises(AssertionError):
         output.finish(Outcome(FINISHED, 1))
-
 
 
 def test_ring_of_prints_is_bounded_and_keeps_its_numbers(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -30,7 +30,9 @@ class Lab:
         self.lost = False
         self.told: list[tuple[PeerId, int, int]] = []
         self.failed: list[tuple[PeerId, int, str]] = []
-        self.relays = Relays(cast(Any, self), self._take, lambda *failure: self.failed.append(failure))
+        self.relays = Relays(
+            cast(Any, self), self._take, lambda *failure: self.failed.append(failure)
+        )
 
     async def path(self, blob: bytes, size: int, holders: list[PeerId]) -> Path:
         await self.arrived.wait()
@@ -50,7 +52,9 @@ def lab(autojump_clock: MockClock, nursery: trio.Nursery) -> Lab:
     return lab
 
 
-async def test_frames_behind_a_blob_wait_and_those_of_other_tasks_do_not(autojump_clock: object, lab: Lab) -> None:
+async def test_frames_behind_a_blob_wait_and_those_of_other_tasks_do_not(
+    autojump_clock: object, lab: Lab
+) -> None:
     lab.relays.take(PEER, frame(1, 1))
     lab.relays.take(PEER, frame(1, 2, b"blob"))
     lab.relays.take(PEER, frame(1, 3))
@@ -74,7 +78,9 @@ async def test_task_whose_frame_is_lost_is_told_so(autojump_clock: object, lab: 
     assert lab.failed == [(PEER, 1, "nobody has it")]
 
 
-async def test_task_that_sends_without_end_is_ended(autojump_clock: object, lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_task_that_sends_without_end_is_ended(
+    autojump_clock: object, lab: Lab, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(nested_calls, "WAITING_MAX", 2)
     for number in range(3):
         lab.relays.take(PEER, frame(1, number, b"blob"))
@@ -91,7 +97,9 @@ async def test_tasks_of_a_lost_peer_are_forgotten(autojump_clock: object, lab: L
     assert lab.told == [(OTHER, 1, 2)]
 
 
-async def test_frames_of_a_task_that_was_forgotten_and_came_again_are_handed_on_once(autojump_clock: object, lab: Lab) -> None:
+async def test_frames_of_a_task_that_was_forgotten_and_came_again_are_handed_on_once(
+    autojump_clock: object, lab: Lab
+) -> None:
     lab.relays.take(PEER, frame(1, 1, b"blob"))
     lab.relays.forget(PEER, 1)
     for number in (2, 3, 4):

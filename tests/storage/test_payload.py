@@ -24,7 +24,9 @@ class World:
         self.told: list[tuple[str, bool]] = []
 
     def share(self) -> tuple[FileSlice, SharedFile]:
-        body = self.spool.share(str(self.path), lambda path, reusable: self.told.append((path, reusable)))
+        body = self.spool.share(
+            str(self.path), lambda path, reusable: self.told.append((path, reusable))
+        )
         assert isinstance(body.file, SharedFile)
         return body, body.file
 
@@ -41,7 +43,12 @@ def world(tmp_path: Path) -> Iterator[World]:
 def test_shared_memory_outlives_its_child(world: World) -> None:
     body, _ = world.share()
     world.memory.close()
-    assert (payloads.read(body), body.whole, payloads.size_of(body), payloads.memory_of(body)) == (b"page", True, 4, 0)
+    assert (payloads.read(body), body.whole, payloads.size_of(body), payloads.memory_of(body)) == (
+        b"page",
+        True,
+        4,
+        0,
+    )
     path = body.file.path
     payloads.release(body)
     assert not os.path.exists(path)

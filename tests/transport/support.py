@@ -63,7 +63,9 @@ class World:
 
 
 class Recorder:
-    """A MeshHandler that remembers everything; what it does with requests, blobs and joiners can be replaced."""
+    """A MeshHandler that remembers everything; what it does with requests, blobs and joiners can be
+    replaced.
+    """
 
     def __init__(self) -> None:
         self.events: list[tuple[str, PeerId, Any]] = []
@@ -84,7 +86,9 @@ class Recorder:
                 await self._changed.wait()
 
     def messages(self, peer: PeerId | None = None) -> list[bytes]:
-        return [value for kind, who, value in self.events if kind == "message" and peer in (None, who)]
+        return [
+            value for kind, who, value in self.events if kind == "message" and peer in (None, who)
+        ]
 
     def kinds(self, peer: PeerId) -> list[str]:
         return [kind for kind, who, _ in self.events if who == peer]
@@ -121,11 +125,17 @@ class Recorder:
 
     async def read_blob(self, peer: PeerId, blob: bytes, offset: int, length: int) -> Buffer | None:
         data = self.blobs.get(blob)
-        return None if data is None or offset + length > len(data) else memoryview(data)[offset : offset + length]
+        return (
+            None
+            if data is None or offset + length > len(data)
+            else memoryview(data)[offset : offset + length]
+        )
 
 
 class Peer:
-    """One mesh with its recorder. `await peer.start(nursery)` runs it; `peer.stop()` ends it without a word."""
+    """One mesh with its recorder. `await peer.start(nursery)` runs it; `peer.stop()` ends it
+    without a word.
+    """
 
     def __init__(self, world: World, membership: Membership, name: str, **options: Any) -> None:
         self.world = world
@@ -145,7 +155,12 @@ class Peer:
             "rng": random.Random(seed),
             "entropy": random.Random(seed + 1).randbytes,
         }
-        self.mesh = Mesh(membership=membership, network=world.network(name), handler=self.handler, **(defaults | options))
+        self.mesh = Mesh(
+            membership=membership,
+            network=world.network(name),
+            handler=self.handler,
+            **(defaults | options),
+        )
         self._scope = trio.CancelScope()
         self._stopped = trio.Event()
 
@@ -155,7 +170,9 @@ class Peer:
 
     def _describe(self) -> HelloInfo:
         host, port = self.address
-        return HelloInfo(address=f"{host}:{port}" if port and self.tells_address else "", name=self.name)
+        return HelloInfo(
+            address=f"{host}:{port}" if port and self.tells_address else "", name=self.name
+        )
 
     async def start(self, nursery: trio.Nursery) -> Address:
         self.address = await nursery.start(self._run)

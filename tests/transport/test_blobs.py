@@ -23,8 +23,16 @@ NAME = b"n" * 32
 async def test_any_range(clock: Any, world: World, grid: Grid) -> None:
     async with peers(world, grid, 2) as (one, two):
         data = two.handler.blobs[NAME] = random.Random(1).randbytes(3 * BLOB_CHUNK_BYTES + 17)
-        for offset, length in ((0, BLOB_CHUNK_BYTES), (5, 1), (BLOB_CHUNK_BYTES - 1, 2), (7, BLOB_CHUNK_BYTES)):
-            assert await one.mesh.read_blob(two.id, NAME, offset, length) == data[offset : offset + length]
+        for offset, length in (
+            (0, BLOB_CHUNK_BYTES),
+            (5, 1),
+            (BLOB_CHUNK_BYTES - 1, 2),
+            (7, BLOB_CHUNK_BYTES),
+        ):
+            assert (
+                await one.mesh.read_blob(two.id, NAME, offset, length)
+                == data[offset : offset + length]
+            )
         assert two.mesh.connected() == []  # no control connection is needed for it
 
 
@@ -39,7 +47,9 @@ async def test_missing(clock: Any, world: World, grid: Grid) -> None:
         assert await one.mesh.read_blob(two.id, NAME, 0, 1000) == bytes(1000)  # the link is fine
 
 
-async def test_fault_or_nonsense_of_the_server_is_missing(clock: Any, world: World, grid: Grid) -> None:
+async def test_fault_or_nonsense_of_the_server_is_missing(
+    clock: Any, world: World, grid: Grid
+) -> None:
     async with peers(world, grid, 2) as (one, two):
         answers: list[Any] = [KeyError("fault"), b"short", bytes(11)]
 
@@ -141,7 +151,9 @@ async def test_server_dies_in_the_middle(clock: Any, world: World, grid: Grid) -
             await one.mesh.read_blob(two.id, NAME, 0, 1)
 
 
-async def test_hanging_server_is_given_up(autojump_clock: Any, memory_world: World, grid: Grid) -> None:
+async def test_hanging_server_is_given_up(
+    autojump_clock: Any, memory_world: World, grid: Grid
+) -> None:
     async with peers(memory_world, grid, 2) as (one, two):
 
         async def read(peer: PeerId, blob: bytes, offset: int, length: int) -> bytes:
@@ -187,9 +199,16 @@ async def test_200_megabytes_over_loopback(grid: Grid) -> None:
             assert chunk == data[at : at + BLOB_CHUNK_BYTES]
 
 
-@pytest.mark.parametrize(("bytes_per_s", "text", "shrinks"), [(1e6, True, True), (1e6, False, False), (1e8, True, False)])
+@pytest.mark.parametrize(
+    ("bytes_per_s", "text", "shrinks"), [(1e6, True, True), (1e6, False, False), (1e8, True, False)]
+)
 async def test_chunks_are_compressed_where_it_helps(
-    autojump_clock: Any, grid: Grid, monkeypatch: pytest.MonkeyPatch, bytes_per_s: float, text: bool, shrinks: bool
+    autojump_clock: Any,
+    grid: Grid,
+    monkeypatch: pytest.MonkeyPatch,
+    bytes_per_s: float,
+    text: bool,
+    shrinks: bool,
 ) -> None:
     async def inline(function: Any, *arguments: Any) -> Any:
         return function(*arguments)
@@ -197,8 +216,11 @@ async def test_chunks_are_compressed_where_it_helps(
     monkeypatch.setattr(trio.to_thread, "run_sync", inline)  # virtual time doesn't wait for threads
     async with peers(World(memory=True, bytes_per_s=bytes_per_s), grid, 2) as (one, two):
         lines = b"".join(b"GET /page/%d 200\n" % number for number in range(70_000))
-        data = two.handler.blobs[NAME] = lines[:BLOB_CHUNK_BYTES] if text else random.Random(1).randbytes(BLOB_CHUNK_BYTES)
-        assert await one.mesh.read_blob(two.id, NAME, 0, len(data)) == data  # shows how fast the link is
+        data = two.handler.blobs[NAME] = (
+            lines[:BLOB_CHUNK_BYTES] if text else random.Random(1).randbytes(BLOB_CHUNK_BYTES)
+        )
+        # shows how fast the link is
+        assert await one.mesh.read_blob(two.id, NAME, 0, len(data)) == data
         began_s = trio.current_time()
         assert await one.mesh.read_blob(two.id, NAME, 0, len(data)) == data
         share = (trio.current_time() - began_s) * bytes_per_s / len(data)
@@ -223,4 +245,6 @@ async def test_a_busy_sender_is_not_taken_for_a_slow_link(
     async with peers(World(memory=True, bytes_per_s=1e8), grid, 2) as (one, two):
         two.handler.read_blob = read_slowly  # type: ignore[method-assign]
         for _ in range(3):
-            assert await one.mesh.read_blob(two.id, NAME, 0, BLOB_CHUNK_BYTES) == bytes(BLOB_CHUNK_BYTES)
+            assert await one.mesh.read_blob(two.id, NAME, 0, BLOB_CHUNK_BYTES) == bytes(
+                BLOB_CHUNK_BYTES
+            )

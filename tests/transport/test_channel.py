@@ -40,7 +40,9 @@ async def caught(call: Callable[[], Any]) -> Any:
         return error
 
 
-async def meet(one: Credentials, two: Credentials, verdict: Verdict | None = None, **options: Any) -> Outcome:
+async def meet(
+    one: Credentials, two: Credentials, verdict: Verdict | None = None, **options: Any
+) -> Outcome:
     """Both ends' result: a channel, or the error that ended their handshake."""
     near, far = trio.testing.memory_stream_pair()
     ends: dict[str, Any] = {}
@@ -68,7 +70,9 @@ async def pair(grid: Grid) -> tuple[SecureChannel, SecureChannel]:
 
 
 @asynccontextmanager
-async def connection(world: World) -> AsyncIterator[tuple[trio.abc.HalfCloseableStream, trio.abc.HalfCloseableStream]]:
+async def connection(
+    world: World,
+) -> AsyncIterator[tuple[trio.abc.HalfCloseableStream, trio.abc.HalfCloseableStream]]:
     """Both raw ends of a connection of this world."""
     listener = await world.network("b").listen_stream(world.any_port("b"))
     near = await world.network("a").open_stream(listener.address)
@@ -119,7 +123,9 @@ async def test_other_grid(grid: Grid) -> None:
 
 async def test_responder_expired(grid: Grid) -> None:
     old = grid.member(2, lifetime_s=100)
-    one, two = await meet(grid.credentials(1, NOW_S + 100), grid.credentials(2, chain=lambda: old.chain))
+    one, two = await meet(
+        grid.credentials(1, NOW_S + 100), grid.credentials(2, chain=lambda: old.chain)
+    )
     assert isinstance(one, NotAMember)
     assert "expired" in str(one)
     assert "broke off" in str(two)
@@ -172,7 +178,9 @@ async def test_own_address(grid: Grid) -> None:
 
 
 async def test_someone_elses_certificate(grid: Grid) -> None:
-    one, _ = await meet(grid.credentials(1), grid.credentials(2, chain=lambda: grid.member(3).chain))
+    one, _ = await meet(
+        grid.credentials(1), grid.credentials(2, chain=lambda: grid.member(3).chain)
+    )
     assert isinstance(one, NotAMember)
 
 
@@ -187,12 +195,16 @@ async def test_key_not_held(grid: Grid) -> None:
 
 
 async def test_hello_too_long(grid: Grid) -> None:
-    _, two = await meet(grid.credentials(1), grid.credentials(2, describe=lambda: HelloInfo(info=bytes(40_000))))
+    _, two = await meet(
+        grid.credentials(1), grid.credentials(2, describe=lambda: HelloInfo(info=bytes(40_000)))
+    )
     assert "at most" in str(two)
 
 
 async def test_refusal_reaches_the_dialler(grid: Grid) -> None:
-    one, _ = await meet(grid.credentials(1), grid.credentials(2), Verdict(Code.FULL, "come back later"))
+    one, _ = await meet(
+        grid.credentials(1), grid.credentials(2), Verdict(Code.FULL, "come back later")
+    )
     assert isinstance(one, Refused)
     assert (one.code, one.text) == (Code.FULL, "come back later")
 
@@ -205,7 +217,8 @@ async def test_another_version_dials_us(clock: Any, world: World, grid: Grid) ->
             answer = b""
             while data := await near.receive_some(100):
                 answer += data
-            assert answer == struct.pack(">8sH", MAGIC, PROTOCOL_VERSION)  # it can tell too, and nothing else was said
+            # it can tell too, and nothing else was said
+            assert answer == struct.pack(">8sH", MAGIC, PROTOCOL_VERSION)
             await near.aclose()
 
         nursery.start_soon(old_peer)
@@ -221,7 +234,10 @@ async def test_we_dial_another_version(clock: Any, world: World, grid: Grid) -> 
             await initiate(near, grid.credentials(1), PEER)
 
 
-@pytest.mark.parametrize("garbage", [b"GET / HTTP/1.1\r\n\r\n", bytes(100), b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03"])
+@pytest.mark.parametrize(
+    "garbage",
+    [b"GET / HTTP/1.1\r\n\r\n", bytes(100), b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03"],
+)
 async def test_garbage(clock: Any, world: World, grid: Grid, garbage: bytes) -> None:
     async with connection(world) as (near, far):
         await near.send_all(garbage)
@@ -240,7 +256,9 @@ async def test_garbage_behind_a_good_preamble(clock: Any, world: World, grid: Gr
             await respond(far, grid.credentials(2))
 
 
-@pytest.mark.parametrize("sent", [b"", MAGIC[:3], struct.pack(">8sH", MAGIC, PROTOCOL_VERSION) + b"\0"])
+@pytest.mark.parametrize(
+    "sent", [b"", MAGIC[:3], struct.pack(">8sH", MAGIC, PROTOCOL_VERSION) + b"\0"]
+)
 async def test_half_open_times_out(autojump_clock: Any, grid: Grid, sent: bytes) -> None:
     near, far = trio.testing.memory_stream_pair()
     await near.send_all(sent)

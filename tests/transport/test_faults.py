@@ -1,4 +1,6 @@
-"""Faults at large: real processes killed and stopped, a mesh of five under random cuts and deaths, hostile addresses."""
+"""Faults at large: real processes killed and stopped, a mesh of five under random cuts and deaths,
+hostile addresses.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +20,13 @@ import trio.testing
 from dht.core.identity import PeerId
 from dht.network import Address, RealNetwork
 from grid.transport.channel import initiate, respond
-from grid.transport.dialling import HOST_CHARS_MAX, AddressBook, format_address, open_stream, parse_address
+from grid.transport.dialling import (
+    HOST_CHARS_MAX,
+    AddressBook,
+    format_address,
+    open_stream,
+    parse_address,
+)
 from grid.transport.errors import ChannelClosed, PeerUnreachable
 from grid.transport.frames import MESSAGE, Frame, FrameQueue
 from grid.transport.hello import PEER, Hello
@@ -50,7 +58,9 @@ async def process(number: int) -> AsyncIterator[tuple[trio.Process, Address]]:
 @asynccontextmanager
 async def real_mesh(number: int) -> AsyncIterator[tuple[Mesh, Recorder]]:
     handler = Recorder()
-    mesh = Mesh(membership=Grid(now_s=time.time()).member(number), network=RealNetwork(), handler=handler)
+    mesh = Mesh(
+        membership=Grid(now_s=time.time()).member(number), network=RealNetwork(), handler=handler
+    )
     async with trio.open_nursery() as nursery:
         await nursery.start(mesh.run, ("127.0.0.1", 0))
         yield mesh, handler
@@ -65,7 +75,8 @@ async def test_process_killed() -> None:
         assert await mesh.request(peer, b"?", 10) == b"?"
         await mesh.read_blob(peer, b"n" * 32, 0, 1 << 20)
         child.send_signal(signal.SIGKILL)
-        await handler.until(lambda: handler.count("down"), within_s=5)  # reset or closed by its kernel: no timeout needed
+        # reset or closed by its kernel: no timeout needed
+        await handler.until(lambda: handler.count("down"), within_s=5)
         with pytest.raises(PeerUnreachable):
             await mesh.read_blob(peer, b"n" * 32, 0, 1 << 20)
 
@@ -89,7 +100,9 @@ async def test_process_stopped() -> None:
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(4))
 async def test_mesh_under_random_faults(autojump_clock: Any, grid: Grid, seed: int) -> None:
-    """After cuts, one-way cuts and deaths heal, every kept pair has one connection that both ends agree on."""
+    """After cuts, one-way cuts and deaths heal, every kept pair has one connection that both ends
+    agree on.
+    """
     rng = random.Random(seed)
     world = World(memory=True, latency_s=0.005, jitter_s=0.02)
     assert world.memory is not None
@@ -173,7 +186,8 @@ def test_address_book_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     assert len(book.get(PeerId(bytes([4]) * 20))) == 4
     hello = Hello(identity(1).public, b"", (), PEER, address="0.0.0.0:4743")
     book.learn_from(hello, ("10.1.1.1", 50_000), dialled=False)
-    assert book.get(hello.id) == [("10.1.1.1", 4743)]  # its own idea of its host is of no use, ours is
+    # its own idea of its host is of no use, ours is
+    assert book.get(hello.id) == [("10.1.1.1", 4743)]
     book.learn_from(hello, ("10.1.1.1", 4744), dialled=True)
     assert book.get(hello.id) == [("10.1.1.1", 4744), ("10.1.1.1", 4743)]
 

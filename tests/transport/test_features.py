@@ -1,4 +1,6 @@
-"""A hello lists its sender's features, and releases with and without that list understand each other."""
+"""A hello lists its sender's features, and releases with and without that list understand each
+other.
+"""
 
 import msgspec
 
@@ -6,7 +8,15 @@ from grid.protocol import codec
 from grid.transport.hello import Hello
 
 FIELDS_BEFORE = Hello.__struct_fields__.index("features")
-HELLO = Hello(b"key", b"signature", (), "peer", name="desk", started_s=1.0, features=("prepare", "from the future"))
+HELLO = Hello(
+    b"key",
+    b"signature",
+    (),
+    "peer",
+    name="desk",
+    started_s=1.0,
+    features=("prepare", "from the future"),
+)
 
 
 def test_features_that_are_unknown_here_are_no_error():
@@ -19,6 +29,8 @@ def test_a_hello_from_before_features_has_none():
 
 
 def test_a_release_from_before_features_reads_the_rest():
-    earlier = msgspec.defstruct("Hello", Hello.__struct_fields__[:FIELDS_BEFORE], bases=(codec.Struct,))
+    earlier = msgspec.defstruct(
+        "Hello", Hello.__struct_fields__[:FIELDS_BEFORE], bases=(codec.Struct,)
+    )
     read = codec.decode(codec.encode(HELLO), earlier)
     assert (read.name, read.started_s) == ("desk", 1.0)

@@ -15,7 +15,9 @@ from tests.transport.test_mesh import hang, peers
 Clock = trio.testing.MockClock
 
 
-async def test_request_under_way_holds_its_connection(autojump_clock: Clock, memory_world: World, grid: Grid) -> None:
+async def test_request_under_way_holds_its_connection(
+    autojump_clock: Clock, memory_world: World, grid: Grid
+) -> None:
     async with peers(memory_world, grid, 2) as (one, two), trio.open_nursery() as nursery:
         two.handler.answer = hang
         nursery.start_soon(one.mesh.request, two.id, b"slow", 10 * IDLE_S)
@@ -24,7 +26,9 @@ async def test_request_under_way_holds_its_connection(autojump_clock: Clock, mem
         nursery.cancel_scope.cancel()
 
 
-async def test_closed_one_is_dialled_again_when_needed(autojump_clock: Clock, memory_world: World, grid: Grid) -> None:
+async def test_closed_one_is_dialled_again_when_needed(
+    autojump_clock: Clock, memory_world: World, grid: Grid
+) -> None:
     async with peers(memory_world, grid, 2) as (one, two):
         await one.mesh.send(two.id, b"first")
         await trio.sleep(2 * IDLE_S)
@@ -49,7 +53,9 @@ async def test_what_is_said_while_a_connection_ends_arrives_over_the_next(
         await two.handler.until(lambda: two.handler.messages() == [b"sent"])
 
 
-async def test_neighbours_are_known_at_both_ends(autojump_clock: Clock, memory_world: World, grid: Grid) -> None:
+async def test_neighbours_are_known_at_both_ends(
+    autojump_clock: Clock, memory_world: World, grid: Grid
+) -> None:
     async with peers(memory_world, grid, 3) as (one, two, three):
         one.mesh.keep(two.id)
         await three.mesh.connect(one.id)

@@ -44,7 +44,9 @@ async def test_joins_and_connects(clock: Any, world: World, grid: Grid) -> None:
         assert membership.identity is JOINER
         assert membership.check(membership.chain, NOW_S).key == JOINER.public
         assert known == [one.address, two.address]
-        (_, who, (invite_key, key, hello)) = next(event for event in one.handler.events if event[0] == "admit")
+        (_, who, (invite_key, key, hello)) = next(
+            event for event in one.handler.events if event[0] == "admit"
+        )
         assert (who, invite_key, key) == (JOINER.id, invite.key.public, JOINER.public)
         assert (hello.chain, hello.name, hello.address) == ((), "", "")  # it told nothing else
         assert one.mesh.counters["joins"] == 1
@@ -59,18 +61,27 @@ async def test_a_members_no_is_final(clock: Any, world: World, grid: Grid, code:
 
         one.handler.admitter, two.handler.admitter = admit, admit_by(two.mesh._membership)
         with pytest.raises(JoinError) as caught:
-            await join(world.network("new"), invite_to(grid, one.address, two.address), JOINER, NOW_S)
-        assert (caught.value.code, caught.value.text) == (code, f"this invite is {code}: ask for a new one")
+            await join(
+                world.network("new"), invite_to(grid, one.address, two.address), JOINER, NOW_S
+            )
+        assert (caught.value.code, caught.value.text) == (
+            code,
+            f"this invite is {code}: ask for a new one",
+        )
         assert one.mesh.counters["joins_refused"] == 1
 
 
 async def test_unknown_here_is_tried_elsewhere(clock: Any, world: World, grid: Grid) -> None:
     async with peers(world, grid, 2) as (one, two):
         with pytest.raises(JoinError, match="no such invite") as caught:
-            await join(world.network("new"), invite_to(grid, one.address, two.address), JOINER, NOW_S)
+            await join(
+                world.network("new"), invite_to(grid, one.address, two.address), JOINER, NOW_S
+            )
         assert caught.value.code == "unknown"
         two.handler.admitter = admit_by(two.mesh._membership)
-        membership, _ = await join(world.network("new"), invite_to(grid, one.address, two.address), JOINER, NOW_S)
+        membership, _ = await join(
+            world.network("new"), invite_to(grid, one.address, two.address), JOINER, NOW_S
+        )
         assert membership.chain[-2].key == two.mesh._membership.identity.public
 
 
@@ -87,20 +98,26 @@ async def test_nobody_answers(clock: Any, world: World, grid: Grid) -> None:
     async with peers(world, grid, 1) as (one,):
         await one.stop()
         with pytest.raises(JoinError) as caught:
-            await join(world.network("new"), invite_to(grid, one.address, ("127.0.0.1", 1)), JOINER, NOW_S)
+            await join(
+                world.network("new"), invite_to(grid, one.address, ("127.0.0.1", 1)), JOINER, NOW_S
+            )
         assert caught.value.code == "unreachable"
         assert f"{one.address[0]}:{one.address[1]}, 127.0.0.1:1" in str(caught.value)
         with pytest.raises(JoinError, match="names no address"):
             await join(world.network("new"), invite_to(grid), JOINER, NOW_S)
 
 
-async def test_silent_address_costs_seconds_not_minutes(autojump_clock: Any, memory_world: World, grid: Grid) -> None:
+async def test_silent_address_costs_seconds_not_minutes(
+    autojump_clock: Any, memory_world: World, grid: Grid
+) -> None:
     assert memory_world.memory is not None
     async with peers(memory_world, grid, 2) as (one, two):
         memory_world.memory.partition("new", two.name)
         one.handler.admitter = admit_by(one.mesh._membership)
         start = trio.current_time()
-        await join(memory_world.network("new"), invite_to(grid, two.address, one.address), JOINER, NOW_S)
+        await join(
+            memory_world.network("new"), invite_to(grid, two.address, one.address), JOINER, NOW_S
+        )
         assert trio.current_time() - start < 6
 
 
@@ -125,7 +142,9 @@ async def test_another_version_answers(clock: Any, world: World, grid: Grid) -> 
 
         nursery.start_soon(old_peer)
         with pytest.raises(JoinError, match=r"version 7.*update peergrid here") as caught:
-            await join(world.network("new"), invite_to(grid, listener.address, one.address), JOINER, NOW_S)
+            await join(
+                world.network("new"), invite_to(grid, listener.address, one.address), JOINER, NOW_S
+            )
         assert caught.value.code == "version"
         await listener.aclose()
 
@@ -144,7 +163,9 @@ async def test_stranger_without_the_invites_key(clock: Any, world: World, grid: 
         invite = invite_to(grid, one.address)
         forged = identity(666)
         forged.public = invite.key.public
-        credentials = Credentials(grid.root.public, JOINER, chain=lambda: (), check=lambda chain: chain[-1])
+        credentials = Credentials(
+            grid.root.public, JOINER, chain=lambda: (), check=lambda chain: chain[-1]
+        )
         stream = await world.network("new").open_stream(one.address)
         with pytest.raises(Exception, match="broke off"):
             await initiate(stream, credentials, JOIN, invite=forged)
@@ -185,7 +206,12 @@ async def test_fault_and_hang_of_the_admitting_peer(
 
         async def ask(number: int) -> None:
             try:
-                await join(memory_world.network("new"), invite_to(grid, one.address), identity(number), NOW_S)
+                await join(
+                    memory_world.network("new"),
+                    invite_to(grid, one.address),
+                    identity(number),
+                    NOW_S,
+                )
             except JoinError as error:
                 errors.append(str(error))
 

@@ -32,7 +32,10 @@ from tests.transport.support import NOW_S, Grid, Peer, World
 @asynccontextmanager
 async def peers(world: World, grid: Grid, count: int, **options: Any) -> AsyncIterator[list[Peer]]:
     """Running peers that know each other's addresses, sorted by id."""
-    made = [Peer(world, grid.member(number), f"host-{number}", **options) for number in range(1, count + 1)]
+    made = [
+        Peer(world, grid.member(number), f"host-{number}", **options)
+        for number in range(1, count + 1)
+    ]
     made.sort(key=lambda peer: peer.id)
     async with trio.open_nursery() as nursery:
         for peer in made:
@@ -124,7 +127,11 @@ async def test_request_errors(clock: Any, world: World, grid: Grid) -> None:
             return b""
 
         two.handler.answer = answer
-        for message, code in ((b"refuse", "busy"), (b"fault", "internal"), (b"unreachable", "unreachable")):
+        for message, code in (
+            (b"refuse", "busy"),
+            (b"fault", "internal"),
+            (b"unreachable", "unreachable"),
+        ):
             with pytest.raises(RemoteError) as caught:
                 await one.mesh.request(two.id, message, 5)
             assert caught.value.code == code
@@ -143,13 +150,18 @@ async def test_sizes(clock: Any, world: World, grid: Grid) -> None:
         for size in (0, 1, 16_383, 16_384, 65_536, 1 << 20, MESSAGE_BYTES_MAX):
             message = random.Random(size).randbytes(size)
             assert await one.mesh.request(two.id, message, 10) == message
-        for call in (one.mesh.send(two.id, bytes(MESSAGE_BYTES_MAX + 1)), one.mesh.request(two.id, bytes(2 << 20), 1)):
+        for call in (
+            one.mesh.send(two.id, bytes(MESSAGE_BYTES_MAX + 1)),
+            one.mesh.request(two.id, bytes(2 << 20), 1),
+        ):
             with pytest.raises(ValueError, match="use a blob"):
                 await call
 
 
 @pytest.mark.parametrize("seed", range(12))
-async def test_simultaneous_dials_end_in_one_connection(autojump_clock: Any, grid: Grid, seed: int) -> None:
+async def test_simultaneous_dials_end_in_one_connection(
+    autojump_clock: Any, grid: Grid, seed: int
+) -> None:
     rng = random.Random(seed)
     world = World(memory=True, latency_s=0.01, jitter_s=0.03 * (seed % 3))
     async with peers(world, grid, 2) as (one, two):
@@ -179,7 +191,9 @@ async def test_everybody_dials_everybody(clock: Any, world: World, grid: Grid) -
                         nursery.start_soon(near.mesh.send, far.id, near.id + far.id)
         for near in everyone:
             await near.handler.until(near.handler.got("message", 7))
-            assert sorted(near.handler.messages()) == sorted(far.id + near.id for far in everyone if far is not near)
+            assert sorted(near.handler.messages()) == sorted(
+                far.id + near.id for far in everyone if far is not near
+            )
             assert len(near.mesh.connected()) == 7
 
 
@@ -203,7 +217,8 @@ async def test_nobody_there(clock: Any, world: World, grid: Grid) -> None:
             await one.mesh.connect(two.id)
         located = one.located
         with pytest.raises(PeerUnreachable):
-            await one.mesh.send(two.id, b"x")  # right after a failure: not dialled again, the DHT not asked again
+            # right after a failure: not dialled again, the DHT not asked again
+            await one.mesh.send(two.id, b"x")
         assert one.located == located
         with pytest.raises(PeerUnreachable, match="this peer itself"):
             await one.mesh.send(one.id, b"x")
@@ -234,19 +249,23 @@ async def test_restarted_peer_is_dialled_again(clock: Any, world: World, grid: G
         nursery.cancel_scope.cancel()
 
 
-async def test_cut_is_noticed_and_healed(autojump_clock: Any, memory_world: World, grid: Grid) -> None:
+async def test_cut_is_noticed_and_healed(
+    autojump_clock: Any, memory_world: World, grid: Grid
+) -> None:
     world = memory_world
     assert world.memory is not None
     async with peers(world, grid, 2) as (one, two):
         one.mesh.keep(two.id)
         await two.handler.until(lambda: two.handler.count("up"))
         await trio.sleep(60)
-        assert one.handler.count("down") == two.handler.count("down") == 0  # kept alive without traffic
+        # kept alive without traffic
+        assert one.handler.count("down") == two.handler.count("down") == 0
         world.memory.partition(one.name, two.name)
         start = trio.current_time()
         for near in (one, two):
             await near.handler.until(near.handler.got("down", 1))
-        assert DEAD_S - 3 <= trio.current_time() - start <= DEAD_S + 4  # the last byte came before the cut
+        # the last byte came before the cut
+        assert DEAD_S - 3 <= trio.current_time() - start <= DEAD_S + 4
         assert "no sign of life" in one.handler.events[-1][2]
         assert not one.mesh.post(two.id, b"lost")
         await trio.sleep(120)
@@ -255,7 +274,9 @@ async def test_cut_is_noticed_and_healed(autojump_clock: Any, memory_world: Worl
         assert await one.mesh.request(two.id, b"back", 5) == b"back"
 
 
-async def test_one_way_cut_is_noticed_by_the_deaf_side(autojump_clock: Any, memory_world: World, grid: Grid) -> None:
+async def test_one_way_cut_is_noticed_by_the_deaf_side(
+    autojump_clock: Any, memory_world: World, grid: Grid
+) -> None:
     world = memory_world
     assert world.memory is not None
     async with peers(world, grid, 2) as (one, two):
@@ -266,7 +287,9 @@ async def test_one_way_cut_is_noticed_by_the_deaf_side(autojump_clock: Any, memo
         await one.handler.until(lambda: one.handler.count("down"), within_s=30)
 
 
-async def test_killed_process_is_noticed_at_once(autojump_clock: Any, memory_world: World, grid: Grid) -> None:
+async def test_killed_process_is_noticed_at_once(
+    autojump_clock: Any, memory_world: World, grid: Grid
+) -> None:
     assert memory_world.memory is not None
     async with peers(memory_world, grid, 2) as (one, two):
         await one.mesh.connect(two.id)
@@ -285,7 +308,9 @@ async def test_killed_process_is_noticed_at_once(autojump_clock: Any, memory_wor
         assert trio.current_time() - start < 1.1
 
 
-async def test_sender_is_told_when_the_connection_breaks(autojump_clock: Any, memory_world: World, grid: Grid) -> None:
+async def test_sender_is_told_when_the_connection_breaks(
+    autojump_clock: Any, memory_world: World, grid: Grid
+) -> None:
     world = memory_world
     assert world.memory is not None
     async with peers(world, grid, 2) as (one, two):
@@ -328,8 +353,12 @@ async def test_slow_handler_holds_back_its_peer_only(clock: Any, world: World, g
         assert [int(m[:6]) for m in slow.handler.messages(fast.id)] == list(range(sent))
 
 
-async def test_slow_handler_is_not_death(autojump_clock: Any, memory_world: World, grid: Grid) -> None:
-    """Silence counts only while we listen: a handler may take longer than DEAD_S with a full inbox."""
+async def test_slow_handler_is_not_death(
+    autojump_clock: Any, memory_world: World, grid: Grid
+) -> None:
+    """Silence counts only while we listen: a handler may take longer than DEAD_S with a full
+    inbox.
+    """
     async with peers(memory_world, grid, 2) as (one, two):
 
         async def hold(peer: PeerId, message: bytes) -> None:
@@ -381,7 +410,9 @@ async def test_requests_of_one_peer_are_bounded(clock: Any, world: World, grid: 
         assert codes.count("") == REQUESTS_WAITING_MAX
 
 
-async def test_fault_in_a_handler_costs_one_connection(clock: Any, world: World, grid: Grid) -> None:
+async def test_fault_in_a_handler_costs_one_connection(
+    clock: Any, world: World, grid: Grid
+) -> None:
     async with peers(world, grid, 3) as (one, two, three):
 
         async def hold(peer: PeerId, message: bytes) -> None:
@@ -399,7 +430,9 @@ async def test_fault_in_a_handler_costs_one_connection(clock: Any, world: World,
         await one.handler.until(lambda: one.handler.messages(two.id) == [b"fine"])
 
 
-async def test_idle_connection_is_closed_unless_kept(autojump_clock: Any, memory_world: World, grid: Grid) -> None:
+async def test_idle_connection_is_closed_unless_kept(
+    autojump_clock: Any, memory_world: World, grid: Grid
+) -> None:
     async with peers(memory_world, grid, 3) as (one, two, three):
         await one.mesh.connect(two.id)
         one.mesh.keep(three.id)
@@ -433,7 +466,9 @@ async def test_too_many_connections_drop_the_idlest(
         assert sorted(one.mesh.connected()) == sorted([three.id, four.id])
 
 
-async def test_expired_member_is_refused_and_dropped(autojump_clock: Any, memory_world: World, grid: Grid) -> None:
+async def test_expired_member_is_refused_and_dropped(
+    autojump_clock: Any, memory_world: World, grid: Grid
+) -> None:
     async with trio.open_nursery() as nursery:
         short = Peer(memory_world, grid.member(5, lifetime_s=100), "short")
         long = Peer(memory_world, grid.member(6), "long")
@@ -469,7 +504,9 @@ async def test_revoked_member_is_dropped_at_once(clock: Any, world: World, grid:
 
 
 async def test_stranger_is_refused(clock: Any, world: World, grid: Grid) -> None:
-    """A key of no member that knows the grid's id gets through the handshake's cryptography and no further."""
+    """A key of no member that knows the grid's id gets through the handshake's cryptography and no
+    further.
+    """
     async with peers(world, grid, 1) as (one,):
         stranger = grid.credentials(9, chain=lambda: (), check=lambda chain: chain[-1])
         stream = await world.network("stranger").open_stream(one.address)
@@ -481,7 +518,9 @@ async def test_stranger_is_refused(clock: Any, world: World, grid: Grid) -> None
         assert one.handler.events == []
 
 
-async def test_garbage_and_half_open_connections_are_bounded(autojump_clock: Any, memory_world: World, grid: Grid) -> None:
+async def test_garbage_and_half_open_connections_are_bounded(
+    autojump_clock: Any, memory_world: World, grid: Grid
+) -> None:
     world = memory_world
     async with peers(world, grid, 2) as (one, two):
         await trio.testing.wait_all_tasks_blocked()
@@ -560,7 +599,11 @@ async def test_why_an_address_leads_nowhere(clock: Any, world: World, grid: Grid
     async with peers(world, grid, 1) as (one,), peers(world, Grid(root=2000), 1) as (foreign,):
         free = ("host-9", 9) if world.memory is not None else ("127.0.0.1", 1)
         for number, (address, why) in enumerate(
-            ((free, "no host|refused|failed"), (one.address, "another peer|our own"), (foreign.address, "another grid"))
+            (
+                (free, "no host|refused|failed"),
+                (one.address, "another peer|our own"),
+                (foreign.address, "another grid"),
+            )
         ):
             with pytest.raises(PeerUnreachable, match=why):
                 await one.mesh.connect(grid.member(40 + number).identity.id, [address])
@@ -571,12 +614,20 @@ def test_now_is_before_certificates_expire() -> None:
 
 
 @pytest.mark.parametrize("copy_is_older", [False, True])
-async def test_older_of_two_machines_with_one_identity_is_kept(clock: Any, world: World, grid: Grid, copy_is_older: bool) -> None:
+async def test_older_of_two_machines_with_one_identity_is_kept(
+    clock: Any, world: World, grid: Grid, copy_is_older: bool
+) -> None:
     async with peers(world, grid, 2) as (one, two), trio.open_nursery() as nursery:
         await one.mesh.connect(two.id, [two.address])
         number = next(number for number in (1, 2) if grid.member(number).identity.id == two.id)
         started_s = NOW_S - 100 if copy_is_older else NOW_S + 100
-        copy = Peer(world, grid.member(number), "copy", clock=lambda: started_s, entropy=random.Random(7).randbytes)
+        copy = Peer(
+            world,
+            grid.member(number),
+            "copy",
+            clock=lambda: started_s,
+            entropy=random.Random(7).randbytes,
+        )
         await copy.start(nursery)
         kept, displaced = (copy, two) if copy_is_older else (two, copy)
         with suppress(PeerUnreachable):
@@ -591,10 +642,18 @@ async def test_older_of_two_machines_with_one_identity_is_kept(clock: Any, world
 
 
 @pytest.mark.parametrize("caller_is_older", [False, True])
-async def test_copies_of_one_machine_agree_who_stays(clock: Any, world: World, grid: Grid, caller_is_older: bool) -> None:
+async def test_copies_of_one_machine_agree_who_stays(
+    clock: Any, world: World, grid: Grid, caller_is_older: bool
+) -> None:
     ages = (NOW_S, NOW_S + 1) if caller_is_older else (NOW_S + 1, NOW_S)
     caller, called = (
-        Peer(world, grid.member(1), f"{age_s}", clock=lambda age_s=age_s: age_s, entropy=random.Random(age_s).randbytes)
+        Peer(
+            world,
+            grid.member(1),
+            f"{age_s}",
+            clock=lambda age_s=age_s: age_s,
+            entropy=random.Random(age_s).randbytes,
+        )
         for age_s in ages
     )
     async with trio.open_nursery() as nursery:

@@ -15,7 +15,9 @@ async def carry(meter: Meter, size: int, seconds: float) -> None:
     meter.end(size)
 
 
-async def test_transfers_side_by_side_count_together_and_pauses_do_not(autojump_clock: MockClock) -> None:
+async def test_transfers_side_by_side_count_together_and_pauses_do_not(
+    autojump_clock: MockClock,
+) -> None:
     meter = Meter()
     assert meter.bytes_per_s is None
     async with trio.open_nursery() as nursery:

@@ -14,7 +14,9 @@ VECTORS = json.loads((Path(__file__).parent / "vectors" / "noise_xx.json").read_
 
 
 def pair(**changes: Any) -> tuple[HandshakeState, HandshakeState]:
-    initiator = HandshakeState(initiator=True, prologue=b"p", static=b"\x01" * 32, ephemeral=b"\x02" * 32)
+    initiator = HandshakeState(
+        initiator=True, prologue=b"p", static=b"\x01" * 32, ephemeral=b"\x02" * 32
+    )
     options = {"prologue": b"p", "static": b"\x03" * 32, "ephemeral": b"\x04" * 32} | changes
     return initiator, HandshakeState(initiator=False, **options)
 
@@ -36,7 +38,9 @@ def test_published_vector(vector: dict[str, Any]) -> None:
         )
         for role in ("init", "resp")
     ]
-    messages = [(bytes.fromhex(m["payload"]), bytes.fromhex(m["ciphertext"])) for m in vector["messages"]]
+    messages = [
+        (bytes.fromhex(m["payload"]), bytes.fromhex(m["ciphertext"])) for m in vector["messages"]
+    ]
     for turn, (payload, sealed) in enumerate(messages[:3]):
         writer, reader = ends[turn % 2], ends[(turn + 1) % 2]
         assert writer.write_message(payload) == sealed

@@ -86,7 +86,13 @@ class Release:
     def __init__(self, commit: str, python: Path, home: Path) -> None:
         self.commit, self.home = commit, home
         self._program = [str(python), "-P", "-c", PROGRAM]
-        self._environment = {"PATH": os.defpath, "HOME": str(WORK), "USER": "user", "LANG": "C.UTF-8", "TZ": "UTC"}
+        self._environment = {
+            "PATH": os.defpath,
+            "HOME": str(WORK),
+            "USER": "user",
+            "LANG": "C.UTF-8",
+            "TZ": "UTC",
+        }
         self._environment |= {"RELEASE": commit, "GRID_HOME": str(home), "GRID_SANDBOX": "off"}
 
     def __call__(self, *words: str, status: int = 0, **more: str) -> str:
@@ -103,9 +109,13 @@ class Release:
 
     @contextlib.contextmanager
     def serving(self) -> Iterator[dict[str, Any]]:
-        """Run the peer and yield its "ready" line. It is stopped with SIGTERM, as for an upgrade."""
+        """Run the peer and yield its "ready" line. It is stopped with SIGTERM, as for an
+        upgrade.
+        """
         words = ["join", "--json", "--listen", "127.0.0.1:0", "--slots", "1", "--name", "old"]
-        with subprocess.Popen([*self._program, *words], cwd=WORK, env=self._environment, stdout=subprocess.PIPE) as peer:
+        with subprocess.Popen(
+            [*self._program, *words], cwd=WORK, env=self._environment, stdout=subprocess.PIPE
+        ) as peer:
             try:
                 yield next(json.loads(line) for line in peer.stdout if b'"ready"' in line)
             finally:
@@ -141,7 +151,10 @@ def pack(home: Path, name: str) -> None:
             relative = path.relative_to(home)
             if relative.parts[0] in LEFT_OUT or not (path.is_dir() or path.is_file()):
                 continue
-            member, content = tarfile.TarInfo(str(relative)), b"" if path.is_dir() else path.read_bytes()
+            member, content = (
+                tarfile.TarInfo(str(relative)),
+                b"" if path.is_dir() else path.read_bytes(),
+            )
             member.type = tarfile.DIRTYPE if path.is_dir() else tarfile.REGTYPE
             member.mode, member.size = path.stat().st_mode & 0o777, len(content)
             archive.addfile(member, io.BytesIO(content))

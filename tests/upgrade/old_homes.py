@@ -31,7 +31,10 @@ FINISHED_FILE = ("output/table.txt", "1\n1\n2\n6\n24\n")
 FAILED_OUT = "about to fail\n"
 FAILED_ERROR = "ValueError: the failed job's error"
 RUNNING_OUT = "before: 409114\nafter: 328350\n"
-STORED_FILES = {"grid://notes/small.txt": b"a small file\n", "grid://large.bin": bytes(range(256)) * 1024}
+STORED_FILES = {
+    "grid://notes/small.txt": b"a small file\n",
+    "grid://large.bin": bytes(range(256)) * 1024,
+}
 """The files in grid:// of the second release's home. The first release had no grid://."""
 
 
@@ -58,12 +61,16 @@ def unpack(name: str, path: Path) -> OldHome:
             else:
                 target.write_bytes(content.read())
             target.chmod(member.mode)
-    (path / "machine.json").write_text(json.dumps({"machine": machine_id(), "host": "old", "cards": []}))
+    (path / "machine.json").write_text(
+        json.dumps({"machine": machine_id(), "host": "old", "cards": []})
+    )
     ids = json.loads((ARCHIVES / "ids.json").read_text())[name]
     # A job's signed spec names its Python, so the archive has one running job for each version.
     python = f"{sys.version_info.major}.{sys.version_info.minor}"
     others = ids.pop("running")
-    assert python in others, f"the homes have no job for Python {python}: see tests/upgrade/make_homes.py"
+    assert python in others, (
+        f"the homes have no job for Python {python}: see tests/upgrade/make_homes.py"
+    )
     running = others.pop(python)
     for job in others.values():
         for folder in path.glob(f"*/{job}"):

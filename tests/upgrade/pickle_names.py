@@ -31,8 +31,12 @@ INDIRECT = {
 
 
 def of_release(pickles: Mapping[str, Mapping[str, str]], package: Path) -> set[str]:
-    """Return all names, given the output of `probes/pickles.py` and the folder of the package `grid`."""
-    return in_pickles(bytes.fromhex(data) for group in pickles.values() for data in group.values()) | in_source(package)
+    """Return all names, given the output of `probes/pickles.py` and the folder of the package
+    `grid`.
+    """
+    return in_pickles(
+        bytes.fromhex(data) for group in pickles.values() for data in group.values()
+    ) | in_source(package)
 
 
 def in_pickles(blobs: Iterable[bytes]) -> set[str]:
@@ -63,15 +67,23 @@ def _globals(data: bytes) -> Iterator[str]:
 def in_source(package: Path) -> set[str]:
     """Return the names that the source of the package `grid` hands to pickle.
 
-    These are the callables in what reducers return, `(callable, (arguments...), ...)`, and the tasks
-    that `grid.data` passes to `map` or `submit`. The classes of `grid.data` that the annotations
-    of these tasks mention are their arguments and results, so they count too.
+    These are the callables in what reducers return, `(callable, (arguments...), ...)`, and the
+    tasks that `grid.data` passes to `map` or `submit`. The classes of `grid.data` that the
+    annotations of these tasks mention are their arguments and results, so they count too.
     """
     source = _Source(package)
-    found = {source.resolve(module, ast.Name(name)) for module, names in INDIRECT.items() for name in names.split()}
+    found = {
+        source.resolve(module, ast.Name(name))
+        for module, names in INDIRECT.items()
+        for name in names.split()
+    }
     for module, tree in source.trees.items():
         for node in ast.walk(tree):
-            if isinstance(node, ast.Tuple) and len(node.elts) > 1 and isinstance(node.elts[1], ast.Tuple):
+            if (
+                isinstance(node, ast.Tuple)
+                and len(node.elts) > 1
+                and isinstance(node.elts[1], ast.Tuple)
+            ):
                 found |= {source.resolve(module, each) for each in (node.elts[0], *node.elts[5:])}
             elif module.startswith("grid.data") and _is_task_call(node):
                 found |= {source.resolve(module, each) for each in ast.walk(node.args[0])}
@@ -87,7 +99,10 @@ def in_source(package: Path) -> set[str]:
 def _is_task_call(node: ast.AST) -> bool:
     if not (isinstance(node, ast.Call) and node.args):
         return False
-    return getattr(node.func, "attr", "") in ("map", "map_unordered", "submit") or getattr(node.func, "id", "") == "_call"
+    return (
+        getattr(node.func, "attr", "") in ("map", "map_unordered", "submit")
+        or getattr(node.func, "id", "") == "_call"
+    )
 
 
 class _Source:
@@ -98,12 +113,21 @@ class _Source:
         self._definitions: dict[str, ast.FunctionDef | ast.ClassDef] = {}
         self._imports: dict[str, str] = {}
         for path in (path for folder in PACKAGES for path in (package / folder).rglob("*.py")):
-            module = ".".join(path.relative_to(package.parent).with_suffix("").parts).removesuffix(".__init__")
+            module = ".".join(path.relative_to(package.parent).with_suffix("").parts).removesuffix(
+                ".__init__"
+            )
             tree = self.trees[module] = ast.parse(path.read_bytes())
-            self._definitions |= {f"{module}:{n.name}": n for n in tree.body if isinstance(n, ast.FunctionDef | ast.ClassDef)}
+            self._definitions |= {
+                f"{module}:{n.name}": n
+                for n in tree.body
+                if isinstance(n, ast.FunctionDef | ast.ClassDef)
+            }
             for node in ast.walk(tree):
                 if isinstance(node, ast.ImportFrom):
-                    self._imports |= {f"{module}:{each.asname or each.name}": f"{node.module}:{each.name}" for each in node.names}
+                    self._imports |= {
+                        f"{module}:{each.asname or each.name}": f"{node.module}:{each.name}"
+                        for each in node.names
+                    }
 
     def resolve(self, module: str, node: ast.AST) -> str:
         """Return the function or class of ours that an expression in this module names, or ""."""
@@ -111,7 +135,10 @@ class _Source:
         if isinstance(node, ast.Name):
             name = self._imports.get(f"{module}:{node.id}", f"{module}:{node.id}")
         elif isinstance(node, ast.Attribute) and isinstance(node.value, ast.Name):
-            name = self._imports.get(f"{module}:{node.value.id}", "").replace(":", ".") + f":{node.attr}"
+            name = (
+                self._imports.get(f"{module}:{node.value.id}", "").replace(":", ".")
+                + f":{node.attr}"
+            )
         return name if name in self._definitions else ""
 
     def mentioned_classes(self, name: str) -> Iterator[str]:
@@ -119,7 +146,9 @@ class _Source:
         definition = self._definitions[name]
         for node in definition.body if isinstance(definition, ast.ClassDef) else [definition]:
             annotations = [node.annotation] if isinstance(node, ast.AnnAssign) else []
-            if isinstance(node, ast.FunctionDef) and (node is definition or node.name in ("__init__", "__call__")):
+            if isinstance(node, ast.FunctionDef) and (
+                node is definition or node.name in ("__init__", "__call__")
+            ):
                 annotations = [node.args, node.returns or node.args]
             for part in (part for annotation in annotations for part in ast.walk(annotation)):
                 found = self.resolve(name.partition(":")[0], part)

@@ -38,15 +38,23 @@ def record(commit: str, folder: Path) -> None:
     offered = probe("interface", python)
     os.environ["GRID_SHARE"] = f"{folder / 'tour'}:rw"
     (folder / "tour").mkdir()
-    offered["answers"] = tour.take(folder / "tour", {fact.split()[1] for fact in offered["commands"]}, python)
+    offered["answers"] = tour.take(
+        folder / "tour", {fact.split()[1] for fact in offered["commands"]}, python
+    )
     if commit == FIRST:
         for name, facts in offered.items():
-            offered[name] = {fact: value for fact, value in facts.items() if not fact.startswith(NOT_KEPT_FROM_FIRST)}
+            offered[name] = {
+                fact: value
+                for fact, value in facts.items()
+                if not fact.startswith(NOT_KEPT_FROM_FIRST)
+            }
     else:
         offered |= probe("messages", python)
     if commit == SECOND:
         pickles = probe("pickles", python)
-        package = subprocess.check_output([python, "-I", "-c", "import grid; print(*grid.__path__, end='')"], text=True)
+        package = subprocess.check_output(
+            [python, "-I", "-c", "import grid; print(*grid.__path__, end='')"], text=True
+        )
         offered["pickles"] = pickles["plain"]
         offered["pickle_names"] = dict.fromkeys(pickle_names.of_release(pickles, Path(package)))
     else:

@@ -27,7 +27,9 @@ SECOND = "871222d"
 def in_history(commit: str) -> bool:
     """Return whether git has this commit. A shallow clone or a source archive does not."""
     try:
-        found = subprocess.run(["git", "-C", ROOT, "cat-file", "-e", f"{commit}^{{commit}}"], capture_output=True)
+        found = subprocess.run(
+            ["git", "-C", ROOT, "cat-file", "-e", f"{commit}^{{commit}}"], capture_output=True
+        )
     except FileNotFoundError:
         return False
     return found.returncode == 0
@@ -43,12 +45,23 @@ def python_of(commit: str, folder: Path) -> Path:
         return Path(installed, "bin", "python").absolute()
     source = folder / commit
     source.mkdir(parents=True)
-    archive = subprocess.run(["git", "-C", ROOT, "archive", commit], stdout=subprocess.PIPE, check=True).stdout
+    archive = subprocess.run(
+        ["git", "-C", ROOT, "archive", commit], stdout=subprocess.PIPE, check=True
+    ).stdout
     subprocess.run(["tar", "-x", "-C", source], input=archive, check=True)
     uv, python = find_uv_bin(), source / ".venv" / "bin" / "python"
-    # Unlike `uv sync`, an exported list is installed from the index that this machine is set up for.
+    # Unlike `uv sync`, an exported list is installed from the index that this machine is set up
+    # for.
     for words in (
-        ["export", "--frozen", "--no-dev", "--no-hashes", "--no-emit-project", "--output-file", "locked.txt"],
+        [
+            "export",
+            "--frozen",
+            "--no-dev",
+            "--no-hashes",
+            "--no-emit-project",
+            "--output-file",
+            "locked.txt",
+        ],
         ["venv", "--python", sys.executable, ".venv"],
         ["pip", "install", "--python", str(python), "--requirement", "locked.txt", "."],
     ):
@@ -57,13 +70,22 @@ def python_of(commit: str, folder: Path) -> Path:
 
 
 def probe(name: str, python: Path | None = None) -> Any:
-    """Run a script of `probes/` with a release's Python (None: today's code) and return its JSON."""
+    """Run a script of `probes/` with a release's Python (None: today's code) and return its
+    JSON.
+    """
     environment = shell() if python is None else shell(path="")
     with tempfile.TemporaryDirectory() as folder:
-        script = shutil.copy(Path(__file__).with_name("probes") / f"{name}.py", Path(folder, "probe.py"))
+        script = shutil.copy(
+            Path(__file__).with_name("probes") / f"{name}.py", Path(folder, "probe.py")
+        )
         environment |= {"GRID_HOME": f"{folder}/home", "GRID_SLOTS": "1"}
         done = subprocess.run(
-            [python or sys.executable, script], cwd=folder, env=environment, capture_output=True, text=True, timeout=PATIENCE_S
+            [python or sys.executable, script],
+            cwd=folder,
+            env=environment,
+            capture_output=True,
+            text=True,
+            timeout=PATIENCE_S,
         )
     assert done.returncode == 0, done.stderr
     return json.loads(done.stdout)
@@ -76,7 +98,9 @@ class Machine(Peer):
         super().__init__(grid, grid.root / name)
         self.python = python
 
-    def _command(self, command: Sequence[str], stdin: str = "", log: Path | None = None, **environment: str) -> Command:
+    def _command(
+        self, command: Sequence[str], stdin: str = "", log: Path | None = None, **environment: str
+    ) -> Command:
         if self.python is not None:
             command = ["env", "-u", "PYTHONPATH", str(self.python), *command[1:]]
         return super()._command(command, stdin, log, **environment)

@@ -48,13 +48,21 @@ def broken(recorded: Mapping[str, Any], today: Mapping[str, Any]) -> list[str]:
 
 
 def extended(recorded: Mapping[str, Any], offered: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the snapshot with the new facts and the more generous values. Nothing is taken back."""
-    better = {fact: value for fact, value in offered.items() if fact not in recorded or keeps(fact, recorded[fact], value)}
+    """Return the snapshot with the new facts and the more generous values. Nothing is taken
+    back.
+    """
+    better = {
+        fact: value
+        for fact, value in offered.items()
+        if fact not in recorded or keeps(fact, recorded[fact], value)
+    }
     return {**recorded, **better}
 
 
 def add(name: str, offered: Mapping[str, Any]) -> None:
-    """Add to a snapshot's file. It has one fact on each line, so that a diff shows what was added."""
+    """Add to a snapshot's file. It has one fact on each line, so that a diff shows what was
+    added.
+    """
     path = RECORDED / f"{name}.json"
     recorded = load(name) if path.exists() else {}
     facts = extended(recorded, offered)

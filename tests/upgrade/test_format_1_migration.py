@@ -99,18 +99,28 @@ def trust(root, *words):
 
 @pytest.mark.parametrize("loses_power", [pytest.param(False, marks=pytest.mark.long), True])
 @pytest.mark.parametrize("name", [pytest.param(FIRST, marks=pytest.mark.long), old_homes.SET_ASIDE])
-def test_a_migration_that_is_killed_at_any_write_finishes_at_the_next_start(tmp_path, name, loses_power):
+def test_a_migration_that_is_killed_at_any_write_finishes_at_the_next_start(
+    tmp_path, name, loses_power
+):
     root = old_homes.unpack(name, tmp_path / "home").path
     trust(root, "all")
-    shutil.rmtree(root / "blobs")  # They are never touched, and copying them would take most of the time.
+    # They are never touched, and copying them would take most of the time.
+    shutil.rmtree(root / "blobs")
     before = files_of(root)
     counting = CrashingDisk(root)
     migrate(root, counting)
     expected = files_of(root)
 
-    # Apart from marks and scratch files, only the outcomes are replaced. All other bytes are still there.
-    kept = {path: data for path, data in before.items() if not {"outcome", "failed", "code", "work", "spool"} & {*path.parts}}
-    assert {(path.name, data) for path, data in kept.items()} <= {(path.name, data) for path, data in expected.items()}
+    # Apart from marks and scratch files, only the outcomes are replaced. All other bytes are still
+    # there.
+    kept = {
+        path: data
+        for path, data in before.items()
+        if not {"outcome", "failed", "code", "work", "spool"} & {*path.parts}
+    }
+    assert {(path.name, data) for path, data in kept.items()} <= {
+        (path.name, data) for path, data in expected.items()
+    }
     assert len(counting.calls) > 30
 
     for writes in range(len(counting.calls)):
@@ -170,7 +180,10 @@ def test_trusted_ids_and_unambiguous_prefixes_are_carried_over(tmp_path, caplog)
     SavedContacts(old.path / "contacts").save([Contact(contact.public, ("127.0.0.1", 1))])
     trust(old.path, absent, contact.id.hex()[:6], "nobody")
     migrate(old.path)
-    assert set(json.loads((old.path / "trusted.json").read_text())[old.grid]) == {absent, contact.id.hex()}
+    assert set(json.loads((old.path / "trusted.json").read_text())[old.grid]) == {
+        absent,
+        contact.id.hex(),
+    }
     assert "'nobody' was trusted" in caplog.text
 
 
@@ -184,14 +197,24 @@ def test_a_later_list_of_trusted_machines_is_not_widened(tmp_path):
 
 def test_a_spec_of_format_1_keeps_its_options_but_for_the_one_that_had_no_effect(tmp_path):
     old = old_homes.unpack(FIRST, tmp_path / "home")
-    fields = msgspec.msgpack.decode(codec.decode((old.path / "jobs" / old.failed / "spec").read_bytes(), SignedSpec).payload)
+    fields = msgspec.msgpack.decode(
+        codec.decode((old.path / "jobs" / old.failed / "spec").read_bytes(), SignedSpec).payload
+    )
     fields[11] = [3, 1.5, 60.0, 2, 1024, ["gpu"], 3, True, "2", True]
     payload = codec.encode(fields)
     spec = codec.decode(payload, JobSpec)
-    assert (spec.name, spec.options) == ("failed.py", JobOptions(3, 1.5, 60.0, 2, 1024, ("gpu",), 3, True, network=True))
+    assert (spec.name, spec.options) == (
+        "failed.py",
+        JobOptions(3, 1.5, 60.0, 2, 1024, ("gpu",), 3, True, network=True),
+    )
     assert is_format_1(payload)
     assert spec.needs == (features.FORMAT_1,)
     assert not is_format_1(codec.encode(spec))
-    for damaged in ([*fields[:11], 5, *fields[12:]], [*fields[:11], ["x"] * 10, *fields[12:]], fields[:5], "text"):
+    for damaged in (
+        [*fields[:11], 5, *fields[12:]],
+        [*fields[:11], ["x"] * 10, *fields[12:]],
+        fields[:5],
+        "text",
+    ):
         with pytest.raises(codec.CodecError):
             codec.decode(codec.encode(damaged), JobSpec)

@@ -42,11 +42,15 @@ def test_identity_jobs_and_files_survive_and_the_running_job_finishes(tmp_path, 
 
 
 def plant_running_job(old, peers):
-    """Give stopped peers the old home's running job, as if the first had submitted it to all three."""
+    """Give stopped peers the old home's running job, as if the first had submitted it to all
+    three.
+    """
     source = old.path / "jobs" / old.running
     home = Home(peers[0].home)
     membership, _ = load(home, identity_of(home))
-    fields = msgspec.msgpack.decode(codec.decode((source / "spec").read_bytes(), SignedSpec).payload)
+    fields = msgspec.msgpack.decode(
+        codec.decode((source / "spec").read_bytes(), SignedSpec).payload
+    )
     fields[1:4] = membership.grid, membership.identity.public, bytes(membership.owner)
     fields[16] = [bytes.fromhex(peer.id) for peer in peers]
     payload = codec.encode(fields)
@@ -61,7 +65,8 @@ def plant_running_job(old, peers):
 
 
 @pytest.mark.parametrize(
-    "alone_first", [pytest.param(False, marks=pytest.mark.long), pytest.param(True, marks=pytest.mark.full)]
+    "alone_first",
+    [pytest.param(False, marks=pytest.mark.long), pytest.param(True, marks=pytest.mark.full)],
 )
 def test_three_replicas_that_are_upgraded_one_at_a_time_agree_on_one_run(tmp_path, alone_first):
     with Grid(tmp_path) as grid:
@@ -73,7 +78,10 @@ def test_three_replicas_that_are_upgraded_one_at_a_time_agree_on_one_run(tmp_pat
 
         first.start()
         if alone_first:
-            until(lambda: first.show(job).get("branch"), "the first machine goes on without the others")
+            until(
+                lambda: first.show(job).get("branch"),
+                "the first machine goes on without the others",
+            )
         submitter.start()
         assert submitter("wait", job).status == 0
         last.start()

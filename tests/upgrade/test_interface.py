@@ -40,8 +40,27 @@ def test_a_signature_may_only_accept_more(changed, compatible):
 
 
 def test_recording_adds_and_widens_but_never_drops_or_narrows():
-    recorded = {"gone": 1, "retyped": "number", "a range": [1, 9], "b range": [1, None], "c includes": ["x", "y"], "key": None}
-    offered = {"new": 2, "retyped": "string", "a range": [0, 9], "b range": [1, 9], "c includes": ["x"], "key": "string"}
+    recorded = {
+        "gone": 1,
+        "retyped": "number",
+        "a range": [1, 9],
+        "b range": [1, None],
+        "c includes": ["x", "y"],
+        "key": None,
+    }
+    offered = {
+        "new": 2,
+        "retyped": "string",
+        "a range": [0, 9],
+        "b range": [1, 9],
+        "c includes": ["x"],
+        "key": "string",
+    }
     extended = snapshot.extended(recorded, offered)
     assert extended == recorded | {"new": 2, "a range": [0, 9], "key": "string"}
-    assert [line.split(":")[0] for line in snapshot.broken(extended, offered)] == ["gone", "retyped", "b range", "c includes"]
+    assert [line.split(":")[0] for line in snapshot.broken(extended, offered)] == [
+        "gone",
+        "retyped",
+        "b range",
+        "c includes",
+    ]

@@ -20,23 +20,33 @@ def begins_with(new, old):
     if isinstance(old, list):
         return isinstance(new, list) and len(new) >= len(old) and all(map(begins_with, new, old))
     if isinstance(old, dict):
-        return isinstance(new, dict) and new.keys() == old.keys() and all(begins_with(new[key], old[key]) for key in old)
+        return (
+            isinstance(new, dict)
+            and new.keys() == old.keys()
+            and all(begins_with(new[key], old[key]) for key in old)
+        )
     return type(new) is type(old) and new == old
 
 
 def test_golden_bytes_decode_and_encode_to_the_same_values():
     types = messages.message_types()
-    union_of = {member: union for union in messages.unions().values() for member in typing.get_args(union)}
+    union_of = {
+        member: union for union in messages.unions().values() for member in typing.get_args(union)
+    }
     for name, text in snapshot.load("messages").items():
         golden, class_ = bytes.fromhex(text), types[name]
         value = codec.decode(golden, union_of.get(class_, class_))
         assert type(value) is class_
-        assert begins_with(msgspec.msgpack.decode(msgspec.msgpack.encode(value)), msgspec.msgpack.decode(golden)), name
+        assert begins_with(
+            msgspec.msgpack.decode(msgspec.msgpack.encode(value)), msgspec.msgpack.decode(golden)
+        ), name
 
 
 def test_each_message_type_has_golden_bytes():
     missing = sorted(messages.message_types().keys() - snapshot.load("messages").keys())
-    assert not missing, f"there are no golden bytes of {', '.join(missing)}. Add them with: {snapshot.RECORD}"
+    assert not missing, (
+        f"there are no golden bytes of {', '.join(missing)}. Add them with: {snapshot.RECORD}"
+    )
 
 
 def test_tags_and_the_order_types_and_limits_of_fields_hold():
@@ -52,12 +62,23 @@ def test_what_871222d_signed_is_accepted():
     golden = snapshot.load("signed")
     grid = invite.Invite.decode(golden["invite"]).grid
     verify_chain(grid, codec.decode(bytes.fromhex(golden["chain"]), Chain), messages.NOW_S)
-    invite.check_grant(grid, codec.decode(bytes.fromhex(golden["grant"]), invite.Grant), messages.NOW_S)
+    invite.check_grant(
+        grid, codec.decode(bytes.fromhex(golden["grant"]), invite.Grant), messages.NOW_S
+    )
     for name in ("Admitted", "Revocation", "Withdrawal", "Extension"):
-        statements.verify_statement(grid, codec.decode(bytes.fromhex(golden[name]), statements.Statement))
+        statements.verify_statement(
+            grid, codec.decode(bytes.fromhex(golden[name]), statements.Statement)
+        )
 
 
 def test_a_profile_has_the_twelve_fields_of_871222d():
-    info = codec.encode(("desk", b"o" * 20, 4, 1, (b"j" * 32,), "0.1.0", "alive", "user", "", True, False, "all"))
+    info = codec.encode(
+        ("desk", b"o" * 20, 4, 1, (b"j" * 32,), "0.1.0", "alive", "user", "", True, False, "all")
+    )
     row = read_info(info)
-    assert (row["name"], row["slots"], row["version"], row["runs"]) == ("desk", {"total": 4, "busy": 1}, "0.1.0", "all")
+    assert (row["name"], row["slots"], row["version"], row["runs"]) == (
+        "desk",
+        {"total": 4, "busy": 1},
+        "0.1.0",
+        "all",
+    )

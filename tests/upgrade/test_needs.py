@@ -32,24 +32,38 @@ gate(2)
 
 def test_871222d_keeps_and_helps_a_job_only_until_the_need(tmp_path, tmp_path_factory):
     if not in_history(SECOND):
-        pytest.skip(f"git's history has no commit {SECOND}; in a shallow clone, run: git fetch --unshallow")
+        pytest.skip(
+            f"git's history has no commit {SECOND}; in a shallow clone, run: git fetch --unshallow"
+        )
     python = python_of(SECOND, tmp_path_factory.mktemp("release"))
     with Grid(tmp_path) as grid:
-        leader, old, new = Machine(grid, "leader", None), Machine(grid, "old", python), Machine(grid, "new", None)
+        leader, old, new = (
+            Machine(grid, "leader", None),
+            Machine(grid, "old", python),
+            Machine(grid, "new", None),
+        )
         leader.start()
         old.start("--name", "dusty", leader.invite)
         new.start(leader.invite)
         until(lambda: len(leader.status()["peers"]) == 3, "the leader sees all three")
         gate = Gate(tmp_path / "gate")
         job = leader.detached(SCRIPT, *gate.options)
-        until(lambda: gate.seen(old.id, new.id) and old.id in leader.show(job)["replicas"], "all keep and help the job")
+        until(
+            lambda: gate.seen(old.id, new.id) and old.id in leader.show(job)["replicas"],
+            "all keep and help the job",
+        )
         assert leader.show(job)["needs"] == []
 
         gate.open(1)
         until(lambda: "19900" in old("logs", job).out, "the tasks after the need are done")
         shown = new.show(job)
-        assert (shown["needs"], set(shown["replicas"])) == (["needs", "prepare"], {leader.id, new.id})
-        assert "dusty can't run the job, which needs the features 'prepare', 'needs'" in " ".join(old("explain", job).out.split())
+        assert (shown["needs"], set(shown["replicas"])) == (
+            ["needs", "prepare"],
+            {leader.id, new.id},
+        )
+        assert "dusty can't run the job, which needs the features 'prepare', 'needs'" in " ".join(
+            old("explain", job).out.split()
+        )
 
         gate.open()
         assert old("wait", job).status == 0
@@ -57,5 +71,7 @@ def test_871222d_keeps_and_helps_a_job_only_until_the_need(tmp_path, tmp_path_fa
         assert new.show(job)["needs"] == ["needs", "prepare"]
         assert all("Traceback" not in machine.log.read_text() for machine in (leader, old, new))
 
-        connected = leader.script(SCRIPT.replace("import grid\nfrom", "import grid\ngrid.connect()\nfrom"), "connected.py")
+        connected = leader.script(
+            SCRIPT.replace("import grid\nfrom", "import grid\ngrid.connect()\nfrom"), "connected.py"
+        )
         assert leader._command([sys.executable, connected]).finish().out == "19900\n"

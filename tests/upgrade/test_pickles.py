@@ -27,7 +27,10 @@ def test_plain_values_have_the_bytes_of_871222d(pickles):
 
 
 def test_pickles_name_only_what_871222d_has_and_all_of_that_is_still_there(pickles):
-    pinned, today = set(snapshot.load("pickle_names")), pickle_names.of_release(pickles, ROOT / "grid")
+    pinned, today = (
+        set(snapshot.load("pickle_names")),
+        pickle_names.of_release(pickles, ROOT / "grid"),
+    )
     assert today - pinned == set(), (
         "a worker of 871222d can't load these names. Keep the old name, or make the job need a "
         "feature before it uses the new one, and then add it to recorded/pickle_names.json"

@@ -45,7 +45,10 @@ print(sum(grid.map(work, range(30))))
 def see_each_other(machines):
     for machine in machines:
         until(
-            lambda machine=machine: [peer["state"] for peer in machine("status", "--json").json["peers"]] == ["alive"] * 3,
+            lambda machine=machine: (
+                [peer["state"] for peer in machine("status", "--json").json["peers"]]
+                == ["alive"] * 3
+            ),
             f"{machine.home.name} sees all three",
         )
 
@@ -61,13 +64,19 @@ def run_everywhere(submitter, machines, gate):
 
 def test_a_running_job_and_stored_files_survive_a_rolling_upgrade(tmp_path, tmp_path_factory):
     if not in_history(SECOND):
-        pytest.skip(f"git's history has no commit {SECOND} to upgrade from; in a shallow clone, run: git fetch --unshallow")
+        pytest.skip(
+            f"git's history has no commit {SECOND} to upgrade from; in a shallow clone, run: git fetch --unshallow"
+        )
     python = python_of(SECOND, tmp_path_factory.mktemp("release"))
     old, new = probe("pickles", python)["code"], probe("pickles")["code"]
-    assert [name for name in old if new[name] != old[name]] == [], "these pickles have other bytes than in 871222d"
+    assert [name for name in old if new[name] != old[name]] == [], (
+        "these pickles have other bytes than in 871222d"
+    )
 
     with Grid(tmp_path) as grid:
-        leader, second, third = machines = [Machine(grid, name, python) for name in ("leader", "second", "third")]
+        leader, second, third = machines = [
+            Machine(grid, name, python) for name in ("leader", "second", "third")
+        ]
         leader.start()
         for machine in (second, third):
             machine.start(leader.invite)
@@ -99,7 +108,10 @@ def test_a_running_job_and_stored_files_survive_a_rolling_upgrade(tmp_path, tmp_
 
         for machine in machines:
             assert machine("wait", job).status == 0
-            runs(machine("result", "--output", ".", job), "".join(f"part {n} {total}\n" for n, total in enumerate(TOTALS)))
+            runs(
+                machine("result", "--output", ".", job),
+                "".join(f"part {n} {total}\n" for n, total in enumerate(TOTALS)),
+            )
             assert (machine.folder / "output" / "total.txt").read_text() == str(TOTALS[-1])
             runs(machine("cat", "grid://kept.txt"), "kept")
             assert "Traceback" not in machine.log.read_text()

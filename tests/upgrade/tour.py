@@ -18,7 +18,15 @@ from tests.e2e.grids import Done, Grid
 from tests.program import until
 from tests.upgrade.releases import Machine
 
-TYPES = {bool: "boolean", int: "number", float: "number", str: "string", list: "array", dict: "object", type(None): None}
+TYPES = {
+    bool: "boolean",
+    int: "number",
+    float: "number",
+    str: "string",
+    list: "array",
+    dict: "object",
+    type(None): None,
+}
 GOOD = "import grid\nprint(sum(grid.map(abs, range(9))))\ngrid.output('a.txt').write_text('a')\n"
 
 
@@ -79,7 +87,9 @@ def _jobs(tour: Tour, machine: Machine) -> None:
     tour.facts["submit, exit 7: exit status"] = machine.job("raise SystemExit(7)").status
     tour.step("result, exit 7", machine, "result", "last")
     tour.step("submit, no script", machine, "submit", "-d", "missing.py")
-    tour.facts["submit, timed out: exit status"] = machine.job("import signal; signal.pause()", "--timeout", "0.1s").status
+    tour.facts["submit, timed out: exit status"] = machine.job(
+        "import signal; signal.pause()", "--timeout", "0.1s"
+    ).status
     tour.step("show, no job", machine, "show", "ffffffff")
     tour.step("wait, no job", machine, "wait", "ffffffff")
     gate = Gate(machine.folder.parent / "gate")
@@ -110,7 +120,8 @@ def _members(tour: Tour, first: Machine, second: Machine) -> None:
     until(lambda: len(first("status", "--json").json["peers"]) == 2, "two peers see each other")
     tour.step("status", first, "status")
     tour.step("trust", first, "trust", second.id)
-    if tour.step("keys export", first, "keys", "export", "recovery.key"):  # The first release had neither.
+    # The first release had neither.
+    if tour.step("keys export", first, "keys", "export", "recovery.key"):
         tour.step("invite --list", first, "invite", "--list")
     tour.step("revoke", first, "revoke", second.id)
     # The checks' findings, and with them the exit status, depend on the machine.

@@ -58,7 +58,9 @@ class Tasks:
         parts, _ = serialize.dump_segment(items, kind)
         lo = first if lo is None else lo
         hi = first + len(items) if hi is None else hi
-        self.child.post(wire.Run(self._bundles, stage, fn, first, lo, hi, attempt, "", timed), *parts)
+        self.child.post(
+            wire.Run(self._bundles, stage, fn, first, lo, hi, attempt, "", timed), *parts
+        )
         return self._bundles
 
     async def until(self, done: Callable[[Any, Any], bool]) -> Any:
@@ -71,7 +73,9 @@ class Tasks:
         raise AssertionError(f"the worker ended: status {self.child.status}, {self.prints}")
 
     async def finish(self, bundle: int) -> None:
-        """Take frames until the bundle is answered: by a final frame, or by the return of all that was not reported."""
+        """Take frames until the bundle is answered: by a final frame, or by the return of all that
+        was not reported.
+        """
 
         def ends(message: Any, _: Any) -> bool:
             if getattr(message, "bundle", None) != bundle:
@@ -91,18 +95,24 @@ class Tasks:
             bundle = await self.start(items, **{**options, "lo": self._returned[bundle]})
 
     async def reach(self, index: int, bundle: int, items: Sequence[Any], **options: Any) -> int:
-        """Take frames until task `index` runs, which waits for the test; what is given back before it runs again.
+        """Take frames until task `index` runs, which waits for the test; what is given back before
+        it runs again.
 
         Returns the bundle it is in.
         """
         while self.child.progress()[0] != index:
             with trio.move_on_after(0.05):
                 await self.until(lambda *_: False)
-            if bundle in self._returned and self._reported.get(bundle, -1) >= self._returned[bundle]:
+            if (
+                bundle in self._returned
+                and self._reported.get(bundle, -1) >= self._returned[bundle]
+            ):
                 bundle = await self.start(items, **{**options, "lo": self._returned[bundle]})
         return bundle
 
-    async def run(self, function: Callable[..., Any], items: Sequence[Any], **options: Any) -> dict[int, Any]:
+    async def run(
+        self, function: Callable[..., Any], items: Sequence[Any], **options: Any
+    ) -> dict[int, Any]:
         """Define, start, finish; return the results by index."""
         await self.define(function)
         await self.complete(await self.start(items, **options), items, **options)
@@ -118,7 +128,9 @@ class Tasks:
     def _take(self, message: Any, body: bytes) -> None:
         self.frames.append(message)
         if isinstance(message, wire.Done | wire.Failed):
-            self._reported[message.bundle] = message.hi if isinstance(message, wire.Done) else message.index + 1
+            self._reported[message.bundle] = (
+                message.hi if isinstance(message, wire.Done) else message.index + 1
+            )
         if isinstance(message, wire.Returned):
             self._returned[message.bundle] = max(message.lo, self._reported.get(message.bundle, 0))
         if isinstance(message, wire.Done):
@@ -137,7 +149,8 @@ class Tasks:
 @pytest.fixture
 def setup(tmp_path: Path) -> wire.Setup:
     """A worker's Setup: its script lies in tmp_path/code."""
-    paths.set_folders("", "")  # an earlier test's session has set them, which changes the file names in pickles
+    # an earlier test's session has set them, which changes the file names in pickles
+    paths.set_folders("", "")
     for name in ("code", "work", "spool"):
         (tmp_path / name).mkdir()
     return wire.Setup(

@@ -77,7 +77,9 @@ async def test_crash_leaves_a_python_traceback(tasks: Tasks) -> None:
     with trio.fail_after(PATIENCE_S):
         text = bytearray()
         tasks.child.printed = lambda message, data: text.extend(data)
-        assert [message async for message, _ in tasks.child.frames if isinstance(message, wire.Done)] == []
+        assert [
+            message async for message, _ in tasks.child.frames if isinstance(message, wire.Done)
+        ] == []
         await tasks.child.exited.wait()
     assert tasks.child.status == -signal.SIGSEGV
     assert b"in crash" in text
@@ -123,7 +125,9 @@ async def test_kill_tells_why_and_takes_subprocesses(tasks: Tasks, tmp_path: Pat
     assert alive(fled)  # until the job ends: see the next test
 
 
-async def test_closing_a_job_leaves_nothing(pool: WorkerPool, setup: wire.Setup, tmp_path: Path) -> None:
+async def test_closing_a_job_leaves_nothing(
+    pool: WorkerPool, setup: wire.Setup, tmp_path: Path
+) -> None:
     pidfile = tmp_path / "pid"
     escapes = HAS_PROC  # only Linux finds a process that has left its group
 
@@ -131,7 +135,9 @@ async def test_closing_a_job_leaves_nothing(pool: WorkerPool, setup: wire.Setup,
         import os
         import subprocess
 
-        process = subprocess.Popen(["sh", "-c", "sleep 1000 & echo $!"], start_new_session=escapes, stdout=subprocess.PIPE)
+        process = subprocess.Popen(
+            ["sh", "-c", "sleep 1000 & echo $!"], start_new_session=escapes, stdout=subprocess.PIPE
+        )
         with open(path + "~", "wb") as file:
             file.write(process.stdout.readline())  # type: ignore[union-attr]
         os.rename(path + "~", path)
@@ -153,7 +159,9 @@ async def test_closing_a_job_leaves_nothing(pool: WorkerPool, setup: wire.Setup,
         await job.start_worker()
 
 
-async def test_job_closes_while_a_worker_starts(tasks: Tasks, job: JobProcesses, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_job_closes_while_a_worker_starts(
+    tasks: Tasks, job: JobProcesses, monkeypatch: pytest.MonkeyPatch
+) -> None:
     assert job.pids
     fork = job._servers[False].fork
 
@@ -182,7 +190,9 @@ async def test_fork_server_killed(tasks: Tasks, job: JobProcesses) -> None:
 
 
 async def test_peer_killed_takes_everything_along(tmp_path: Path) -> None:
-    """A process that owns a pool is killed while its worker and the worker's subprocess are busy."""
+    """A process that owns a pool is killed while its worker and the worker's subprocess are
+    busy.
+    """
     program = tmp_path / "owner.py"
     program.write_text(
         """
@@ -215,7 +225,9 @@ trio.run(main)
     )
     env = {**os.environ, "PYTHONPATH": str(ROOT)}
     with trio.fail_after(PATIENCE_S):
-        process = await trio.lowlevel.open_process([sys.executable, str(program), str(tmp_path)], stdout=-1, stderr=-1, env=env)
+        process = await trio.lowlevel.open_process(
+            [sys.executable, str(program), str(tmp_path)], stdout=-1, stderr=-1, env=env
+        )
         assert process.stdout is not None
         assert process.stderr is not None
         async with process.stdout, process.stderr:
@@ -252,7 +264,9 @@ async def test_cancelled_pool_kills_all(setup: wire.Setup) -> None:
     assert child.exited.is_set()
 
 
-async def test_starting_is_refused_with_a_reason(pool: WorkerPool, setup: wire.Setup, tmp_path: Path) -> None:
+async def test_starting_is_refused_with_a_reason(
+    pool: WorkerPool, setup: wire.Setup, tmp_path: Path
+) -> None:
     broken = tmp_path / "python"
     broken.write_text("#!/bin/sh\necho 'no library for you' >&2\nexit 3\n")
     broken.chmod(0o755)

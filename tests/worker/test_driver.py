@@ -36,18 +36,29 @@ Run = Callable[..., Awaitable[Outcome]]
 
 @pytest.fixture
 def run(job: JobProcesses, setup: wire.Setup, tmp_path: Path) -> Run:
-    """Write the script, run it as the job's driver, return what it left. `serve` answers its frames."""
+    """Write the script, run it as the job's driver, return what it left. `serve` answers its
+    frames.
+    """
 
     async def run(
-        source: str, stdin: str | None = None, serve: Callable[[Child, wire.Message], Awaitable[None]] | None = None
+        source: str,
+        stdin: str | None = None,
+        serve: Callable[[Child, wire.Message], Awaitable[None]] | None = None,
     ) -> Outcome:
         Path(setup.script).write_text(source)
         paths = [tmp_path / name for name in ("stdin", "stdout", "stderr")]
         paths[0].write_text(stdin or "")
-        with open(paths[0], "rb") as given, open(paths[1], "wb") as out, open(paths[2], "wb") as err:
+        with (
+            open(paths[0], "rb") as given,
+            open(paths[1], "wb") as out,
+            open(paths[2], "wb") as err,
+        ):
             with trio.fail_after(PATIENCE_S):
                 child = await job.start_driver(
-                    setup, stdin=None if stdin is None else given.fileno(), stdout=out.fileno(), stderr=err.fileno()
+                    setup,
+                    stdin=None if stdin is None else given.fileno(),
+                    stdout=out.fileno(),
+                    stderr=err.fileno(),
                 )
                 frames = []
                 async for message, _ in child.frames:
@@ -101,12 +112,18 @@ async def test_stdin(run: Run) -> None:
         ("import os; os.kill(os.getpid(), 15)", -signal.SIGTERM),
         ("import os; os.kill(os.getpid(), 2)", -signal.SIGINT),
         ("import atexit; atexit.register(print, 'bye'); 1/0", 1),
-        ("import atexit, sys; atexit.register(lambda: print(sys.last_value)); raise ValueError('mine')", 1),
+        (
+            "import atexit, sys; atexit.register(lambda: print(sys.last_value)); raise ValueError('mine')",
+            1,
+        ),
         ("import atexit; atexit.register(print, 'bye'); raise KeyboardInterrupt", -signal.SIGINT),
         ("def f():\n    return g()\ndef g():\n    return [][1]\nf()", 1),
         ("def f(:", 1),
         ("import sys; sys.excepthook = lambda *_: print('mine'); 1/0", 1),
-        ("import threading; threading.Thread(target=lambda: print('from a thread')).start(); print('main')", 0),
+        (
+            "import threading; threading.Thread(target=lambda: print('from a thread')).start(); print('main')",
+            0,
+        ),
         ("print('no newline', end='')", 0),
         ("\ufeffprint('with a mark')", 0),
     ],
@@ -116,7 +133,11 @@ async def test_ends_as_under_python(run: Run, setup: wire.Setup, source: str, st
     """Status, stdout and stderr are those of `python job.py`."""
     outcome = await run(source)
     python = subprocess.run(
-        [sys.executable, setup.script], capture_output=True, check=False, cwd=setup.workdir, env={"NO_COLOR": "1"}
+        [sys.executable, setup.script],
+        capture_output=True,
+        check=False,
+        cwd=setup.workdir,
+        env={"NO_COLOR": "1"},
     )
     assert outcome.status == status
     assert python.returncode == status
@@ -133,7 +154,9 @@ async def test_random_is_seeded_by_the_job(run: Run) -> None:
 
 async def test_output_is_there_line_by_line(run: Run, setup: wire.Setup, tmp_path: Path) -> None:
     """The driver itself sees that its first line has reached the file while it runs."""
-    outcome = await run(f"print('first'); print(open({str(tmp_path / 'stdout')!r}).read() == 'first\\n')")
+    outcome = await run(
+        f"print('first'); print(open({str(tmp_path / 'stdout')!r}).read() == 'first\\n')"
+    )
     assert outcome.stdout == "first\nTrue\n"
 
 
@@ -148,13 +171,17 @@ async def test_calls_reach_the_peer_and_unread_stages_are_awaited(run: Run) -> N
             os.kill(child.pid, 0)
             child.post(wire.Result(message.stage, 0, 3), results)
 
-    outcome = await run("import grid\ngrid.map(abs, [1, -2, 3])\nprint('end of script')", serve=serve)
+    outcome = await run(
+        "import grid\ngrid.map(abs, [1, -2, 3])\nprint('end of script')", serve=serve
+    )
     assert outcome.stderr == ""
     assert (outcome.status, outcome.stdout) == (0, "end of script\n")
     assert seen[:2] == [wire.Define, wire.Stage]
 
 
-async def test_missing_script(run: Run, setup: wire.Setup, job: JobProcesses, tmp_path: Path) -> None:
+async def test_missing_script(
+    run: Run, setup: wire.Setup, job: JobProcesses, tmp_path: Path
+) -> None:
     with open(tmp_path / "err", "wb") as err, trio.fail_after(PATIENCE_S):
         child = await job.start_driver(setup, stdin=None, stdout=err.fileno(), stderr=err.fileno())
         async for _ in child.frames:

@@ -36,13 +36,17 @@ def make_wheel(folder: Path, name: str, source: str) -> str:
     }
     record = ""
     for entry, text in files.items():
-        digest = base64.urlsafe_b64encode(hashlib.sha256(text.encode()).digest()).rstrip(b"=").decode()
+        digest = (
+            base64.urlsafe_b64encode(hashlib.sha256(text.encode()).digest()).rstrip(b"=").decode()
+        )
         record += f"{entry},sha256={digest},{len(text)}\n"
     with zipfile.ZipFile(path, "w") as archive:
         for entry, text in files.items():
             archive.writestr(entry, text)
         archive.writestr(f"{info}/RECORD", record + f"{info}/RECORD,,\n")
-    return f"{name} @ {path.as_uri()} --hash=sha256:{hashlib.sha256(path.read_bytes()).hexdigest()}\n"
+    return (
+        f"{name} @ {path.as_uri()} --hash=sha256:{hashlib.sha256(path.read_bytes()).hexdigest()}\n"
+    )
 
 
 @pytest.fixture
@@ -57,7 +61,9 @@ def cache(tmp_path: Path) -> Path:
     return tmp_path / "environments"
 
 
-async def test_built_once_used_by_workers(pool: WorkerPool, setup: wire.Setup, lock: str, cache: Path) -> None:
+async def test_built_once_used_by_workers(
+    pool: WorkerPool, setup: wire.Setup, lock: str, cache: Path
+) -> None:
     with trio.fail_after(PATIENCE_S):
         environment = await ensure(lock, python_minor(), cache)
         built = os.stat(environment.prefix).st_ino
@@ -109,8 +115,17 @@ async def test_two_at_once_build_one_after_the_other(lock: str, cache: Path) -> 
 
 
 @pytest.mark.long
-async def test_another_minor_version_has_what_workers_need(pool: WorkerPool, setup: wire.Setup, lock: str, cache: Path) -> None:
-    other = next((minor for minor in ("3.12", "3.13", "3.14", "3.11") if minor != python_minor() and _has(minor)), None)
+async def test_another_minor_version_has_what_workers_need(
+    pool: WorkerPool, setup: wire.Setup, lock: str, cache: Path
+) -> None:
+    other = next(
+        (
+            minor
+            for minor in ("3.12", "3.13", "3.14", "3.11")
+            if minor != python_minor() and _has(minor)
+        ),
+        None,
+    )
     if other is None:
         pytest.skip("this machine has no other Python")
     with trio.fail_after(PATIENCE_S):
@@ -122,14 +137,25 @@ async def test_another_minor_version_has_what_workers_need(pool: WorkerPool, set
 
 
 def _has(minor: str) -> bool:
-    command = [uv.find_uv_bin(), "python", "find", "--no-project", "--system", "--no-python-downloads", minor]
+    command = [
+        uv.find_uv_bin(),
+        "python",
+        "find",
+        "--no-project",
+        "--system",
+        "--no-python-downloads",
+        minor,
+    ]
     return subprocess.run(command, capture_output=True, check=False).returncode == 0
 
 
 async def test_failure_says_what_uv_says(tmp_path: Path, lock: str, cache: Path) -> None:
     for text, words in (
         (lock.replace("sha256:", "sha256:0000")[:-5] + "\n", "Hash mismatch"),
-        (f"tinypackage @ {(tmp_path / 'absent-1.0-py3-none-any.whl').as_uri()} --hash=sha256:{'0' * 64}\n", "absent"),
+        (
+            f"tinypackage @ {(tmp_path / 'absent-1.0-py3-none-any.whl').as_uri()} --hash=sha256:{'0' * 64}\n",
+            "absent",
+        ),
         ("not a requirement\n", "requirements.txt"),
     ):
         with trio.fail_after(PATIENCE_S), pytest.raises(EnvironmentFailed) as caught:
@@ -142,8 +168,12 @@ async def test_failure_says_what_uv_says(tmp_path: Path, lock: str, cache: Path)
         await ensure(lock, "3.99", cache)
 
 
-async def test_cancelled_build_leaves_nothing(lock: str, cache: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """uv is a program that starts another and never ends; both are gone afterwards, and the lock is free."""
+async def test_cancelled_build_leaves_nothing(
+    lock: str, cache: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """uv is a program that starts another and never ends; both are gone afterwards, and the lock is
+    free.
+    """
     fake = cache.parent / "uv"
     pids = cache.parent / "pids"
     fake.write_text(f"#!/bin/sh\nsleep 1000 &\necho $$ $! > {pids}~\nmv {pids}~ {pids}\nwait\n")
@@ -158,7 +188,9 @@ async def test_cancelled_build_leaves_nothing(lock: str, cache: Path, monkeypatc
     assert not list(cache.glob("*.tmp"))
     for pid in pids.read_text().split():
         with trio.fail_after(PATIENCE_S):
-            while os.path.exists(f"/proc/{pid}") and "Z" not in Path(f"/proc/{pid}/stat").read_text():
+            while (
+                os.path.exists(f"/proc/{pid}") and "Z" not in Path(f"/proc/{pid}/stat").read_text()
+            ):
                 await trio.sleep(0.01)
     monkeypatch.undo()
     with trio.fail_after(PATIENCE_S):
@@ -168,9 +200,13 @@ async def test_cancelled_build_leaves_nothing(lock: str, cache: Path, monkeypatc
 async def test_build_goes_on_when_its_job_is_over(
     lock: str, cache: Path, monkeypatch: pytest.MonkeyPatch, nursery: trio.Nursery
 ) -> None:
-    """uv does nothing until the job that wanted the packages is gone; then it installs them for the next."""
+    """uv does nothing until the job that wanted the packages is gone; then it installs them for the
+    next.
+    """
     fake, begun, over = (cache.parent / name for name in ("uv", "begun", "over"))
-    fake.write_text(f'#!/bin/sh\ntouch {begun}\nuntil test -e {over}; do sleep 0.01; done\nexec {uv.find_uv_bin()} "$@"\n')
+    fake.write_text(
+        f'#!/bin/sh\ntouch {begun}\nuntil test -e {over}; do sleep 0.01; done\nexec {uv.find_uv_bin()} "$@"\n'
+    )
     fake.chmod(0o755)
     monkeypatch.setattr("uv.find_uv_bin", lambda: str(fake))
     async with trio.open_nursery() as job:
@@ -181,7 +217,9 @@ async def test_build_goes_on_when_its_job_is_over(
     await poll((cache / module.environment_key(lock)).exists)
 
 
-async def test_longest_unused_goes_first_but_none_in_use(tmp_path: Path, cache: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_longest_unused_goes_first_but_none_in_use(
+    tmp_path: Path, cache: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(module, "ENVIRONMENTS_MAX", 2)
     locks = [make_wheel(tmp_path, f"package{n}", "") for n in range(4)]
     with trio.fail_after(PATIENCE_S):
@@ -209,6 +247,9 @@ async def test_cache_that_cannot_be_made(tmp_path: Path, lock: str) -> None:
 def test_telling_lines_of_uv() -> None:
     text = "Using Python 3\n  \u00d7 No solution found:\n  \u2570\u2500\u25b6 Because a needs b\n      and b is not there, no.\n"
     assert telling_lines(text) == "No solution found:\nBecause a needs b\nand b is not there, no."
-    assert telling_lines("error: it broke\n  Caused by: disk full\n") == "it broke\nCaused by: disk full"
+    assert (
+        telling_lines("error: it broke\n  Caused by: disk full\n")
+        == "it broke\nCaused by: disk full"
+    )
     assert telling_lines("") == "uv failed and did not say why"
     assert telling_lines("error: x\n" + "line\n" * 20).endswith("(15 more lines)")

@@ -1,4 +1,6 @@
-"""A peer that helps comes to lead, or another one leads: the helper's place goes over, or is handed over."""
+"""A peer that helps comes to lead, or another one leads: the helper's place goes over, or is handed
+over.
+"""
 
 from __future__ import annotations
 
@@ -51,7 +53,13 @@ class World:
         self.store = BlobStore(folder / "blobs", 1 << 30)
         self.slots = Slots(cast(Any, None), 0)
         services = SimpleNamespace(
-            me=THIEF.id, name="", store=self.store, fetcher=None, slots=self.slots, installing={}, refusal=lambda spec: None
+            me=THIEF.id,
+            name="",
+            store=self.store,
+            fetcher=None,
+            slots=self.slots,
+            installing={},
+            refusal=lambda spec: None,
         )
         self.folder = folder
         self.nursery = nursery
@@ -76,9 +84,19 @@ class World:
 
     @asynccontextmanager
     async def open_workspace(
-        self, job: JobId, known: Any, services: Any, scheduler: Any, data: Any, epoch: int, nursery: trio.Nursery, key: bytes
+        self,
+        job: JobId,
+        known: Any,
+        services: Any,
+        scheduler: Any,
+        data: Any,
+        epoch: int,
+        nursery: trio.Nursery,
+        key: bytes,
     ) -> AsyncIterator[Any]:
-        place = Place(nursery, self.folder / f"place{len(self.places)}", scheduler, slots=self.slots)
+        place = Place(
+            nursery, self.folder / f"place{len(self.places)}", scheduler, slots=self.slots
+        )
         self.places.append(place)
         try:
             yield place
@@ -87,8 +105,12 @@ class World:
             data.close()
             self.closed += 1
 
-    def hear(self, leader: PeerId = LEADER.id, epoch: int = 1, version: int = 1, state: str = RUNNING) -> None:
-        told = msgspec.structs.replace(announcement(epoch=epoch, version=version, state=state, signed=SIGNED), leader=leader)
+    def hear(
+        self, leader: PeerId = LEADER.id, epoch: int = 1, version: int = 1, state: str = RUNNING
+    ) -> None:
+        told = msgspec.structs.replace(
+            announcement(epoch=epoch, version=version, state=state, signed=SIGNED), leader=leader
+        )
         self.board.hear(JOB, SPEC, told, trio.current_time())
         entry = self.board.get(JOB)
         assert entry is not None
@@ -133,10 +155,16 @@ async def world(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterato
         nursery.cancel_scope.cancel()
 
 
-async def test_place_goes_over_to_the_new_leader_as_it_is(autojump_clock: Clock, world: World) -> None:
+async def test_place_goes_over_to_the_new_leader_as_it_is(
+    autojump_clock: Clock, world: World
+) -> None:
     await world.help()
     world.hear(OTHER.id, 2)
-    (claims,) = [message for to, message in world.outgoing.sent if to == OTHER.id and isinstance(message, Claims)]
+    (claims,) = [
+        message
+        for to, message in world.outgoing.sent
+        if to == OTHER.id and isinstance(message, Claims)
+    ]
     assert (claims.epoch, claims.held) == (2, ((0, ((5, 10),)),))
     assert world.closed == 0
     assert list(world.runner.queue.ranges())
@@ -168,7 +196,9 @@ async def test_helper_that_still_fetches_the_jobs_files_gives_its_tasks_back(
     assert world.runner.held()
 
 
-async def test_job_is_kept_while_any_leader_of_it_is_heard(autojump_clock: Clock, world: World) -> None:
+async def test_job_is_kept_while_any_leader_of_it_is_heard(
+    autojump_clock: Clock, world: World
+) -> None:
     await world.help()
     await trio.sleep(limits.JOB_FORGET_S - 5)
     world.hear(OTHER.id, 2)
@@ -181,7 +211,9 @@ async def test_job_is_kept_while_any_leader_of_it_is_heard(autojump_clock: Clock
     assert JOB not in world.helper.jobs
 
 
-async def test_leadership_gets_what_no_leader_acknowledged(autojump_clock: Clock, world: World) -> None:
+async def test_leadership_gets_what_no_leader_acknowledged(
+    autojump_clock: Clock, world: World
+) -> None:
     await world.help()
     world.report(5, 6)
     await trio.sleep(1.0)  # it was sent
@@ -197,7 +229,9 @@ async def test_leadership_gets_what_no_leader_acknowledged(autojump_clock: Clock
     assert await world.store.read(blob, 0, len(large)) == large  # type: ignore[arg-type]
 
 
-async def test_peer_that_leads_helps_no_more_until_it_resumes(autojump_clock: Clock, world: World) -> None:
+async def test_peer_that_leads_helps_no_more_until_it_resumes(
+    autojump_clock: Clock, world: World
+) -> None:
     await world.help()
     await world.helper.hand_over(JOB)
     world.slots.total = 1
@@ -242,9 +276,16 @@ async def test_leader_knows_who_installs_its_packages(
 
     def reasons() -> dict[str, str]:
         lead = SimpleNamespace(
-            scheduler=team.scheduler, place=team.place, helpers=team.helpers, replica=None, is_ending=False
+            scheduler=team.scheduler,
+            place=team.place,
+            helpers=team.helpers,
+            replica=None,
+            is_ending=False,
         )
-        return {reason["code"]: reason["text"] for reason in explain(cast(Any, lead), "desk", lambda peers: "lap")}
+        return {
+            reason["code"]: reason["text"]
+            for reason in explain(cast(Any, lead), "desk", lambda peers: "lap")
+        }
 
     async def deliver() -> None:
         for message in world.outgoing.take(Claims):
@@ -264,7 +305,9 @@ async def test_leader_knows_who_installs_its_packages(
     assert "installing" not in reasons()
 
 
-async def test_new_leader_is_asked_though_the_old_one_has_not_answered(autojump_clock: Clock, world: World) -> None:
+async def test_new_leader_is_asked_though_the_old_one_has_not_answered(
+    autojump_clock: Clock, world: World
+) -> None:
     never = trio.Event()
     real = world.request
 
@@ -288,13 +331,17 @@ async def test_new_leader_is_asked_though_the_old_one_has_not_answered(autojump_
     assert world.asked[before:].count(OTHER.id) >= 5
 
 
-async def test_each_leader_is_told_once_that_the_job_can_not_run_here(autojump_clock: Clock, world: World) -> None:
+async def test_each_leader_is_told_once_that_the_job_can_not_run_here(
+    autojump_clock: Clock, world: World
+) -> None:
     world.hear()
     world.helper.unfit[JOB] = Unfit("no such package", 30.0, trio.current_time() + 30.0)
     world.hear(LEADER.id, 1, 2)
     world.hear(LEADER.id, 1, 3)
     world.hear(OTHER.id, 2)
-    told = [(to, message.blocked) for to, message in world.outgoing.sent if isinstance(message, Claims)]
+    told = [
+        (to, message.blocked) for to, message in world.outgoing.sent if isinstance(message, Claims)
+    ]
     assert told == [(LEADER.id, "no such package"), (OTHER.id, "no such package")]
 
 

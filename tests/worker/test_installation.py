@@ -15,10 +15,14 @@ async def test_a_fork_server_that_fails_names_a_replaced_package(tmp_path, monke
     monkeypatch.setattr(fork_server, "BOOTSTRAP", tmp_path / "moved.py")
     if replaced:
         (tmp_path / "__init__.py").touch()
-        monkeypatch.setattr(installation, "grid", type("Package", (), {"__file__": tmp_path / "__init__.py"}))
+        monkeypatch.setattr(
+            installation, "grid", type("Package", (), {"__file__": tmp_path / "__init__.py"})
+        )
     server = ForkServer.start(Environment.caller(sys.executable, sys.path))
     async with trio.open_nursery() as nursery:
         nursery.start_soon(server.run)
         with pytest.raises(WorkerStartError, match=r"moved\.py") as caught:
             await server.wait_ready()
-    assert ("installed again" in str(caught.value) and "grid leave" in str(caught.value)) == replaced
+    assert (
+        "installed again" in str(caught.value) and "grid leave" in str(caught.value)
+    ) == replaced

@@ -32,7 +32,18 @@ def importable(*names: str) -> Any:
 
 
 async def test_bare_environment_has_the_standard_library_and_grid_only(tasks: Tasks) -> None:
-    names = ("numpy", "trio", "blake3", "pytest", "dht", "cli", "simulations", "tests", "six", "typing_extensions")
+    names = (
+        "numpy",
+        "trio",
+        "blake3",
+        "pytest",
+        "dht",
+        "cli",
+        "simulations",
+        "tests",
+        "six",
+        "typing_extensions",
+    )
     assert importable(*names)() != []  # the peer itself has some of them
     assert await tasks.call(importable(*names)) == []
     own = ("grid", "grid.ipc.wire", "cloudpickle", "msgspec", "json", "sqlite3")
@@ -43,7 +54,10 @@ async def test_idle_worker_is_light(tasks: Tasks) -> None:
     def heavy() -> list[str]:
         import sys
 
-        return sorted({name.partition(".")[0] for name in sys.modules} & {"trio", "dht", "asyncio", "ssl", "blake3"})
+        return sorted(
+            {name.partition(".")[0] for name in sys.modules}
+            & {"trio", "dht", "asyncio", "ssl", "blake3"}
+        )
 
     assert await tasks.call(heavy) == []
     assert tasks.child.rss_bytes() < 25 << 20
@@ -68,7 +82,8 @@ async def test_process_is_set_up_as_told(tasks: Tasks, setup: wire.Setup) -> Non
             "builtins": [callable(quit), callable(exit), callable(help), bool(copyright)],
             "encoding": (sys.getfilesystemencoding(), sys.stdout.encoding),
             "main": sys.modules["__main__"].__name__,
-            "signals": __import__("signal").getsignal(2) is __import__("signal").default_int_handler,
+            "signals": __import__("signal").getsignal(2)
+            is __import__("signal").default_int_handler,
         }
 
     seen = await tasks.call(look)
@@ -89,7 +104,10 @@ async def test_process_is_set_up_as_told(tasks: Tasks, setup: wire.Setup) -> Non
 async def test_hash_seed_is_fixed(job: JobProcesses, pool: WorkerPool, setup: wire.Setup) -> None:
     with trio.fail_after(PATIENCE_S):
         other = await pool.open_job(setup=setup)
-        hashes = {await Tasks(await each.start_worker()).call(lambda: hash("spam")) for each in (job, other)}
+        hashes = {
+            await Tasks(await each.start_worker()).call(lambda: hash("spam"))
+            for each in (job, other)
+        }
         await other.aclose()
     assert len(hashes) == 1
 
@@ -110,10 +128,14 @@ async def test_modules_beside_the_script(tasks: Tasks, setup: wire.Setup) -> Non
 async def test_callers_own_environment(pool: WorkerPool, setup: wire.Setup) -> None:
     """`python job.py`: whatever the caller can import, .pth files included."""
     with trio.fail_after(PATIENCE_S):
-        job = await pool.open_job(setup=setup, environment=Environment.caller(sys.executable, sys.path, sys.prefix))
+        job = await pool.open_job(
+            setup=setup, environment=Environment.caller(sys.executable, sys.path, sys.prefix)
+        )
         tasks = Tasks(await job.start_worker())
     assert await tasks.call(importable("numpy", "six", "pytest")) == ["numpy", "pytest"]
-    prefix, executable = await tasks.call(lambda: (__import__("sys").prefix, __import__("sys").executable))
+    prefix, executable = await tasks.call(
+        lambda: (__import__("sys").prefix, __import__("sys").executable)
+    )
     assert (prefix, executable) == (sys.prefix, sys.executable)
 
     tasks.results.clear()
@@ -123,7 +145,8 @@ async def test_callers_own_environment(pool: WorkerPool, setup: wire.Setup) -> N
 
         return float(numpy.random.rand())
 
-    await tasks.run(draw, [0])  # it loads numpy, and a worker gives back what waits behind a task that takes long
+    # it loads numpy, and a worker gives back what waits behind a task that takes long
+    await tasks.run(draw, [0])
     first = dict(await tasks.run(draw, [1, 2], first=1))
     tasks.results.clear()
     assert await tasks.run(draw, [0, 1, 2]) == first
@@ -152,7 +175,9 @@ async def test_next_spare_server_leaves_the_machine_to_the_job_that_starts(
         assert not job._closed.is_set()
 
 
-async def test_own_library_of_an_environment_wins(pool: WorkerPool, setup: wire.Setup, tmp_path: Path) -> None:
+async def test_own_library_of_an_environment_wins(
+    pool: WorkerPool, setup: wire.Setup, tmp_path: Path
+) -> None:
     """cloudpickle comes from the environment where it has one."""
     import shutil
 

@@ -32,9 +32,16 @@ def run_out(child: FakeChild, how: str) -> None:
 
 @pytest.mark.parametrize(
     ("how", "limit", "kind"),
-    [("watcher", 0, wire.MEMORY), ("kernel", 0, wire.DIED), ("refused", MIB, "raised"), ("crash", MIB, wire.DIED)],
+    [
+        ("watcher", 0, wire.MEMORY),
+        ("kernel", 0, wire.DIED),
+        ("refused", MIB, "raised"),
+        ("crash", MIB, wire.DIED),
+    ],
 )
-async def test_only_the_failure_in_a_fresh_worker_counts(make: Make, scheduler: FakeScheduler, how, limit, kind) -> None:
+async def test_only_the_failure_in_a_fresh_worker_counts(
+    make: Make, scheduler: FakeScheduler, how, limit, kind
+) -> None:
     place = make(memory_bytes=limit)
     used = await started(place, 2)
     used.finish(used.runs[0])
@@ -52,7 +59,9 @@ async def test_only_the_failure_in_a_fresh_worker_counts(make: Make, scheduler: 
 
 
 @pytest.mark.parametrize("dropped", [False, True])
-async def test_task_keeps_its_slot_until_the_fresh_worker_is_ready(make: Make, dropped: bool) -> None:
+async def test_task_keeps_its_slot_until_the_fresh_worker_is_ready(
+    make: Make, dropped: bool
+) -> None:
     place = make()
     used = await started(place, 2)
     used.finish(used.runs[0])
@@ -70,13 +79,19 @@ async def test_task_keeps_its_slot_until_the_fresh_worker_is_ready(make: Make, d
 
 @pytest.mark.parametrize("reused", [True, False])
 def test_many_small_leaks_end_workers_and_not_the_job(tmp_path: Path, reused: bool) -> None:
-    workers = [Mock(role="worker", reused=reused, used_bytes=(60 + number) * MIB) for number in range(16)]
-    watching = watch.Watch(watch.Limits("desk", memory_bytes=768 * MIB), Mock(children=workers), tmp_path)
+    workers = [
+        Mock(role="worker", reused=reused, used_bytes=(60 + number) * MIB) for number in range(16)
+    ]
+    watching = watch.Watch(
+        watch.Limits("desk", memory_bytes=768 * MIB), Mock(children=workers), tmp_path
+    )
     assert watching._relieve(56 * MIB) == reused
     assert [worker for worker in workers if worker.kill.called] == (workers[12:] if reused else [])
 
 
-def test_kill_by_the_cgroup_ends_the_job_unless_a_worker_answers_for_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_kill_by_the_cgroup_ends_the_job_unless_a_worker_answers_for_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(watch, "RELIEF_S", 0)
     monkeypatch.setattr(kernel.Cgroup, "memory_bytes", lambda _: MIB)
     watching = watch.Watch(watch.Limits("desk", cgroup=tmp_path), Mock(), tmp_path)

@@ -64,7 +64,9 @@ async def test_memory_of_subprocesses_counts(pool: WorkerPool, setup: wire.Setup
     assert (tasks.child.status, tasks.child.why) == (-signal.SIGKILL, "memory")
 
 
-async def test_stacks_of_threads_count_as_far_as_they_are_used(pool: WorkerPool, setup: wire.Setup) -> None:
+async def test_stacks_of_threads_count_as_far_as_they_are_used(
+    pool: WorkerPool, setup: wire.Setup
+) -> None:
     def task(count: int) -> int:
         import threading
 
@@ -81,7 +83,9 @@ async def test_stacks_of_threads_count_as_far_as_they_are_used(pool: WorkerPool,
     assert tasks.results == {0: 40}
 
 
-async def test_pages_that_forks_share_count_once(pool: WorkerPool, setup: wire.Setup, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_pages_that_forks_share_count_once(
+    pool: WorkerPool, setup: wire.Setup, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def task(size: int) -> None:
         import os
         import signal
@@ -92,7 +96,9 @@ async def test_pages_that_forks_share_count_once(pool: WorkerPool, setup: wire.S
                 signal.pause()
 
     monkeypatch.setattr("grid.worker.processes.pool.RECOUNT_S_MAX", 0)
-    monkeypatch.setattr(resources, "proportional_bytes", counts := Mock(wraps=resources.proportional_bytes))
+    monkeypatch.setattr(
+        resources, "proportional_bytes", counts := Mock(wraps=resources.proportional_bytes)
+    )
     with trio.fail_after(PATIENCE_S):
         job = await pool.open_job(setup=setup, memory_bytes_max=LIMIT)
         tasks = Tasks(await job.start_worker())
@@ -111,7 +117,10 @@ async def test_shared_arguments_do_not_count(pool: WorkerPool, setup: wire.Setup
         import subprocess
         import sys
 
-        subprocess.run([sys.executable, "-c", "import time; x = b'x' * (90 << 20); time.sleep(0.5)"], check=True)
+        subprocess.run(
+            [sys.executable, "-c", "import time; x = b'x' * (90 << 20); time.sleep(0.5)"],
+            check=True,
+        )
         return sum(data[:: 1 << 12])
 
     with trio.fail_after(PATIENCE_S):
@@ -157,7 +166,8 @@ def test_sizes_of_this_process() -> None:
     import os
 
     before = resources.own_bytes(os.getpid())
-    with mmap.mmap(-1, 64 << 20, mmap.MAP_SHARED if HAS_PROC else mmap.MAP_PRIVATE) as block:  # fresh pages, unlike malloc's
+    # fresh pages, unlike malloc's
+    with mmap.mmap(-1, 64 << 20, mmap.MAP_SHARED if HAS_PROC else mmap.MAP_PRIVATE) as block:
         block.write(b"x" * (64 << 20))
         assert resources.own_bytes(os.getpid()) - before > 60 << 20
     assert os.getpid() in resources.tree(os.getpid())

@@ -94,7 +94,9 @@ async def test_nested_submit_from_a_thread_of_the_task(tasks: Tasks) -> None:
 
 
 async def test_long_task_with_nested_calls_and_a_revoked_bundle(tasks: Tasks) -> None:
-    """The clock reads while the task computes, its own calls read while it waits: nothing is lost between them."""
+    """The clock reads while the task computes, its own calls read while it waits: nothing is lost
+    between them.
+    """
 
     def outer(x: int) -> int:
         import time
@@ -148,5 +150,7 @@ async def test_context_of_a_task(tasks: Tasks, setup: wire.Setup) -> None:
         return context.job, context.stage, context.task, context.attempt, context.peer, context.seed
 
     await tasks.run(look, [0, 0], first=5, stage=2, attempt=1)
-    assert [value[:5] for value in tasks.results.values()] == [(setup.job, 2, n, 1, setup.peer) for n in (5, 6)]
+    assert [value[:5] for value in tasks.results.values()] == [
+        (setup.job, 2, n, 1, setup.peer) for n in (5, 6)
+    ]
     assert len({value[5] for value in tasks.results.values()}) == 2

@@ -87,7 +87,9 @@ def test_stage_begins_with_what_an_earlier_one_lets_expect() -> None:
     pace = Pace(earlier)
     assert pace.per_task_s is None, "it is no measure"
     assert pace.grain(1000, 2) == EXPECTED_S * 1000
-    assert Pace(pace).grain(1000, 2) == EXPECTED_S * 1000, "nor does one between them that ran nothing"
+    assert Pace(pace).grain(1000, 2) == EXPECTED_S * 1000, (
+        "nor does one between them that ran nothing"
+    )
     pace.record(1, 1.0)
     assert pace.grain(1000, 2) == 1
 
@@ -104,7 +106,9 @@ def test_hint_that_says_nothing(wrong: float) -> None:
     st.integers(1, 1 << 40),
     st.integers(0, 1000),
 )
-def test_grain_is_always_from_one_to_what_there_is(records: list[tuple[int, float]], remaining: int, workers: int) -> None:
+def test_grain_is_always_from_one_to_what_there_is(
+    records: list[tuple[int, float]], remaining: int, workers: int
+) -> None:
     pace = Pace()
     largest = 0
     for tasks, elapsed_s in records:

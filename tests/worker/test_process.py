@@ -29,7 +29,9 @@ async def pair(nursery: trio.Nursery) -> AsyncIterator[tuple[Child, Channel]]:
     child.close()
 
 
-async def test_small_frames_keep_their_order_behind_a_large_one(pair: tuple[Child, Channel]) -> None:
+async def test_small_frames_keep_their_order_behind_a_large_one(
+    pair: tuple[Child, Channel],
+) -> None:
     child, other = pair
     child.post(wire.Function(0), bytes(3 << 20))
     for fn in range(1, 100):

@@ -1,4 +1,6 @@
-"""A job's place on one peer, with fake workers: no range is lost or run twice, whatever ends a worker."""
+"""A job's place on one peer, with fake workers: no range is lost or run twice, whatever ends a
+worker.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +22,16 @@ from grid.worker.processes.fork_server import WorkerStartError
 from grid.worker.runner import TaskRunner
 from grid.worker.segments import Segment
 from grid.worker.slots import Slots
-from tests.doubles.fakes import DIGEST, FUNCTION, FakeChild, FakeScheduler, Place, result_bytes, segment_bytes, settle
+from tests.doubles.fakes import (
+    DIGEST,
+    FUNCTION,
+    FakeChild,
+    FakeScheduler,
+    Place,
+    result_bytes,
+    segment_bytes,
+    settle,
+)
 
 Make = Callable[..., Place]
 
@@ -65,7 +76,8 @@ async def started(place: Place, tasks: int, segment: int = 0) -> FakeChild:
     return place.children[0]
 
 
-# ---- bundles ---------------------------------------------------------------------------------------------------------
+# ---- bundles
+# ---------------------------------------------------------------------------------------------------------
 
 
 async def test_worker_runs_everything_in_order(make: Make, scheduler: FakeScheduler) -> None:
@@ -179,7 +191,11 @@ async def test_retried_task_runs_alone_with_its_attempt(make: Make) -> None:
     known_pace(place, 1e-3)
     place.runner.store.stages[0].attempts[5] = 2
     child = await started(place, 20)
-    assert [(run.lo, run.hi, run.attempt) for run in child.runs][:3] == [(0, 5, 0), (5, 6, 2), (6, 10, 0)]
+    assert [(run.lo, run.hi, run.attempt) for run in child.runs][:3] == [
+        (0, 5, 0),
+        (5, 6, 2),
+        (6, 10, 0),
+    ]
 
 
 async def test_held_is_exact_while_bundles_progress(make: Make) -> None:
@@ -197,10 +213,13 @@ async def test_held_is_exact_while_bundles_progress(make: Make) -> None:
     assert held(place.runner) == [(run.hi, 30)]
 
 
-# ---- workers that end ------------------------------------------------------------------------------------------------
+# ---- workers that end
+# ------------------------------------------------------------------------------------------------
 
 
-async def test_worker_that_dies_is_blamed_for_the_task_it_ran_only(make: Make, scheduler: FakeScheduler) -> None:
+async def test_worker_that_dies_is_blamed_for_the_task_it_ran_only(
+    make: Make, scheduler: FakeScheduler
+) -> None:
     place = make()
     known_pace(place, 0.001)
     child = await started(place, 100)
@@ -219,7 +238,9 @@ async def test_worker_that_dies_is_blamed_for_the_task_it_ran_only(make: Make, s
     assert second.runs[0].lo == 5, "what was lost runs first"
 
 
-async def test_bundles_ahead_of_a_dead_worker_run_again_in_order(make: Make, scheduler: FakeScheduler) -> None:
+async def test_bundles_ahead_of_a_dead_worker_run_again_in_order(
+    make: Make, scheduler: FakeScheduler
+) -> None:
     place = make()
     known_pace(place, 1e-4)
     child = await started(place, 10_000, 100)
@@ -235,7 +256,9 @@ async def test_bundles_ahead_of_a_dead_worker_run_again_in_order(make: Make, sch
     assert held(place.runner) == [(1, 10_000)]
 
 
-async def test_worker_that_dies_between_tasks_costs_nothing(make: Make, scheduler: FakeScheduler) -> None:
+async def test_worker_that_dies_between_tasks_costs_nothing(
+    make: Make, scheduler: FakeScheduler
+) -> None:
     place = make()
     child = await started(place, 10)
     child.die(0)
@@ -245,7 +268,9 @@ async def test_worker_that_dies_between_tasks_costs_nothing(make: Make, schedule
     assert place.children[1].runs[0].lo == 0
 
 
-async def test_task_that_can_not_even_begin_is_given_up(make: Make, scheduler: FakeScheduler) -> None:
+async def test_task_that_can_not_even_begin_is_given_up(
+    make: Make, scheduler: FakeScheduler
+) -> None:
     """Its arguments crash the worker as they are loaded: nothing ever runs."""
     place = make()
     await started(place, 10)
@@ -275,7 +300,9 @@ async def test_worker_that_closes_its_channel_and_lives_on_is_ended(
     assert place.children[1].runs[0].lo == 1
 
 
-@pytest.mark.parametrize("frame", ["unknown bundle", "gap", "beyond", "empty", "failure out of turn", "no file"])
+@pytest.mark.parametrize(
+    "frame", ["unknown bundle", "gap", "beyond", "empty", "failure out of turn", "no file"]
+)
 async def test_worker_that_breaks_the_protocol_is_ended_and_its_work_runs_again(
     make: Make, scheduler: FakeScheduler, frame: str, tmp_path: Path
 ) -> None:
@@ -289,7 +316,9 @@ async def test_worker_that_breaks_the_protocol_is_ended_and_its_work_runs_again(
             "gap": wire.Done(run.bundle, run.lo + 1, run.hi, 1, True),
             "beyond": wire.Done(run.bundle, run.lo, run.hi + 1, 1, True),
             "empty": wire.Done(run.bundle, run.lo, run.lo, 1, False),
-            "failure out of turn": wire.Failed(run.bundle, run.lo + 1, "raised", "", "", "", 1, False),
+            "failure out of turn": wire.Failed(
+                run.bundle, run.lo + 1, "raised", "", "", "", 1, False
+            ),
             "no file": wire.Done(run.bundle, run.lo, run.hi, 1, True, str(tmp_path / "nowhere")),
         }[frame]
     )
@@ -311,7 +340,9 @@ async def test_worker_that_can_not_start_is_tried_again_a_few_times(
     assert place.children[0].runs[0].lo == 0
 
 
-async def test_job_whose_workers_never_start_fails(tmp_path: Path, autojump_clock: trio.testing.MockClock) -> None:
+async def test_job_whose_workers_never_start_fails(
+    tmp_path: Path, autojump_clock: trio.testing.MockClock
+) -> None:
     with pytest.RaisesGroup(WorkerStartError):
         async with trio.open_nursery() as nursery:
             place = Place(nursery, tmp_path, FakeScheduler(), options=StageOptions())
@@ -363,7 +394,8 @@ async def test_task_over_its_time_limit(make: Make, scheduler: FakeScheduler) ->
     assert held(place.runner) == [(1, 3)]
 
 
-# ---- cancel, drop ----------------------------------------------------------------------------------------------------
+# ---- cancel, drop
+# ----------------------------------------------------------------------------------------------------
 
 
 async def test_dropped_tasks_do_not_run(make: Make, scheduler: FakeScheduler) -> None:
@@ -381,7 +413,9 @@ async def test_dropped_tasks_do_not_run(make: Make, scheduler: FakeScheduler) ->
     assert sum(hi - lo for _, lo, hi, _ in scheduler.results) == begun
 
 
-async def test_long_task_that_is_dropped_is_ended_and_nobody_blamed(make: Make, scheduler: FakeScheduler) -> None:
+async def test_long_task_that_is_dropped_is_ended_and_nobody_blamed(
+    make: Make, scheduler: FakeScheduler
+) -> None:
     place = make()
     known_pace(place, 10.0)
     child = await started(place, 3)
@@ -406,7 +440,9 @@ async def test_drop_in_pieces_ends_a_long_bundle_too(make: Make) -> None:
     assert child.exited.is_set()
 
 
-async def test_short_tasks_that_are_dropped_just_run_out(make: Make, scheduler: FakeScheduler) -> None:
+async def test_short_tasks_that_are_dropped_just_run_out(
+    make: Make, scheduler: FakeScheduler
+) -> None:
     place = make()
     known_pace(place, 0.001)
     child = await started(place, 1000)
@@ -414,7 +450,9 @@ async def test_short_tasks_that_are_dropped_just_run_out(make: Make, scheduler: 
     assert not child.exited.is_set()
 
 
-async def test_dropped_part_of_a_bundle_does_not_come_back_with_its_dead_worker(make: Make, scheduler: FakeScheduler) -> None:
+async def test_dropped_part_of_a_bundle_does_not_come_back_with_its_dead_worker(
+    make: Make, scheduler: FakeScheduler
+) -> None:
     place = make()
     known_pace(place, 0.001)
     child = await started(place, 40)
@@ -429,11 +467,15 @@ async def test_dropped_part_of_a_bundle_does_not_come_back_with_its_dead_worker(
     assert place.children[1].runs[0].lo == 1
 
 
-async def test_drop_of_a_bundle_ahead_asks_it_back_and_spares_what_runs(make: Make, scheduler: FakeScheduler) -> None:
+async def test_drop_of_a_bundle_ahead_asks_it_back_and_spares_what_runs(
+    make: Make, scheduler: FakeScheduler
+) -> None:
     """The bundle that runs is of another stage, and wanted."""
     place = make()
     known_pace(place, 1e-5)
-    place.runner.store.add_stage(1, StageOptions(), place.runner.store.add_function(DIGEST, FUNCTION))
+    place.runner.store.add_stage(
+        1, StageOptions(), place.runner.store.add_function(DIGEST, FUNCTION)
+    )
     known_pace(place, 1e-5, stage=1)
     place.hold(0, 1)
     place.hold(0, 10, stage=1)
@@ -451,7 +493,9 @@ async def test_drop_of_a_bundle_ahead_asks_it_back_and_spares_what_runs(make: Ma
     assert 1 not in place.runner.held()
 
 
-async def test_rest_of_a_bundle_that_takes_too_long_is_given_back(make: Make, scheduler: FakeScheduler) -> None:
+async def test_rest_of_a_bundle_that_takes_too_long_is_given_back(
+    make: Make, scheduler: FakeScheduler
+) -> None:
     place = make()
     known_pace(place, 1e-4)
     child = await started(place, 10_000)
@@ -461,7 +505,10 @@ async def test_rest_of_a_bundle_that_takes_too_long_is_given_back(make: Make, sc
     await settle()
     assert held(place.runner) == [(run.lo + 10, 10_000)]
     assert (place.runner.store.stages[0].pace.per_task_s or 0) > 1e-3
-    child.say(wire.Done(run.bundle, run.lo + 10, run.lo + 12, 1, True), result_bytes(run.lo + 10, run.lo + 12))
+    child.say(
+        wire.Done(run.bundle, run.lo + 10, run.lo + 12, 1, True),
+        result_bytes(run.lo + 10, run.lo + 12),
+    )
     await settle()
     assert held(place.runner) == [(run.lo + 12, 10_000)]
     assert child.why == ""
@@ -469,7 +516,9 @@ async def test_rest_of_a_bundle_that_takes_too_long_is_given_back(make: Make, sc
     assert later.bundle != run.bundle
 
 
-async def test_bundle_given_back_behind_its_last_result_is_over(make: Make, scheduler: FakeScheduler) -> None:
+async def test_bundle_given_back_behind_its_last_result_is_over(
+    make: Make, scheduler: FakeScheduler
+) -> None:
     place = make()
     known_pace(place, 1e-4)
     child = await started(place, 10_000)
@@ -486,17 +535,22 @@ async def test_bundle_given_back_behind_its_last_result_is_over(make: Make, sche
 async def test_stage_of_a_known_function_begins_with_more_than_one_task(make: Make) -> None:
     place = make()
     known_pace(place, 1e-4)
-    place.runner.store.add_stage(1, StageOptions(), place.runner.store.add_function(DIGEST, FUNCTION))
+    place.runner.store.add_stage(
+        1, StageOptions(), place.runner.store.add_function(DIGEST, FUNCTION)
+    )
     place.hold(0, 1000, stage=1)
     place.runner.push([TaskRange(1, 0, 1000)])
     await settle()
     assert [(run.stage, run.lo, run.hi) for run in place.children[0].runs] == [(1, 0, 50)]
 
 
-# ---- nested calls ----------------------------------------------------------------------------------------------------
+# ---- nested calls
+# ----------------------------------------------------------------------------------------------------
 
 
-async def test_blocked_worker_frees_its_slot_and_gives_its_bundles_back(make: Make, scheduler: FakeScheduler) -> None:
+async def test_blocked_worker_frees_its_slot_and_gives_its_bundles_back(
+    make: Make, scheduler: FakeScheduler
+) -> None:
     place = make()
     known_pace(place, 1e-4)
     child = await started(place, 10_000, 500)
@@ -504,7 +558,9 @@ async def test_blocked_worker_frees_its_slot_and_gives_its_bundles_back(make: Ma
     assert ahead
     child.say(wire.Waiting(True))
     await settle()
-    assert [message.bundle for message, _ in child.posted if isinstance(message, wire.Revoke)] == [r.bundle for r in ahead]
+    assert [message.bundle for message, _ in child.posted if isinstance(message, wire.Revoke)] == [
+        r.bundle for r in ahead
+    ]
     assert place.runner.blocked == 1
     assert len(place.children) == 2, "another worker has the slot"
     for run in ahead:
@@ -518,7 +574,9 @@ async def test_blocked_worker_frees_its_slot_and_gives_its_bundles_back(make: Ma
     assert held(place.runner) == [(first.hi, 10_000)]
 
 
-async def test_bundle_that_was_begun_before_it_was_asked_back(make: Make, scheduler: FakeScheduler) -> None:
+async def test_bundle_that_was_begun_before_it_was_asked_back(
+    make: Make, scheduler: FakeScheduler
+) -> None:
     place = make()
     known_pace(place, 1e-4)
     child = await started(place, 10_000, 500)
@@ -529,11 +587,16 @@ async def test_bundle_that_was_begun_before_it_was_asked_back(make: Make, schedu
     child.finish(second)
     child.say(wire.Returned(second.bundle))
     await settle()
-    assert [(lo, hi) for _, lo, hi, _ in scheduler.results] == [(first.lo, first.hi), (second.lo, second.hi)]
+    assert [(lo, hi) for _, lo, hi, _ in scheduler.results] == [
+        (first.lo, first.hi),
+        (second.lo, second.hi),
+    ]
     assert child.why == ""
 
 
-async def test_worker_with_stages_of_its_own_gets_no_bundle_ahead(make: Make, scheduler: FakeScheduler) -> None:
+async def test_worker_with_stages_of_its_own_gets_no_bundle_ahead(
+    make: Make, scheduler: FakeScheduler
+) -> None:
     place = make()
     child = await started(place, 1000)
     child.say(wire.Define(0, "g"), b"code")
@@ -559,7 +622,9 @@ async def test_death_of_a_worker_with_stages_is_told(make: Make, scheduler: Fake
     assert [failure.index for _, failure in scheduler.failures] == [0]
 
 
-async def test_tasks_that_are_given_back_neither_fail_nor_run_here_again(make: Make, scheduler: FakeScheduler) -> None:
+async def test_tasks_that_are_given_back_neither_fail_nor_run_here_again(
+    make: Make, scheduler: FakeScheduler
+) -> None:
     place = make()
     child = await started(place, 10)
     (run,) = child.runs
@@ -578,7 +643,8 @@ async def test_prints_reach_the_uplink(make: Make, scheduler: FakeScheduler) -> 
     assert scheduler.prints == [b"hello"]
 
 
-# ---- segments that are elsewhere -------------------------------------------------------------------------------------
+# ---- segments that are elsewhere
+# -------------------------------------------------------------------------------------
 
 
 async def test_segment_is_fetched_and_its_tasks_run_first(make: Make) -> None:
@@ -653,7 +719,9 @@ async def test_part_of_a_segment_is_cancelled_while_it_is_fetched(make: Make) ->
     assert held(place.runner) == [(2, 5)]
 
 
-async def test_tasks_without_a_segment_are_claimed_no_more_and_the_others_run(make: Make, scheduler: FakeScheduler) -> None:
+async def test_tasks_without_a_segment_are_claimed_no_more_and_the_others_run(
+    make: Make, scheduler: FakeScheduler
+) -> None:
     place = make()
     known_pace(place, 1e-5)
     place.hold(2, 3)
@@ -664,7 +732,14 @@ async def test_tasks_without_a_segment_are_claimed_no_more_and_the_others_run(ma
         place.children[0].finish(runs[len(scheduler.results)])
         await settle()
     assert not place.runner.held()
-    assert sorted(i for _, lo, hi, _ in scheduler.results for i in range(lo, hi)) == [2, 3, 4, 7, 8, 9]
+    assert sorted(i for _, lo, hi, _ in scheduler.results for i in range(lo, hi)) == [
+        2,
+        3,
+        4,
+        7,
+        8,
+        9,
+    ]
 
 
 async def test_large_slice_of_a_page_is_copied_once_and_let_go(make: Make, tmp_path: Path) -> None:
@@ -700,7 +775,8 @@ async def test_forget_keeps_segments_that_are_only_touched(make: Make) -> None:
     assert list(place.runner.store.stages[0].held) == [0]
 
 
-# ---- several jobs ----------------------------------------------------------------------------------------------------
+# ---- several jobs
+# ----------------------------------------------------------------------------------------------------
 
 
 async def test_jobs_share_one_slot_in_turns(make: Make, scheduler: FakeScheduler) -> None:

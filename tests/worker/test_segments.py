@@ -63,7 +63,11 @@ class ListTwin(RuleBasedStateMachine):
     @rule(first=st.integers(0, 60), count=st.integers(1, 6))
     def add(self, first: int, count: int) -> None:
         segment = Segment(first, count, 1)
-        clash = [s for s in self.twin.values() if s.first < segment.end and first < s.end and s != segment]
+        clash = [
+            s
+            for s in self.twin.values()
+            if s.first < segment.end and first < s.end and s != segment
+        ]
         assert self.real.fits(segment) == (not clash)
         if not clash:
             self.real.add(segment)
@@ -90,7 +94,9 @@ class ListTwin(RuleBasedStateMachine):
     def same(self) -> None:
         assert len(self.real) == len(self.twin)
         for index in range(67):
-            assert self.real.at(index) == next((s for s in self.twin.values() if s.first <= index < s.end), None)
+            assert self.real.at(index) == next(
+                (s for s in self.twin.values() if s.first <= index < s.end), None
+            )
 
 
 TestListTwin = ListTwin.TestCase

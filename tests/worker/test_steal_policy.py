@@ -67,7 +67,10 @@ def test_backoff_doubles_up_to_its_bound() -> None:
         assert victim(made, decision.until_s - 1e-6) is None
         now_s = decision.until_s
     assert pauses[0] <= 1.5 * limits.STEAL_BACKOFF_S
-    assert all(0.5 * limits.STEAL_BACKOFF_S_MAX <= pause <= 1.5 * limits.STEAL_BACKOFF_S_MAX for pause in pauses[-4:])
+    assert all(
+        0.5 * limits.STEAL_BACKOFF_S_MAX <= pause <= 1.5 * limits.STEAL_BACKOFF_S_MAX
+        for pause in pauses[-4:]
+    )
 
 
 def test_who_will_poke_is_not_asked_again_at_once() -> None:
@@ -80,7 +83,9 @@ def test_who_will_poke_is_not_asked_again_at_once() -> None:
     made.refused(J, (A,), 0.01, parked=True)
     assert victim(made, 0.01) == A, "who was named meanwhile is asked without a pause"
     made.refused(J, (), 0.01)
-    assert victim(made, 0.01 + 1.5 * limits.STEAL_BACKOFF_S) == LEADER, "who has no work and pokes nobody"
+    assert victim(made, 0.01 + 1.5 * limits.STEAL_BACKOFF_S) == LEADER, (
+        "who has no work and pokes nobody"
+    )
 
 
 def test_leader_that_many_ask_is_asked_less_often() -> None:
@@ -100,7 +105,10 @@ def test_leader_that_many_ask_is_asked_less_often() -> None:
     assert victim(made, now_s - 0.1) == LEADER
 
 
-@pytest.mark.parametrize(("told_s", "most_s"), [(0.0, limits.STEAL_BACKOFF_S_MAX), (1e9, limits.JOB_FORGET_S), (-1.0, 1.0)])
+@pytest.mark.parametrize(
+    ("told_s", "most_s"),
+    [(0.0, limits.STEAL_BACKOFF_S_MAX), (1e9, limits.JOB_FORGET_S), (-1.0, 1.0)],
+)
 def test_what_a_leader_asks_for_has_its_bounds(told_s: float, most_s: float) -> None:
     made = thief(J)
     now_s = 0.0
@@ -266,7 +274,9 @@ def test_holder_is_not_named_to_more_thieves_than_it_can_serve() -> None:
     named = sum(made.choose(thief, 0.0) == (A,) for thief in PEERS)
     assert named == 10
     made.heard(A)
-    assert sum(made.choose(thief, 0.0) == (A,) for thief in PEERS) == 10, "its heartbeat says what it has now"
+    assert sum(made.choose(thief, 0.0) == (A,) for thief in PEERS) == 10, (
+        "its heartbeat says what it has now"
+    )
 
 
 def test_holder_that_is_silent_is_named_again_after_a_while() -> None:
@@ -302,11 +312,15 @@ def test_thief_is_sent_to_the_same_few_who_are_sent_to_it() -> None:
 
 def test_who_has_much_more_is_found_by_all() -> None:
     made = referrals({**dict.fromkeys(PEERS, 2), A: 1 << 20})
-    assert all(made.choose(thief, 2.0 * limits.REFERRAL_S * n)[0] == A for n, thief in enumerate(PEERS))
+    assert all(
+        made.choose(thief, 2.0 * limits.REFERRAL_S * n)[0] == A for n, thief in enumerate(PEERS)
+    )
 
 
 class AnyOrder(RuleBasedStateMachine):
-    """Whatever comes in whatever order: one ask a job, never before its time, and none forgotten."""
+    """Whatever comes in whatever order: one ask a job, never before its time, and none
+    forgotten.
+    """
 
     def __init__(self) -> None:
         super().__init__()
@@ -353,7 +367,9 @@ class AnyOrder(RuleBasedStateMachine):
             idle = self.known - self.under_way
             assert (decision.until_s is None) == (not idle)
             if decision.until_s is not None:
-                assert self.now_s < decision.until_s <= self.now_s + 1.5 * limits.STEAL_BACKOFF_S_MAX
+                assert (
+                    self.now_s < decision.until_s <= self.now_s + 1.5 * limits.STEAL_BACKOFF_S_MAX
+                )
 
 
 TestAnyOrder = AnyOrder.TestCase

@@ -14,7 +14,12 @@ from grid.worker.task_queue import STEAL_RANGES_MAX, TaskQueue
 
 Task = tuple[int, int]
 stages = st.integers(0, 2)
-works = st.builds(lambda s, a, b: TaskRange(s, min(a, b), max(a, b)), stages, st.integers(0, 30), st.integers(0, 30))
+works = st.builds(
+    lambda s, a, b: TaskRange(s, min(a, b), max(a, b)),
+    stages,
+    st.integers(0, 30),
+    st.integers(0, 30),
+)
 SECONDS = {0: 1.0, 1: 0.25, 2: 5.0}
 SEGMENT = 4
 
@@ -51,11 +56,17 @@ class ListTwin(RuleBasedStateMachine):
     def push(self, work: TaskRange, first: bool) -> None:
         self.real.push(work, first)
         self.held |= set(tasks([work]))
-        if any(task[0] == work.stage for task in self.held) and not (first and work.stage in self.row):
+        if any(task[0] == work.stage for task in self.held) and not (
+            first and work.stage in self.row
+        ):
             rest = [stage for stage in self.row if stage != work.stage]
             self.row = [work.stage, *rest] if first else [*rest, work.stage]
 
-    @rule(counts=st.fixed_dictionaries({0: st.integers(0, 9), 1: st.integers(0, 9), 2: st.integers(0, 9)}))
+    @rule(
+        counts=st.fixed_dictionaries(
+            {0: st.integers(0, 9), 1: st.integers(0, 9), 2: st.integers(0, 9)}
+        )
+    )
     def take_head(self, counts: dict[int, int]) -> None:
         work = self.real.take_head(counts.__getitem__)
         first = next((t for t in self.twin if counts[t[0]]), None)
@@ -74,7 +85,9 @@ class ListTwin(RuleBasedStateMachine):
         candidates = [t for t in self.twin if t[0] != avoid]
         total_s = sum(SECONDS[s] for s, _ in candidates)
         got = self.real.steal_tail(
-            share, lambda stage: None if stage == avoid else SECONDS[stage], to_segment if rounded else anywhere
+            share,
+            lambda stage: None if stage == avoid else SECONDS[stage],
+            to_segment if rounded else anywhere,
         )
         stolen = tasks(got)
         assert bool(stolen) == bool(candidates)
@@ -141,7 +154,9 @@ def test_steal_the_only_task() -> None:
 
 
 def test_steal_with_no_estimate_is_half_of_the_count() -> None:
-    assert loaded(TaskRange(0, 0, 100)).steal_tail(0.5, lambda _: 0.0, anywhere) == [TaskRange(0, 50, 100)]
+    assert loaded(TaskRange(0, 0, 100)).steal_tail(0.5, lambda _: 0.0, anywhere) == [
+        TaskRange(0, 50, 100)
+    ]
 
 
 def test_steal_is_bounded_in_ranges() -> None:
@@ -153,7 +168,11 @@ def test_steal_is_bounded_in_ranges() -> None:
 def test_child_stage_first() -> None:
     held = loaded(TaskRange(0, 0, 10))
     held.push(TaskRange(1, 0, 2), first=True)
-    assert [held.take_head(lambda _: 5) for _ in range(3)] == [TaskRange(1, 0, 2), TaskRange(0, 0, 5), TaskRange(0, 5, 10)]
+    assert [held.take_head(lambda _: 5) for _ in range(3)] == [
+        TaskRange(1, 0, 2),
+        TaskRange(0, 0, 5),
+        TaskRange(0, 5, 10),
+    ]
 
 
 def test_stage_without_end_lets_others_run() -> None:

@@ -40,13 +40,19 @@ async def test_closure_and_partial_and_kwargs(tasks: Tasks) -> None:
     assert (await tasks.run(lambda x: x + captured["k"], [1]))[0] == 11
     tasks.results.clear()
     calls = [((2,), {"base": 2}), ((2, 3), None)]
-    assert await tasks.run(functools.partial(pow, 10), calls[1:], kind=segment_format.CALL, stage=1) == {0: 1}
+    assert await tasks.run(
+        functools.partial(pow, 10), calls[1:], kind=segment_format.CALL, stage=1
+    ) == {0: 1}
     tasks.results.clear()
-    assert await tasks.run(lambda x, base=0: x * base, calls, kind=segment_format.CALL, stage=2) == {0: 4, 1: 6}
+    assert await tasks.run(
+        lambda x, base=0: x * base, calls, kind=segment_format.CALL, stage=2
+    ) == {0: 4, 1: 6}
 
 
 async def test_part_of_a_segment(tasks: Tasks) -> None:
-    """Bundles cut a segment anywhere; a retry sees fresh arguments although the first try changed them."""
+    """Bundles cut a segment anywhere; a retry sees fresh arguments although the first try changed
+    them.
+    """
     await tasks.define(lambda x: x.append(1) or len(x))
     items = [[0] * n for n in range(20)]
     for lo, hi, attempt in ((5, 9, 0), (0, 5, 0), (9, 20, 0)):
@@ -67,7 +73,11 @@ async def test_exception_keeps_its_type_and_traceback(tasks: Tasks) -> None:
     assert tasks.results == {0: 0, 1: 1, 3: 3}
     failed, error = tasks.failures[2]
     assert isinstance(error, KeyError)
-    assert (failed.kind, failed.type_name, failed.message) == ("raised", "KeyError", "'no such thing'")
+    assert (failed.kind, failed.type_name, failed.message) == (
+        "raised",
+        "KeyError",
+        "'no such thing'",
+    )
     frames = [line for line in failed.traceback.splitlines() if line.startswith("  File")]
     assert all(__file__ in line for line in frames), failed.traceback
     assert frames[0].endswith("in <lambda>")
@@ -192,7 +202,9 @@ async def test_prints_of_one_task_are_bounded(tasks: Tasks) -> None:
 
 
 async def test_finished_results_do_not_wait_for_a_long_task(tasks: Tasks, tmp_path: Path) -> None:
-    """The second task waits for a file that the test writes once it has the first one's result and print."""
+    """The second task waits for a file that the test writes once it has the first one's result and
+    print.
+    """
     gate = str(tmp_path / "gate")
 
     def task(x: int) -> int:
@@ -216,7 +228,9 @@ async def test_finished_results_do_not_wait_for_a_long_task(tasks: Tasks, tmp_pa
 
 
 async def test_slow_task_behind_thousands_of_quick_ones(tasks: Tasks, tmp_path: Path) -> None:
-    """The quick ones' results come while it runs; it is named as what runs, by the cell and by its own context."""
+    """The quick ones' results come while it runs; it is named as what runs, by the cell and by its
+    own context.
+    """
     gate, count = str(tmp_path / "gate"), 5000
 
     def task(x: int) -> int:
@@ -334,7 +348,9 @@ async def test_revoked_while_another_task_runs(tasks: Tasks, tmp_path: Path) -> 
 
 
 async def test_seeds_depend_on_the_task_alone(job: JobProcesses) -> None:
-    """However a stage is cut up and whoever runs it; also where `random` is imported in the middle of a task."""
+    """However a stage is cut up and whoever runs it; also where `random` is imported in the middle
+    of a task.
+    """
 
     def draw(x: int) -> float:
         import random
@@ -425,7 +441,9 @@ async def lend(tasks: Tasks, page: Path, function: Callable[[memoryview], Any]) 
     return found.clean
 
 
-async def test_shared_arguments_are_let_go_unless_a_task_kept_them(tasks: Tasks, page: Path) -> None:
+async def test_shared_arguments_are_let_go_unless_a_task_kept_them(
+    tasks: Tasks, page: Path
+) -> None:
     assert await lend(tasks, page, len)
     assert await lend(tasks, page, lambda data: bytes(data).index(b"no"))
     assert tasks.failures[0][0].type_name == "ValueError"

@@ -1,4 +1,6 @@
-"""One adapter file an engine; `ENGINES` names them in the order of the table. Nothing is imported before it is asked for."""
+"""One adapter file an engine; `ENGINES` names them in the order of the table. Nothing is imported
+before it is asked for.
+"""
 
 from __future__ import annotations
 
@@ -26,12 +28,15 @@ ENGINES = {
 }
 OURS = ("grid", "grid-3", "grid-files", "embedded")
 RIVALS = ("pool", "loky", "dask", "ray", "parsl", "spark")
-"""General engines that run Python: what we must beat. `bare` and `serial` are what no engine can be, DuckDB and polars no rivals
-but a measure."""
+"""General engines that run Python: what we must beat. `bare` and `serial` are what no engine can
+be, DuckDB and polars no rivals but a measure.
+"""
 
 
 def engine_class(name: str) -> type[Engine]:
     """The adapter; its engine's package isn't imported yet."""
     module, _, cls = ENGINES[name].partition(":")
-    found: type[Engine] = getattr(importlib.import_module(f"benchmarks.rivals.engines.{module}"), cls)
+    found: type[Engine] = getattr(
+        importlib.import_module(f"benchmarks.rivals.engines.{module}"), cls
+    )
     return found

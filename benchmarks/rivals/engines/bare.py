@@ -1,4 +1,6 @@
-"""No engine: forked processes that each do their share of the tasks. Nobody can be better; what is lost is the machine's."""
+"""No engine: forked processes that each do their share of the tasks. Nobody can be better; what is
+lost is the machine's.
+"""
 
 from __future__ import annotations
 

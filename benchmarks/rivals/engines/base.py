@@ -1,8 +1,9 @@
 """The common interface of the engines.
 
-An engine lives in a process of its own (host.py), under a keeper (keeper.py). It has the calls of `work.Calls`, can be started
-and stopped, and measures a row. Rules: settings are what the engine's own documentation advises for one machine; where its users
-must choose (a chunk size, scatter), the adapter has the best choice we know and says so.
+An engine lives in a process of its own (host.py), under a keeper (keeper.py). It has the calls of
+`work.Calls`, can be started and stopped, and measures a row. Rules: settings are what the engine's
+own documentation advises for one machine; where its users must choose (a chunk size, scatter), the
+adapter has the best choice we know and says so.
 """
 
 from __future__ import annotations
@@ -42,7 +43,9 @@ def version(package: str) -> str:
 
 
 class Engine(work.Calls):
-    """A rival. `modules` must be there for it to be installed; `packages` are told in the report."""
+    """A rival. `modules` must be there for it to be installed; `packages` are told in the
+    report.
+    """
 
     name: ClassVar[str]
     modules: ClassVar[tuple[str, ...]] = ()
@@ -107,11 +110,20 @@ class Engine(work.Calls):
 
     def measure_cold(self) -> work.Values:
         """From the start of a fresh Python to the first result."""
-        command = [sys.executable, "-m", "benchmarks.rivals.host", "--cold", self.name, str(self.workers)]
+        command = [
+            sys.executable,
+            "-m",
+            "benchmarks.rivals.host",
+            "--cold",
+            self.name,
+            str(self.workers),
+        ]
         return {"s": timed_line(command, "first")}
 
     def measure_memory(self) -> work.Values:
-        """All processes of the idle engine, its user's own included; daemons are our keeper's children."""
+        """All processes of the idle engine, its user's own included; daemons are our keeper's
+        children.
+        """
         self.ensure()
         work.warm(self)
         time.sleep(IDLE_S)
@@ -142,17 +154,30 @@ class Engine(work.Calls):
 
 
 def environment() -> dict[str, str]:
-    """For processes that must import what we import, and find the programs that engines install beside Python."""
+    """For processes that must import what we import, and find the programs that engines install
+    beside Python.
+    """
     path = os.pathsep.join(filter(None, [str(ROOT), os.environ.get("PYTHONPATH", "")]))
-    programs = os.pathsep.join(filter(None, [str(Path(sys.executable).parent), os.environ.get("PATH", "")]))
+    programs = os.pathsep.join(
+        filter(None, [str(Path(sys.executable).parent), os.environ.get("PATH", "")])
+    )
     return {**os.environ, "PYTHONPATH": path, "PATH": programs}
 
 
-def timed_line(command: list[str], wanted: str, env: dict[str, str] | None = None, cwd: str | None = None) -> float:
-    """Start a command; return the seconds until it printed a line with `wanted`. It is waited for."""
+def timed_line(
+    command: list[str], wanted: str, env: dict[str, str] | None = None, cwd: str | None = None
+) -> float:
+    """Start a command; return the seconds until it printed a line with `wanted`. It is waited
+    for.
+    """
     began = time.perf_counter()
     process = subprocess.Popen(
-        command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, text=True, env=env or environment(), cwd=cwd
+        command,
+        stdin=subprocess.DEVNULL,
+        stdout=subprocess.PIPE,
+        text=True,
+        env=env or environment(),
+        cwd=cwd,
     )
     elapsed_s = 0.0
     assert process.stdout is not None
@@ -162,5 +187,7 @@ def timed_line(command: list[str], wanted: str, env: dict[str, str] | None = Non
                 elapsed_s = time.perf_counter() - began
     status = process.wait(COLD_S)
     if not elapsed_s or status:
-        raise RuntimeError(f"{' '.join(command[:4])}: exit status {status}, first result {elapsed_s:.3f} s")
+        raise RuntimeError(
+            f"{' '.join(command[:4])}: exit status {status}, first result {elapsed_s:.3f} s"
+        )
     return elapsed_s

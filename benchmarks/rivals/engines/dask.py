@@ -1,4 +1,6 @@
-"""dask.distributed: a scheduler and worker processes on this machine, large inputs scattered, batches cut by hand."""
+"""dask.distributed: a scheduler and worker processes on this machine, large inputs scattered,
+batches cut by hand.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +36,11 @@ class Dask(Engine):
         from distributed import Client, LocalCluster
 
         self.cluster = LocalCluster(
-            n_workers=processes, threads_per_worker=threads, processes=True, dashboard_address=None, host="127.0.0.1"
+            n_workers=processes,
+            threads_per_worker=threads,
+            processes=True,
+            dashboard_address=None,
+            host="127.0.0.1",
         )
         self.client = Client(self.cluster)
         self.client.wait_for_workers(processes, timeout=300)
@@ -68,7 +74,11 @@ class Dask(Engine):
         return {"numpy chunks by hand": (count, arrays), "lists by hand": (count, lists)}
 
     def checksum(self, array: Any) -> int:
-        return int(self.client.submit(work.checksum, self.client.scatter(array, hash=False), pure=False).result())
+        return int(
+            self.client.submit(
+                work.checksum, self.client.scatter(array, hash=False), pure=False
+            ).result()
+        )
 
     @staticmethod
     def nap(seconds: float) -> tuple[Any, float]:

@@ -35,4 +35,9 @@ class DuckDB(Engine):
         rows = connection.execute(QUERY, {"paths": paths}).fetchall()
         elapsed_s = time.perf_counter() - began
         total = Counter({word.encode(): times for word, times in rows})
-        return {"s": elapsed_s, "check": work.told(total), "megabytes": sum(sizes) / 1e6, "files": len(sizes)}
+        return {
+            "s": elapsed_s,
+            "check": work.told(total),
+            "megabytes": sum(sizes) / 1e6,
+            "files": len(sizes),
+        }

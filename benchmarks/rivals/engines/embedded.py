@@ -1,4 +1,6 @@
-"""Ours, embedded: `python job.py`, a grid of this machine alone, started by the script and gone with it."""
+"""Ours, embedded: `python job.py`, a grid of this machine alone, started by the script and gone
+with it.
+"""
 
 from __future__ import annotations
 

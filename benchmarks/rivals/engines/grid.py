@@ -1,8 +1,10 @@
-"""Ours, durable: `grid submit` to a running peer, the job's ledger replicated on other peers of this machine.
+"""Ours, durable: `grid submit` to a running peer, the job's ledger replicated on other peers of
+this machine.
 
-Layouts, each a fresh grid with homes of its own. *durable*: one peer with the workers, two that run no tasks and keep the ledger.
-*three*: three peers that share the tasks, a worker each. *alone*: one peer (its memory is not shared with others). *apart*: a
-submitter without workers and a peer with them, so that all data crosses the transport. *many*: N peers of M workers.
+Layouts, each a fresh grid with homes of its own. *durable*: one peer with the workers, two that run
+no tasks and keep the ledger. *three*: three peers that share the tasks, a worker each. *alone*: one
+peer (its memory is not shared with others). *apart*: a submitter without workers and a peer with
+them, so that all data crosses the transport. *many*: N peers of M workers.
 """
 
 from __future__ import annotations
@@ -54,7 +56,9 @@ class Durable(Scripted):
         root = Path(self.folder.name) / f"grid{time.monotonic_ns()}"
         root.mkdir()
         grid = self.grid = Grid(root)
-        grid.wrapper = ["env"]  # peers start from nothing, as users' do: forks of the tests' template would share its memory
+        # peers start from nothing, as users' do: forks of the tests' template would share its
+        # memory
+        grid.wrapper = ["env"]
         self.now = (layout, *size)
         if layout == "many":
             nodes, slots = size
@@ -72,7 +76,11 @@ class Durable(Scripted):
             self.submitter = grid.found(slots=self.workers)
             for _ in range(2 if layout == "durable" else 0):
                 grid.join(self.submitter, "--no-work")
-        wait_until(lambda: len(self.submitter.status()["peers"]) == len(grid.peers), JOINED_S, "all peers know each other")
+        wait_until(
+            lambda: len(self.submitter.status()["peers"]) == len(grid.peers),
+            JOINED_S,
+            "all peers know each other",
+        )
 
     def command(self, options: list[str]) -> tuple[list[str], dict[str, str]]:
         return [*PROGRAM, "submit", *options], self.submitter.environment()
@@ -85,15 +93,22 @@ class Durable(Scripted):
 
     def values(self, row: str, measure: str, params: dict[str, Any]) -> work.Values:
         self.ensure()
-        if "corpus" in params and not params.get("files") and os.environ.get("GRID_SHARE") != params["corpus"]:
-            os.environ["GRID_SHARE"] = params["corpus"]  # tasks read it in place, as those of the other engines do
+        if (
+            "corpus" in params
+            and not params.get("files")
+            and os.environ.get("GRID_SHARE") != params["corpus"]
+        ):
+            # tasks read it in place, as those of the other engines do
+            os.environ["GRID_SHARE"] = params["corpus"]
             self.take_down()
         if getattr(self, f"grid_{measure}", None) is None:
             self.lay_out(self.layout)
         found = super().values(row, measure, params)
         shown = self.submitter.show("last")
         if shown["epoch"] > 1 and measure not in TIMED_OUTSIDE:
-            raise RuntimeError(f"another peer took the job over (epoch {shown['epoch']}): what its script timed is a replay")
+            raise RuntimeError(
+                f"another peer took the job over (epoch {shown['epoch']}): what its script timed is a replay"
+            )
         return {"replicas": len(shown["replicas"]), "epoch": shown["epoch"], **found}
 
     # ---- rows of their own kind ----
@@ -110,7 +125,10 @@ class Durable(Scripted):
         assert self.submitter.process is not None
         root = self.submitter.process.pid
         time.sleep(IDLE_S)
-        found: work.Values = {"peer_mb": processes.pss_mb(root), "peer_and_spares_mb": processes.pss_mb(*processes.tree(root))}
+        found: work.Values = {
+            "peer_mb": processes.pss_mb(root),
+            "peer_and_spares_mb": processes.pss_mb(*processes.tree(root)),
+        }
 
         def look(event: dict[str, Any]) -> None:
             time.sleep(IDLE_S)
@@ -147,7 +165,12 @@ class Durable(Scripted):
 
         found = self.script("tasks", params, note)
         first, last = peaks[str(params["counts"][0])], peaks[str(params["counts"][-1])]
-        return {**found, "leader_peak_mb": peaks, "leader_growth": last / first, "leader_grows_mb": last - first}
+        return {
+            **found,
+            "leader_peak_mb": peaks,
+            "leader_growth": last / first,
+            "leader_grows_mb": last - first,
+        }
 
     def grid_many_workers(self, *, nodes: int, slots: int, **params: Any) -> work.Values:
         """One submit to so many peers; they idle, and no worker of this job is there yet."""
@@ -159,7 +182,9 @@ class Durable(Scripted):
             self.workers = workers
 
     def grid_blob(self, *, megabytes: int, count: int) -> work.Values:
-        """Between two peers: the transport alone (as `python -m benchmarks.transport`), beside plain TCP; then a job's blob."""
+        """Between two peers: the transport alone (as `python -m benchmarks.transport`), beside
+        plain TCP; then a job's blob.
+        """
         from benchmarks.rivals import blob
 
         found = blob.measure(megabytes)
@@ -173,11 +198,19 @@ class Three(Durable):
 
     name = "grid-3"
     layout = "three"
-    rows: ClassVar[frozenset[str]] = SHAPES | {"submits", "map_integers", "results", "words", "tasks"}
+    rows: ClassVar[frozenset[str]] = SHAPES | {
+        "submits",
+        "map_integers",
+        "results",
+        "words",
+        "tasks",
+    }
 
 
 class Files(Durable):
-    """The word count over the job's own inputs (`--file`): hashed, kept, read from blobs; no path of this machine is used."""
+    """The word count over the job's own inputs (`--file`): hashed, kept, read from blobs; no path
+    of this machine is used.
+    """
 
     name = "grid-files"
     rows: ClassVar[frozenset[str]] = frozenset({"words"})

@@ -1,4 +1,6 @@
-"""joblib on loky: `Parallel` for maps and arrays (it batches and maps memory by itself), loky's executor for single calls."""
+"""joblib on loky: `Parallel` for maps and arrays (it batches and maps memory by itself), loky's
+executor for single calls.
+"""
 
 from __future__ import annotations
 

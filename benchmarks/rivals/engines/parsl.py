@@ -1,4 +1,6 @@
-"""Parsl: python apps on its high-throughput executor, one manager on this machine, batches cut by hand."""
+"""Parsl: python apps on its high-throughput executor, one manager on this machine, batches cut by
+hand.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +36,15 @@ class Parsl(Engine):
             provider=LocalProvider(init_blocks=1, max_blocks=1),
         )  # fmt: skip
         folder = self.folder.name
-        parsl.load(Config([executor], run_dir=folder, strategy="none", retries=self.retries, initialize_logging=False))
+        parsl.load(
+            Config(
+                [executor],
+                run_dir=folder,
+                strategy="none",
+                retries=self.retries,
+                initialize_logging=False,
+            )
+        )
 
     def stop(self) -> None:
         self.parsl.dfk().cleanup()

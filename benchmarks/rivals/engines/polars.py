@@ -41,4 +41,9 @@ class Polars(Engine):
         rows = counted(polars.concat(parts)).rows()
         elapsed_s = time.perf_counter() - began
         total = Counter({word.encode(): times for word, times in rows})
-        return {"s": elapsed_s, "check": work.told(total), "megabytes": sum(sizes) / 1e6, "files": len(sizes)}
+        return {
+            "s": elapsed_s,
+            "check": work.told(total),
+            "megabytes": sum(sizes) / 1e6,
+            "files": len(sizes),
+        }

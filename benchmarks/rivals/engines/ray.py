@@ -1,4 +1,6 @@
-"""Ray on this machine: tasks, its multiprocessing pool for short ones, its object store for arrays."""
+"""Ray on this machine: tasks, its multiprocessing pool for short ones, its object store for
+arrays.
+"""
 
 from __future__ import annotations
 
@@ -56,7 +58,8 @@ class Ray(Engine):
 
     def _import(self) -> Any:
         os.environ.setdefault("RAY_USAGE_STATS_ENABLED", "0")
-        os.environ.setdefault("RAY_ENABLE_UV_RUN_RUNTIME_ENV", "0")  # else `uv run` above us makes it build an environment
+        # else `uv run` above us makes it build an environment
+        os.environ.setdefault("RAY_ENABLE_UV_RUN_RUNTIME_ENV", "0")
         os.environ.setdefault("RAY_ACCEL_ENV_VAR_OVERRIDE_ON_ZERO", "0")
         import ray
 

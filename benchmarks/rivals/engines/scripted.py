@@ -1,4 +1,6 @@
-"""What our engines share: each row is a script of its own, `work.py`, and what it prints is what it found."""
+"""What our engines share: each row is a script of its own, `work.py`, and what it prints is what it
+found.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +32,9 @@ OnEvent = Callable[[dict[str, Any]], None]
 
 
 class Scripted(Engine):
-    """`command` says how a script is run; the rest is the same under `grid submit` and `python job.py`."""
+    """`command` says how a script is run; the rest is the same under `grid submit` and `python
+    job.py`.
+    """
 
     modules = MODULES
     packages = PACKAGES
@@ -50,7 +54,9 @@ class Scripted(Engine):
         """What a row's user would type."""
         return ["--with", f"numpy=={version('numpy')}"] if measure == "array" else []
 
-    def script(self, measure: str, params: dict[str, Any], on_event: OnEvent | None = None) -> work.Values:
+    def script(
+        self, measure: str, params: dict[str, Any], on_event: OnEvent | None = None
+    ) -> work.Values:
         """Run one measure to its end."""
         words, env = self.command(self.options(measure, params))
         given = json.dumps({"workers": self.workers, **params})
@@ -78,7 +84,10 @@ class Scripted(Engine):
                         on_event(event)
             status = process.wait()
         if found is None or status:
-            raise RuntimeError(said or f"exit status {status}: {errors.read_text(errors='replace')[-STDERR_SHOWN:]}")
+            raise RuntimeError(
+                said
+                or f"exit status {status}: {errors.read_text(errors='replace')[-STDERR_SHOWN:]}"
+            )
         return found
 
     def kill_worker(self, pid: int) -> None:

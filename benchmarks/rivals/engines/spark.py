@@ -26,7 +26,9 @@ class Spark(Engine):
 
     @classmethod
     def installed(cls) -> bool:
-        return super().installed() and (bool(os.environ.get("JAVA_HOME")) or shutil.which("java") is not None)
+        return super().installed() and (
+            bool(os.environ.get("JAVA_HOME")) or shutil.which("java") is not None
+        )
 
     def start(self) -> None:
         os.environ.update(environment())
@@ -36,8 +38,12 @@ class Spark(Engine):
 
         cores = f"{self.workers}, {FAILURES_MAX}" if self.retries else str(self.workers)
         builder = SparkSession.builder.master(f"local[{cores}]").config("spark.ui.enabled", "false")
-        builder = builder.config("spark.driver.memory", "4g").config("spark.driver.maxResultSize", "4g")
-        builder = builder.config("spark.driver.host", "127.0.0.1").config("spark.driver.bindAddress", "127.0.0.1")
+        builder = builder.config("spark.driver.memory", "4g").config(
+            "spark.driver.maxResultSize", "4g"
+        )
+        builder = builder.config("spark.driver.host", "127.0.0.1").config(
+            "spark.driver.bindAddress", "127.0.0.1"
+        )
         self.session = builder.getOrCreate()
         self.context = self.session.sparkContext
         self.context.setLogLevel("OFF")
@@ -52,8 +58,12 @@ class Spark(Engine):
     def result(self, handle: Any) -> Any:
         return handle
 
-    def _mapped(self, function: Callable[[Any], Any], items: Sequence[Any], slices: int) -> list[Any]:
-        found: list[Any] = self.context.parallelize(items, max(1, min(len(items), slices))).map(function).collect()
+    def _mapped(
+        self, function: Callable[[Any], Any], items: Sequence[Any], slices: int
+    ) -> list[Any]:
+        found: list[Any] = (
+            self.context.parallelize(items, max(1, min(len(items), slices))).map(function).collect()
+        )
         return found
 
     def map(self, function: Callable[[Any], Any], items: Sequence[Any]) -> Iterable[Any]:
@@ -63,11 +73,20 @@ class Spark(Engine):
         return self._mapped(function, items, 8 * SLICES * self.workers)
 
     def map_integers(self, count: int) -> dict[str, tuple[int, Callable[[], Iterable[int]]]]:
-        return {f"{self.workers} slices": (count, lambda: self._mapped(work.increment, range(count), self.workers))}
+        return {
+            f"{self.workers} slices": (
+                count,
+                lambda: self._mapped(work.increment, range(count), self.workers),
+            )
+        }
 
     def checksum(self, array: Any) -> int:
         sent = self.context.broadcast(array)
         try:
-            return int(self.context.parallelize([0], 1).map(lambda _: work.checksum(sent.value)).collect()[0])
+            return int(
+                self.context.parallelize([0], 1)
+                .map(lambda _: work.checksum(sent.value))
+                .collect()[0]
+            )
         finally:
             sent.destroy()

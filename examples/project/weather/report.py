@@ -6,4 +6,6 @@ from importlib import resources
 def table(rows, unit):
     """A line for each station below the template's head."""
     head = resources.files(__package__).joinpath("head.txt").read_text()
-    return head.format(unit=unit) + "".join(f"{name:12}{low:8.1f}{high:8.1f}\n" for name, low, high in rows)
+    return head.format(unit=unit) + "".join(
+        f"{name:12}{low:8.1f}{high:8.1f}\n" for name, low, high in rows
+    )

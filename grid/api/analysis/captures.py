@@ -34,9 +34,27 @@ COMPARED_BYTES_WARN = 100 << 20
 """Of captured data, pickled again only to see whether it changed: worth a word."""
 CHUNK_BYTES = 256 << 10
 """Compared at once: a copy that stays in the processor's cache costs next to nothing."""
-_CONSTANT = (int, float, complex, str, bytes, bool, type(None), types.ModuleType, types.BuiltinFunctionType, range, type(...))
+_CONSTANT = (
+    int,
+    float,
+    complex,
+    str,
+    bytes,
+    bool,
+    type(None),
+    types.ModuleType,
+    types.BuiltinFunctionType,
+    range,
+    type(...),
+)
 _DEFINITIONS = (type, types.FunctionType)
-_WRAPPERS = (classmethod, staticmethod, property, types.MemberDescriptorType, types.GetSetDescriptorType)
+_WRAPPERS = (
+    classmethod,
+    staticmethod,
+    property,
+    types.MemberDescriptorType,
+    types.GetSetDescriptorType,
+)
 _MISSING = object()
 _NOTHING = repeat(_MISSING)
 
@@ -64,9 +82,16 @@ class Captures:
         for part in pickler.by_value:
             for name, value in self._watch(part):
                 if _is_mutable(value):
-                    data.setdefault(id(value), (f"{part.__qualname__.replace('<locals>.', '')} -> {name}", value))
+                    data.setdefault(
+                        id(value),
+                        (f"{part.__qualname__.replace('<locals>.', '')} -> {name}", value),
+                    )
         self._namespaces = [noted for noted in self._bound.values() if noted[1]]
-        self._functions = [(part, _parts(part)) for part in pickler.by_value if part is not thing and not isinstance(part, type)]
+        self._functions = [
+            (part, _parts(part))
+            for part in pickler.by_value
+            if part is not thing and not isinstance(part, type)
+        ]
         self._own = _parts(thing) if isinstance(thing, types.FunctionType) else None
         self.closed = purity.is_closed(thing, pickler.by_value)
         """Whether calls with plain arguments see nothing of the script but what was captured."""
@@ -101,7 +126,8 @@ class Captures:
         self._attributes.append((attributes, len(attributes)))
         self._note(attributes).update(attributes)
         for name, value in attributes.items():
-            if name[:2] != "__" and name != "_abc_impl":  # Python's own notes are not changed in place
+            # Python's own notes are not changed in place
+            if name[:2] != "__" and name != "_abc_impl":
                 yield f"attribute {name!r}", value
 
     def _note(self, namespace: Any) -> dict[str, Any]:
@@ -139,7 +165,10 @@ class Captures:
         return False
 
     def _warn(self) -> None:
-        sizes = [(sum(memoryview(part).nbytes for part in dump_data(value)), way) for way, value in self._data]
+        sizes = [
+            (sum(memoryview(part).nbytes for part in dump_data(value)), way)
+            for way, value in self._data
+        ]
         size, way = max(sizes, default=(0, "the callable"))
         warn(
             f"{way} has {size / 1e6:.0f} MB, which are compared at each submit, for they may have changed: "
@@ -168,7 +197,8 @@ def _same_bytes(now: bytes | memoryview, before: bytes) -> bool:
     if isinstance(now, bytes):
         return now == before
     return len(now) == len(before) and all(
-        now[at : at + CHUNK_BYTES].tobytes() == before[at : at + CHUNK_BYTES] for at in range(0, len(before), CHUNK_BYTES)
+        now[at : at + CHUNK_BYTES].tobytes() == before[at : at + CHUNK_BYTES]
+        for at in range(0, len(before), CHUNK_BYTES)
     )
 
 
@@ -179,7 +209,11 @@ def _parts(function: types.FunctionType) -> tuple[Any, Any, Any]:
 
 def _replaced(function: types.FunctionType, parts: tuple[Any, Any, Any]) -> bool:
     code, defaults, named = parts
-    return function.__code__ is not code or function.__defaults__ is not defaults or function.__kwdefaults__ is not named
+    return (
+        function.__code__ is not code
+        or function.__defaults__ is not defaults
+        or function.__kwdefaults__ is not named
+    )
 
 
 def _is_mutable(value: Any) -> bool:

@@ -22,7 +22,15 @@ from grid.api.pickling.module_origin import is_scripts
 OPTIMIZED: Final = 1
 """inspect.CO_OPTIMIZED: of a function's code."""
 _SCOPES: Final = (ast.FunctionDef, ast.AsyncFunctionDef, ast.Lambda)
-_LOOPS: Final = (ast.For, ast.AsyncFor, ast.While, ast.ListComp, ast.SetComp, ast.DictComp, ast.GeneratorExp)
+_LOOPS: Final = (
+    ast.For,
+    ast.AsyncFor,
+    ast.While,
+    ast.ListComp,
+    ast.SetComp,
+    ast.DictComp,
+    ast.GeneratorExp,
+)
 
 VALUE: Final = "value"
 ATTRIBUTE: Final = "attribute"
@@ -65,15 +73,23 @@ def read_later(tasks: set[tuple[str, int, str]]) -> Later:
     namespaces: dict[int, dict[str, Any]] = {}
     tops = [sys._getframe(1)]
     if threading.current_thread() is not threading.main_thread():  # where that is now
-        tops += [frame for thread, frame in sys._current_frames().items() if thread == threading.main_thread().ident]
+        tops += [
+            frame
+            for thread, frame in sys._current_frames().items()
+            if thread == threading.main_thread().ident
+        ]
     for top in tops:
         frame: types.FrameType | None = top
         while frame is not None:
             code = frame.f_code
             if is_scripts(frame.f_globals.get("__name__")):
-                _, line, _, column = next(itertools.islice(code.co_positions(), frame.f_lasti // 2, None), (None,) * 4)
+                _, line, _, column = next(
+                    itertools.islice(code.co_positions(), frame.f_lasti // 2, None), (None,) * 4
+                )
                 place = line or frame.f_lineno, column or 0
-                places.setdefault(code.co_filename, {}).setdefault((code.co_firstlineno, code.co_name), place)
+                places.setdefault(code.co_filename, {}).setdefault(
+                    (code.co_firstlineno, code.co_name), place
+                )
                 namespaces.setdefault(id(frame.f_globals), dict(frame.f_globals))
                 if code.co_flags & OPTIMIZED:
                     namespaces[id(frame)] = _locals_of(frame)
@@ -102,7 +118,9 @@ def read_later(tasks: set[tuple[str, int, str]]) -> Later:
     return Later(read, list(_values(read, bound, list(namespaces.values()))))
 
 
-def _values(read: dict[str, set[str]], bound: set[str], namespaces: list[dict[str, Any]]) -> Iterator[tuple[Any, set[str]]]:
+def _values(
+    read: dict[str, set[str]], bound: set[str], namespaces: list[dict[str, Any]]
+) -> Iterator[tuple[Any, set[str]]]:
     for names in namespaces:
         for name, value in names.items():
             ways = (read.get(name, set()) | read.get(f"{name}@", set())) - {ATTRIBUTE, CALLED}
@@ -115,7 +133,9 @@ def _values(read: dict[str, set[str]], bound: set[str], namespaces: list[dict[st
 
 
 def _locals_of(frame: types.FrameType) -> dict[str, Any]:
-    """Return a function's variables. Before Python 3.13, `f_locals` would keep their values alive."""
+    """Return a function's variables. Before Python 3.13, `f_locals` would keep their values
+    alive.
+    """
     found = frame.f_locals
     copy = dict(found)
     if type(found) is dict and sys.getrefcount(found) <= 3:  # nobody has it from `locals()`
@@ -127,8 +147,15 @@ class _Scope:
     """A module's or function's own code, without that of the functions in it."""
 
     def __init__(self, node: ast.AST) -> None:
-        self.name = "<module>" if isinstance(node, ast.Module) else getattr(node, "name", "<lambda>")
-        self.line = min([getattr(node, "lineno", 1), *(part.lineno for part in getattr(node, "decorator_list", ()))])
+        self.name = (
+            "<module>" if isinstance(node, ast.Module) else getattr(node, "name", "<lambda>")
+        )
+        self.line = min(
+            [
+                getattr(node, "lineno", 1),
+                *(part.lineno for part in getattr(node, "decorator_list", ())),
+            ]
+        )
         self.reads: list[tuple[str, str, Position]] = []
         """Names, how they are read, and where."""
         self._ways: dict[ast.AST, str] = {}
@@ -155,10 +182,13 @@ class _Scope:
         """Tell a function's own variables from those around it."""
         if not isinstance(node, _SCOPES):
             return
-        own = {part.arg for part in ast.walk(node.args) if isinstance(part, ast.arg)} | self.assigned
+        own = {
+            part.arg for part in ast.walk(node.args) if isinstance(part, ast.arg)
+        } | self.assigned
         own -= self.outer
         self.reads = [
-            (f"{name}@" if name in own and way not in (ATTRIBUTE, CALLED) else name, way, at) for name, way, at in self.reads
+            (f"{name}@" if name in own and way not in (ATTRIBUTE, CALLED) else name, way, at)
+            for name, way, at in self.reads
         ]
 
     def _note(self, part: ast.AST) -> Iterable[ast.AST]:
@@ -168,7 +198,11 @@ class _Scope:
                 self._ways.update(dict.fromkeys(args, _BY[name]))
             case ast.FormattedValue(value):
                 self._ways[value] = TEXT
-            case ast.For(iter=over) | ast.comprehension(iter=over) | ast.Call(func=ast.Attribute(over, "keys")):
+            case (
+                ast.For(iter=over)
+                | ast.comprehension(iter=over)
+                | ast.Call(func=ast.Attribute(over, "keys"))
+            ):
                 self._ways[over] = ITEMS
             case ast.Compare(ops=[ast.In() | ast.NotIn()], comparators=[over]):
                 self._ways[over] = ITEMS
@@ -187,17 +221,30 @@ class _Scope:
             case ast.AugAssign(ast.Name(name)):
                 self.reads.append((name, VALUE, _start(part)))
             case ast.Assign(targets):
-                self.bound += [(target.id, _start(part), _end(part)) for target in targets if isinstance(target, ast.Name)]
+                self.bound += [
+                    (target.id, _start(part), _end(part))
+                    for target in targets
+                    if isinstance(target, ast.Name)
+                ]
         if isinstance(part, _LOOPS):
-            once = getattr(part, "iter", None) or (part.generators[0].iter if hasattr(part, "generators") else None)
-            self.loops.append(((_start(part), _end(part)), (_start(once), _end(once)) if once else ((0, 0), (0, 0))))
+            once = getattr(part, "iter", None) or (
+                part.generators[0].iter if hasattr(part, "generators") else None
+            )
+            self.loops.append(
+                (
+                    (_start(part), _end(part)),
+                    (_start(once), _end(once)) if once else ((0, 0), (0, 0)),
+                )
+            )
         return ast.iter_child_nodes(part)
 
     def read_after(self, place: Position) -> Iterator[tuple[str, str]]:
         """What is read once the call that ends at this place has returned."""
         loops = [(whole, once) for whole, once in self.loops if whole[0] < place <= whole[1]]
         for name, way, at in self.reads:
-            if at > place or any(whole[0] <= at <= whole[1] and not once[0] <= at <= once[1] for whole, once in loops):
+            if at > place or any(
+                whole[0] <= at <= whole[1] and not once[0] <= at <= once[1] for whole, once in loops
+            ):
                 yield name, way
 
     def bound_by(self, place: Position) -> Iterator[str]:

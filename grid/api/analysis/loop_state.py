@@ -25,7 +25,9 @@ ITEMS_MAX: Final = 100
 
 
 class LoopState:
-    """The variables of the frame that is calling `grid.resume`, or iterating over a stream with this `state`."""
+    """The variables of the frame that is calling `grid.resume`, or iterating over a stream with
+    this `state`.
+    """
 
     def __init__(self, frame: FrameType, state: object = None) -> None:
         self.restarts = 0
@@ -37,7 +39,11 @@ class LoopState:
         if not isinstance(loop, ast.For | ast.While):
             return
         values = {**frame.f_globals, **frame.f_locals}
-        restored = {"resume"} if state is None else {name for name, value in values.items() if value is state}
+        restored = (
+            {"resume"}
+            if state is None
+            else {name for name, value in values.items() if value is state}
+        )
         for statement in before:
             uses = list(_uses(statement))
             if statement is before[0] or _mentions(statement, restored):
@@ -50,45 +56,73 @@ class LoopState:
                     with contextlib.suppress(ValueError, TypeError):
                         values[name] = ast.literal_eval(value)
         # What only says when a checkpoint is due, such as the time of the last one, may begin anew.
-        timers = {name for node in ast.walk(loop) if isinstance(node, ast.If) and _saves(node) for name, _ in _uses(node.test)}
+        timers = {
+            name
+            for node in ast.walk(loop)
+            if isinstance(node, ast.If) and _saves(node)
+            for name, _ in _uses(node.test)
+        }
         first_uses = dict(reversed(list(_uses(loop))))
-        self._watched = sorted(name for name, reads in first_uses.items() if reads and name not in restored | timers)
+        self._watched = sorted(
+            name for name, reads in first_uses.items() if reads and name not in restored | timers
+        )
         self._first = {name: _summary(values[name]) for name in self._watched if name in values}
-        if state is None and isinstance(loop, ast.For) and _is_fixed(loop.iter, values) and not _steered(loop, restored):
+        if (
+            state is None
+            and isinstance(loop, ast.For)
+            and _is_fixed(loop.iter, values)
+            and not _steered(loop, restored)
+        ):
             self.restarts = loop.lineno
 
     def forgotten(self) -> str:
         """Return the name of a variable that has changed and would not be restored, or ""."""
-        frames = (frame for frame, _ in traceback.walk_stack(sys._getframe()) if frame.f_code is self._code)
+        frames = (
+            frame
+            for frame, _ in traceback.walk_stack(sys._getframe())
+            if frame.f_code is self._code
+        )
         if self._watched and (frame := next(frames, None)):
             values = {**frame.f_globals, **frame.f_locals}
             for name in self._watched:
-                if name in values and self._first.setdefault(name, now := _summary(values[name])) != now:
+                if (
+                    name in values
+                    and self._first.setdefault(name, now := _summary(values[name])) != now
+                ):
                     return name
         return ""
 
 
 def _statements(frame: FrameType, stream: bool) -> list[ast.stmt]:
-    """Return the statements from the one that the frame is at to the loop; none if that can't be told."""
+    """Return the statements from the one that the frame is at to the loop; none if that can't be
+    told.
+    """
     for node in ast.walk(_parse("".join(linecache.getlines(frame.f_code.co_filename)))):
         block = getattr(node, "body", None)
         for at, statement in enumerate(block if isinstance(block, list) else ()):
             head = statement.iter if isinstance(statement, ast.For) else statement
-            if not hasattr(head, "body") and statement.lineno <= frame.f_lineno <= (head.end_lineno or 0):
+            if not hasattr(head, "body") and statement.lineno <= frame.f_lineno <= (
+                head.end_lineno or 0
+            ):
                 rest = node.body[at:]  # type: ignore[attr-defined]
-                return next((rest[: end + 1] for end, each in enumerate(rest) if stream or _saves(each)), [])
+                return next(
+                    (rest[: end + 1] for end, each in enumerate(rest) if stream or _saves(each)), []
+                )
     return []
 
 
 @functools.lru_cache(maxsize=1)
 def _parse(source: str) -> ast.AST:
-    with contextlib.suppress(SyntaxError, ValueError):  # a notebook's cell, or a file that was edited since
+    # a notebook's cell, or a file that was edited since
+    with contextlib.suppress(SyntaxError, ValueError):
         return ast.parse(source)
     return ast.Pass()
 
 
 def _uses(node: ast.AST) -> Iterator[tuple[str, bool]]:
-    """Yield each variable, and whether it is read, in the order of evaluation. Calls of `resume` are left out."""
+    """Yield each variable, and whether it is read, in the order of evaluation. Calls of `resume`
+    are left out.
+    """
     children = list(ast.iter_child_nodes(node))
     match node:
         case ast.Name(name, context):
@@ -110,7 +144,13 @@ def _uses(node: ast.AST) -> Iterator[tuple[str, bool]]:
 
 
 def _name(node: ast.AST) -> str:
-    return node.id if isinstance(node, ast.Name) else node.attr if isinstance(node, ast.Attribute) else ""
+    return (
+        node.id
+        if isinstance(node, ast.Name)
+        else node.attr
+        if isinstance(node, ast.Attribute)
+        else ""
+    )
 
 
 def _mentions(node: ast.AST, names: set[str]) -> bool:
@@ -146,7 +186,11 @@ def _summary(value: Any, depth: int = 2) -> object:
     if isinstance(value, int | str | bytes):
         return value
     if isinstance(value, list | tuple | dict | set | deque):
-        items = list(itertools.islice(value.values() if isinstance(value, dict) else value, ITEMS_MAX if depth else 0))
+        items = list(
+            itertools.islice(
+                value.values() if isinstance(value, dict) else value, ITEMS_MAX if depth else 0
+            )
+        )
         return len(value), [_summary(item, depth - 1) for item in items]
     if type(value) is random.Random:
         return value.getstate()

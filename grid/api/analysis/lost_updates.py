@@ -54,7 +54,17 @@ _CONSTANT: Final = (
     *_DEFINED,
 )
 _LOOKED_INTO: Final = (
-    *("argparse", "array", "builtins", "collections", "configparser", "itertools", "numpy", "types", "xml.etree.ElementTree"),
+    *(
+        "argparse",
+        "array",
+        "builtins",
+        "collections",
+        "configparser",
+        "itertools",
+        "numpy",
+        "types",
+        "xml.etree.ElementTree",
+    ),
     "_codecs",
 )
 """Modules whose objects hold what is put there and nothing else."""
@@ -63,7 +73,9 @@ _LOOKED_INTO: Final = (
 # ---- what the calling process may still read -----------------------------------------------------
 
 
-def watched(function: Any, given: Iterable[Any] = ()) -> dict[str, tuple[tuple[str, ...], tuple[str, ...]]]:
+def watched(
+    function: Any, given: Iterable[Any] = ()
+) -> dict[str, tuple[tuple[str, ...], tuple[str, ...]]]:
     """Return what a worker has to watch in calls of this function, as a state around it (see
     `grid.api.session.process_state`).
 
@@ -90,53 +102,86 @@ _told: set[str] = set()
 
 
 def _read_later(uses: Uses, given: Iterable[Any]) -> set[str]:
-    names = {name for name, get in uses.variables.items() if plain(name) in uses.bound or _is_mutable(get())}
-    items = [part for source in _sources(given) if _is_mutable(first := _first(source)) for part in (source, *_flat(first))]
-    items += [item.base for item in items if type(item).__module__ == "numpy"]  # what it is a view of
+    names = {
+        name
+        for name, get in uses.variables.items()
+        if plain(name) in uses.bound or _is_mutable(get())
+    }
+    items = [
+        part
+        for source in _sources(given)
+        if _is_mutable(first := _first(source))
+        for part in (source, *_flat(first))
+    ]
+    # what it is a view of
+    items += [item.base for item in items if type(item).__module__ == "numpy"]
     items = list(filter(_is_mutable, items))
     if not names and not items:
         return set()
     from grid.api.analysis import liveness  # ast takes a while to import
 
-    read, values = liveness.read_later({(code.co_filename, code.co_firstlineno, code.co_name) for code in uses.codes})
+    read, values = liveness.read_later(
+        {(code.co_filename, code.co_firstlineno, code.co_name) for code in uses.codes}
+    )
     closed = {name for code in uses.codes for name in code.co_freevars}
     found = set()
     for name in names:
         if name[0] == ".":
             is_read = liveness.ATTRIBUTE in read.get(plain(name), ())
         else:
-            is_read = bool(read.get(name, set()) - {liveness.ATTRIBUTE, liveness.CALLED}) or (name in closed and f"{name}@" in read)
+            is_read = bool(read.get(name, set()) - {liveness.ATTRIBUTE, liveness.CALLED}) or (
+                name in closed and f"{name}@" in read
+            )
         if is_read:
             found.add(name)
     for value, ways in values:
-        looks_inside = ways - ({liveness.LENGTH, liveness.ITEMS} if isinstance(value, dict) else {liveness.LENGTH})
+        looks_inside = ways - (
+            {liveness.LENGTH, liveness.ITEMS} if isinstance(value, dict) else {liveness.LENGTH}
+        )
         if looks_inside and ARGUMENT not in found and _holds(value, items):
             found.add(ARGUMENT)
         if OBJECT in names and _holds(value, [uses.variables[OBJECT]()]):
             found.add(OBJECT)
-        for owner in uses.owners if ways & {liveness.WHOLE, liveness.TEXT} and _holds(value, uses.owners) else ():
-            if (liveness.WHOLE in ways or hasattr(owner, "__dataclass_fields__")) and _holds(value, [owner]):
+        for owner in (
+            uses.owners
+            if ways & {liveness.WHOLE, liveness.TEXT} and _holds(value, uses.owners)
+            else ()
+        ):
+            if (liveness.WHOLE in ways or hasattr(owner, "__dataclass_fields__")) and _holds(
+                value, [owner]
+            ):
                 found |= {name for name in names if name[0] == "." and plain(name) in vars(owner)}
-    private = {"__dict__", *(name for item in items for name in getattr(item, "__dict__", ()) if name[0] == "_")}
-    looks = (liveness.WHOLE in ways or (name in private and liveness.ATTRIBUTE in ways) for name, ways in read.items())
+    private = {
+        "__dict__",
+        *(name for item in items for name in getattr(item, "__dict__", ()) if name[0] == "_"),
+    }
+    looks = (
+        liveness.WHOLE in ways or (name in private and liveness.ATTRIBUTE in ways)
+        for name, ways in read.items()
+    )
     if ARGUMENT in found and any(looks):
         found.add(PRIVATE)
     return found
 
 
 def _is_iterator(value: Any) -> bool:
-    kind = type(value.__self__ if isinstance(value, types.MethodWrapperType) else value)  # `itertools.count().__next__`
+    # `itertools.count().__next__`
+    kind = type(value.__self__ if isinstance(value, types.MethodWrapperType) else value)
     return kind.__module__ in ("builtins", "itertools") and hasattr(kind, "__next__")
 
 
 def _is_generator(value: Any) -> bool:
     kinds = {(kind.__module__.partition(".")[0], kind.__name__) for kind in type(value).__mro__}
-    return not kinds.isdisjoint({("random", "Random"), ("numpy", "Generator"), ("numpy", "RandomState")})
+    return not kinds.isdisjoint(
+        {("random", "Random"), ("numpy", "Generator"), ("numpy", "RandomState")}
+    )
 
 
 def _number(generator: Any) -> int:
     """64 bits that are the same for generators that would give the same."""
-    return int.from_bytes(hashlib.blake2b(pickle.dumps(generator, 5), digest_size=8).digest(), "big")
+    return int.from_bytes(
+        hashlib.blake2b(pickle.dumps(generator, 5), digest_size=8).digest(), "big"
+    )
 
 
 def seed(generator: Any, number: int) -> None:
@@ -144,18 +189,28 @@ def seed(generator: Any, number: int) -> None:
     if hasattr(generator, "bit_generator"):
         generator.bit_generator.state = type(generator.bit_generator)(number).state
     else:
-        generator.seed(number if isinstance(generator, sys.modules["random"].Random) else number & 0xFFFFFFFF)
+        generator.seed(
+            number if isinstance(generator, sys.modules["random"].Random) else number & 0xFFFFFFFF
+        )
 
 
 def _sources(given: Iterable[Any]) -> Iterator[Any]:
-    """The builtin collections that items come from: also through `enumerate`, `zip` or a generator."""
+    """The builtin collections that items come from: also through `enumerate`, `zip` or a
+    generator.
+    """
     left = list(given)
     for thing in left:
-        if isinstance(thing, dict | list | tuple) or (isinstance(thing, Sized) and type(thing).__module__ in _LOOKED_INTO):
+        if isinstance(thing, dict | list | tuple) or (
+            isinstance(thing, Sized) and type(thing).__module__ in _LOOKED_INTO
+        ):
             yield thing
             if type(thing) is tuple:  # so `zip` keeps its iterators
                 left += [part for part in thing[:SOURCES_MAX] if isinstance(part, Iterator)]
-        elif isinstance(thing, Iterable) and not isinstance(thing, _DEFINED) and len(left) < SOURCES_MAX:
+        elif (
+            isinstance(thing, Iterable)
+            and not isinstance(thing, _DEFINED)
+            and len(left) < SOURCES_MAX
+        ):
             left += gc.get_referents(thing)[:SOURCES_MAX]
 
 
@@ -183,10 +238,18 @@ def _holds(value: Any, things: Iterable[Any], depth: int = 2) -> bool:
     few parts are looked into.
     """
     ids = set(map(id, things))
-    parts = value.values() if isinstance(value, dict) else value if isinstance(value, list | tuple | deque) else ()
+    parts = (
+        value.values()
+        if isinstance(value, dict)
+        else value
+        if isinstance(value, list | tuple | deque)
+        else ()
+    )
     if id(value) in ids or not ids.isdisjoint(map(id, parts)):
         return True
-    return depth > 0 and any(_holds(part, things, depth - 1) for part in itertools.islice(parts, 20))
+    return depth > 0 and any(
+        _holds(part, things, depth - 1) for part in itertools.islice(parts, 20)
+    )
 
 
 # ---- in a worker ---------------------------------------------------------------------------------
@@ -207,7 +270,9 @@ class _Variable:
         """Of a look: the least so far, since one may be interrupted."""
 
     def changed(self, last: bool) -> bool:
-        """Look whether it has changed, if that is due or cheap enough after a bundle's last task."""
+        """Look whether it has changed, if that is due or cheap enough after a bundle's last
+        task.
+        """
         start = time.perf_counter_ns()
         if start < self.due and not (last and self._cost < CHEAP_NS):
             return False
@@ -216,7 +281,8 @@ class _Variable:
         end = time.perf_counter_ns()
         self._cost = min(self._cost, end - start)
         self.due = end + SHARE * self._cost
-        return now != self._before and (self.iterator is None or value is self.iterator)  # a task may begin one of its own
+        # a task may begin one of its own
+        return now != self._before and (self.iterator is None or value is self.iterator)
 
 
 class Guard:
@@ -229,11 +295,19 @@ class Guard:
         self._compares_arguments = ARGUMENT in names
         self._private = PRIVATE in names
         self._watched = [_Variable(name, variables[name]) for name in names if name in variables]
-        self._generators = [(variables[name], _number(variables[name]())) for name in generators if name in variables]
+        self._generators = [
+            (variables[name], _number(variables[name]()))
+            for name in generators
+            if name in variables
+        ]
         self._argument_due = self._due = 0
-        """When the next look at an argument, and at a variable, is worth its time, in nanoseconds."""
+        """When the next look at an argument, and at a variable, is worth its time, in
+        nanoseconds.
+        """
 
-    def seeding(self, call: Callable[[Any], Any], seed_of: Callable[[int], int]) -> Callable[[Any], Any]:
+    def seeding(
+        self, call: Callable[[Any], Any], seed_of: Callable[[int], int]
+    ) -> Callable[[Any], Any]:
         """Return a function that makes the call with generators of random numbers of the task's
         own.
 
@@ -307,7 +381,9 @@ class Guard:
 
 
 def _contents(item: Any, private: bool) -> list[Any]:
-    """A task's argument, or those in a tuple. Of the script's objects, the attributes but for caches."""
+    """A task's argument, or those in a tuple. Of the script's objects, the attributes but for
+    caches.
+    """
     if type(item) is dict or type(item) is list:
         return [item]
     found = []
@@ -315,7 +391,11 @@ def _contents(item: Any, private: bool) -> list[Any]:
         kind: Any = type(part)
         caches = _caches_of(kind)
         if caches is not None and hasattr(part, "__dict__"):
-            part = {name: value for name, value in vars(part).items() if name not in caches and (private or name[0] != "_")}
+            part = {
+                name: value
+                for name, value in vars(part).items()
+                if name not in caches and (private or name[0] != "_")
+            }
         if not isinstance(part, tuple):
             found.append(part)
     return found
@@ -326,7 +406,12 @@ def _caches_of(kind: type) -> set[str] | None:
     """The cached properties of a class of the script; None for others and for collections."""
     if not is_own(kind) or issubclass(kind, (dict, list, set, deque)):
         return None
-    return {name for base in kind.__mro__ for name, value in vars(base).items() if isinstance(value, functools.cached_property)}
+    return {
+        name
+        for base in kind.__mro__
+        for name, value in vars(base).items()
+        if isinstance(value, functools.cached_property)
+    }
 
 
 def _parts(contents: list[Any]) -> list[Any]:

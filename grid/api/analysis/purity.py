@@ -20,20 +20,65 @@ from typing import Any, Final
 from grid.api.pickling.definitions import SCALARS, nested
 
 _FUNCTIONS: Final = (
-    *(abs, all, any, ascii, bin, callable, chr, divmod, format, hash, hex, id, isinstance, issubclass, iter, len, max, min),
+    *(
+        abs,
+        all,
+        any,
+        ascii,
+        bin,
+        callable,
+        chr,
+        divmod,
+        format,
+        hash,
+        hex,
+        id,
+        isinstance,
+        issubclass,
+        iter,
+        len,
+        max,
+        min,
+    ),
     *(next, oct, ord, pow, print, repr, round, sorted, sum),
-    *(bool, bytes, complex, dict, enumerate, float, frozenset, int, list, range, reversed, set, slice, str, tuple, zip),
+    *(
+        bool,
+        bytes,
+        complex,
+        dict,
+        enumerate,
+        float,
+        frozenset,
+        int,
+        list,
+        range,
+        reversed,
+        set,
+        slice,
+        str,
+        tuple,
+        zip,
+    ),
 )
 _REACHING: Final = frozenset(
     opcode.opmap[name]
-    for name in ("IMPORT_NAME", "LOAD_ATTR", "LOAD_METHOD", "LOAD_SUPER_ATTR", "MATCH_CLASS", "LOAD_BUILD_CLASS")
+    for name in (
+        "IMPORT_NAME",
+        "LOAD_ATTR",
+        "LOAD_METHOD",
+        "LOAD_SUPER_ATTR",
+        "MATCH_CLASS",
+        "LOAD_BUILD_CLASS",
+    )
     if name in opcode.opmap
 )
 """Instructions that lead from an object to others. Not every version of Python has all of them."""
 
 
 def is_closed(function: Any, parts: Sequence[Any]) -> bool:
-    """Whether this function can neither look names up nor open files. `parts`: functions and classes in its pickle."""
+    """Whether this function can neither look names up nor open files. `parts`: functions and
+    classes in its pickle.
+    """
     return any(function is part for part in parts) and all(
         isinstance(part, types.FunctionType) and _is_closed(part, parts) for part in parts
     )

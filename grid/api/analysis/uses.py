@@ -28,8 +28,8 @@ class Uses(NamedTuple):
     codes: list[types.CodeType]
     """Of the functions that it may run."""
     variables: Variables
-    """Those that these use from around them. An attribute is called `.name`, that of a second object
-    `.name'`. What a module has may be read either way.
+    """Those that these use from around them. An attribute is called `.name`, that of a second
+    object `.name'`. What a module has may be read either way.
     """
     bound: set[str]
     """Names of variables and attributes that they bind anew."""
@@ -48,9 +48,15 @@ def uses_of(function: Any) -> Uses:
 
     def add(names: tuple[str, ...], get: Callable[[], Any]) -> None:
         left.append(value := get())
-        if isinstance(value, types.ModuleType) and is_scripts(value.__name__) and value not in modules:
+        if (
+            isinstance(value, types.ModuleType)
+            and is_scripts(value.__name__)
+            and value not in modules
+        ):
             modules.append(value)
-        if isinstance(value, types.FunctionType) or not is_own(value if isinstance(value, type) else type(value)):
+        if isinstance(value, types.FunctionType) or not is_own(
+            value if isinstance(value, type) else type(value)
+        ):
             for name in names:
                 found.setdefault(name, get)
         elif id(value) not in seen:
@@ -74,20 +80,32 @@ def uses_of(function: Any) -> Uses:
         if isinstance(function, types.MethodType):
             add((), partial(getattr, function, "__self__"))
             function = function.__func__
-        elif isinstance(function, types.BuiltinFunctionType) and not isinstance(function.__self__, types.ModuleType | None):
+        elif isinstance(function, types.BuiltinFunctionType) and not isinstance(
+            function.__self__, types.ModuleType | None
+        ):
             found.setdefault(OBJECT, partial(getattr, function, "__self__"))
-        if not isinstance(function, types.FunctionType) or id(function) in seen or not is_own(function):
+        if (
+            not isinstance(function, types.FunctionType)
+            or id(function) in seen
+            or not is_own(function)
+        ):
             continue
         seen.add(id(function))
         codes.append(function.__code__)
         own(function)
-        for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
+        for name, cell in zip(
+            function.__code__.co_freevars, function.__closure__ or (), strict=True
+        ):
             add((name,), partial(cloudpickle._get_cell_contents, cell))
         for code in nested(function.__code__):
-            for values in itertools.chain([function.__globals__], map(vars, modules)):  # also of modules that are found here
+            # also of modules that are found here
+            for values in itertools.chain([function.__globals__], map(vars, modules)):
                 for name in code.co_names:
                     if name in values:
-                        add((name,) if values.get("__name__") == "__main__" else (name, f".{name}"), partial(values.get, name))
+                        add(
+                            (name,) if values.get("__name__") == "__main__" else (name, f".{name}"),
+                            partial(values.get, name),
+                        )
             left += [_definition(owner, name) for name in code.co_names for owner in owners]
             bound.update(_bound_by(code))
     return Uses(codes, found, bound, owners)
@@ -118,7 +136,8 @@ def _bound_by(code: types.CodeType) -> tuple[str, ...]:
     return tuple(
         step.argval
         for step in dis.get_instructions(code)
-        if step.opname in ("STORE_GLOBAL", "STORE_ATTR") or (step.opname == "STORE_DEREF" and step.argval in code.co_freevars)
+        if step.opname in ("STORE_GLOBAL", "STORE_ATTR")
+        or (step.opname == "STORE_DEREF" and step.argval in code.co_freevars)
     )
 
 

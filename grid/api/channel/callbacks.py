@@ -115,7 +115,9 @@ class Callbacks:
             self._stalled = False
 
     def begin_backlog(self) -> None:
-        """Count an executor's backlog, which may still make calls, so that the script's end waits for it."""
+        """Count an executor's backlog, which may still make calls, so that the script's end waits
+        for it.
+        """
         with self.changed:
             self._backlogs += 1
 

@@ -27,7 +27,9 @@ class Stage:
         """Whether nothing of it is under way: of a map that is not over, something is."""
         return False
 
-    def on_result(self, lo: int, hi: int, body: bytes | bytearray, path: str, skip: int = 0) -> None:
+    def on_result(
+        self, lo: int, hi: int, body: bytes | bytearray, path: str, skip: int = 0
+    ) -> None:
         """Tasks [lo, hi) are done: values [skip, skip + hi - lo) of the segment."""
 
     def on_failure(self, failure: wire.Failure, body: bytes | bytearray) -> None:

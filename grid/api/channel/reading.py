@@ -55,7 +55,11 @@ class Reading:
     """The reading of one session's channel. `take` files each frame; `slot` is a worker's."""
 
     def __init__(
-        self, session: Session, channel: Channel, take: Callable[[Any, Any], None], slot: TaskSlot | None = None
+        self,
+        session: Session,
+        channel: Channel,
+        take: Callable[[Any, Any], None],
+        slot: TaskSlot | None = None,
     ) -> None:
         self.thread: threading.Thread | None = None
         self._session = session
@@ -65,7 +69,9 @@ class Reading:
         self._main = threading.main_thread()
         self._starting = threading.Lock()
         self._lock = threading.Lock()
-        """The reader holds this. Of two readers, each could take the frame that the other awaits."""
+        """The reader holds this. Of two readers, each could take the frame that the other
+        awaits.
+        """
         self._reader = 0
         """The identifier of the thread that holds the lock, or 0."""
 
@@ -98,7 +104,13 @@ class Reading:
             return False
         return True
 
-    def wait(self, condition: threading.Condition, ready: Ready, timeout_s: float | None = None, for_peer: bool = False) -> bool:
+    def wait(
+        self,
+        condition: threading.Condition,
+        ready: Ready,
+        timeout_s: float | None = None,
+        for_peer: bool = False,
+    ) -> bool:
         """Block until `ready()` is true or the time is up, and return whether it is true.
 
         Whoever makes it true must notify `condition`. A worker's main thread gives up its task's
@@ -110,7 +122,9 @@ class Reading:
         if ready():
             return True
         if self._reader == threading.get_ident():
-            raise GridError("a finalizer or a signal handler can't wait for the grid: make this call in ordinary code")
+            raise GridError(
+                "a finalizer or a signal handler can't wait for the grid: make this call in ordinary code"
+            )
         deadline = None if timeout_s is None else time.monotonic() + timeout_s
         frees_slot = False
         if self._slot is not None:
@@ -118,13 +132,21 @@ class Reading:
                 frees_slot = not for_peer
             else:
                 self.start()
-        with self._slot.free() if self._slot is not None and frees_slot else contextlib.nullcontext():
+        with (
+            self._slot.free() if self._slot is not None and frees_slot else contextlib.nullcontext()
+        ):
             if self.thread is None and self.pump(ready, deadline, PUMP_STEP_S):
                 return True
             with condition:
-                return bool(condition.wait_for(ready, None if deadline is None else deadline - time.monotonic()))
+                return bool(
+                    condition.wait_for(
+                        ready, None if deadline is None else deadline - time.monotonic()
+                    )
+                )
 
-    def pump(self, until: Ready, deadline: float | None = None, step_s: float = IDLE_STEP_S) -> bool:
+    def pump(
+        self, until: Ready, deadline: float | None = None, step_s: float = IDLE_STEP_S
+    ) -> bool:
         """Be the reader until `until()` is true, and return whether it is.
 
         Gives up at the deadline, when the session fails, or when there is a reader thread.
@@ -138,7 +160,9 @@ class Reading:
         return True
 
     def _read_one(self, until: Ready, wait_s: float) -> bool:
-        """File a frame if this thread gets its turn and one arrives in time. Return whether it did."""
+        """File a frame if this thread gets its turn and one arrives in time. Return whether it
+        did.
+        """
         if not self._lock.acquire(timeout=wait_s):
             return False
         try:

@@ -33,7 +33,8 @@ class Requests:
         self._replies: dict[int, wire.Reply | None] = {}
         self._changed = threading.Condition()
         self._error: GridError | None = None
-        self._spooled = int.from_bytes(os.urandom(5))  # a sandbox that is started again has the same pids
+        # a sandbox that is started again has the same pids
+        self._spooled = int.from_bytes(os.urandom(5))
 
     def ask(self, make: Callable[[int], wire.Message], *buffers: wire.Buffer) -> wire.Reply:
         """Send `make(id)` and return its Reply. Raises GridError with the reply's error."""
@@ -90,7 +91,8 @@ class Requests:
         """Return a path in the spool folder that nothing has yet."""
         with self._changed:
             self._spooled += 1
-            name = f"{self._setup.role}-{os.getpid()}-{self._spooled}-{os.urandom(4).hex()}"  # a sandbox reuses process ids
+            # a sandbox reuses process ids
+            name = f"{self._setup.role}-{os.getpid()}-{self._spooled}-{os.urandom(4).hex()}"
         return os.path.join(self._setup.spool, name)
 
     def spool(self, parts: Sequence[wire.Buffer]) -> str:
@@ -102,7 +104,9 @@ class Requests:
         except OSError as error:
             with contextlib.suppress(OSError):
                 os.unlink(path)
-            raise GridError(f"can't write {path}: {error.strerror}: free some space on that disk") from error
+            raise GridError(
+                f"can't write {path}: {error.strerror}: free some space on that disk"
+            ) from error
         return path
 
 

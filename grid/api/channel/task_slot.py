@@ -61,7 +61,11 @@ class TaskSlot:
         polled, self._polled = self._polled, False
         if self._stages.ended != self._moved[0] or not self._stages.busy():
             self._moved = self._stages.ended, now_s
-        idle = polled or busy_s - used_s < IDLE_SHARE * (now_s - before_s) or now_s - self._moved[1] > SPIN_S
+        idle = (
+            polled
+            or busy_s - used_s < IDLE_SHARE * (now_s - before_s)
+            or now_s - self._moved[1] > SPIN_S
+        )
         with self._lock:
             self._idle = idle and self._stages.busy()
         self._tell()

@@ -38,9 +38,13 @@ PRINTED: Final = -1
 the job's folder. A lot of it is AWAY where an error brings it along.
 """
 OUTSIDE: Final = -2
-"""A folder outside the job's to which the task wrote, and the name of its peer: see `outside.py`."""
+"""A folder outside the job's to which the task wrote, and the name of its peer: see
+`outside.py`.
+"""
 LEFT: Final = -3
-"""The end of a file in a sandbox's /tmp or home; `before` is its `private.Version`, or b"" if the task has removed it."""
+"""The end of a file in a sandbox's /tmp or home; `before` is its `private.Version`, or b"" if the
+task has removed it.
+"""
 MAP_BYTES: Final = 64 << 10
 """Contents from this size on are mapped, not read."""
 MAPS_MAX: Final = 256
@@ -114,7 +118,9 @@ def state_of(path: str) -> State | None:
         return None
     if stat.S_ISDIR(found.st_mode):
         return State(found.st_mode)
-    if (stat.S_ISREG(found.st_mode) and not sqlite_wal.holds_no_data(path, found.st_size)) or stat.S_ISLNK(found.st_mode):
+    if (
+        stat.S_ISREG(found.st_mode) and not sqlite_wal.holds_no_data(path, found.st_size)
+    ) or stat.S_ISLNK(found.st_mode):
         return State(found.st_mode, found.st_size, found.st_mtime_ns, found.st_ino)
     return None
 
@@ -126,7 +132,11 @@ def set_time(path: str, since_ns: int) -> int:
     `since_ns`: the file was made later than this (see `now_ns`).
     """
     found = os.lstat(path)
-    return found.st_mtime_ns if found.st_mtime_ns < since_ns or found.st_mtime_ns > found.st_ctime_ns else 0
+    return (
+        found.st_mtime_ns
+        if found.st_mtime_ns < since_ns or found.st_mtime_ns > found.st_ctime_ns
+        else 0
+    )
 
 
 def now_ns() -> int:
@@ -134,7 +144,9 @@ def now_ns() -> int:
     return time.clock_gettime_ns(getattr(time, "CLOCK_REALTIME_COARSE", time.CLOCK_REALTIME))
 
 
-def scan(root: str, below: str = "", entering: Callable[[str], None] | None = None) -> dict[str, State]:
+def scan(
+    root: str, below: str = "", entering: Callable[[str], None] | None = None
+) -> dict[str, State]:
     """Return everything in the folder `below`, by its name relative to `root`.
 
     A folder comes before its contents. `entering` is called with the name of each folder just
@@ -158,9 +170,15 @@ def scan(root: str, below: str = "", entering: Callable[[str], None] | None = No
 
 
 def target_of(path: str, root: str, folder: int | None = None) -> str:
-    """Return a symbolic link's target, as a relative path if it is below `root`. folder: its own, open."""
+    """Return a symbolic link's target, as a relative path if it is below `root`. folder: its own,
+    open.
+    """
     target = os.readlink(path if folder is None else os.path.basename(path), dir_fd=folder)
-    return os.path.relpath(target, os.path.dirname(path)) if target.startswith(root + os.sep) else target
+    return (
+        os.path.relpath(target, os.path.dirname(path))
+        if target.startswith(root + os.sep)
+        else target
+    )
 
 
 def _opened(path: str) -> BufferedReader:
@@ -208,13 +226,15 @@ def digest(path: str) -> bytes:
 
 def copy_all(picture: str, root: str) -> None:
     """Copy a job's folders, and small input files that they link to. Raises OSError."""
-    import shutil  # with all its compressors: where tasks work in the user's own folder nothing is copied
+    # with all its compressors: where tasks work in the user's own folder nothing is copied
+    import shutil
 
     shutil.copytree(picture, root, symlinks=True, dirs_exist_ok=True)
     room = INPUT_BYTES_COPIED
     for name, state in sorted(scan(root).items()):
         path = os.path.join(root, name)
-        if state.is_link and os.path.isabs(os.readlink(path)) and os.path.exists(path):  # a helper fetches inputs later
+        # a helper fetches inputs later
+        if state.is_link and os.path.isabs(os.readlink(path)) and os.path.exists(path):
             room -= os.stat(path).st_size
             if room < 0:
                 break
@@ -237,15 +257,25 @@ def copy(source: str, path: str, linked: bool) -> None:
 def path_of(root: str, name: str) -> str:
     """The path of a name from elsewhere. Raises GridError: it leads out of the folder."""
     path = os.path.join(root, name)
-    if not name or name.startswith("/") or ".." in name.split("/") or "\0" in name or _links_out(root, name):
+    if (
+        not name
+        or name.startswith("/")
+        or ".." in name.split("/")
+        or "\0" in name
+        or _links_out(root, name)
+    ):
         raise GridError(f"a task left a file whose name leads out of the job's folder: {name!r}")
     return path
 
 
 def _links_out(root: str, name: str) -> bool:
-    if not is_behind_link(root, name):  # Resolving a whole path costs more than writing a small file.
+    # Resolving a whole path costs more than writing a small file.
+    if not is_behind_link(root, name):
         return False
-    parent, home = os.path.realpath(os.path.dirname(os.path.join(root, name))), os.path.realpath(root)
+    parent, home = (
+        os.path.realpath(os.path.dirname(os.path.join(root, name))),
+        os.path.realpath(root),
+    )
     return parent != home and not parent.startswith(home + os.sep)
 
 
@@ -270,7 +300,8 @@ def make(root: str, change: Change) -> None:
         if os.path.islink(path) or not os.path.isdir(path):
             remove(path)
             os.mkdir(path)
-        if stat.S_IMODE(os.stat(path).st_mode) != stat.S_IMODE(change.mode):  # A chmod has the folder scanned again.
+        # A chmod has the folder scanned again.
+        if stat.S_IMODE(os.stat(path).st_mode) != stat.S_IMODE(change.mode):
             os.chmod(path, stat.S_IMODE(change.mode))
     elif change.kind in (LINK, AWAY):
         remove(path)
@@ -278,7 +309,9 @@ def make(root: str, change: Change) -> None:
     else:
         if os.path.islink(path) or (os.path.exists(path) and not os.access(path, os.W_OK)):
             remove(path)
-        with open(os.open(path, _FLAGS[change.kind] | os.O_CREAT | os.O_CLOEXEC, 0o666), "wb") as file:
+        with open(
+            os.open(path, _FLAGS[change.kind] | os.O_CREAT | os.O_CLOEXEC, 0o666), "wb"
+        ) as file:
             file.write(change.data)
             if change.kind == EDIT:
                 file.truncate()
@@ -332,17 +365,24 @@ class Arrivals:
     def make(self, changes: Sequence[Change], key: Key, keep_links: bool = False) -> None:
         """Take in what one task left. Raises GridError.
 
-        With `keep_links`, a link to a folder stands for a folder that the task has made. This is for
-        the user's own folder, whose links the task has never seen.
+        With `keep_links`, a link to a folder stands for a folder that the task has made. This is
+        for the user's own folder, whose links the task has never seen.
         """
         try:
             with self.lock:  # results are read by several threads
                 for change in changes:
                     if not change.name.startswith(self._below):
-                        raise GridError(f"a task left a file outside the folder where this process works: {change.name!r}")
+                        raise GridError(
+                            f"a task left a file outside the folder where this process works: {change.name!r}"
+                        )
                     name = change.name.removeprefix(self._below)
                     path = os.path.join(self._root, name)
-                    if keep_links and change.kind == FOLDER and os.path.islink(path) and os.path.isdir(path):
+                    if (
+                        keep_links
+                        and change.kind == FOLDER
+                        and os.path.islink(path)
+                        and os.path.isdir(path)
+                    ):
                         continue
                     self._make(change._replace(name=name), key)
                     while name:
@@ -361,7 +401,9 @@ class Arrivals:
         pieces = self._pieces.setdefault(change.name, [])
         at = bisect(pieces, key, key=lambda piece: piece[0])
         later = pieces[at:]
-        if change.kind == WHOLE and any(of[0] == key[0] and of != key and kind == WHOLE for of, kind, _ in pieces):
+        if change.kind == WHOLE and any(
+            of[0] == key[0] and of != key and kind == WHOLE for of, kind, _ in pieces
+        ):
             self._tell(change.name)
         if change.kind == EDIT and all(kind != WHOLE for _, kind, _ in later):
             self._check(change)
@@ -385,7 +427,8 @@ class Arrivals:
             del pieces[:at]
             at = 0
         elif at and pieces[at - 1][1] == PART and pieces[at - 1][0] == (key[0], key[1] - 1):
-            pieces[at - 1] = key, PART, pieces[at - 1][2] + length  # nothing can come between the two
+            # nothing can come between the two
+            pieces[at - 1] = key, PART, pieces[at - 1][2] + length
             return
         pieces.insert(at, (key, change.kind, length))
 
@@ -393,7 +436,10 @@ class Arrivals:
         """Two tasks of one call wrote the same file, and neither saw the other's."""
         if not self._told:
             name = os.path.relpath(os.path.join(self._root, name))
-            print(f"grid: several tasks wrote {name!r}, none saw another's; the last one's stays", file=sys.stderr)
+            print(
+                f"grid: several tasks wrote {name!r}, none saw another's; the last one's stays",
+                file=sys.stderr,
+            )
         self._told = True
 
     def _check(self, change: Change) -> None:

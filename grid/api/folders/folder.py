@@ -29,7 +29,13 @@ from grid.api.folders.local_copy import LocalCopy, no_folder_now, open_inodes, r
 from grid.api.refs import Ref
 
 REMOVED_SHOWN_MAX: Final = 5
-_DATABASES: Final = (b"SQLite format 3\0", b"\x89HDF\r\n\x1a\n", b"\xce\x9a\x57\x13", b"\xcf\x9a\x57\x13", *sqlite_wal.LOG_STARTS)
+_DATABASES: Final = (
+    b"SQLite format 3\0",
+    b"\x89HDF\r\n\x1a\n",
+    b"\xce\x9a\x57\x13",
+    b"\xcf\x9a\x57\x13",
+    *sqlite_wal.LOG_STARTS,
+)
 """How files begin that programs add to in place: SQLite, HDF5, GDBM, SQLite's log."""
 
 
@@ -64,7 +70,9 @@ class Folder:
 
     def touched(self) -> bool:
         """Whether something here may have changed since `take`, or was written elsewhere."""
-        return self.copy.since_task != {} or not self.copy.quiet() or outside_writes.current.new != []
+        return (
+            self.copy.since_task != {} or not self.copy.quiet() or outside_writes.current.new != []
+        )
 
     def stored(self, path: str) -> None:
         """The task has stored this file: if it is new and stays as it is, it doesn't travel."""
@@ -80,8 +88,13 @@ class Folder:
         stored, self._stored = self._stored, {}
         if not changed:
             return []
-        closing: dict[str, Change] = {}  # a folder gets a mode that shuts its owner out only after its files
-        while shut := {name: state for name, state in changed.items() if state and state.is_shut and name not in closing}:
+        # a folder gets a mode that shuts its owner out only after its files
+        closing: dict[str, Change] = {}
+        while shut := {
+            name: state
+            for name, state in changed.items()
+            if state and state.is_shut and name not in closing
+        }:
             for name, folder in shut.items():
                 os.chmod(self.copy.path(name), folder.mode | stat.S_IRWXU)
                 closing[name] = Change(name, FOLDER, folder.mode)
@@ -89,7 +102,11 @@ class Folder:
         opens.complete()
         held = open_inodes(self.copy.root)
         if not self.copy.watch.active:
-            events = events | {name: watcher.READ_FIRST for name in changed if self.copy.path(name) in opens.read_first}
+            events = events | {
+                name: watcher.READ_FIRST
+                for name in changed
+                if self.copy.path(name) in opens.read_first
+            }
         read = {name for name in changed if events.get(name, 0) & watcher.READ_FIRST}
         known = {name for name in changed if name in read or self.copy.path(name) in opens.opened}
         kept: dict[str, State] = {}
@@ -97,7 +114,9 @@ class Folder:
         times: dict[str, int] = {}
         for name, state in changed.items():
             old, path = self._base.get(name), self.copy.path(name)
-            if state is None or (stored and old is None and stored.get(os.path.realpath(path)) == state):
+            if state is None or (
+                stored and old is None and stored.get(os.path.realpath(path)) == state
+            ):
                 continue
             if old is not None and no_folder_now(old, state):
                 old = None
@@ -105,7 +124,9 @@ class Folder:
                 if old is None or old.mode != state.mode:
                     found.append(Change(name, FOLDER, state.mode))
             elif state.is_link:
-                found.append(Change(name, LINK, state.mode, changes.target_of(path, self.copy.root)))
+                found.append(
+                    Change(name, LINK, state.mode, changes.target_of(path, self.copy.root))
+                )
             elif state.inode in held:
                 found.append(self._of_held(name, state, old))
                 kept[name] = state
@@ -114,10 +135,14 @@ class Folder:
                 if _is_dumb_database(name, changed) or (old is None and path in opens.missing):
                     kind, start = EDIT, 0
                 time_ns = changes.set_time(path, self.copy.since_ns)
-                found.append(Change(name, kind, state.mode, changes.read(path, start), time_ns=time_ns))
+                found.append(
+                    Change(name, kind, state.mode, changes.read(path, start), time_ns=time_ns)
+                )
                 times[name] = state.changed_ns
         found.sort(key=lambda change: times.get(change.name, 0))
-        edited = [at for at, change in enumerate(found) if change.kind == EDIT and change.name in times]
+        edited = [
+            at for at, change in enumerate(found) if change.kind == EDIT and change.name in times
+        ]
         gone = removals(changed, self._base)
         for name in list(kept):
             while name := os.path.dirname(name):
@@ -135,7 +160,9 @@ class Folder:
         path = self.copy.path(name)
         data = changes.read(path)
         if not _is_database(data) and (old is None or old.size <= state.size):
-            return Change(name, PART, state.mode, data if old is None else changes.read(path, old.size))
+            return Change(
+                name, PART, state.mode, data if old is None else changes.read(path, old.size)
+            )
         before = self._digests.get(name, b"")
         if old is not None and not before:
             before = changes.digest(os.path.join(self.copy.picture, name))
@@ -148,8 +175,13 @@ class Folder:
         if not os.path.isfile(path):
             return change
         before, data = memoryview(changes.read(path)), memoryview(change.data)
-        appended = bool(opens.opened.get(path, (0, 0))[0] & os.O_APPEND)  # for reading, too: so it may have been emptied
-        if (appended or not sure) and data.nbytes > before.nbytes and data[: before.nbytes] == before:
+        # for reading, too: so it may have been emptied
+        appended = bool(opens.opened.get(path, (0, 0))[0] & os.O_APPEND)
+        if (
+            (appended or not sure)
+            and data.nbytes > before.nbytes
+            and data[: before.nbytes] == before
+        ):
             return change._replace(kind=PART, data=pickle.PickleBuffer(data[before.nbytes :]))
         if not sure and not _is_database(data):
             return change._replace(kind=WHOLE)
@@ -160,7 +192,8 @@ class Folder:
         names = sorted(names)
         for name in reversed(names):
             is_folder = name in self._base and self._base[name].is_folder
-            if not is_folder and not changes.is_behind_link(self.copy.root, name):  # There it would be another file.
+            # There it would be another file.
+            if not is_folder and not changes.is_behind_link(self.copy.root, name):
                 changes.remove(self.copy.path(name))
         for name in names:
             if name in self._base:
@@ -203,10 +236,14 @@ class Folder:
         if layers == self._layers:
             return
         self.copy.look()
-        for name in self.copy.changed(self.copy.since_task, self._base):  # Imports may have written these.
+        # Imports may have written these.
+        for name in self.copy.changed(self.copy.since_task, self._base):
             self._adopt(name)
         common = 0
-        while common < min(len(layers), len(self._layers)) and layers[common][:2] == self._layers[common][:2]:
+        while (
+            common < min(len(layers), len(self._layers))
+            and layers[common][:2] == self._layers[common][:2]
+        ):
             common += 1
         self._take_off(common)
         for layer in layers[common:]:
@@ -247,7 +284,8 @@ class Folder:
         for change in layer:
             changes.make(self.copy.root, change)
         for change in layer:
-            if self._laid[change.name][-1].kind == GONE:  # A link may have taken its folder's place.
+            # A link may have taken its folder's place.
+            if self._laid[change.name][-1].kind == GONE:
                 self._base.pop(change.name, None)
             else:
                 self._adopt(change.name)
@@ -318,12 +356,18 @@ class Folder:
 def _how(path: str, state: State, old: State | None, read: bool) -> tuple[int, int]:
     """Return how a file was changed and from where on it is new. `read`: it was read first."""
     first, together = opens.opened.get(path, (0, 0))
-    if first & os.O_APPEND and old is not None and (old.inode != state.inode or (first & opens.WAS_EMPTY and old.size)):
+    if (
+        first & os.O_APPEND
+        and old is not None
+        and (old.inode != state.inode or (first & opens.WAS_EMPTY and old.size))
+    ):
         together |= os.O_TRUNC  # the task has replaced or emptied the file before it appended
     if first:
         if together & os.O_TRUNC and not (old is None and not first & os.O_CREAT):
             return EDIT if read and old is not None else WHOLE, 0
-        if first & os.O_APPEND and (old is None or (old.size <= state.size and not first & os.O_RDWR)):
+        if first & os.O_APPEND and (
+            old is None or (old.size <= state.size and not first & os.O_RDWR)
+        ):
             return PART, 0 if old is None else old.size
         return (WHOLE if first & os.O_EXCL else EDIT), 0
     if old is not None and (read or old.inode == state.inode):
@@ -338,7 +382,9 @@ def _is_database(data: Any) -> bool:
 def _is_dumb_database(name: str, changed: Iterable[str]) -> bool:
     """Whether a file belongs to a database of `dbm.dumb`, which `shelve` may use."""
     stem, ending = os.path.splitext(name)
-    return ending in (".dat", ".dir", ".bak") and f"{stem}.dat" in changed and f"{stem}.dir" in changed
+    return (
+        ending in (".dat", ".dir", ".bak") and f"{stem}.dat" in changed and f"{stem}.dir" in changed
+    )
 
 
 # ---- this process's ------------------------------------------------------------------------------
@@ -362,9 +408,14 @@ def tell_removed(beside: str) -> None:
     """At the script's end, tell which files it has removed only from the job's copy."""
     names = [] if current is None else [os.path.relpath(path, beside) for path in current.removed()]
     if names:
-        more = f" and {len(names) - REMOVED_SHOWN_MAX} more" if len(names) > REMOVED_SHOWN_MAX else ""
+        more = (
+            f" and {len(names) - REMOVED_SHOWN_MAX} more" if len(names) > REMOVED_SHOWN_MAX else ""
+        )
         shown = ", ".join(names[:REMOVED_SHOWN_MAX])
-        print(f"grid: the script removed {shown}{more}: a job removes nothing where it was submitted", file=sys.stderr)
+        print(
+            f"grid: the script removed {shown}{more}: a job removes nothing where it was submitted",
+            file=sys.stderr,
+        )
 
 
 def _after_truncate(call: patches.Call) -> None:

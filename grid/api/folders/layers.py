@@ -4,10 +4,11 @@ Each layer is a blob with the changes since the one before. The same script make
 each time. A file that the process still writes is not finished, so it is left out. One that is open
 for reading and writing is a database or a memory map: tasks find it as it is on the disk.
 
-A script may make a call after each of a million files, so a call must not cost time in proportion to
-the folder. When there are too many layers, only the newest ones are merged, as in a log-structured
-merge tree: the merge begins at the first layer that is no larger than all later ones together. So
-large layers are seldom sent again, and the workers that have laid them out can keep them.
+A script may make a call after each of a million files, so a call must not cost time in proportion
+to the folder. When there are too many layers, only the newest ones are merged, as in a
+log-structured merge tree: the merge begins at the first layer that is no larger than all later ones
+together. So large layers are seldom sent again, and the workers that have laid them out can keep
+them.
 """
 
 from __future__ import annotations
@@ -93,7 +94,10 @@ class Sent:
 
     def blobs(self) -> list[str]:
         """Return the hex names of the blobs that the next call's tasks may need."""
-        return [*(layer[0] for layer in self._layers), *(blob for record in self._records for blob in record.away)]
+        return [
+            *(layer[0] for layer in self._layers),
+            *(blob for record in self._records for blob in record.away),
+        ]
 
     def capture(self) -> Layers:
         """What makes the picture this folder as it is now."""
@@ -104,7 +108,12 @@ class Sent:
         with self._copy.arrivals.lock:  # no file is half there
             self._unsent = [*self._unsent, *self._take_layer()]
         if self._unsent:
-            stored = _store([self._put_away(change) if change.kind == AWAY else change for change in self._unsent])
+            stored = _store(
+                [
+                    self._put_away(change) if change.kind == AWAY else change
+                    for change in self._unsent
+                ]
+            )
             self._unsent = []
             self._layers = *self._layers, (*stored, self._written)
             self._records.append(self._next)
@@ -117,12 +126,19 @@ class Sent:
         held = open_inodes(self._copy.root)
         shared = open_inodes(self._copy.root, os.O_RDWR) if held else {}
         self._shared = tuple(shared.values())
-        events, self._copy.since_call = {**dict.fromkeys(self._shared, 0), **self._copy.since_call}, {}
+        events, self._copy.since_call = (
+            {**dict.fromkeys(self._shared, 0), **self._copy.since_call},
+            {},
+        )
         if events == {}:
             return []
         held = {inode: name for inode, name in held.items() if inode not in shared}
         changed = self._copy.changed(events, self._states)
-        changed = {name: state for name, state in changed.items() if state is None or state.inode not in held}
+        changed = {
+            name: state
+            for name, state in changed.items()
+            if state is None or state.inode not in held
+        }
         arrived = self._copy.arrivals.made
         own = [name for name, state in changed.items() if arrived.get(name, ()) != state]
         if not changed:
@@ -137,12 +153,19 @@ class Sent:
                 self._states[name] = state
         if len(self._records) >= LAYERS_MAX and not self._unsent:
             earlier = self._drop_newest_layers(earlier)
-            changed = {name: self._states.get(name) for name in sorted(earlier) if earlier[name] or name in self._states}
+            changed = {
+                name: self._states.get(name)
+                for name in sorted(earlier)
+                if earlier[name] or name in self._states
+            }
         before = {name: state for name, state in earlier.items() if state is not None}
         self._next.before = {name: earlier[name] for name in changed} | self._next.before
         layer = removals(changed, before)
         there = [(name, state) for name, state in changed.items() if state is not None]
-        layer += [self._as_it_is(name, state) for name, state in sorted(there, key=lambda each: each[1].changed_ns)]
+        layer += [
+            self._as_it_is(name, state)
+            for name, state in sorted(there, key=lambda each: each[1].changed_ns)
+        ]
         by_name = {change.name: change for change in layer}
         for name in own:
             new = _name(by_name[name]) if name in by_name else 0
@@ -151,9 +174,15 @@ class Sent:
         return layer
 
     def _drop_newest_layers(self, earlier: dict[str, State | None]) -> dict[str, State | None]:
-        """Drop the layers that the next one will replace. Return `earlier` with their names added."""
+        """Drop the layers that the next one will replace. Return `earlier` with their names
+        added.
+        """
         sizes = [len(record.before) for record in self._records]
-        joins = (at for at, size in enumerate(sizes) if size <= max(SMALL_LAYER_NAMES, sum(sizes[at + 1 :]) + len(earlier)))
+        joins = (
+            at
+            for at, size in enumerate(sizes)
+            if size <= max(SMALL_LAYER_NAMES, sum(sizes[at + 1 :]) + len(earlier))
+        )
         first = next(joins, 0)
         dropped, self._records = self._records[first:], self._records[:first]
         self._layers = self._layers[: -len(dropped)]
@@ -165,7 +194,8 @@ class Sent:
     def _as_it_is(self, name: str, state: State) -> Change:
         path = self._copy.path(name)
         if state.is_folder:
-            return Change(name, FOLDER, state.mode | stat.S_IRWXU)  # or a worker couldn't put its files there
+            # or a worker couldn't put its files there
+            return Change(name, FOLDER, state.mode | stat.S_IRWXU)
         if state.is_link:
             return Change(name, LINK, state.mode, changes.target_of(path, self._copy.root))
         if self._bytes + state.size > LAID_OUT_BYTES_MAX:
@@ -173,7 +203,9 @@ class Sent:
         self._bytes += state.size
         self._next.laid_out_bytes += state.size
         data = bytes(memoryview(changes.read(path)))  # what is mapped may yet be written anew
-        return Change(name, WHOLE, state.mode, data, time_ns=changes.set_time(path, self._copy.since_ns))
+        return Change(
+            name, WHOLE, state.mode, data, time_ns=changes.set_time(path, self._copy.since_ns)
+        )
 
     def _put_away(self, change: Change) -> Change:
         size = memoryview(change.data).nbytes
@@ -183,7 +215,11 @@ class Sent:
 
     def changed(self, layers: Layers) -> bool:
         """Whether `capture` would return something else now."""
-        if self._copy.quiet() and self._copy.since_call == {} and not any(map(self._differs, self._shared)):
+        if (
+            self._copy.quiet()
+            and self._copy.since_call == {}
+            and not any(map(self._differs, self._shared))
+        ):
             return self._layers != layers
         return self.capture() != layers
 
@@ -205,6 +241,8 @@ def _store(layer: Sequence[Change]) -> tuple[str, int]:
 def _name(change: Change) -> int:
     """A number for a file as it is now."""
     data = change.data
-    digest = hashlib.blake2b(repr((change.name, stat.S_IMODE(change.mode))).encode(), digest_size=16)
+    digest = hashlib.blake2b(
+        repr((change.name, stat.S_IMODE(change.mode))).encode(), digest_size=16
+    )
     digest.update(data.encode(errors="surrogatepass") if isinstance(data, str) else data)
     return int.from_bytes(digest.digest(), "big")

@@ -1,14 +1,15 @@
 """Files that a job leaves in its sandboxes' /tmp and home come home in a folder of their own.
 
-The script's process gathers what tasks' results bring (`private.py`), and at its end adds what its own
-sandbox holds. Rules:
+The script's process gathers what tasks' results bring (`private.py`), and at its end adds what its
+own sandbox holds. Rules:
 
 - nothing is written outside the working folder, and nothing under a hidden name;
-- if machines have different files of one name, all are kept, but for one that is only the beginning of another;
+- if machines have different files of one name, all are kept, but for one that is only the beginning
+  of another;
 - what the script removes is gone everywhere. So is what a task removes, unless another one is known
   to have written it, or it changed in a later call;
-- bytes that a result names but that can't be had are an error. Those that none names were written by
-  runs that don't count.
+- bytes that a result names but that can't be had are an error. Those that none names were written
+  by runs that don't count.
 """
 
 from __future__ import annotations
@@ -41,7 +42,9 @@ BYTES_MAX: Final = 1 << 30
 """Half of what a job may leave in all: its other files must still fit."""
 SHOWN_MAX: Final = 3
 REMOVALS_MAX: Final = 10_000
-"""Remembered for news that is yet to come, which is that of tasks that ran at about the same time."""
+"""Remembered for news that is yet to come, which is that of tasks that ran at about the same
+time.
+"""
 
 Ranges: TypeAlias = tuple[tuple[int, int], ...]
 
@@ -91,11 +94,13 @@ class Leftovers:
         self._sandboxed = sandboxed
         self._cleanup = contextlib.ExitStack()
         self._copies: dict[str, dict[str, _Copy]] = {}  # by name and sandbox
-        self._removals: dict[str, tuple[int, int]] = {}  # by name: the last call to remove it, and when (ns) that was heard
+        # by name: the last call to remove it, and when (ns) that was heard
+        self._removals: dict[str, tuple[int, int]] = {}
         self._own: dict[str, tuple[int, bool]] = {}  # of this sandbox's files: `call` and `held`
         self._count = 0
         self._told = False
-        self._lock = threading.RLock()  # results are read by several threads, and finalizers remove files
+        # results are read by several threads, and finalizers remove files
+        self._lock = threading.RLock()
         self._store = ""
 
     def arrive(self, change: Change, own_sandbox: str, call: int = 0) -> None:
@@ -116,7 +121,10 @@ class Leftovers:
                 copy.named = copy.arrived = ()
                 changes.remove(copy.path)
             if version.number >= copy.version.number:
-                if version.held or (version.changed_ns, version.checksum) != (copy.version.changed_ns, copy.version.checksum):
+                if version.held or (version.changed_ns, version.checksum) != (
+                    copy.version.changed_ns,
+                    copy.version.checksum,
+                ):
                     copy.call, copy.removed = call, False
                 copy.version = version
             if version.base == copy.version.base and version.size >= 0:
@@ -129,7 +137,8 @@ class Leftovers:
                     copy.arrived = _merged(*copy.arrived, (start, version.size))
 
     def _new_path(self) -> str:
-        if not self._store and self._sandboxed:  # TMPDIR is in the workspace, and /tmp would come home
+        # TMPDIR is in the workspace, and /tmp would come home
+        if not self._store and self._sandboxed:
             self._store = tempfile.mkdtemp(prefix="grid-")
             self._cleanup.callback(changes.remove, self._store)
         elif not self._store:
@@ -138,8 +147,11 @@ class Leftovers:
         return f"{self._store}/{self._count}"
 
     def save(self, store: Callable[[str], Any]) -> list[Any]:
-        """Return all that `restore` needs. No call is under way. store: returns what stands for a file's content."""
-        return [(replace(copy, call=0), store(copy.path)) for copy in self._left()]  # calls are numbered anew
+        """Return all that `restore` needs. No call is under way. store: returns what stands for a
+        file's content.
+        """
+        # calls are numbered anew
+        return [(replace(copy, call=0), store(copy.path)) for copy in self._left()]
 
     def restore(self, saved: list[Any], write: Callable[[str, Any], None]) -> None:
         """Go on from what another run has saved. write: undoes `store`, at a new path."""
@@ -153,7 +165,9 @@ class Leftovers:
 
     def _note_removal(self, name: str, call: int) -> None:
         with self._lock:
-            self._removals[name] = max((call, changes.now_ns()), self._removals.pop(name, (call, 0)))
+            self._removals[name] = max(
+                (call, changes.now_ns()), self._removals.pop(name, (call, 0))
+            )
             if len(self._removals) > REMOVALS_MAX:
                 self._left()
                 self._removals = dict([*self._removals.items()][REMOVALS_MAX // 2 :])
@@ -162,21 +176,38 @@ class Leftovers:
         """Apply tasks' removals to the files at or below a name, and return the rest of them."""
         with self._lock:
             start = below and f"{below}/"
-            names = [below] if below in self._copies else [name for name in self._copies if name.startswith(start)]
-            copies = [copy for name in names for copy in self._copies[name].values() if copy.version.size >= 0]
+            names = (
+                [below]
+                if below in self._copies
+                else [name for name in self._copies if name.startswith(start)]
+            )
+            copies = [
+                copy
+                for name in names
+                for copy in self._copies[name].values()
+                if copy.version.size >= 0
+            ]
             for copy in copies:
-                copy.removed = copy.removed or (not copy.held and self._is_removed(copy.version.name, copy.call))
+                copy.removed = copy.removed or (
+                    not copy.held and self._is_removed(copy.version.name, copy.call)
+                )
             return [copy for copy in copies if not copy.removed]
 
     def _is_removed(self, name: str, call: int, changed_ns: int = 0) -> bool:
         while name:
-            if (removal := self._removals.get(name)) and removal[0] >= call and removal[1] > changed_ns:
+            if (
+                (removal := self._removals.get(name))
+                and removal[0] >= call
+                and removal[1] > changed_ns
+            ):
                 return True
             name = name.rpartition("/")[0]
         return False
 
     def is_scratch(self, name: str, path: str) -> bool:
-        """Return whether a task has removed this sandbox's file elsewhere, since it last changed here."""
+        """Return whether a task has removed this sandbox's file elsewhere, since it last changed
+        here.
+        """
         call, held = self._own.get(name, (0, False))
         try:
             changed_ns = os.lstat(path).st_ctime_ns
@@ -190,14 +221,18 @@ class Leftovers:
             copy.removed = True
             if not self._told:  # it may have read its own machine's part, and taken that for all
                 self._told = True
-                _say(f"the script removed {listed([name])}, and couldn't see what other machines had written there")
+                _say(
+                    f"the script removed {listed([name])}, and couldn't see what other machines had written there"
+                )
 
     def names(self, below: str = "") -> list[str]:
         """Return the names of the files that weren't removed: all, or those at or below a name."""
         return [copy.version.name for copy in self._left(below)]
 
     def deliver(self, own: dict[str, str], workdir: str) -> None:
-        """Put all into the working folder, with these files (name → path), and say so. Raises GridError."""
+        """Put all into the working folder, with these files (name → path), and say so. Raises
+        GridError.
+        """
         try:
             _close(own.values())
             held = {f"/{name}" for name in open_inodes("/").values()}  # by C libraries
@@ -205,49 +240,68 @@ class Leftovers:
                 _say(f"the script didn't close {listed(names)}: what comes home may be incomplete")
             self._deliver(own, workdir)
         except OSError as error:
-            raise GridError(f"what the job left in /tmp or ~ can't be put into {FOLDER}/: {error}") from error
+            raise GridError(
+                f"what the job left in /tmp or ~ can't be put into {FOLDER}/: {error}"
+            ) from error
         finally:
             self._cleanup.close()
 
     def _deliver(self, own: dict[str, str], workdir: str) -> None:
         found = {name: [path] for name, path in own.items() if os.access(path, os.F_OK)}
         several, cut, lost = set[str](), set[str](), set[str]()
-        for copy in sorted(self._left(), key=lambda copy: (-copy.version.size, -sum(end - start for start, end in copy.arrived))):
+        for copy in sorted(
+            self._left(),
+            key=lambda copy: (-copy.version.size, -sum(end - start for start, end in copy.arrived)),
+        ):
             name = copy.version.name
             paths = found.get(name, [])
             if paths:
                 several.add(name)
-            if (not copy.held or copy.version.size in map(os.path.getsize, paths)) and any(map(copy.begins, paths)):
+            if (not copy.held or copy.version.size in map(os.path.getsize, paths)) and any(
+                map(copy.begins, paths)
+            ):
                 continue  # it is the same, or its run was cut short
             if copy.named == copy.arrived:
                 found[name] = [*paths, copy.path]
                 if copy.close_gaps():
                     cut.add(name)
-            elif copy.version.size not in map(os.path.getsize, paths):  # else its task has run again elsewhere
+            # else its task has run again elsewhere
+            elif copy.version.size not in map(os.path.getsize, paths):
                 lost.add(name)
         room_bytes = BYTES_MAX
-        for size, name in sorted((sum(map(os.path.getsize, paths)), name) for name, paths in found.items()):
+        for size, name in sorted(
+            (sum(map(os.path.getsize, paths)), name) for name, paths in found.items()
+        ):
             room_bytes -= size
             if room_bytes < 0:
                 lost.add(name)
                 del found[name]
         _lay_out(found, workdir)
         if found:
-            _say(f"a sandbox has its own /tmp and ~, empty at first; what the job left there is in {FOLDER}/: {listed(found)}")
+            _say(
+                f"a sandbox has its own /tmp and ~, empty at first; what the job left there is in {FOLDER}/: {listed(found)}"
+            )
         if several:
-            _say(f"several machines each wrote their own {listed(several)}; those that differ are kept as NAME.~1~ and so on")
+            _say(
+                f"several machines each wrote their own {listed(several)}; those that differ are kept as NAME.~1~ and so on"
+            )
         if cut:
-            _say(f"{listed(cut)} may come home in pieces, as tasks that appended to it ran again or the script resumed")
+            _say(
+                f"{listed(cut)} may come home in pieces, as tasks that appended to it ran again or the script resumed"
+            )
         if lost:
             how = "write results to a relative path, and remove the rest or make it with tempfile"
-            raise GridError(f"{listed(lost)} stayed in a sandbox, too large to bring home or on a machine that is gone: {how}")
+            raise GridError(
+                f"{listed(lost)} stayed in a sandbox, too large to bring home or on a machine that is gone: {how}"
+            )
 
 
 def _lay_out(found: dict[str, list[str]], workdir: str) -> None:
     """Copy each name's files. One machine's file may have the name of another one's folder."""
     shown = {re.sub(r"/(?=_*\.)", "/_", f"{FOLDER}/{name}"): paths for name, paths in found.items()}
     taken = {name[: slash.start()] for name in shown for slash in re.finditer("/", name)}
-    for name, paths in sorted(shown.items(), reverse=True):  # so that a real NAME.~1~ keeps its name
+    # so that a real NAME.~1~ keeps its name
+    for name, paths in sorted(shown.items(), reverse=True):
         names = (name + f".~{number}~" * bool(number) for number in itertools.count())
         for path in paths:
             taken.add(free := next(each for each in names if each not in taken))
@@ -259,7 +313,9 @@ def _lay_out(found: dict[str, list[str]], workdir: str) -> None:
 def listed(names: Iterable[str]) -> str:
     """Return a few of these names, as the paths that the script has used."""
     paths = sorted(f"~{name[4:]}" if name.startswith("home/") else f"/{name}" for name in names)
-    return ", ".join(paths[:SHOWN_MAX]) + f" and {len(paths) - SHOWN_MAX} more" * (len(paths) > SHOWN_MAX)
+    return ", ".join(paths[:SHOWN_MAX]) + f" and {len(paths) - SHOWN_MAX} more" * (
+        len(paths) > SHOWN_MAX
+    )
 
 
 def _say(text: str) -> None:
@@ -267,14 +323,21 @@ def _say(text: str) -> None:
 
 
 def _close(paths: Iterable[str]) -> None:
-    """Close those that the script has left open, outer layers first. Python would do it only after they were copied."""
+    """Close those that the script has left open, outer layers first. Python would do it only after
+    they were copied.
+    """
     wanted, streams = set(paths), []
     for thing in gc.get_objects() if wanted else ():
         with contextlib.suppress(Exception):  # it is closed, or of a class of the script's
             is_stream = issubclass(type(thing), io.IOBase)
             if is_stream and thing.fileno() > 2 and path_of(thing.fileno()) in wanted:
                 streams.append(thing)
-    layers: dict[type, int] = {io.TextIOWrapper: 0, io.BufferedWriter: 2, io.BufferedRandom: 2, io.FileIO: 3}
+    layers: dict[type, int] = {
+        io.TextIOWrapper: 0,
+        io.BufferedWriter: 2,
+        io.BufferedRandom: 2,
+        io.FileIO: 3,
+    }
     for stream in sorted(streams, key=lambda stream: layers.get(type(stream), 1)):
         stream.close()
     if streams:  # the script may have redirected them there

@@ -83,7 +83,8 @@ class LocalCopy:
         return {
             name: now.get(name)
             for name in sorted(names)
-            if now.get(name) != before.get(name) or (name in now and events.get(name, 0) & written == written)
+            if now.get(name) != before.get(name)
+            or (name in now and events.get(name, 0) & written == written)
         }
 
     def _examine(self, events: Events) -> dict[str, State]:
@@ -92,7 +93,9 @@ class LocalCopy:
         scanned: set[str] = set()
         for name in sorted(events):
             # The scan has the last word on a folder's contents: a link may have taken its place.
-            if os.path.basename(name) == changes.CACHE_FOLDER or (scanned and _lies_in(name, scanned)):
+            if os.path.basename(name) == changes.CACHE_FOLDER or (
+                scanned and _lies_in(name, scanned)
+            ):
                 continue
             state = changes.state_of(self.path(name))
             if state is not None:
@@ -110,7 +113,11 @@ class LocalCopy:
 
 def _in_moved_folders(events: Events, before: dict[str, State]) -> list[str]:
     """Return the former contents of folders that were renamed: they have no events of their own."""
-    moved = {name for name, kinds in events.items() if kinds & MOVED and name in before and before[name].is_folder}
+    moved = {
+        name
+        for name, kinds in events.items()
+        if kinds & MOVED and name in before and before[name].is_folder
+    }
     return [name for name in before if _lies_in(name, moved)] if moved else []
 
 
@@ -142,4 +149,8 @@ def _add(events: Events, later: Events) -> None:
 def open_inodes(root: str, *modes: int) -> dict[int, str]:
     """Return the files below `root` that this process has open for writing, or in these modes."""
     modes = modes or (os.O_WRONLY, os.O_RDWR)
-    return {inode: os.path.relpath(path, root) for path, inode, mode in open_files(root) if mode in modes}
+    return {
+        inode: os.path.relpath(path, root)
+        for path, inode, mode in open_files(root)
+        if mode in modes
+    }

@@ -29,14 +29,18 @@ _MODE_FLAGS: Final = {
     "+": os.O_RDWR,
 }
 _TELLING: Final = os.O_RDWR | os.O_TRUNC | os.O_APPEND | os.O_EXCL
-"""Without one of these flags, an open says nothing about the content: `Path.touch` is an example."""
+"""Without one of these flags, an open says nothing about the content: `Path.touch` is an
+example.
+"""
 
 opened: dict[str, tuple[int, int]] = {}
 """Maps each absolute path to the flags of its first open for writing, and of all opens combined."""
 missing: set[str] = set()
 """Absolute paths where the task found no file. What it writes there may depend on that."""
 read_first: set[str] = set()
-"""Absolute paths that were opened for reading before any write. This stands in for inotify's events."""
+"""Absolute paths that were opened for reading before any write. This stands in for inotify's
+events.
+"""
 _log = ""
 
 
@@ -48,7 +52,8 @@ def note_modes(root: str, spool: str) -> None:
 
     def note(path: str, flags: int) -> None:
         if flags & os.O_APPEND and path and path not in opened:
-            path = os.path.realpath(path)  # changes are found under the file's own name, not a link's
+            # changes are found under the file's own name, not a link's
+            path = os.path.realpath(path)
             flags |= WAS_EMPTY * appends.is_absent_or_empty(path)
         if path.startswith(root) and (len(opened) < PATHS_MAX or path in opened):
             first, together = opened.get(path, (flags, 0))
@@ -57,8 +62,15 @@ def note_modes(root: str, spool: str) -> None:
     def before_open(call: patches.Call) -> None:
         mode = call.argument(1, "mode", "r")
         if isinstance(mode, str) and mode.strip("rbt"):
-            note(call.path("file"), sum(flags for letter, flags in _MODE_FLAGS.items() if letter in mode))
-        elif len(read_first) < PATHS_MAX and (path := call.path("file")).startswith(root) and path not in opened:
+            note(
+                call.path("file"),
+                sum(flags for letter, flags in _MODE_FLAGS.items() if letter in mode),
+            )
+        elif (
+            len(read_first) < PATHS_MAX
+            and (path := call.path("file")).startswith(root)
+            and path not in opened
+        ):
             read_first.add(path)
 
     def before_os_open(call: patches.Call) -> None:
@@ -76,7 +88,9 @@ def complete() -> None:
 
 
 def note_missing(path: str) -> None:
-    """Record that the task has asked for the file at this absolute path, and that there was none."""
+    """Record that the task has asked for the file at this absolute path, and that there was
+    none.
+    """
     if len(missing) < PATHS_MAX:
         missing.add(path)
 

@@ -19,7 +19,8 @@ from typing import TYPE_CHECKING, Final
 from grid.api.folders.changes import LEFT, OUTSIDE, Change
 from grid.ipc import wire
 
-if TYPE_CHECKING:  # imported when needed: `python job.py` has no sandbox, and most jobs leave nothing
+# imported when needed: `python job.py` has no sandbox, and most jobs leave nothing
+if TYPE_CHECKING:
     from grid.api.folders.leftovers import Leftovers
     from grid.api.folders.private import Journal, Private
 
@@ -56,7 +57,12 @@ class Outside:
         """A task has opened the file at this absolute path for writing."""
         if self._setup is None or not path:
             return
-        if path.startswith((f"{self._setup.code}/", f"{self._setup.spool}/", f"{sys.prefix}/", *_SYSTEM)) or "/." in path:
+        if (
+            path.startswith(
+                (f"{self._setup.code}/", f"{self._setup.spool}/", f"{sys.prefix}/", *_SYSTEM)
+            )
+            or "/." in path
+        ):
             return
         if not self.hold(path) and self._setup.away:
             import tempfile
@@ -65,19 +71,29 @@ class Outside:
                 self._add(Change(os.path.dirname(path), OUTSIDE, data=self._setup.name))
 
     def hold(self, path: str) -> bool:
-        """The running task may write to this absolute path. Return whether that is in a private folder."""
+        """The running task may write to this absolute path. Return whether that is in a private
+        folder.
+        """
         if self._private is None or self._journal is None or not self._private.name(path):
             return False
         self._journal.hold(path)
         return True
 
     def use_folder(self, path: str) -> None:
-        """The running task has made sure of this folder, and may write there whoever has made it."""
-        if self._private is not None and self._journal is not None and path.startswith(tuple(self._private.roots)):
+        """The running task has made sure of this folder, and may write there whoever has made
+        it.
+        """
+        if (
+            self._private is not None
+            and self._journal is not None
+            and path.startswith(tuple(self._private.roots))
+        ):
             self._journal.use_folder(path)
 
     def claim(self, path: str) -> None:
-        """The job's own code has named this absolute path, so hidden folders on the way there are its own."""
+        """The job's own code has named this absolute path, so hidden folders on the way there are
+        its own.
+        """
         for folder in self._private.claim(path) if self._private is not None else ():
             if self._journal is not None:
                 self._journal.look_again(folder)
@@ -95,7 +111,9 @@ class Outside:
             self._leftovers.remove(name)
 
     def has_removed(self, path: str) -> bool:
-        """Return whether this process has removed that from a private folder: it would be gone without a sandbox, too."""
+        """Return whether this process has removed that from a private folder: it would be gone
+        without a sandbox, too.
+        """
         return path in self._removed
 
     def skip(self) -> None:
@@ -109,8 +127,14 @@ class Outside:
         return new if self._journal is None else new + self._journal.take()
 
     def elsewhere(self, path: str) -> bool:
-        """Return whether tasks have left something at or below this absolute path that only other machines have."""
-        if self._leftovers is None or self._private is None or not (name := self._private.name(path)):
+        """Return whether tasks have left something at or below this absolute path that only other
+        machines have.
+        """
+        if (
+            self._leftovers is None
+            or self._private is None
+            or not (name := self._private.name(path))
+        ):
             return False
         below = (each[len(name) :] for each in self._leftovers.names(name))
         return not all(os.access(path + rest, os.F_OK) for rest in below)
@@ -120,7 +144,9 @@ class Outside:
         return [*self.own(), *(self._leftovers.names() if self._leftovers else ())]
 
     def bring_home(self) -> None:
-        """The script ends: put what is left in sandboxes into its working folder. Raises GridError."""
+        """The script ends: put what is left in sandboxes into its working folder. Raises
+        GridError.
+        """
         own = self.own()
         if own or self._leftovers is not None:
             leftovers, self._leftovers = self.gathered(), None
@@ -129,13 +155,33 @@ class Outside:
     def own(self) -> dict[str, str]:
         """Return the paths of this sandbox's files that would come home now, by name."""
         private, leftovers = self._private, self._leftovers
-        own = {} if private is None else {private.name(path): path for root in private.roots for path in private.files(root)}
-        return {name: path for name, path in own.items() if leftovers is None or not leftovers.is_scratch(name, path)}
+        own = (
+            {}
+            if private is None
+            else {
+                private.name(path): path for root in private.roots for path in private.files(root)
+            }
+        )
+        return {
+            name: path
+            for name, path in own.items()
+            if leftovers is None or not leftovers.is_scratch(name, path)
+        }
 
     def path(self, name: str) -> str:
-        """Return where the script looks for the file of this name, also on a machine without a sandbox."""
-        roots = {} if self._private is None else {start: root for root, start in self._private.roots.items()}
-        return roots.get("home", os.path.expanduser("~")) + name[4:] if name.startswith("home/") else f"/{name}"
+        """Return where the script looks for the file of this name, also on a machine without a
+        sandbox.
+        """
+        roots = (
+            {}
+            if self._private is None
+            else {start: root for root, start in self._private.roots.items()}
+        )
+        return (
+            roots.get("home", os.path.expanduser("~")) + name[4:]
+            if name.startswith("home/")
+            else f"/{name}"
+        )
 
     def gathered(self, has_file: bool = False) -> Leftovers:
         """Return what other sandboxes hold. has_file: news of a file is about to be added."""
@@ -143,7 +189,9 @@ class Outside:
 
         with self._lock:
             if self._setup is None and has_file:  # a notebook may go on for days
-                self.tell(f"what tasks leave in their sandbox's /tmp or ~ is put into {FOLDER}/ when the connection closes")
+                self.tell(
+                    f"what tasks leave in their sandbox's /tmp or ~ is put into {FOLDER}/ when the connection closes"
+                )
             self._leftovers = self._leftovers or Leftovers(sandboxed=self._private is not None)
             return self._leftovers
 
@@ -158,7 +206,9 @@ class Outside:
             elif self._setup is not None and self._setup.role == "worker":
                 self.new.append(change)
             else:
-                self.gathered(bool(change.before)).arrive(change, self._private.walls.id if self._private else "", call)
+                self.gathered(bool(change.before)).arrive(
+                    change, self._private.walls.id if self._private else "", call
+                )
         return rest
 
     def _add(self, place: Change) -> None:

@@ -1,10 +1,12 @@
-"""A sandbox's own /tmp and home, and how what tasks leave there travels to the script (`leftovers.py`).
+"""A sandbox's own /tmp and home, and how what tasks leave there travels to the script
+(`leftovers.py`).
 
 All workers of a sandbox share these folders, and the kernel doesn't say who wrote a file. So they
 keep one journal. Rules:
 
-- any other result may be lost, so each one brings all bytes that its task may have written: what changed
-  while it ran, unless another task has opened the file, named it to a program or is using a folder of its own;
+- any other result may be lost, so each one brings all bytes that its task may have written: what
+  changed while it ran, unless another task has opened the file, named it to a program or is using a
+  folder of its own;
 - what a sandbox can't afford to send is named, so that the script knows what it lacks;
 - a task names what it has removed: another run of it may have been cut short, and left that behind;
 - what libraries keep for themselves stays: known caches, and hidden folders that the job's own code
@@ -30,11 +32,15 @@ from grid.api.folders.watcher import Watch
 from grid.ipc import wire
 
 SENT_BYTES_MAX: Final = 512 << 20
-"""By one sandbox: it may be temporary files. One file gets a quarter of the rest, so that small ones still fit."""
+"""By one sandbox: it may be temporary files. One file gets a quarter of the rest, so that small
+ones still fit.
+"""
 SMALL_BYTES: Final = 4 << 10
 """So small a file goes whole with each result that names it, and isn't counted."""
 REPEATED_BYTES_MAX: Final = 1 << 30
-"""Sent by one sandbox although they went with another result, too: with many workers that multiplies."""
+"""Sent by one sandbox although they went with another result, too: with many workers that
+multiplies.
+"""
 HELD_MAX: Final = 1000
 """Files that one task marks as its own; the kernel keeps locks in a list."""
 _CACHES: Final = (
@@ -54,7 +60,8 @@ class Version(NamedTuple):
     start: int = 0  # of the bytes that are new to the journal or, in a result, to its worker
     checksum: int = -1  # -1: it is too large to be sent
     mode: int = 0
-    time_ns: int = -1  # of its last change; -1: it may change again within the same tick of the clock
+    # of its last change; -1: it may change again within the same tick of the clock
+    time_ns: int = -1
     changed_ns: int = 0  # the same, also then
     held: bool = False  # by a task that has ended: it is no running task's scratch file
 
@@ -65,7 +72,9 @@ class Private:
     def __init__(self, setup: wire.Setup, walls: wire.Walls) -> None:
         self.setup = setup
         self.walls = walls
-        self.roots = {path: path[1:] if path in ("/tmp", "/var/tmp") else "home" for path in walls.private}
+        self.roots = {
+            path: path[1:] if path in ("/tmp", "/var/tmp") else "home" for path in walls.private
+        }
         self._claimed: set[str] = set()
 
     def name(self, path: str) -> str:
@@ -76,7 +85,9 @@ class Private:
         return ""
 
     def files(self, path: str, enter: Callable[[str], object] = id) -> Iterator[str]:
-        """Yield the paths of the job's own files at or below a path. `enter` gets each folder before it is listed."""
+        """Yield the paths of the job's own files at or below a path. `enter` gets each folder
+        before it is listed.
+        """
         left = [path] if path in self.roots or self._is_own(path) else []
         while left:
             with contextlib.suppress(OSError):
@@ -91,10 +102,16 @@ class Private:
         name = os.path.basename(path)
         if path in self.walls.mounted or re.fullmatch(_CACHES, name):
             return False
-        return not name.startswith(".") or not os.path.isdir(path) or os.access(self._marker(name), os.F_OK)
+        return (
+            not name.startswith(".")
+            or not os.path.isdir(path)
+            or os.access(self._marker(name), os.F_OK)
+        )
 
     def claim(self, path: str) -> Iterator[str]:
-        """Count the hidden names in a path as the job's own. Yield the paths of those that are new to this process."""
+        """Count the hidden names in a path as the job's own. Yield the paths of those that are new
+        to this process.
+        """
         while self.name(path) and path not in self.roots:
             name = os.path.basename(path)
             if name.startswith(".") and name not in self._claimed and len(self._claimed) < HELD_MAX:
@@ -105,12 +122,18 @@ class Private:
             path = os.path.dirname(path)
 
     def _marker(self, name: str) -> str:
-        """Return the path of the empty file that tells all processes of the sandbox that a name is claimed."""
-        return os.path.join(self.setup.spool, f"claimed-{self.walls.id}-{zlib.crc32(os.fsencode(name))}")
+        """Return the path of the empty file that tells all processes of the sandbox that a name is
+        claimed.
+        """
+        return os.path.join(
+            self.setup.spool, f"claimed-{self.walls.id}-{zlib.crc32(os.fsencode(name))}"
+        )
 
 
 class Journal:
-    """One worker's view of it. A lock on byte 0 guards the file; locks on other bytes stand for paths."""
+    """One worker's view of it. A lock on byte 0 guards the file; locks on other bytes stand for
+    paths.
+    """
 
     def __init__(self, private: Private, watch: Watch) -> None:
         self._private = private
@@ -134,8 +157,11 @@ class Journal:
         return os.open(path, os.O_RDWR | os.O_CREAT | os.O_APPEND, 0o600)
 
     def hold(self, path: str) -> None:
-        """The running task writes this file, or has made this "folder/": others leave it alone, as it may yet be removed."""
-        if len(self._held) < HELD_MAX and os.getpid() == self._pid:  # a forked process would never let go
+        """The running task writes this file, or has made this "folder/": others leave it alone, as
+        it may yet be removed.
+        """
+        # a forked process would never let go
+        if len(self._held) < HELD_MAX and os.getpid() == self._pid:
             self._held.add(path)
             self._try_lock(path, fcntl.LOCK_SH | fcntl.LOCK_NB)
 
@@ -162,7 +188,9 @@ class Journal:
         return True
 
     def skip(self) -> None:
-        """A task begins after a pause: what has changed meanwhile is the script's, or other tasks'."""
+        """A task begins after a pause: what has changed meanwhile is the script's, or other
+        tasks'.
+        """
         for path, is_folder in list(self._watch.elsewhere.items()):
             if not is_folder and not self._is_mine(path):
                 list(self._private.files(path, self._watch.notice))
@@ -176,11 +204,17 @@ class Journal:
         fcntl.lockf(self._fd, fcntl.LOCK_EX, 1)
         try:
             self._catch_up()
-            paths = {file: None for path in touched for file in self._private.files(path, self._watch.notice)}
+            paths = {
+                file: None
+                for path in touched
+                for file in self._private.files(path, self._watch.notice)
+            }
             paths.update((path, None) for path in touched if path in self._versions)
             if folders := tuple(f"{path}/" for path, is_folder in touched.items() if is_folder):
                 paths.update((path, None) for path in self._versions if path.startswith(folders))
-            return [change for path in paths if self._is_free(path) for change in self._look(path)] + self._removals(touched)
+            return [
+                change for path in paths if self._is_free(path) for change in self._look(path)
+            ] + self._removals(touched)
         finally:
             self._opened.update(path for path in self._held if os.access(path, os.F_OK))
             for noted in (self._held, self._used, self._removed):
@@ -188,8 +222,11 @@ class Journal:
             fcntl.lockf(self._fd, fcntl.LOCK_UN)
 
     def _removals(self, touched: dict[str, bool]) -> list[Change]:
-        paths = self._removed | {held.rstrip("/") for held in self._held} & touched.keys()  # programs remove files, too
-        return [Change(self._private.name(path), LEFT) for path in paths if not os.access(path, os.F_OK)]
+        # programs remove files, too
+        paths = self._removed | {held.rstrip("/") for held in self._held} & touched.keys()
+        return [
+            Change(self._private.name(path), LEFT) for path in paths if not os.access(path, os.F_OK)
+        ]
 
     def _is_mine(self, path: str) -> bool:
         """Whether this worker may write it even if another one does."""
@@ -200,10 +237,17 @@ class Journal:
         if self._is_mine(path):
             return True
         lock = path
-        while self._try_lock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB) and self._try_lock(lock, fcntl.LOCK_UN):
+        while self._try_lock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB) and self._try_lock(
+            lock, fcntl.LOCK_UN
+        ):
             path = os.path.dirname(path)
             lock = f"{path}/"
-            if path in self._private.roots or path == "/" or path in self._used or {path, lock} & self._held:
+            if (
+                path in self._private.roots
+                or path == "/"
+                or path in self._used
+                or {path, lock} & self._held
+            ):
                 return True
         return False
 
@@ -219,31 +263,58 @@ class Journal:
     def _look(self, path: str) -> Iterator[Change]:
         old, told = self._versions.get(path), self._told.get(path)
         new, data = self._compare(path, old)
-        is_known = (new == told and path not in self._held) or (new is old and new.held and not self._is_mine(path))
+        is_known = (new == told and path not in self._held) or (
+            new is old and new.held and not self._is_mine(path)
+        )
         if is_known or (old is None and new.size < 0):
             return
-        start = told.size if told is not None and told.base == new.base and new.size > SMALL_BYTES else 0
+        start = (
+            told.size
+            if told is not None and told.base == new.base and new.size > SMALL_BYTES
+            else 0
+        )
         sent_bytes = len(data)
-        if new.checksum >= 0 and 0 < new.size - start - sent_bytes <= max(SMALL_BYTES, self._repeat_bytes // 4):
+        if new.checksum >= 0 and 0 < new.size - start - sent_bytes <= max(
+            SMALL_BYTES, self._repeat_bytes // 4
+        ):
             with contextlib.suppress(OSError), open(path, "rb") as file:
-                data = whole[start:] if zlib.crc32(whole := file.read(new.size)) == new.checksum else data
+                data = (
+                    whole[start:]
+                    if zlib.crc32(whole := file.read(new.size)) == new.checksum
+                    else data
+                )
         costs = (0, 0) if new.size <= SMALL_BYTES else (sent_bytes, len(data) - sent_bytes)
         if new is not old or any(costs):
             os.write(self._fd, json.dumps([path, *costs, *new]).encode() + b"\n")
             self._catch_up()
         self._told[path] = new
-        yield Change(new.name, LEFT, data=data, before=json.dumps(new._replace(start=start, held=path in self._held)).encode())
+        yield Change(
+            new.name,
+            LEFT,
+            data=data,
+            before=json.dumps(new._replace(start=start, held=path in self._held)).encode(),
+        )
 
     def _compare(self, path: str, old: Version | None) -> tuple[Version, bytes]:
-        """Return a file's version, which may be the old one, and as much of its end as no result has brought."""
+        """Return a file's version, which may be the old one, and as much of its end as no result
+        has brought.
+        """
         new = Version(self._private.walls.id, self._private.name(path), self._read, self._read)
         now_ns, state = changes.now_ns(), changes.state_of(path)
         if state is None or not stat.S_ISREG(state.mode):
             return old if old is not None and old.size < 0 else new, b""
-        new = new._replace(size=state.size, mode=state.mode, time_ns=state.changed_ns if state.changed_ns < now_ns else -1)
+        new = new._replace(
+            size=state.size,
+            mode=state.mode,
+            time_ns=state.changed_ns if state.changed_ns < now_ns else -1,
+        )
         new = new._replace(changed_ns=state.changed_ns, held=path in self._held)
         start = old.size if old is not None and old.checksum >= 0 and old.size < state.size else 0
-        if old is not None and (old.size, old.time_ns) == (state.size, state.changed_ns) and state.size > SMALL_BYTES:
+        if (
+            old is not None
+            and (old.size, old.time_ns) == (state.size, state.changed_ns)
+            and state.size > SMALL_BYTES
+        ):
             return old, b""
         bytes_max = max(SMALL_BYTES, self._room_bytes // 4)
         if state.size - start > bytes_max:
@@ -254,9 +325,17 @@ class Journal:
         except OSError:
             return new, b""
         checksum = zlib.crc32(data)
-        if old is not None and (old.checksum, old.changed_ns, old.mode) == (checksum, state.changed_ns, state.mode):
+        if old is not None and (old.checksum, old.changed_ns, old.mode) == (
+            checksum,
+            state.changed_ns,
+            state.mode,
+        ):
             return old, b""
-        if old is not None and SMALL_BYTES < start < len(data) and zlib.crc32(memoryview(data)[:start]) == old.checksum:
+        if (
+            old is not None
+            and SMALL_BYTES < start < len(data)
+            and zlib.crc32(memoryview(data)[:start]) == old.checksum
+        ):
             new = new._replace(base=old.base, start=start)
         if len(data) - new.start > bytes_max:
             return new, b""

@@ -1,8 +1,9 @@
 """Warns when opening a file or resolving a host name fails at the sandbox's walls.
 
-An uncaught error gets a note without any patch (`walls.note`). These two patches are for errors that
-are caught: `configparser` skips a file that it can't open, and a scraper skips a page that it can't
-fetch. The job would then end well with another result than at home, and nothing would say why.
+An uncaught error gets a note without any patch (`walls.note`). These two patches are for errors
+that are caught: `configparser` skips a file that it can't open, and a scraper skips a page that it
+can't fetch. The job would then end well with another result than at home, and nothing would say
+why.
 
 A path counts only if the job's own code opens it or has handed it to a library. A host name doesn't
 count if a library looks it up while it is being imported.
@@ -51,7 +52,8 @@ def _not_opened(call: patches.Call, error: OSError, setup: wire.Setup) -> str:
     if not sandbox_messages.hides(path, setup.walls):
         return ""
     if access := ":rw" if call.argument(1, "mode", "r").strip("rbt") else "":
-        error.add_note(sandbox_messages.not_shown(path, setup, access))  # later on, nobody knows the mode
+        # later on, nobody knows the mode
+        error.add_note(sandbox_messages.not_shown(path, setup, access))
     return sandbox_messages.not_shown(path, setup, access, by_folder=True)
 
 

@@ -62,11 +62,14 @@ def how_to_share(folder: str, mode: str = "") -> str:
 
 
 def not_shown(path: str, setup: wire.Setup, mode: str = "", by_folder: bool = False) -> str:
-    """Return a line about a path that is hidden. mode: "" or ":rw". by_folder: the same line for all files of a folder."""
+    """Return a line about a path that is hidden. mode: "" or ":rw". by_folder: the same line for
+    all files of a folder.
+    """
     if outside_writes.current.elsewhere(path):
         return f"the sandbox on {setup.name} lacks what tasks on other machines wrote to {path}: use a relative path"
     is_file = "." in os.path.basename(path)[1:] and os.path.dirname(path) != "/"
-    is_alone = setup.walls is not None and os.path.dirname(path) in setup.walls.private  # never suggest the whole home
+    # never suggest the whole home
+    is_alone = setup.walls is not None and os.path.dirname(path) in setup.walls.private
     share = os.path.dirname(path) if is_file and not is_alone else path
     what = share if by_folder else path
     return f"the sandbox on {setup.name} hides {what}: if that machine has it, type there: {how_to_share(share, mode)}"
@@ -76,7 +79,9 @@ def read_only(path: str, setup: wire.Setup) -> str:
     """Return a line about a path that can't be written."""
     how = "write to a relative path, which comes home"
     if not os.path.isabs(path) or path.startswith(os.path.dirname(setup.spool)):
-        return f"the sandbox keeps inputs and the machine's files read-only: {how}, under a new name"
+        return (
+            f"the sandbox keeps inputs and the machine's files read-only: {how}, under a new name"
+        )
     folder = os.path.dirname(path).rstrip("/") or path
     return f"the sandbox on {setup.name} is read-only there: {how}, or type on that machine: {how_to_share(folder, ':rw')}"
 
@@ -89,7 +94,9 @@ def no_network(session: bool) -> str:
 
 
 def note(error: BaseException, setup: wire.Setup, session: bool) -> str:
-    """Return what to do about an error if the sandbox may have caused it, else "". session: of `grid.connect`."""
+    """Return what to do about an error if the sandbox may have caused it, else "". session: of
+    `grid.connect`.
+    """
     if setup.walls is None or isinstance(error, SystemExit):
         return ""
     try:
@@ -100,16 +107,30 @@ def note(error: BaseException, setup: wire.Setup, session: bool) -> str:
     if not setup.walls.network and re.search(_OFFLINE, text):
         return no_network(session)
     if isinstance(error, OSError) and error.errno == errno.EXDEV:
-        return "the sandbox has these two folders on different mounts: use shutil.move or shutil.copy"
+        return (
+            "the sandbox has these two folders on different mounts: use shutil.move or shutil.copy"
+        )
     if name is None and re.search(_MISSING, f"{type(error).__name__} {text}"):
-        named = [*map(os.path.expanduser, re.findall(r"""(?:^|[\s'"]|file://)(~?/[^\s'":,*\0]+)""", text))]
+        named = [
+            *map(
+                os.path.expanduser, re.findall(r"""(?:^|[\s'"]|file://)(~?/[^\s'":,*\0]+)""", text)
+            )
+        ]
         name = next((each for each in named if hides(each, setup.walls)), next(iter(named), None))
-    if name is None and re.search(_NAMELESS, text) and ("table" not in text or outside_writes.current.left()):
+    if (
+        name is None
+        and re.search(_NAMELESS, text)
+        and ("table" not in text or outside_writes.current.left())
+    ):
         return f"the sandbox on {setup.name} hides the machine's files: use a relative path, or {how_to_share('FOLDER')}"
     path = os.fsdecode(name) if isinstance(name, str | bytes | os.PathLike) else ""
     if os.strerror(errno.EROFS) in text:
         return read_only(path, setup)
-    is_hidden = os.path.isabs(path) and "\0" not in path and (hides(path, setup.walls) or outside_writes.current.elsewhere(path))
+    is_hidden = (
+        os.path.isabs(path)
+        and "\0" not in path
+        and (hides(path, setup.walls) or outside_writes.current.elsewhere(path))
+    )
     return not_shown(path, setup, ":rw" if re.search(_WRITING, text) else "") if is_hidden else ""
 
 
@@ -117,14 +138,17 @@ def is_of_job(frame: FrameType, setup: wire.Setup) -> bool:
     """Return whether a frame runs the job's own code, or calls a task's function."""
     module, file = str(frame.f_globals.get("__name__")), str(frame.f_globals.get("__file__"))
     folders = setup.code + "/", os.path.dirname(setup.script) + "/"
-    is_own = file.startswith(folders) and "site-packages" not in file and not module.startswith("grid.")
+    is_own = (
+        file.startswith(folders) and "site-packages" not in file and not module.startswith("grid.")
+    )
     return is_own or module in ("__main__", "grid.worker.child.tasks")
 
 
 def entry_frame(call: patches.Call, setup: wire.Setup) -> FrameType | None:
     """Return the frame of the library function through which the job's own code has made this call.
 
-    Return None if the job has made the call itself, or if none of its code is on this thread's stack.
+    Return None if the job has made the call itself, or if none of its code is on this thread's
+    stack.
     """
     entry = None
     for frame in call.callers():
@@ -138,7 +162,11 @@ def texts_from_job(call: patches.Call, setup: wire.Setup) -> list[str]:
     """Return the strings and paths that the job's own code has passed on the way to this call."""
     if (entry := entry_frame(call, setup)) is not None:
         names, rest, keywords, values = inspect.getargvalues(entry)
-        given = [*map(values.get, names), *values.get(rest or "", ()), *values.get(keywords or "", {}).values()]
+        given = [
+            *map(values.get, names),
+            *values.get(rest or "", ()),
+            *values.get(keywords or "", {}).values(),
+        ]
     elif call.frame is not None and is_of_job(call.frame, setup):
         given = [*call.args, *call.kwargs.values()]
     else:
@@ -175,13 +203,17 @@ class Lookups:
             return
         if path in self._walls.private:  # the job may be looking for files of its own
             outside_writes.current.tell(not_shown(path, self._setup))
-        elif os.access(path, os.F_OK) or any(word in function for function in through for word in _SEARCHING):
+        elif os.access(path, os.F_OK) or any(
+            word in function for function in through for word in _SEARCHING
+        ):
             raise GridError(not_shown(path, self._setup)) from None
         elif through and through[-1] in _ASKING:
             outside_writes.current.tell(not_shown(path, self._setup))
 
     def _asked_through(self, call: patches.Call) -> list[str] | None:
-        """Return the standard library's functions through which the job's own code asks; None if it doesn't."""
+        """Return the standard library's functions through which the job's own code asks; None if it
+        doesn't.
+        """
         through: list[str] = []
         for frame in call.callers():
             if str(frame.f_globals.get("__name__")).partition(".")[0] not in _ON_BEHALF:
@@ -193,4 +225,6 @@ class Lookups:
 def _absolute_argument(call: patches.Call) -> str:
     """Return the call's path if it was given as an absolute one, and "" otherwise."""
     path = call.argument(0, "path")
-    return call.path() if isinstance(path, str | bytes | os.PathLike) and os.path.isabs(path) else ""
+    return (
+        call.path() if isinstance(path, str | bytes | os.PathLike) and os.path.isabs(path) else ""
+    )

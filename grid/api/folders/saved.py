@@ -71,11 +71,19 @@ class SavedFiles:
 
     def save(self) -> tuple[Snapshot, list[str]]:
         """Store what has changed. Return the snapshot and the blobs that it names."""
-        positions = {name: os.lseek(stream.fileno(), 0, os.SEEK_CUR) for name, stream in self._open() if stream is not None}
+        positions = {
+            name: os.lseek(stream.fileno(), 0, os.SEEK_CUR)
+            for name, stream in self._open()
+            if stream is not None
+        }
         self._sent.capture()
         self._copy.arrivals.forget()
         now_ns, now, first = changes.now_ns(), changes.scan(self._copy.root), self._copy.first
-        changed = {name: now.get(name) for name in sorted(first.keys() | now.keys()) if first.get(name) != now.get(name)}
+        changed = {
+            name: now.get(name)
+            for name in sorted(first.keys() | now.keys())
+            if first.get(name) != now.get(name)
+        }
         found = removals(changed, first)
         blobs: list[str] = []
         known, self._chunks = self._chunks, {}
@@ -83,7 +91,8 @@ class SavedFiles:
         def stored(path: str) -> Change:
             state = changes.state_of(path) or State(0)  # then reading it raises the error
             chunks = known.get(state) or _store(path)
-            if state.changed_ns < now_ns:  # else it may change again within the same tick of the clock
+            # else it may change again within the same tick of the clock
+            if state.changed_ns < now_ns:
                 self._chunks[state] = chunks
             blobs.extend(chunk[0] for chunk in chunks if isinstance(chunk, tuple))
             return Change("", WHOLE, state.mode, chunks, time_ns=state.changed_ns)
@@ -95,14 +104,18 @@ class SavedFiles:
             if state.is_folder:
                 found.append(Change(name, FOLDER, state.mode))
             elif state.is_link:
-                found.append(Change(name, LINK, state.mode, changes.target_of(path, self._copy.root)))
+                found.append(
+                    Change(name, LINK, state.mode, changes.target_of(path, self._copy.root))
+                )
             else:
                 found.append(stored(path)._replace(name=name))
         private: dict[str, Change | None] = dict.fromkeys(self._private_before)
         for name, path in outside_writes.current.own().items():
             with contextlib.suppress(FileNotFoundError):  # a task's second run may still be at work
                 private[name] = stored(path)
-        leftovers = outside_writes.current.gathered().save(stored) if outside_writes.current.left() else []
+        leftovers = (
+            outside_writes.current.gathered().save(stored) if outside_writes.current.left() else []
+        )
         return Snapshot(found, positions, self._sent.own, private, leftovers), blobs
 
     def restore(self, snapshot: Snapshot) -> None:
@@ -110,7 +123,8 @@ class SavedFiles:
         root, streams = self._copy.root, self._open()
         wanted = {change.name for change in snapshot.changes}
         for name in changes.scan(root):
-            if name not in wanted and name not in self._copy.first:  # made before the loop, removed in it
+            # made before the loop, removed in it
+            if name not in wanted and name not in self._copy.first:
                 changes.remove(self._copy.path(name))
         for change in snapshot.changes:
             if change.kind == WHOLE:
@@ -125,12 +139,16 @@ class SavedFiles:
         self._sent.own = snapshot.own
 
     def _open(self) -> list[tuple[str, io.TextIOWrapper | None]]:
-        """Flush and return the files that are open for writing; None for those that are not text."""
+        """Flush and return the files that are open for writing; None for those that are not
+        text.
+        """
         names = open_inodes(self._copy.root)
         if own := {path[1:]: f"/{name}" for name, path in outside_writes.current.own().items()}:
             names |= {inode: own[path] for inode, path in open_inodes("/").items() if path in own}
         if not names.keys() <= self._by_inode().keys():
-            self._streams.update(thing for thing in gc.get_objects() if type(thing) is io.TextIOWrapper)
+            self._streams.update(
+                thing for thing in gc.get_objects() if type(thing) is io.TextIOWrapper
+            )
         streams = self._by_inode()
         for inode in names:
             if inode in streams:
@@ -161,7 +179,16 @@ def _write(path: str, change: Change) -> None:
     folder, name = os.path.split(path)
     for number, chunk in enumerate(change.data or [b""]):
         data = chunk if isinstance(chunk, bytes) else changes.read(requests.current().fetch(*chunk))
-        changes.make(folder, Change(name, PART if number else WHOLE, change.mode | stat.S_IWUSR, data, time_ns=change.time_ns))
+        changes.make(
+            folder,
+            Change(
+                name,
+                PART if number else WHOLE,
+                change.mode | stat.S_IWUSR,
+                data,
+                time_ns=change.time_ns,
+            ),
+        )
     os.chmod(path, stat.S_IMODE(change.mode))
 
 
@@ -169,5 +196,9 @@ def _store(path: str) -> list[Chunk]:
     chunks: list[Chunk] = []
     with open(path, "rb") as file:
         while data := file.read(CHUNK_BYTES):
-            chunks.append(data if len(data) <= INLINE_BYTES_MAX else (requests.current().put([data], len(data)), len(data)))
+            chunks.append(
+                data
+                if len(data) <= INLINE_BYTES_MAX
+                else (requests.current().put([data], len(data)), len(data))
+            )
     return chunks

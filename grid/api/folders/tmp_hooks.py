@@ -28,8 +28,13 @@ def guard(setup: wire.Setup) -> None:
     patches.observe("os.mkdir", before=functools.partial(_before_mkdir, setup), after=_after_mkdir)
     if setup.role == "worker":
         patches.observe("os.open", after=_after_open)
-        patches.observe("os.system", before=lambda call: _hold_paths_in(call.argument(0, "command")))
-        patches.observe("subprocess.Popen._execute_child", before=lambda call: _hold_paths_in(call.argument(1, "args")))
+        patches.observe(
+            "os.system", before=lambda call: _hold_paths_in(call.argument(0, "command"))
+        )
+        patches.observe(
+            "subprocess.Popen._execute_child",
+            before=lambda call: _hold_paths_in(call.argument(1, "args")),
+        )
 
 
 def _before_removal(call: patches.Call) -> None:
@@ -53,7 +58,10 @@ def _before_mkdir(setup: wire.Setup, call: patches.Call) -> None:
     if "/." in path:
         hidden = {part for part in path.split("/") if part.startswith(".")}
         with contextlib.suppress(Exception):  # the job's own objects may raise anything
-            if any(not hidden.isdisjoint(text.split("/")) for text in sandbox_messages.texts_from_job(call, setup)):
+            if any(
+                not hidden.isdisjoint(text.split("/"))
+                for text in sandbox_messages.texts_from_job(call, setup)
+            ):
                 outside_writes.current.claim(path)
 
 

@@ -2,7 +2,8 @@
 
 Rules:
 
-- only the job's own code gets it. What libraries look for by themselves, settings say, isn't missed;
+- only the job's own code gets it. What libraries look for by themselves, settings say, isn't
+  missed;
 - what the job itself has made under such a name is there;
 - what must be there before it is made, or gone before it is removed, raises nothing.
 """
@@ -64,7 +65,9 @@ def _is_asked_by_job(call: patches.Call, setup: wire.Setup) -> bool:
         module = str(frame.f_globals.get("__name__"))
         functions = _ASKING.get(module.partition(".")[0], ())
         if functions is not None and frame.f_code.co_name not in functions:
-            return module in ("__main__", _TASKS) or str(frame.f_globals.get("__file__")).startswith(setup.code + "/")
+            return module in ("__main__", _TASKS) or str(
+                frame.f_globals.get("__file__")
+            ).startswith(setup.code + "/")
     return False
 
 
@@ -75,7 +78,9 @@ def _guard_left(setup: wire.Setup) -> None:
 
     def check(call: patches.Call) -> None:
         where = call.path(default=".")
-        if any(where == folder or where.startswith(folder + "/") for folder in left) and not _is_ours(call):
+        if any(
+            where == folder or where.startswith(folder + "/") for folder in left
+        ) and not _is_ours(call):
             raise unsent_messages.error(where, setup)
 
     patches.observe("os.listdir", before=check)
@@ -84,7 +89,9 @@ def _guard_left(setup: wire.Setup) -> None:
 
 def _is_ours(call: patches.Call) -> bool:
     modules = (str(frame.f_globals.get("__name__")) for frame in call.callers())
-    return next((module for module in modules if module not in ("os", "shutil")), "").startswith("grid.")
+    return next((module for module in modules if module not in ("os", "shutil")), "").startswith(
+        "grid."
+    )
 
 
 class _Unsent:
@@ -95,7 +102,9 @@ class _Unsent:
 
     @functools.cached_property
     def _names(self) -> dict[str, list[str]]:
-        """By folder, relative to the job's. One that ends in "/" is a folder of which no more is known."""
+        """By folder, relative to the job's. One that ends in "/" is a folder of which no more is
+        known.
+        """
         found: dict[str, list[str]] = {}
         with open(self._setup.unsent, encoding="ascii") as file:
             for name in json.load(file):
@@ -104,7 +113,11 @@ class _Unsent:
 
     def _relative(self, where: str) -> str:
         """Return an absolute path as the list has it, or "" if it leads elsewhere."""
-        return where.removeprefix(self._setup.code + "/") if where.startswith(self._setup.code + "/") else ""
+        return (
+            where.removeprefix(self._setup.code + "/")
+            if where.startswith(self._setup.code + "/")
+            else ""
+        )
 
     def _is_missed(self, name: str) -> bool:
         """Whether there may be something at home where nothing is here."""
@@ -127,14 +140,17 @@ class _Unsent:
 
     def guard(self) -> None:
         """Put the checks in place."""
-        for module in ("glob", "pathlib", "shutil"):  # shutil loads all compressors: a script that runs at home does without
+        # shutil loads all compressors: a script that runs at home does without
+        for module in ("glob", "pathlib", "shutil"):
             importlib.import_module(module)
         patches.observe("os.stat", after=self._after_stat)
         patches.observe("os.listdir", before=self._before_listing)
         patches.observe("os.scandir", before=self._before_listing)
         patches.observe("glob.iglob", before=self._before_iglob)  # `glob.glob` calls it
         patches.observe("pathlib.Path.glob", before=functools.partial(self._before_path_glob, ""))
-        patches.observe("pathlib.Path.rglob", before=functools.partial(self._before_path_glob, "**"))
+        patches.observe(
+            "pathlib.Path.rglob", before=functools.partial(self._before_path_glob, "**")
+        )
         patches.observe("shutil.rmtree", before=self._before_rmtree)
 
     def _after_stat(self, call: patches.Call) -> None:
@@ -144,11 +160,17 @@ class _Unsent:
 
     def _before_listing(self, call: patches.Call) -> None:
         if name := self._relative(call.path(default=".")):
-            self._check(call, name, self._is_missed(name) or any(map(self._is_missed, self._names.get(name, ()))))
+            self._check(
+                call,
+                name,
+                self._is_missed(name) or any(map(self._is_missed, self._names.get(name, ()))),
+            )
 
     def _before_iglob(self, call: patches.Call) -> None:
         if call.kwargs.get("dir_fd") is None:
-            self._check_pattern(call, call.kwargs.get("root_dir") or "", call.argument(0, "pathname"))
+            self._check_pattern(
+                call, call.kwargs.get("root_dir") or "", call.argument(0, "pathname")
+            )
 
     def _before_path_glob(self, depth: str, call: patches.Call) -> None:
         self._check_pattern(call, call.argument(0, "self"), depth, call.argument(1, "pattern"))
@@ -160,13 +182,20 @@ class _Unsent:
             return
         if pattern:
             # Nothing is known of what lies behind a link, or in a very large folder.
-            self._check(call, pattern, self._is_missed(patterns.split(pattern)[0]) and self._is_missed(pattern))
+            self._check(
+                call,
+                pattern,
+                self._is_missed(patterns.split(pattern)[0]) and self._is_missed(pattern),
+            )
             matches = patterns.matcher(pattern, whole=True)
             unsent_names = (name for names in self._names.values() for name in names)
-            self._check(call, pattern, any(matches(name) and self._is_missed(name) for name in unsent_names))
+            self._check(
+                call, pattern, any(matches(name) and self._is_missed(name) for name in unsent_names)
+            )
 
     def _before_rmtree(self, call: patches.Call) -> None:
         gone = self._relative(call.path()) + "/"
         self._names = {
-            folder: [name for name in names if not f"{name}/".startswith(gone)] for folder, names in self._names.items()
+            folder: [name for name in names if not f"{name}/".startswith(gone)]
+            for folder, names in self._names.items()
         }

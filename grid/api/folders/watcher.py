@@ -44,7 +44,9 @@ class Watch:
         self._noticed: dict[int, str] = {}
         self._unwatched: dict[str, bool] = {}
         self.elsewhere: dict[str, bool] = {}
-        """Paths that have changed in the folders given to `notice`; True: anything below may have."""
+        """Paths that have changed in the folders given to `notice`; True: anything below may
+        have.
+        """
         self._events = Notifications()
 
     def follow(self, names: Iterable[str]) -> None:
@@ -83,7 +85,9 @@ class Watch:
                     del self._noticed[number]
                 elif name:
                     path = f"{self._noticed[number]}/{name}"
-                    self.elsewhere[path] = self.elsewhere.get(path) or bool(mask & IS_FOLDER and mask & (MOVED | DELETE))
+                    self.elsewhere[path] = self.elsewhere.get(path) or bool(
+                        mask & IS_FOLDER and mask & (MOVED | DELETE)
+                    )
                 continue
             if mask & OVERFLOW or (mask & ATTRIB and not name and self._folders.get(number) == ""):
                 found[FOLDERS] = 0
@@ -92,5 +96,7 @@ class Watch:
             elif name and number in self._folders:
                 path = os.path.join(self._folders[number], name)
                 found[path] = found.get(path, READ_FIRST if mask & READ else 0) | mask
-        self.elsewhere |= self._unwatched | dict.fromkeys(self._noticed.values() if missed else (), True)
+        self.elsewhere |= self._unwatched | dict.fromkeys(
+            self._noticed.values() if missed else (), True
+        )
         return found

@@ -33,12 +33,16 @@ class ClassTable:
         self._watched: list[tuple[type, Any]] = []
 
     def watch(self, capture: Callable[[type], Any]) -> None:
-        """Notice from now on when a class in the table changes. `capture` notes what one is like."""
+        """Notice from now on when a class in the table changes. `capture` notes what one is
+        like.
+        """
         self._capture = capture
 
     def changed(self) -> bool:
         """Whether a class is not what it was when it came into the table."""
-        return bool(self._watched) and any(captured.changed(class_) for class_, captured in self._watched)
+        return bool(self._watched) and any(
+            captured.changed(class_) for class_, captured in self._watched
+        )
 
     def at_home(self, name: str, thing: Any) -> bool:
         """Whether the receiver's `__main__` has this object under its name, unchanged."""

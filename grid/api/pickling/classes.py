@@ -102,7 +102,9 @@ def find_class(identity: str, make: Any, arguments: tuple[Any, ...], name: str =
 def find_definition(identity: str, make: Any, arguments: tuple[Any, ...]) -> Any:
     """Return the type parameter or NewType of this identity."""
     known = cloudpickle._DYNAMIC_CLASS_TRACKER_BY_ID.get(identity)
-    return cloudpickle._lookup_class_or_track(identity, make(*arguments)) if known is None else known
+    return (
+        cloudpickle._lookup_class_or_track(identity, make(*arguments)) if known is None else known
+    )
 
 
 def settle_class(class_: type, state: Any) -> None:

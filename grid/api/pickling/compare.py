@@ -49,7 +49,9 @@ class Comparer:
 
     def __init__(self, send: Callable[[wire.Message], None]) -> None:
         self._send = send
-        self._asked: queue.SimpleQueue[tuple[wire.Compare, wire.Buffer] | None] = queue.SimpleQueue()
+        self._asked: queue.SimpleQueue[tuple[wire.Compare, wire.Buffer] | None] = (
+            queue.SimpleQueue()
+        )
         self._thread: threading.Thread | None = None
 
     def take(self, message: Any, body: wire.Buffer) -> None:
@@ -57,7 +59,9 @@ class Comparer:
         if type(message) is wire.Compare:
             self._asked.put((message, body))
             if self._thread is None:  # a script may count its threads: as few as in its first run
-                self._thread = threading.Thread(target=self._answer, name="grid-comparer", daemon=True)
+                self._thread = threading.Thread(
+                    target=self._answer, name="grid-comparer", daemon=True
+                )
                 self._thread.start()
 
     def stop(self) -> None:
@@ -74,7 +78,9 @@ class Comparer:
 States = dict[type, list[Any]]
 
 
-def _load(body: wire.Buffer, split: int, load: Callable[[Any], Any]) -> tuple[tuple[Any, States], tuple[Any, States]] | None:
+def _load(
+    body: wire.Buffer, split: int, load: Callable[[Any], Any]
+) -> tuple[tuple[Any, States], tuple[Any, States]] | None:
     """Both halves, each with the states that it brought along for its classes."""
     if len(body) > BYTES_MAX:
         return None

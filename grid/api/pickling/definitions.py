@@ -39,31 +39,64 @@ class _Captured:
 
     def __init__(self, values: Mapping[str, Any], before: _Captured | None) -> None:
         self.count = len(values)
-        self.definitions = {name: value for name, value in values.items() if _is_definition(name, value)}
-        self._classes = [(value, _attributes_of(value)) for value in self.definitions.values() if isinstance(value, type)]
+        self.definitions = {
+            name: value for name, value in values.items() if _is_definition(name, value)
+        }
+        self._classes = [
+            (value, _attributes_of(value))
+            for value in self.definitions.values()
+            if isinstance(value, type)
+        ]
         known = before if before is not None and before.defines(self) else None
         self._used: set[str] = (
-            _names_in(code for value in self.definitions.values() for code in _codes(value, 0)) if known is None else known._used
+            _names_in(code for value in self.definitions.values() for code in _codes(value, 0))
+            if known is None
+            else known._used
         )
         used = self._used
         asks = not main_module.LOOKUPS.isdisjoint(used)
-        others = {name: value for name, value in values.items() if name[:2] != "__" and name not in self.definitions}
-        imported = {name: found for name, value in others.items() if (found := _import_name(name, value))}
-        self.data = {name: value for name, value in others.items() if name not in imported and (asks or name in used)}
+        others = {
+            name: value
+            for name, value in values.items()
+            if name[:2] != "__" and name not in self.definitions
+        }
+        imported = {
+            name: found for name, value in others.items() if (found := _import_name(name, value))
+        }
+        self.data = {
+            name: value
+            for name, value in others.items()
+            if name not in imported and (asks or name in used)
+        }
         self._watched = {**self.definitions, **self.data}
         missing: dict[str, str] = {}
         if before is not None:  # what was too large is not tried again and again
-            missing.update({name: why for name, why in before._left.items() if self.data.get(name) is before.data[name]})
-        self._pickled = _dump_values({name: value for name, value in self.data.items() if name not in missing}, missing)
+            missing.update(
+                {
+                    name: why
+                    for name, why in before._left.items()
+                    if self.data.get(name) is before.data[name]
+                }
+            )
+        self._pickled = _dump_values(
+            {name: value for name, value in self.data.items() if name not in missing}, missing
+        )
         self._left: dict[str, str] = dict(missing)
-        self._dumped: tuple[bytes, dict[str, str], bytes] = known._dumped if known else _dump_definitions(self.definitions)
+        self._dumped: tuple[bytes, dict[str, str], bytes] = (
+            known._dumped if known else _dump_definitions(self.definitions)
+        )
         definitions, refused, code = self._dumped
         missing.update(refused)
-        rest = Rest(imported, _submodules(imported.values(), used), self._pickled, definitions, missing)
+        rest = Rest(
+            imported, _submodules(imported.values(), used), self._pickled, definitions, missing
+        )
         lacking = _users_of(missing, self.definitions)
         names = tuple(name for name in self.definitions if name not in lacking)
         script = Script(_describe(values), names, pickle.dumps(tuple(rest), 5), code)
-        same = before is not None and (before.script.names, before.script.rest) == (names, script.rest)
+        same = before is not None and (before.script.names, before.script.rest) == (
+            names,
+            script.rest,
+        )
         self.script: Script = before.script if before is not None and same else script
 
     def defines(self, other: _Captured) -> bool:
@@ -71,16 +104,23 @@ class _Captured:
         return (
             list(self.definitions) == list(other.definitions)
             and all(map(is_, self.definitions.values(), other.definitions.values()))
-            and all(_alike(mine[1], theirs[1]) for mine, theirs in zip(self._classes, other._classes, strict=True))
+            and all(
+                _alike(mine[1], theirs[1])
+                for mine, theirs in zip(self._classes, other._classes, strict=True)
+            )
         )
 
     def holds(self, values: Mapping[str, Any]) -> bool:
         """Whether all that travelled is bound to the same objects still."""
-        return len(values) == self.count and all(map(is_, map(values.get, self._watched), self._watched.values()))
+        return len(values) == self.count and all(
+            map(is_, map(values.get, self._watched), self._watched.values())
+        )
 
     def unchanged(self) -> bool:
         """Whether what travelled and can change in place has not: data and classes."""
-        data = {name: self.data[name] for name in self._pickled if type(self.data[name]) not in SCALARS}
+        data = {
+            name: self.data[name] for name in self._pickled if type(self.data[name]) not in SCALARS
+        }
         return _dump_values(data, {}) == {name: self._pickled[name] for name in data} and all(
             _alike(_attributes_of(class_), before) for class_, before in self._classes
         )
@@ -166,7 +206,11 @@ def _codes(value: Any, depth: int) -> Iterator[types.CodeType]:
                 yield from _codes(part, depth + 1)
     else:
         for name in ("__func__", "__wrapped__", "func", "fget", "fset"):
-            part = getattr(value, name, None) if type(value).__module__ in ("builtins", "functools") else None
+            part = (
+                getattr(value, name, None)
+                if type(value).__module__ in ("builtins", "functools")
+                else None
+            )
             if part is not None:
                 yield from _codes(part, depth + 1)
 
@@ -196,7 +240,11 @@ def _users_of(missing: Iterable[str], definitions: Mapping[str, Any]) -> set[str
     found = set(missing)
     if found:
         used = {name: _names_in(_codes(value, 0)) for name, value in definitions.items()}
-        while more := {name for name, names in used.items() if name not in found and not found.isdisjoint(names)}:
+        while more := {
+            name
+            for name, names in used.items()
+            if name not in found and not found.isdisjoint(names)
+        }:
             found |= more
     return found
 
@@ -230,7 +278,9 @@ class _Short(io.BytesIO):
 
 
 def _dump(value: Any, size: int, part: str) -> bytes:
-    """Pickle a part of `__main__` to at most `size` bytes. Raises OverflowError, or what pickling raised."""
+    """Pickle a part of `__main__` to at most `size` bytes. Raises OverflowError, or what pickling
+    raised.
+    """
     out = _Short(size)
 
     def keep_in(buffer: pickle.PickleBuffer) -> bool:
@@ -263,12 +313,18 @@ def _dump_definitions(definitions: dict[str, Any]) -> tuple[bytes, dict[str, str
     digest = hashlib.blake2b(codes, digest_size=16).digest()
     for _ in range(2):
         try:
-            return _dump(definitions, DEFINITIONS_BYTES_MAX, main_module.DEFINITIONS), missing, digest
+            return (
+                _dump(definitions, DEFINITIONS_BYTES_MAX, main_module.DEFINITIONS),
+                missing,
+                digest,
+            )
         except Exception:
             for name, value in definitions.items():
                 try:
                     _dump(value, DEFINITIONS_BYTES_MAX // 8, main_module.DEFINITIONS)
                 except Exception as error:
                     missing[name] = str(error)
-            definitions = {name: value for name, value in definitions.items() if name not in missing}
+            definitions = {
+                name: value for name, value in definitions.items() if name not in missing
+            }
     return pickle.dumps({}, 5), missing, digest

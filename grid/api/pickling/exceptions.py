@@ -94,19 +94,29 @@ def _dump_traceback(error: BaseException) -> tuple[Place, ...]:
     traces = [trace for trace in _entries(error.__traceback__) if not _is_own(trace)]
     if len(traces) > FRAMES_MAX:
         traces[FRAMES_MAX // 2 : -FRAMES_MAX // 2] = []
-    return tuple(_place(trace, isinstance(error, NameError) and trace is traces[-1]) for trace in traces)
+    return tuple(
+        _place(trace, isinstance(error, NameError) and trace is traces[-1]) for trace in traces
+    )
 
 
 def _place(trace: types.TracebackType, with_names: bool) -> Place:
     frame = trace.tb_frame
     code = frame.f_code
-    _, end, column, end_column = next(itertools.islice(code.co_positions(), trace.tb_lasti // 2, None), (None,) * 4)
+    _, end, column, end_column = next(
+        itertools.islice(code.co_positions(), trace.tb_lasti // 2, None), (None,) * 4
+    )
     line = trace.tb_lineno or 1
     names: set[str] = {*frame.f_locals, *frame.f_globals} if with_names else set()
     if end is None or column is None or end_column is None or (line, column) > (end, end_column):
         end, column, end_column = line, -1, -1
     where = line, end, column, end_column
-    return Place(paths.portable_file(code.co_filename), code.co_name, code.co_qualname, *where, tuple(sorted(names)))
+    return Place(
+        paths.portable_file(code.co_filename),
+        code.co_name,
+        code.co_qualname,
+        *where,
+        tuple(sorted(names)),
+    )
 
 
 def _load_traceback(entries: tuple[Place, ...]) -> types.TracebackType | None:
@@ -129,8 +139,12 @@ def _frame(*entry: Any) -> tuple[types.FrameType, int]:
     code = compile(tree, place.file, "eval").co_consts[0]
     code = code.replace(co_name=place.name, co_qualname=place.qualified_name)
     at = (place.line, place.end_line, place.column, place.end_column)
-    index = next((2 * index for index, position in enumerate(code.co_positions()) if position == at), -1)
-    generator = types.FunctionType(code, {name: None for name in place.names if name != "__builtins__"})()
+    index = next(
+        (2 * index for index, position in enumerate(code.co_positions()) if position == at), -1
+    )
+    generator = types.FunctionType(
+        code, {name: None for name in place.names if name != "__builtins__"}
+    )()
     return generator.gi_frame, index
 
 
@@ -153,15 +167,38 @@ def reduce_exception(error: BaseException, dumps: Callable[[Any], bytes]) -> Any
 
     kind = type(error)
     cause = None if isinstance(error.__cause__, RemoteTraceback) else error.__cause__
-    around = (cause, error.__context__, error.__suppress_context__ and error.__cause__ is cause, _dump_traceback(error))
+    around = (
+        cause,
+        error.__context__,
+        error.__suppress_context__ and error.__cause__ is cause,
+        _dump_traceback(error),
+    )
     if limit.part_bytes is None and _says_how(kind):
-        reduced = copyreg.dispatch_table[kind](error) if kind in copyreg.dispatch_table else error.__reduce_ex__(5)
+        reduced = (
+            copyreg.dispatch_table[kind](error)
+            if kind in copyreg.dispatch_table
+            else error.__reduce_ex__(5)
+        )
         if type(reduced) is tuple:
             make, arguments, state = (*reduced, None)[:3]
-            return make, arguments, (around, (state, vars(error).get("__notes__"))), None, None, _settle
+            return (
+                make,
+                arguments,
+                (around, (state, vars(error).get("__notes__"))),
+                None,
+                None,
+                _settle,
+            )
     given = (error.message, error.exceptions) if isinstance(error, BaseExceptionGroup) else ()
     held = {name: part(value) for name, value in vars(error).items()}
-    return _make, (kind, given), (around, (tuple(map(part, error.args)), held, _members(error, part))), None, None, _settle
+    return (
+        _make,
+        (kind, given),
+        (around, (tuple(map(part, error.args)), held, _members(error, part))),
+        None,
+        None,
+        _settle,
+    )
 
 
 def _says_how(kind: type[BaseException]) -> bool:
@@ -182,7 +219,11 @@ def _members(error: BaseException, part: Callable[[Any], Any]) -> dict[tuple[int
                     except AttributeError:
                         continue
                     if value is not None:
-                        found[depth, name] = LeftBehind(value) if base is AttributeError and name == "obj" else part(value)
+                        found[depth, name] = (
+                            LeftBehind(value)
+                            if base is AttributeError and name == "obj"
+                            else part(value)
+                        )
     return found
 
 
@@ -270,7 +311,9 @@ def tidy(error: BaseException | None) -> None:
         error = left.pop()
         if error is not None and id(error) not in seen:
             seen.add(id(error))
-            BaseException.__setattr__(error, "__traceback__", without_own_frames(error.__traceback__))
+            BaseException.__setattr__(
+                error, "__traceback__", without_own_frames(error.__traceback__)
+            )
             if isinstance(error.__cause__, RemoteTraceback) and not isinstance(error, TaskError):
                 BaseException.__setattr__(error, "__cause__", None)
             left += [error.__cause__, error.__context__]
@@ -282,10 +325,15 @@ def watch_uncaught() -> None:
     """From now on, leave the grid's frames out of the traceback that ends the script."""
 
     def tidying(tell: Callable[..., None]) -> Callable[..., None]:
-        def excepthook(kind: type[BaseException], error: BaseException, trace: types.TracebackType | None) -> None:
+        def excepthook(
+            kind: type[BaseException], error: BaseException, trace: types.TracebackType | None
+        ) -> None:
             tidy(error)
-            # Before Python 3.13 the built-in hook formats frames itself, with their full file names.
-            show = traceback.print_exception if _renames_files and tell == sys.__excepthook__ else tell
+            # Before Python 3.13 the built-in hook formats frames itself, with their full file
+            # names.
+            show = (
+                traceback.print_exception if _renames_files and tell == sys.__excepthook__ else tell
+            )
             show(kind, error, error.__traceback__)
 
         return excepthook
@@ -303,11 +351,17 @@ def name_files_as_at_home(folder: str) -> None:
     _renames_files, work = True, os.getcwd()
 
     def rename(call: patches.Call, path: Any) -> None:
-        if isinstance(call.result, str) and isinstance(path, str) and path.startswith(folder + os.sep):
+        if (
+            isinstance(call.result, str)
+            and isinstance(path, str)
+            and path.startswith(folder + os.sep)
+        ):
             call.result = call.result.replace(path, os.path.relpath(path, work), 1)
 
     def in_frame(call: patches.Call) -> None:
         rename(call, getattr(call.argument(1, "frame_summary"), "filename", None))
 
     patches.observe("traceback.StackSummary.format_frame_summary", after=in_frame)
-    patches.observe("warnings.formatwarning", after=lambda call: rename(call, call.argument(2, "filename")))
+    patches.observe(
+        "warnings.formatwarning", after=lambda call: rename(call, call.argument(2, "filename"))
+    )

@@ -58,7 +58,9 @@ class _Checksum:
 
 
 class _PlainDataPickler(pickle.Pickler):
-    """Pickles only built-in containers and scalars, without a memo. That is several times faster."""
+    """Pickles only built-in containers and scalars, without a memo. That is several times
+    faster.
+    """
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
@@ -69,7 +71,9 @@ class _PlainDataPickler(pickle.Pickler):
 
 
 class _ObjectPickler(cloudpickle.Pickler):  # type: ignore[misc]
-    """Pickles any object. Classes and the globals of functions are not part of an object's state."""
+    """Pickles any object. Classes and the globals of functions are not part of an object's
+    state.
+    """
 
     def reducer_override(self, obj: Any) -> Any:
         if isinstance(obj, types.FunctionType):

@@ -1,8 +1,8 @@
 """Functions on their way to workers, with the state that they expect around them.
 
 A function's bytes are its pickle alone, unless it expects some state of its process (see
-`grid.api.session.process_state`). Then the pickled states come first, so that a worker can apply them
-before it loads the function.
+`grid.api.session.process_state`). Then the pickled states come first, so that a worker can apply
+them before it loads the function.
 """
 
 from __future__ import annotations

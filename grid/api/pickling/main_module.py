@@ -45,7 +45,11 @@ _NAMED = (
 )
 
 
-CALLED, DEFINITIONS, DATA = "a called function, with its globals", "all functions, without theirs", "data, which names them"
+CALLED, DEFINITIONS, DATA = (
+    "a called function, with its globals",
+    "all functions, without theirs",
+    "data, which names them",
+)
 """What of `__main__` a pickle is about."""
 
 
@@ -67,7 +71,9 @@ class Rest(typing.NamedTuple):
 class Script:
     """The `__main__` that a function expects. `rest`: a pickled Rest; `code`: a digest."""
 
-    def __init__(self, attributes: dict[str, Any], names: tuple[str, ...], rest: bytes, code: bytes) -> None:
+    def __init__(
+        self, attributes: dict[str, Any], names: tuple[str, ...], rest: bytes, code: bytes
+    ) -> None:
         self.attributes = attributes
         """`__file__` and its kin."""
         self.names = names
@@ -83,17 +89,29 @@ class Script:
 _last_rest = b""
 
 
-def _load_script(attributes: dict[str, Any], names: tuple[str, ...], rest: bytes, code: bytes) -> Script:
+def _load_script(
+    attributes: dict[str, Any], names: tuple[str, ...], rest: bytes, code: bytes
+) -> Script:
     global _last_rest
     if rest != _last_rest:
         _last_rest = rest
-    return Script(attributes, names, _last_rest, code)  # the functions of a script have one rest, mostly: it is kept once
+    # the functions of a script have one rest, mostly: it is kept once
+    return Script(attributes, names, _last_rest, code)
 
 
 class TaskMain(types.ModuleType):
     """A worker's `__main__` while one function runs."""
 
-    __slots__ = ("asked", "classes", "definitions", "loaded_classes", "loading", "missing", "named", "script")
+    __slots__ = (
+        "asked",
+        "classes",
+        "definitions",
+        "loaded_classes",
+        "loading",
+        "missing",
+        "named",
+        "script",
+    )
 
     def __init__(self, script: Script) -> None:
         super().__init__("__main__")
@@ -102,7 +120,9 @@ class TaskMain(types.ModuleType):
         """The script's own things that arrived, by name."""
         self.classes: Any = weakref.WeakValueDictionary()
         """cloudpickle's, while this module is the one."""
-        self.loaded_classes: weakref.WeakValueDictionary[bytes, type] = weakref.WeakValueDictionary()
+        self.loaded_classes: weakref.WeakValueDictionary[bytes, type] = (
+            weakref.WeakValueDictionary()
+        )
         self.asked = False
         """Whether a loaded function looks names up by their text, so that all must be there."""
         self.loading: set[int] | None = None
@@ -113,7 +133,9 @@ class TaskMain(types.ModuleType):
         """While the rest is loaded: the pickle of the script's functions and classes."""
         attributes = dict(script.attributes)
         spec = attributes.pop("__spec__", None)
-        _dict_of(self).update(attributes, __spec__=spec and ModuleSpec(spec, None, origin=attributes.get("__file__")))
+        _dict_of(self).update(
+            attributes, __spec__=spec and ModuleSpec(spec, None, origin=attributes.get("__file__"))
+        )
 
     @property
     def __dict__(self) -> dict[str, Any]:  # type: ignore[override]
@@ -129,7 +151,9 @@ class TaskMain(types.ModuleType):
         if name in values:
             return values[name]
         why = (self.missing or {}).get(name, "")
-        raise AttributeError(f"module '__main__' has no attribute {name!r} in this task{why and ': '}{why}")
+        raise AttributeError(
+            f"module '__main__' has no attribute {name!r} in this task{why and ': '}{why}"
+        )
 
     def complete(self) -> None:
         """Load what is not here yet."""
@@ -272,8 +296,15 @@ def define_class(name: str, class_: type, known: bool = True) -> None:
 def explain(error: BaseException) -> None:
     """Add to a NameError why the script's name is not there, if that is known."""
     module = current()
-    if module is not None and isinstance(error, NameError) and module.missing and error.name in module.missing:
-        error.add_note(f"{error.name} was not sent with the function that is called: {module.missing[error.name]}")
+    if (
+        module is not None
+        and isinstance(error, NameError)
+        and module.missing
+        and error.name in module.missing
+    ):
+        error.add_note(
+            f"{error.name} was not sent with the function that is called: {module.missing[error.name]}"
+        )
 
 
 def keeps(thing: Any) -> bool:
@@ -292,7 +323,9 @@ def annotations_of(thing: Any) -> dict[str, Any]:
         return annotationlib.get_annotations(thing, format=annotationlib.Format.STRING)  # type: ignore[no-any-return]
 
 
-def state_of(function: types.FunctionType, used: dict[str, Any]) -> tuple[dict[str, Any], dict[str, Any]]:
+def state_of(
+    function: types.FunctionType, used: dict[str, Any]
+) -> tuple[dict[str, Any], dict[str, Any]]:
     """Return what cloudpickle's `_function_setstate` takes. `used`: the globals that are sent."""
     cells = function.__closure__ or ()
     captured = [*used.values(), *map(cloudpickle._get_cell_contents, cells)]
@@ -332,7 +365,8 @@ def add_looked_up(function: types.FunctionType, slots: dict[str, Any]) -> None:
                 if name in values:
                     used.setdefault(name, values[name])
     for text in function.__code__.co_consts:
-        if isinstance(text, str) and "~" in text:  # statsmodels evaluates "y ~ np.log(x)" in its caller's globals
+        # statsmodels evaluates "y ~ np.log(x)" in its caller's globals
+        if isinstance(text, str) and "~" in text:
             for name in re.findall(rf"\b({_WORD})\.\w+\(", text):
                 if isinstance(values.get(name), types.ModuleType):
                     used.setdefault(name, values[name])
@@ -345,7 +379,9 @@ def answer() -> None:
         module.complete()
 
 
-def settle_function(function: types.FunctionType, state: tuple[dict[str, Any], dict[str, Any]]) -> None:
+def settle_function(
+    function: types.FunctionType, state: tuple[dict[str, Any], dict[str, Any]]
+) -> None:
     """Fill a function that was loaded."""
     asks = state[1].pop(ASKS.decode(), False)
     if keeps(function):

@@ -10,7 +10,10 @@ import os
 import sys
 from typing import Any
 
-_GRID = tuple(os.path.join(os.path.dirname(sys.modules["grid"].__path__[0]), name) + os.sep for name in ("cli", "dht", "grid"))
+_GRID = tuple(
+    os.path.join(os.path.dirname(sys.modules["grid"].__path__[0]), name) + os.sep
+    for name in ("cli", "dht", "grid")
+)
 _PACKAGES = ("site-packages", "dist-packages")
 _LIBRARY = os.path.dirname(os.__file__) + os.sep
 
@@ -22,12 +25,19 @@ def is_installed(path: str) -> bool:
 
 def is_own(path: Any) -> bool:
     """Whether a module of this file is the script's own: beside it or on PYTHONPATH."""
-    if not isinstance(path, str) or path.startswith(_GRID) or is_installed(path):  # Python itself may lie in the project
+    # Python itself may lie in the project
+    if not isinstance(path, str) or path.startswith(_GRID) or is_installed(path):
         return False
     script = os.path.dirname(os.path.abspath(sys.argv[0])) if sys.argv and sys.argv[0] else ""
     folders = [script, *sys.path[:1], *os.environ.get("PYTHONPATH", "").split(os.pathsep)]
-    roots = [root for folder in folders if folder and path.startswith(root := os.path.join(os.path.abspath(folder), ""))]
-    return bool(roots) and not any(path[len(root) :].partition(os.sep)[0] in _installed_in(root) for root in roots)
+    roots = [
+        root
+        for folder in folders
+        if folder and path.startswith(root := os.path.join(os.path.abspath(folder), ""))
+    ]
+    return bool(roots) and not any(
+        path[len(root) :].partition(os.sep)[0] in _installed_in(root) for root in roots
+    )
 
 
 @functools.lru_cache(256)
@@ -37,7 +47,9 @@ def _installed_in(folder: str) -> frozenset[str]:
     try:
         for name in os.listdir(folder):
             if name.endswith(".dist-info"):
-                with open(os.path.join(folder, name, "RECORD"), encoding="utf-8", errors="replace") as record:
+                with open(
+                    os.path.join(folder, name, "RECORD"), encoding="utf-8", errors="replace"
+                ) as record:
                     names.update(line.partition(",")[0].partition("/")[0] for line in record)
     except OSError:
         pass

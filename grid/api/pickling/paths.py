@@ -6,8 +6,8 @@ function (its file name, `__file__`, a captured `HERE = Path(__file__).parent`) 
 "{script}/data.txt" and is loaded as a path of the machine that loads it. A function's bytes are the
 same everywhere.
 
-Values of `--env` travel as references in the same way, so that `TOKEN = os.environ["TOKEN"]` at the top
-of a script doesn't put the token into the job's log.
+Values of `--env` travel as references in the same way, so that `TOKEN = os.environ["TOKEN"]` at the
+top of a script doesn't put the token into the job's log.
 """
 
 from __future__ import annotations
@@ -27,7 +27,11 @@ _folders: dict[str, str] = {}
 
 def set_folders(script: str, work: str) -> None:
     """Say where this process has the script's folder and its working folder ("": it has none)."""
-    given = [(folder.rstrip(os.sep), mark) for folder, mark in ((script, _SCRIPT), (work, _WORK)) if folder.strip(os.sep)]
+    given = [
+        (folder.rstrip(os.sep), mark)
+        for folder, mark in ((script, _SCRIPT), (work, _WORK))
+        if folder.strip(os.sep)
+    ]
     behind_links = [(os.path.realpath(folder), mark) for folder, mark in given]
     _roots[:] = sorted([*given, *behind_links], key=lambda root: -len(root[0]))
     _folders.clear()
@@ -52,14 +56,20 @@ def portable(value: Any) -> Any:
     """Return a PortablePath for a path in the script's or working folder, else the value itself."""
     if type(value) is str:
         for folder, mark in _roots:
-            if value.startswith(folder) and (len(value) == len(folder) or value[len(folder)] == os.sep):
+            if value.startswith(folder) and (
+                len(value) == len(folder) or value[len(folder)] == os.sep
+            ):
                 return PortablePath(mark + value[len(folder) :])
     return value
 
 
 def portable_file(path: Any) -> Any:
     """The same for a source file. In a job's process it may also be Python's or installed."""
-    return _of_file(path, tuple(sys.path)) if _roots and type(path) is str and os.path.isabs(path) else path
+    return (
+        _of_file(path, tuple(sys.path))
+        if _roots and type(path) is str and os.path.isabs(path)
+        else path
+    )
 
 
 @functools.lru_cache(maxsize=1024)
@@ -67,7 +77,9 @@ def _of_file(path: str, search: tuple[str, ...]) -> Any:
     found = portable(path)
     if found is not path:
         return found
-    for folder in sorted({entry.rstrip(os.sep) for entry in search if os.path.isabs(entry)}, key=len, reverse=True):
+    for folder in sorted(
+        {entry.rstrip(os.sep) for entry in search if os.path.isabs(entry)}, key=len, reverse=True
+    ):
         if path.startswith(folder + os.sep):
             return PortablePath(_PATH + path[len(folder) :])
     return path
@@ -93,14 +105,18 @@ def resolve(text: str) -> str:
 _code = ""
 _code_bytes = b""
 SEALED_CHARS_MIN = 8
-"""A shorter value is no secret, and would be found by chance in many pickles, each of which is then parsed."""
+"""A shorter value is no secret, and would be found by chance in many pickles, each of which is then
+parsed.
+"""
 _sealed: list[str] = []
 _sealed_bytes: list[bytes] = []
 
 
 def set_sealed(values: list[str]) -> None:
     """Set the texts that all processes of the job have, and that no pickle shall hold."""
-    _sealed[:] = sorted((value for value in values if len(value) >= SEALED_CHARS_MIN), key=len, reverse=True)
+    _sealed[:] = sorted(
+        (value for value in values if len(value) >= SEALED_CHARS_MIN), key=len, reverse=True
+    )
     _sealed_bytes[:] = [value.encode("utf-8", "surrogatepass") for value in _sealed]
 
 
@@ -111,7 +127,8 @@ def set_code(folder: str) -> None:
 
 
 def reduce_path(value: Any) -> tuple[Any, ...] | None:
-    """Reduce a Path of a submitted job to one string, in which `relocatable` finds the job's folders.
+    """Reduce a Path of a submitted job to one string, in which `relocatable` finds the job's
+    folders.
 
     Python pickles each part of a path separately. Return None for other values and processes. Only
     the grid's own picklers use this: users' pickles and cache keys must not change.
@@ -158,7 +175,10 @@ def _text(text: str) -> bytes:
         return b"cgrid.api.pickling.paths\njoined\n(%btR" % b"".join(map(_text, text.split(_code)))
     for number, value in enumerate(_sealed):
         if value in text:
-            return b"cgrid.api.pickling.paths\nunsealed\n(I%d\n%btR" % (number, b"".join(map(_text, text.split(value))))
+            return b"cgrid.api.pickling.paths\nunsealed\n(I%d\n%btR" % (
+                number,
+                b"".join(map(_text, text.split(value))),
+            )
     data = text.encode("utf-8", "surrogatepass")
     return b"X" + len(data).to_bytes(4, "little") + data
 

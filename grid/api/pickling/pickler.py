@@ -25,10 +25,19 @@ from grid.api.errors import warn
 from grid.api.pickling import classes, exceptions, main_module, paths, reducers
 
 _NAMELESS = frozenset(
-    {types.CodeType, types.CellType, types.ModuleType, types.MethodType, paths.PortablePath, main_module.Globals}
+    {
+        types.CodeType,
+        types.CellType,
+        types.ModuleType,
+        types.MethodType,
+        paths.PortablePath,
+        main_module.Globals,
+    }
 )
 """Much used in pickled functions, and never known by a name of its own."""
-_BUILTIN = frozenset({*cloudpickle._BUILTIN_TYPE_NAMES, type(None), type(...), type(NotImplemented)})
+_BUILTIN = frozenset(
+    {*cloudpickle._BUILTIN_TYPE_NAMES, type(None), type(...), type(NotImplemented)}
+)
 _HOOKS = frozenset({main_module.define, main_module.settle_function, cloudpickle._make_function})
 
 
@@ -39,7 +48,11 @@ def _place_values(values: dict[str, Any]) -> None:
 
 
 def _portable(value: Any) -> Any:
-    return [paths.portable_file(entry) for entry in value] if type(value) is list else paths.portable_file(value)
+    return (
+        [paths.portable_file(entry) for entry in value]
+        if type(value) is list
+        else paths.portable_file(value)
+    )
 
 
 class _Source:
@@ -69,13 +82,15 @@ def _file_of(code: types.CodeType) -> Any:
     lines = linecache.getlines(name)
     known = _sources.get(name)
     if known is None or known.lines is not lines:
-        known = _sources[name] = _Source(name, lines)  # the same one for each function in it: it is pickled once
+        # the same one for each function in it: it is pickled once
+        known = _sources[name] = _Source(name, lines)
     return known if lines else name
 
 
 def _reduce_code(code: types.CodeType) -> Any:
     make, parts = cloudpickle._code_reduce(code)
-    # One tuple that stands in two places here may be two where the code was loaded: as copies they give the same bytes.
+    # One tuple that stands in two places here may be two where the code was loaded: as copies they
+    # give the same bytes.
     copied = [(*part,) if type(part) is tuple else part for part in parts]
     copied[10] = _file_of(code)  # tracebacks and `inspect` read the source there
     return make, tuple(copied)
@@ -88,7 +103,11 @@ def _reduce_cell(cell: types.CellType) -> Any:
 
 def _reduce_type_parameter(parameter: Any) -> Any:
     made = reducers.reduce_type_parameter(parameter)
-    return (classes.find_definition, (classes.identify(parameter), *made)) if made else parameter.__reduce__()
+    return (
+        (classes.find_definition, (classes.identify(parameter), *made))
+        if made
+        else parameter.__reduce__()
+    )
 
 
 def _reduce_path(path: Any) -> Any:
@@ -129,7 +148,11 @@ class CloudPickler(cloudpickle.Pickler):  # type: ignore[misc]
 
     def reducer_override(self, obj: Any) -> Any:
         if type(obj) in _NAMELESS:
-            if self._table is None and type(obj) is types.MethodType and isinstance(obj.__self__, type):
+            if (
+                self._table is None
+                and type(obj) is types.MethodType
+                and isinstance(obj.__self__, type)
+            ):
                 return self._reduce_class_method(obj)
             return NotImplemented
         if isinstance(obj, BaseException):
@@ -138,7 +161,9 @@ class CloudPickler(cloudpickle.Pickler):  # type: ignore[misc]
         if isinstance(obj, types.ModuleType):  # of a class of its own, as mpmath is
             return cloudpickle._module_reduce(obj)
         if not isinstance(obj, type):
-            if isinstance(obj, types.FunctionType) and (obj in _HOOKS or cloudpickle._should_pickle_by_reference(obj)):
+            if isinstance(obj, types.FunctionType) and (
+                obj in _HOOKS or cloudpickle._should_pickle_by_reference(obj)
+            ):
                 return NotImplemented
             return self._reduce_named(obj)
         if obj in reducers.NAMELESS_TYPES:
@@ -157,9 +182,11 @@ class CloudPickler(cloudpickle.Pickler):  # type: ignore[misc]
             return classes.class_at, (key,)
         self.by_value.append(obj)
         make, arguments, state, _, _, _ = super().reducer_override(obj)
-        state[0].pop("__slotnames__", None)  # copyreg's note, made when the first instance is pickled
+        # copyreg's note, made when the first instance is pickled
+        state[0].pop("__slotnames__", None)
         _place_values(state[0])
-        if sys.version_info >= (3, 14):  # cloudpickle takes them for something that Python makes again
+        # cloudpickle takes them for something that Python makes again
+        if sys.version_info >= (3, 14):
             state[0].pop("__annotations_cache__", None)
             state[0]["__annotations__"] = main_module.annotations_of(obj)
         if "." in obj.__qualname__:
@@ -168,20 +195,33 @@ class CloudPickler(cloudpickle.Pickler):  # type: ignore[misc]
             state[1]["reduce"] = copyreg.dispatch_table[obj]
         if make is cloudpickle._make_skeleton_enum:
             members: Mapping[str, Any] = obj.__members__
-            arguments = *arguments[:3], {name: member.value for name, member in members.items()}, *arguments[4:]
+            arguments = (
+                *arguments[:3],
+                {name: member.value for name, member in members.items()},
+                *arguments[4:],
+            )
             state[1]["members"] = {name: vars(members[name]) for name in members}
             for name in members:
                 state[0].pop(name, None)  # an alias
         elif "__slots__" in state[0] and typing.NamedTuple not in arguments[2]:
             arguments[3]["__slots__"] = state[0].pop("__slots__")
-            for name in [name for name, part in state[0].items() if type(part) is types.MemberDescriptorType]:
+            for name in [
+                name for name, part in state[0].items() if type(part) is types.MemberDescriptorType
+            ]:
                 del state[0][name]  # of slots with private names
         for name in [name for name, part in state[0].items() if type(part).__name__ == "CField"]:
             del state[0][name]  # ctypes makes them of `_fields_`
         registered = state[0].get("_abc_impl")
         if registered:
             registered.sort(key=lambda class_: (class_.__module__, class_.__qualname__))
-        return classes.find_class, (identity, make, arguments, name), state, None, None, classes.settle_class
+        return (
+            classes.find_class,
+            (identity, make, arguments, name),
+            state,
+            None,
+            None,
+            classes.settle_class,
+        )
 
     def _reduce_class_method(self, method: types.MethodType) -> Any:
         """Don't look the method up in its class when loading: the class may not have it yet."""
@@ -191,12 +231,19 @@ class CloudPickler(cloudpickle.Pickler):  # type: ignore[misc]
     def _reduce_named(self, obj: Any) -> Any:
         """Reduce what `__main__` may have under a name; to that name if the receiver has it."""
         name = main_module.name_of(obj)
-        if name and (self.part is main_module.DATA or (self._table is not None and self._table.at_home(name, obj))):
+        if name and (
+            self.part is main_module.DATA
+            or (self._table is not None and self._table.at_home(name, obj))
+        ):
             return main_module.named, (name,)
         if isinstance(obj, types.FunctionType):
             reduced = self._dynamic_function_reduce(obj)
         else:
-            reduced = reducers.reduce(obj, self.dispatch_table) if name else reducers.reduce_by_name(obj, _classes_in)
+            reduced = (
+                reducers.reduce(obj, self.dispatch_table)
+                if name
+                else reducers.reduce_by_name(obj, _classes_in)
+            )
         if not name or self._table is not None or not isinstance(reduced, tuple):
             return reduced or NotImplemented
         return main_module.define, (name, reduced[0], reduced[1]), *reduced[2:]
@@ -209,19 +256,37 @@ class CloudPickler(cloudpickle.Pickler):  # type: ignore[misc]
         used: dict[str, Any] = {}
         if not is_main or self.part is not main_module.DEFINITIONS:
             values = func.__globals__
-            used = {name: values[name] for name in cloudpickle._extract_code_globals(func.__code__) if name in values}
+            used = {
+                name: values[name]
+                for name in cloudpickle._extract_code_globals(func.__code__)
+                if name in values
+            }
         state = main_module.state_of(func, used)
         code, base, *others = self._function_getnewargs(func)
         for name in ("__file__", "__path__"):
             if name in base:
                 base[name] = _portable(base[name])
         if not is_main:
-            return cloudpickle._make_function, (code, base, *others), state, None, None, cloudpickle._function_setstate
+            return (
+                cloudpickle._make_function,
+                (code, base, *others),
+                state,
+                None,
+                None,
+                cloudpickle._function_setstate,
+            )
         if self._globals is None:
             self._globals = main_module.Globals(base)
         if self.part is not main_module.DEFINITIONS:
             main_module.add_looked_up(func, state[1])
-        return cloudpickle._make_function, (code, self._globals, *others), state, None, None, main_module.settle_function
+        return (
+            cloudpickle._make_function,
+            (code, self._globals, *others),
+            state,
+            None,
+            None,
+            main_module.settle_function,
+        )
 
 
 def _classes_in(value: Any) -> list[type]:

@@ -45,7 +45,11 @@ def _reduce_cache(wrapper: Any) -> Reduced:
     if _named(wrapper, wrapper.__qualname__):
         return str(wrapper.__reduce__())
     parameters = wrapper.cache_parameters()
-    return _make_cache, (wrapper.__wrapped__, parameters["maxsize"], parameters["typed"]), vars(wrapper)
+    return (
+        _make_cache,
+        (wrapper.__wrapped__, parameters["maxsize"], parameters["typed"]),
+        vars(wrapper),
+    )
 
 
 def _make_cache(function: Callable[..., Any], maxsize: int | None, typed: bool) -> Any:
@@ -53,7 +57,12 @@ def _make_cache(function: Callable[..., Any], maxsize: int | None, typed: bool) 
 
 
 def _reduce_cached_property(value: Any) -> Reduced:
-    return type(value), (value.func,), {name: part for name, part in vars(value).items() if name != "lock"}  # until 3.11
+    # until 3.11
+    return (
+        type(value),
+        (value.func,),
+        {name: part for name, part in vars(value).items() if name != "lock"},
+    )
 
 
 def _reduce_partial_method(method: Any) -> Reduced:
@@ -104,13 +113,23 @@ def reduce_type_parameter(parameter: Any) -> tuple[Callable[..., Any], tuple[Any
     if _named(parameter, getattr(parameter, "__qualname__", name)):
         return None
     if isinstance(parameter, typing.NewType):
-        return _make_new_type, (name, vars(parameter)["__qualname__"], module, parameter.__supertype__)
+        return _make_new_type, (
+            name,
+            vars(parameter)["__qualname__"],
+            module,
+            parameter.__supertype__,
+        )
     options = {}
     for option in ("bound", "covariant", "contravariant", "infer_variance", "default"):
         value = getattr(parameter, f"__{option}__", None)
         if value and value is not getattr(typing, "NoDefault", None):
             options[option] = value
-    return _make_type_parameter, (type(parameter), (name, *getattr(parameter, "__constraints__", ())), options, module)
+    return _make_type_parameter, (
+        type(parameter),
+        (name, *getattr(parameter, "__constraints__", ())),
+        options,
+        module,
+    )
 
 
 def _make_new_type(name: str, qualname: str, module: str, supertype: Any) -> Any:
@@ -119,7 +138,9 @@ def _make_new_type(name: str, qualname: str, module: str, supertype: Any) -> Any
     return made
 
 
-def _make_type_parameter(kind: Any, arguments: tuple[Any, ...], options: dict[str, Any], module: str) -> Any:
+def _make_type_parameter(
+    kind: Any, arguments: tuple[Any, ...], options: dict[str, Any], module: str
+) -> Any:
     made = kind(*arguments, **options)
     made.__module__ = module
     return made
@@ -141,7 +162,9 @@ def _reduce_method(method: types.MethodType) -> Reduced:
 
 
 def _reduce_condition(condition: Any) -> Reduced:
-    raise TypeError("cannot pickle what threads wait at, as queues, events and futures: another process can't wake them")
+    raise TypeError(
+        "cannot pickle what threads wait at, as queues, events and futures: another process can't wake them"
+    )
 
 
 def _reduce_context_variable(variable: contextvars.ContextVar[Any]) -> Reduced:
@@ -180,7 +203,9 @@ MATCHED_MAX = 64 << 10
 
 
 def _reduce_environment(variables: Any) -> Reduced:
-    """By value, `from os import environ` would send all secrets of a notebook's shell to other machines."""
+    """By value, `from os import environ` would send all secrets of a notebook's shell to other
+    machines.
+    """
     if variables is not os.environ and variables is not os.environb:  # a copy that the script made
         return dict, (dict(variables),)
     return _environment, (variables is os.environb,)
@@ -193,11 +218,17 @@ def _environment(as_bytes: bool) -> Any:
 def _reduce_match(match: re.Match[Any]) -> Reduced:
     """As the call that finds it again."""
     if len(match.string) > MATCHED_MAX:
-        raise TypeError(f"cannot pickle a match in a text of {len(match.string)} characters: take the groups that you need")
+        raise TypeError(
+            f"cannot pickle a match in a text of {len(match.string)} characters: take the groups that you need"
+        )
     for start, end in ((match.pos, match.endpos), (match.start(), match.endpos), match.span()):
         for how in ("search", "match", "fullmatch"):
             found = getattr(match.re, how)(match.string, start, end)
-            if found is not None and found.regs == match.regs and found.lastindex == match.lastindex:
+            if (
+                found is not None
+                and found.regs == match.regs
+                and found.lastindex == match.lastindex
+            ):
                 return getattr(match.re, how), (match.string, start, end)
     raise TypeError("cannot pickle this re.Match: take the groups that you need")
 
@@ -256,7 +287,11 @@ def reduce(value: Any, table: Mapping[type, Callable[[Any], Reduced]]) -> Reduce
     """What an object is made of that is known by its name in `__main__`."""
     found = table.get(type(value))
     reduced: Reduced = found(value) if found is not None else value.__reduce_ex__(5)
-    return (object.__new__, (type(value),), vars(value) or None) if isinstance(reduced, str) else reduced
+    return (
+        (object.__new__, (type(value),), vars(value) or None)
+        if isinstance(reduced, str)
+        else reduced
+    )
 
 
 def is_bare(value: Any) -> bool:
@@ -265,7 +300,9 @@ def is_bare(value: Any) -> bool:
         reduced = value.__reduce_ex__(5)
     except Exception:  # it can't be pickled
         return False
-    return reduced[0] is copyreg.__newobj__ and reduced[1] == (type(value),) and not any(reduced[2:])  # type: ignore[attr-defined]
+    return (
+        reduced[0] is copyreg.__newobj__ and reduced[1] == (type(value),) and not any(reduced[2:])  # type: ignore[attr-defined]
+    )
 
 
 def reduce_by_name(value: Any, classes: Callable[[Any], list[type]]) -> Reduced | None:
@@ -281,7 +318,11 @@ def reduce_constant(value: Any) -> Reduced | None:
     """Reduce a sentinel, such as `dataclasses.MISSING`, to its name in a module; None: not one."""
     kind: Any = type(value)
     plain: Any = object
-    if kind.__module__ == "__main__" or getattr(value, "__dict__", None) or kind.__reduce_ex__ is not plain.__reduce_ex__:
+    if (
+        kind.__module__ == "__main__"
+        or getattr(value, "__dict__", None)
+        or kind.__reduce_ex__ is not plain.__reduce_ex__
+    ):
         return None
     if kind.__reduce__ is not plain.__reduce__ or not is_bare(value):
         return None
@@ -294,14 +335,20 @@ def constant_name(value: Any) -> tuple[str, str] | None:
     kind = type(value)
     if kind is object:  # any module's
         if id(value) not in _marks:
-            modules = {name: module for name, module in sys.modules.items() if name not in ("__main__", "__mp_main__")}
+            modules = {
+                name: module
+                for name, module in sys.modules.items()
+                if name not in ("__main__", "__mp_main__")
+            }
             _marks[id(value)] = value, min(_names_in(modules, kind).get(id(value), [None]), key=str)
         return _marks[id(value)][1]
     if kind.__module__ == "__main__":
         return None
     known = _constants.get(kind)
     if known is None:
-        known = _constants[kind] = _names_in({kind.__module__: sys.modules.get(kind.__module__)}, kind)
+        known = _constants[kind] = _names_in(
+            {kind.__module__: sys.modules.get(kind.__module__)}, kind
+        )
     return min(known[id(value)]) if id(value) in known else None
 
 
@@ -309,7 +356,9 @@ def _names_in(modules: Mapping[str, Any], kind: type) -> dict[int, list[tuple[st
     """The modules and names of what they have of a kind, by address."""
     found: dict[int, list[tuple[str, str]]] = {}
     for module_name, module in modules.items():
-        for name, member in list(vars(module).items()) if isinstance(module, types.ModuleType) else ():
+        for name, member in (
+            list(vars(module).items()) if isinstance(module, types.ModuleType) else ()
+        ):
             if type(member) is kind:
                 found.setdefault(id(member), []).append((module_name, name))
     return found
@@ -347,9 +396,13 @@ def _find_constant(module: str, name: str) -> Any:
 
 _marks: dict[int, tuple[Any, tuple[str, str] | None]] = {}
 """What `constant_name` found for each `object()`; it is kept, so that its address stays its own."""
-_constants: weakref.WeakKeyDictionary[type, dict[int, list[tuple[str, str]]]] = weakref.WeakKeyDictionary()
+_constants: weakref.WeakKeyDictionary[type, dict[int, list[tuple[str, str]]]] = (
+    weakref.WeakKeyDictionary()
+)
 """Of the module of each kind."""
-_only_ones: weakref.WeakKeyDictionary[type, dict[int, tuple[tuple[str, str], bool | None]]] = weakref.WeakKeyDictionary()
+_only_ones: weakref.WeakKeyDictionary[type, dict[int, tuple[tuple[str, str], bool | None]]] = (
+    weakref.WeakKeyDictionary()
+)
 """By type and address: the name of an object in its package, and whether it is the only one."""
 
 

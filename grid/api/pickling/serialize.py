@@ -23,8 +23,25 @@ from grid.api.pickling.classes import loading
 from grid.api.pickling.definitions import SCALARS
 from grid.api.pickling.exceptions import limit
 from grid.api.pickling.paths import relocatable
-from grid.api.pickling.values import OUT_OF_BAND_BYTES, BlobRead, Pickled, is_large, nbytes, pickle_value
-from grid.ipc.segment_format import ALIGNMENT, BUFFER, CHUNK, HAS_FILES, HAS_REFS, HEAD, MAGIC, MANY, ONE
+from grid.api.pickling.values import (
+    OUT_OF_BAND_BYTES,
+    BlobRead,
+    Pickled,
+    is_large,
+    nbytes,
+    pickle_value,
+)
+from grid.ipc.segment_format import (
+    ALIGNMENT,
+    BUFFER,
+    CHUNK,
+    HAS_FILES,
+    HAS_REFS,
+    HEAD,
+    MAGIC,
+    MANY,
+    ONE,
+)
 from grid.ipc.wire import Buffer, Read
 
 EXCEPTION_BYTES_MAX = 1 << 20
@@ -78,7 +95,9 @@ class SegmentWriter:
                 self._run_size += len(value)
                 self.size += len(value)
             return
-        large = is_large(value) or (self.kind == MANY and type(value) is tuple and any(map(is_large, value)))
+        large = is_large(value) or (
+            self.kind == MANY and type(value) is tuple and any(map(is_large, value))
+        )
         self.add_pickled(pickle_value(value, self._table, large))
 
     def add_scalars(self, values: list[Any]) -> None:
@@ -145,7 +164,12 @@ class SegmentWriter:
             flags |= HAS_FILES
             self.add_pickled(pickle_value(self._files, ClassTable()))
         head = HEAD.pack(MAGIC, self.kind, flags, len(self._rows), len(self._buffers), len(classes))
-        end = len(head) + CHUNK.size * len(self._rows) + BUFFER.size * len(self._buffers) + len(classes)
+        end = (
+            len(head)
+            + CHUNK.size * len(self._rows)
+            + BUFFER.size * len(self._buffers)
+            + len(classes)
+        )
         end += sum(map(nbytes, self._parts))
         table: list[bytes] = []
         tail: list[Buffer] = []
@@ -188,7 +212,9 @@ class Segment(NamedTuple):
         return lambda item: function(*item[0], **item[1]) if item[1] else function(*item[0])
 
 
-def _read_tables(view: memoryview) -> tuple[int, int, list[tuple[int, int, int]], list[memoryview], int, int]:
+def _read_tables(
+    view: memoryview,
+) -> tuple[int, int, list[tuple[int, int, int]], list[memoryview], int, int]:
     """Return kind, flags, CHUNKs, buffers, where the classes' pickle begins, and its length."""
     try:
         magic, kind, flags, chunks, buffers, classes_length = HEAD.unpack_from(view)
@@ -197,7 +223,14 @@ def _read_tables(view: memoryview) -> tuple[int, int, list[tuple[int, int, int]]
         tables = HEAD.size + CHUNK.size * chunks
         start = tables + BUFFER.size * buffers
         rows = list(CHUNK.iter_unpack(view[HEAD.size : tables]))
-        areas = [view[offset : offset + length] for offset, length in BUFFER.iter_unpack(view[tables:start])] if buffers else []
+        areas = (
+            [
+                view[offset : offset + length]
+                for offset, length in BUFFER.iter_unpack(view[tables:start])
+            ]
+            if buffers
+            else []
+        )
     except struct.error as error:
         raise SegmentError("these bytes are no segment") from error
     return kind, flags, rows, areas, start, classes_length
@@ -216,14 +249,23 @@ def load_segment(data: Buffer | mmap.mmap, lo: int = 0, hi: int | None = None) -
     try:
         if len(rows) == 1 and rows[0][1]:
             items: Sequence[Any] = pickle.loads(view[start:], buffers=areas)
-            return Segment(kind, items if lo == 0 and hi in (None, len(items)) else items[lo:hi], bool(flags & HAS_REFS))
+            return Segment(
+                kind,
+                items if lo == 0 and hi in (None, len(items)) else items[lo:hi],
+                bool(flags & HAS_REFS),
+            )
         return Segment(kind, _load_chunks(view, start, rows, areas, lo, hi), bool(flags & HAS_REFS))
     finally:
         loading.classes = before
 
 
 def _load_chunks(
-    view: memoryview, start: int, rows: list[tuple[int, int, int]], areas: list[memoryview], lo: int, hi: int | None
+    view: memoryview,
+    start: int,
+    rows: list[tuple[int, int, int]],
+    areas: list[memoryview],
+    lo: int,
+    hi: int | None,
 ) -> list[Any]:
     loads = pickle.loads
     items: list[Any] = []
@@ -250,7 +292,9 @@ def map_file(path: str, private: bool = True) -> memoryview:
     with open(path, "rb") as file:
         if not os.fstat(file.fileno()).st_size:
             return memoryview(b"")
-        return memoryview(mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_COPY if private else mmap.ACCESS_READ))
+        return memoryview(
+            mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_COPY if private else mmap.ACCESS_READ)
+        )
 
 
 # ---- results -------------------------------------------------------------------------------------
@@ -262,8 +306,14 @@ class ResultWriter(SegmentWriter):
     def add(self, value: Any) -> None:
         """Add a task's result. Raises TypeError for a generator, or what pickling raised."""
         if isinstance(value, GENERATORS):
-            what = "generator" if isinstance(value, types.GeneratorType) else "coroutine or asynchronous generator"
-            raise TypeError(f"the task returned a {what}, which can't leave its process: return a list instead")
+            what = (
+                "generator"
+                if isinstance(value, types.GeneratorType)
+                else "coroutine or asynchronous generator"
+            )
+            raise TypeError(
+                f"the task returned a {what}, which can't leave its process: return a list instead"
+            )
         super().add(value)
 
 

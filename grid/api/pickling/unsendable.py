@@ -23,7 +23,14 @@ def explain(function: Any, error: Exception) -> str:
     """Say what of the function can't be pickled, and what to do."""
     words, place, value, seen = "it uses ", "", function, {id(function)}
     for _ in range(DEPTH_MAX):
-        found = next(((text, part) for text, part in _parts(value, place) if id(part) not in seen and _failure(part)), None)
+        found = next(
+            (
+                (text, part)
+                for text, part in _parts(value, place)
+                if id(part) not in seen and _failure(part)
+            ),
+            None,
+        )
         if found is None:
             break
         text, part = found
@@ -37,8 +44,14 @@ def explain(function: Any, error: Exception) -> str:
     error = _failure(value) or error
     if not place:
         return f"something it uses can't be pickled: {error}"
-    name = kind.__qualname__ if kind.__module__ in ("builtins", "__main__") else f"{kind.__module__}.{kind.__qualname__}"
-    return f"{words}{place}, a {name}, which can't be pickled ({error}): make it in the task instead"
+    name = (
+        kind.__qualname__
+        if kind.__module__ in ("builtins", "__main__")
+        else f"{kind.__module__}.{kind.__qualname__}"
+    )
+    return (
+        f"{words}{place}, a {name}, which can't be pickled ({error}): make it in the task instead"
+    )
 
 
 def _failure(part: Any) -> Exception | None:
@@ -55,7 +68,10 @@ def _parts(value: Any, place: str) -> Iterator[tuple[str, Any]]:
         for name in cloudpickle._extract_code_globals(value.__code__):
             if name in value.__globals__:
                 part = value.__globals__[name]
-                yield (name if isinstance(part, types.FunctionType | type) else f"the global {name}"), part
+                yield (
+                    (name if isinstance(part, types.FunctionType | type) else f"the global {name}"),
+                    part,
+                )
         for name, cell in zip(value.__code__.co_freevars, value.__closure__ or (), strict=True):
             yield f"{name} of the function around it", cloudpickle._get_cell_contents(cell)
         for part in value.__defaults__ or ():
@@ -67,7 +83,9 @@ def _parts(value: Any, place: str) -> Iterator[tuple[str, Any]]:
         yield value.__qualname__, value.__func__
     elif isinstance(value, functools.partial):
         yield getattr(value.func, "__name__", "its function"), value.func
-        yield from ((f"its argument {part!r:.40}", part) for part in (*value.args, *value.keywords.values()))
+        yield from (
+            (f"its argument {part!r:.40}", part) for part in (*value.args, *value.keywords.values())
+        )
     elif isinstance(value, dict):
         yield from ((f"{place}[{key!r:.40}]", part) for key, part in value.items())
     elif isinstance(value, list | tuple):
@@ -77,4 +95,6 @@ def _parts(value: Any, place: str) -> Iterator[tuple[str, Any]]:
     else:
         name = value.__qualname__ if isinstance(value, type) else place or "self"
         attributes = getattr(value, "__dict__", {}).items()
-        yield from ((f"{name}.{key}", part) for key, part in attributes if key[:2] != "__" or callable(part))
+        yield from (
+            (f"{name}.{key}", part) for key, part in attributes if key[:2] != "__" or callable(part)
+        )

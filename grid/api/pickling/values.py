@@ -28,10 +28,18 @@ from grid.ipc.wire import Buffer
 OUT_OF_BAND_BYTES = 64 << 10
 """Below this a copy is cheaper than a buffer of its own."""
 _LARGE_TYPES = frozenset({str, bytes, bytearray})
-_MAIN = b"\x8c\x08__main__"  # how protocol 5 writes the module name of anything that belongs to the script itself
+# how protocol 5 writes the module name of anything that belongs to the script itself
+_MAIN = b"\x8c\x08__main__"
 _ANY_GLOBAL = b"\x93"
 """Opcode without which nothing but plain data is in a pickle."""
-_PICKLING_ERRORS = (pickle.PicklingError, TypeError, AttributeError, ImportError, RecursionError, NotImplementedError)
+_PICKLING_ERRORS = (
+    pickle.PicklingError,
+    TypeError,
+    AttributeError,
+    ImportError,
+    RecursionError,
+    NotImplementedError,
+)
 
 
 class _State(threading.local):
@@ -43,7 +51,9 @@ class _State(threading.local):
 
 _state = _State()
 holders: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
-"""This process's objects that name a stored blob, by `id`: a checkpoint deletes no blob of theirs."""
+"""This process's objects that name a stored blob, by `id`: a checkpoint deletes no blob of
+theirs.
+"""
 
 
 def note_ref(name: str) -> None:
@@ -61,7 +71,9 @@ class BlobRead(str):
     prefetch: bool
 
 
-def note_read(name: str, size: int, whole: bool = True, holders: tuple[str, ...] = (), prefetch: bool = True) -> None:
+def note_read(
+    name: str, size: int, whole: bool = True, holders: tuple[str, ...] = (), prefetch: bool = True
+) -> None:
     """As `note_ref`, for an object that stands for `size` bytes of the blob."""
     noted = BlobRead(name)
     noted.read, noted.prefetch = (name, size, whole, holders), prefetch
@@ -78,7 +90,11 @@ class Pickled:
     __slots__ = ("buffers", "classes", "length", "parts", "refs", "size")
 
     def __init__(
-        self, parts: list[Buffer], buffers: list[memoryview], refs: tuple[str, ...], classes: tuple[bytes, ...] = ()
+        self,
+        parts: list[Buffer],
+        buffers: list[memoryview],
+        refs: tuple[str, ...],
+        classes: tuple[bytes, ...] = (),
     ) -> None:
         self.parts = parts
         self.buffers = buffers
@@ -90,7 +106,9 @@ class Pickled:
     def freeze(self) -> None:
         """Copy what may still be the caller's memory."""
         self.parts = [part if type(part) is bytes else bytes(part) for part in self.parts]
-        self.buffers = [memoryview((bytes if view.readonly else bytearray)(view)) for view in self.buffers]
+        self.buffers = [
+            memoryview((bytes if view.readonly else bytearray)(view)) for view in self.buffers
+        ]
 
 
 def nbytes(part: Buffer) -> int:
@@ -137,7 +155,8 @@ def pickle_value(value: Any, table: ClassTable, large: bool = False) -> bytes | 
         item = _pickle_by_value(value, table, keep_in, buffers)
         if item.classes:
             return item
-        table.wanted = False  # what the plain pickler can do, it does: the bytes don't depend on the value before
+        # what the plain pickler can do, it does: the bytes don't depend on the value before
+        table.wanted = False
         buffers.clear()
         refs.clear()
     try:
@@ -171,7 +190,10 @@ def pickle_value(value: Any, table: ClassTable, large: bool = False) -> bytes | 
 
 
 def _pickle_by_value(
-    value: Any, table: ClassTable, keep_in: Callable[[pickle.PickleBuffer], bool], buffers: list[memoryview]
+    value: Any,
+    table: ClassTable,
+    keep_in: Callable[[pickle.PickleBuffer], bool],
+    buffers: list[memoryview],
 ) -> Pickled:
     out = io.BytesIO()
     pickler = CloudPickler(out, keep_in, table)
@@ -190,7 +212,9 @@ def _pickle_by_value(
     return Pickled([relocatable(out.getvalue())], buffers, tuple(_state.refs), tuple(pickler.used))
 
 
-def pickle_call(args: tuple[Any, ...], kwargs: dict[str, Any] | None, table: ClassTable) -> bytes | Pickled:
+def pickle_call(
+    args: tuple[Any, ...], kwargs: dict[str, Any] | None, table: ClassTable
+) -> bytes | Pickled:
     """Pickle the arguments of one submitted call: an item of kind CALL."""
     large, scalars = False, not kwargs
     for value in args:

@@ -26,7 +26,9 @@ AHEAD_BYTES_MAX = 16 << 20
 """While a file is read straight on, each fetch is twice as long as the last, up to this."""
 COPY_BYTES = 1 << 20
 IN_CATALOGUE = ("",)
-"""The holders of a file of grid://. Its catalogue knows them; in a pickle they would change from run to run."""
+"""The holders of a file of grid://. Its catalogue knows them; in a pickle they would change from
+run to run.
+"""
 
 
 class Extent(NamedTuple):
@@ -42,7 +44,9 @@ class Extent(NamedTuple):
 
 
 def cut(extents: Sequence[Extent], offset: int, length: int) -> Iterator[Extent]:
-    """Yield the extents of a range of the file that consists of `extents`; none of them is empty."""
+    """Yield the extents of a range of the file that consists of `extents`; none of them is
+    empty.
+    """
     for extent in extents:
         lo, hi = max(offset, 0), min(offset + length, extent.length)
         if lo < hi:
@@ -100,14 +104,18 @@ class ExtentReader(io.RawIOBase):
 
     def _advance(self, count: int) -> int:
         if not count:
-            raise OSError(errno.EIO, "the file is shorter than it was when this part of it was named")
+            raise OSError(
+                errno.EIO, "the file is shorter than it was when this part of it was named"
+            )
         self._at += count
         return count
 
     def _positioned(self, wanted: int) -> io.FileIO:
         """Return a file whose next byte is the one at the present position."""
         if self._file is None or self._at not in self._window:
-            ahead = min(2 * len(self._window), AHEAD_BYTES_MAX) if self._at == self._window.stop else 0
+            ahead = (
+                min(2 * len(self._window), AHEAD_BYTES_MAX) if self._at == self._window.stop else 0
+            )
             self._move_window(max(wanted, ahead, AHEAD_BYTES_MIN))
         assert self._file is not None
         self._file.seek(self._at + self._shift)
@@ -131,7 +139,9 @@ class ExtentReader(io.RawIOBase):
 
 
 def is_at_hand(extent: Extent) -> bool:
-    """Return whether the extent's whole source is on this machine, so that a path to it costs nothing."""
+    """Return whether the extent's whole source is on this machine, so that a path to it costs
+    nothing.
+    """
     file, whole = _open(extent._replace(length=1))
     file.close()
     return whole
@@ -159,7 +169,13 @@ def _fetch(extent: Extent, into: str = "") -> str:
         name = os.path.basename(into)
         path: str = fs_link.ask(file_requests.Read(source, size, offset, length, name))
         return into if os.path.basename(path) == name else path
-    return current().requests.ask(lambda number: wire.Fetch(number, source, size, holders, offset, length, into)).path
+    return (
+        current()
+        .requests.ask(
+            lambda number: wire.Fetch(number, source, size, holders, offset, length, into)
+        )
+        .path
+    )
 
 
 def materialize(name: str, extents: Sequence[Extent]) -> str:
@@ -204,7 +220,11 @@ def _link(source: str, path: str) -> None:
 
 def _copy(extents: Sequence[Extent], path: str) -> str:
     into = current().requests.spool_path()
-    if len(extents) == 1 and extents[0].holders != IN_CATALOGUE and _fetch(extents[0], into) == into:
+    if (
+        len(extents) == 1
+        and extents[0].holders != IN_CATALOGUE
+        and _fetch(extents[0], into) == into
+    ):
         os.replace(into, path)
     else:
         with ExtentReader(extents) as reader, open(path, "wb") as target:

@@ -1,8 +1,10 @@
-"""Files in `grid://`, for commands, scripts and tasks. `grid.data.filesystem` offers the same to fsspec.
+"""Files in `grid://`, for commands, scripts and tasks. `grid.data.filesystem` offers the same to
+fsspec.
 
-Paths may be given with or without "grid://". A folder exists while there is a file in it. A file appears
-whole, with its copies on disk, or not at all; one that is open stays as it was when it was opened.
-Everything here raises OSError as `os` does, and `grid.ipc.control_client.NoPeer` if no peer runs on this machine.
+Paths may be given with or without "grid://". A folder exists while there is a file in it. A file
+appears whole, with its copies on disk, or not at all; one that is open stays as it was when it was
+opened. Everything here raises OSError as `os` does, and `grid.ipc.control_client.NoPeer` if no peer
+runs on this machine.
 """
 
 from __future__ import annotations
@@ -32,7 +34,9 @@ STALE: Final = "Most of the machines that keep the names in grid:// are away. Wh
 
 
 class Info(NamedTuple):
-    """A file, or a folder, which has only a path. blob: hex BLAKE3 of the content. modified_s: unix time."""
+    """A file, or a folder, which has only a path. blob: hex BLAKE3 of the content. modified_s: unix
+    time.
+    """
 
     path: str
     size: int = 0
@@ -58,12 +62,16 @@ class Info(NamedTuple):
         return SCHEME + self.path
 
     def open(self) -> IO[bytes]:
-        """Open this content for reading, whatever its path stands for by now. Only what is read travels."""
+        """Open this content for reading, whatever its path stands for by now. Only what is read
+        travels.
+        """
         from grid.api.remote_files.extents import IN_CATALOGUE, Extent, ExtentReader
 
         if self.is_dir:
             raise error(errno.EISDIR, self.path)
-        return io.BufferedReader(ExtentReader([Extent(self.blob, self.size, 0, self.size, IN_CATALOGUE)]))
+        return io.BufferedReader(
+            ExtentReader([Extent(self.blob, self.size, 0, self.size, IN_CATALOGUE)])
+        )
 
 
 class Listing(list[Info]):
@@ -87,11 +95,15 @@ def is_url(text: object) -> bool:
 
 
 def normal(path: str) -> str:
-    """Return a path as the catalogue has it: without "grid://", dots and spare slashes. The root is ""."""
+    """Return a path as the catalogue has it: without "grid://", dots and spare slashes. The root is
+    "".
+    """
     try:
         path.encode()
     except UnicodeEncodeError:
-        raise OSError(errno.EILSEQ, "names in grid:// must be valid UTF-8: rename this file", path) from None
+        raise OSError(
+            errno.EILSEQ, "names in grid:// must be valid UTF-8: rename this file", path
+        ) from None
     return posixpath.normpath("/" + path.removeprefix(SCHEME)).lstrip("/")
 
 
@@ -106,7 +118,9 @@ def stat(path: str) -> Info:
 
 
 def ls(path: str = "", recursive: bool = False) -> Listing:
-    """Return what a folder holds, or with `recursive` all files below it. Of a file, return itself."""
+    """Return what a folder holds, or with `recursive` all files below it. Of a file, return
+    itself.
+    """
     return _list(normal(path), -1 if recursive else 1)
 
 
@@ -153,27 +167,40 @@ def write_bytes(path: str, data: bytes, overwrite: bool = True) -> None:
 def open(path: str, mode: str = "rb") -> IO[bytes]:
     """Open a file with the mode "rb", "wb" or "xb". Raises ValueError for any other."""
     if mode not in ("rb", "wb", "xb"):
-        raise ValueError(f"files in grid:// are written whole: open them with 'rb', 'wb' or 'xb', not {mode!r}")
+        raise ValueError(
+            f"files in grid:// are written whole: open them with 'rb', 'wb' or 'xb', not {mode!r}"
+        )
     return stat(path).open() if mode == "rb" else Upload(path, overwrite=mode == "wb")
 
 
 class Upload(io.BufferedWriter):
-    """A file that appears in `grid://` when it is closed, unless an exception has come in between."""
+    """A file that appears in `grid://` when it is closed, unless an exception has come in
+    between.
+    """
 
     def __init__(self, path: str, overwrite: bool = True, autocommit: bool = True) -> None:
         self.path, self.autocommit, self._overwrite = normal(path), autocommit, overwrite
         self._handling = sys.exception()
         self._staged = link.staging_path()
         # By descriptor: pandas would take a `name` for the place to write to.
-        super().__init__(io.FileIO(os.open(self._staged, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb"))
+        super().__init__(
+            io.FileIO(os.open(self._staged, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb")
+        )
 
     def close(self) -> None:
-        """Return when the file has its name and its copies; without `autocommit`, leave that to `commit`."""
+        """Return when the file has its name and its copies; without `autocommit`, leave that to
+        `commit`.
+        """
         if self.closed:
             return
-        # Wrappers, such as that for text, close it without a word of the exception that ends their block.
+        # Wrappers, such as that for text, close it without a word of the exception that ends their
+        # block.
         raised = sys.exception()
-        failed = raised.code if isinstance(raised, SystemExit) else isinstance(raised, Exception | KeyboardInterrupt)
+        failed = (
+            raised.code
+            if isinstance(raised, SystemExit)
+            else isinstance(raised, Exception | KeyboardInterrupt)
+        )
         if failed and raised is not None and raised is not self._handling:
             self.discard()
             raise raised
@@ -185,7 +212,12 @@ class Upload(io.BufferedWriter):
         """Have the file appear."""
         try:
             super().close()
-            link.ask(file_requests.Write(((self.path, os.path.basename(self._staged)),), self._overwrite), self.path)
+            link.ask(
+                file_requests.Write(
+                    ((self.path, os.path.basename(self._staged)),), self._overwrite
+                ),
+                self.path,
+            )
         finally:
             _unlink(self._staged)
 
@@ -201,8 +233,13 @@ class Upload(io.BufferedWriter):
             self.discard()
 
 
-def put(files: Iterable[tuple[Any, str]], overwrite: bool = True, done: Callable[[int, int], object] | None = None) -> int:
-    """Copy local files into `grid://`, each given as (local path, path there). Return the fewest copies of any.
+def put(
+    files: Iterable[tuple[Any, str]],
+    overwrite: bool = True,
+    done: Callable[[int, int], object] | None = None,
+) -> int:
+    """Copy local files into `grid://`, each given as (local path, path there). Return the fewest
+    copies of any.
 
     They appear some hundred at a time; after each batch `done` gets its number of files and bytes.
     """
@@ -212,7 +249,13 @@ def put(files: Iterable[tuple[Any, str]], overwrite: bool = True, done: Callable
         try:
             for (source, _), (_, copy) in zip(batch, staged, strict=True):
                 shutil.copyfile(source, copy)
-            copies.append(link.ask(file_requests.Write(tuple((path, os.path.basename(copy)) for path, copy in staged), overwrite)))
+            copies.append(
+                link.ask(
+                    file_requests.Write(
+                        tuple((path, os.path.basename(copy)) for path, copy in staged), overwrite
+                    )
+                )
+            )
         finally:
             for _, copy in staged:
                 _unlink(copy)
@@ -235,17 +278,29 @@ def _batches(files: Iterable[tuple[Any, str]]) -> Iterator[tuple[list[tuple[Any,
 
 def remove(*paths: str, recursive: bool = False) -> int:
     """Remove files, and with `recursive` folders, each at once. Return the number of files."""
-    names = tuple(sorted({normal(path) for path in paths}, reverse=True))  # what is in a folder before the folder
+    # what is in a folder before the folder
+    names = tuple(sorted({normal(path) for path in paths}, reverse=True))
     starts = range(0, len(names), BATCH_FILES)
-    return sum(link.ask(file_requests.Remove(names[at : at + BATCH_FILES], recursive), names[at]) for at in starts)
+    return sum(
+        link.ask(file_requests.Remove(names[at : at + BATCH_FILES], recursive), names[at])
+        for at in starts
+    )
 
 
-def rename(source: str, target: str, overwrite: bool = True, *, replace: bool = False, copy: bool = False) -> int:
+def rename(
+    source: str, target: str, overwrite: bool = True, *, replace: bool = False, copy: bool = False
+) -> int:
     """Rename a file or a folder in one step, and return the number of files. No content moves.
 
-    A file replaces a file if `overwrite`, a folder replaces a folder if `replace`. With `copy` the source stays.
+    A file replaces a file if `overwrite`, a folder replaces a folder if `replace`. With `copy` the
+    source stays.
     """
-    return int(link.ask(file_requests.Rename(normal(source), normal(target), overwrite, replace, copy), normal(source)))
+    return int(
+        link.ask(
+            file_requests.Rename(normal(source), normal(target), overwrite, replace, copy),
+            normal(source),
+        )
+    )
 
 
 def _unlink(path: str) -> None:

@@ -1,7 +1,8 @@
 """How a process reaches `grid://`: its requests, and their way to this machine's peer.
 
-A process of a submitted job asks over its own channel. Any other, those of `python job.py` included, is
-the user's own and uses the control socket. Contents pass as files in a folder that both can reach.
+A process of a submitted job asks over its own channel. Any other, those of `python job.py`
+included, is the user's own and uses the control socket. Contents pass as files in a folder that
+both can reach.
 """
 
 from __future__ import annotations
@@ -27,9 +28,13 @@ BUSY_PAUSE_S: Final = 0.1
 
 
 def ask(request: Request, about: str = "") -> Any:
-    """Return the peer's answer. about: the path that an error names. Raises OSError, ControlError, GridError."""
+    """Return the peer's answer. about: the path that an error names. Raises OSError, ControlError,
+    GridError.
+    """
     data, session = msgspec.msgpack.encode(request), _job()
-    answer = json.loads(session.requests.ask(wire.Files, data).text if session is not None else _control(data))
+    answer = json.loads(
+        session.requests.ask(wire.Files, data).text if session is not None else _control(data)
+    )
     if "error" in answer:
         number, text, path = answer["error"]
         raise OSError(number, text, path if path.startswith("/") else SCHEME + (path or about))
@@ -49,9 +54,13 @@ def staging_path() -> str:
 
 
 def _job() -> Session | None:
-    """Return this process's session if it is with a real peer. Commands don't even import sessions."""
+    """Return this process's session if it is with a real peer. Commands don't even import
+    sessions.
+    """
     current: Any = sys.modules.get("grid.api.session.current")
-    session: Session | None = current.attached() if hasattr(current, "is_forked") and not current.is_forked() else None
+    session: Session | None = (
+        current.attached() if hasattr(current, "is_forked") and not current.is_forked() else None
+    )
     return session if session is not None and session.setup.peer.strip("0") else None
 
 

@@ -35,5 +35,6 @@ class Callers:
         caller = self._contexts.get(message.made_by) or contextvars.Context()
         lines = bytes(body).decode(errors="backslashreplace").splitlines()
         text = "".join(f"[{message.stage}:{message.index}] {line}\n" for line in lines)
-        with contextlib.suppress(Exception):  # The stream is closed, or is the user's own and fails.
+        # The stream is closed, or is the user's own and fails.
+        with contextlib.suppress(Exception):
             caller.copy().run(sys.stderr.write, text)

@@ -124,7 +124,9 @@ def _after_fork() -> None:
     if _session is not None:
         _forked = True
         _session.closing = False
-        _session.error = GridError("this process was forked from one that uses the grid: call the grid from the first one")
+        _session.error = GridError(
+            "this process was forked from one that uses the grid: call the grid from the first one"
+        )
 
 
 os.register_at_fork(after_in_child=_after_fork)

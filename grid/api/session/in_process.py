@@ -62,7 +62,9 @@ class _Answers(Requests):
             case wire.CountSlots():
                 return wire.Reply(0, text="1")
             case message:
-                raise GridError(f"{type(message).__name__} has no answer while tasks run in the script's process")
+                raise GridError(
+                    f"{type(message).__name__} has no answer while tasks run in the script's process"
+                )
 
     def put(self, parts: Sequence[wire.Buffer], size: int) -> str:
         """Store bytes; return their name."""
@@ -115,7 +117,13 @@ class InProcess(Session):
 
     # ---- calls ----
 
-    def submit(self, function: Callable[..., Any], options: wire.Options, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+    def submit(
+        self,
+        function: Callable[..., Any],
+        options: wire.Options,
+        args: tuple[Any, ...],
+        kwargs: dict[str, Any],
+    ) -> Any:
         """Make the call; return its future, done."""
         table = ClassTable()
         writer = serialize.SegmentWriter(segment_format.CALL, table)
@@ -133,14 +141,25 @@ class InProcess(Session):
             counted[1] += 1
         return future
 
-    def map(self, function: Callable[..., Any], options: wire.Options, iterables: tuple[Iterable[Any], ...], safe: bool) -> Any:
+    def map(
+        self,
+        function: Callable[..., Any],
+        options: wire.Options,
+        iterables: tuple[Iterable[Any], ...],
+        safe: bool,
+    ) -> Any:
         """Return a map to be read later. safe: exceptions are results."""
         opened = InProcessMap(self, next(self._numbers), function, options, iterables, safe)
         self._maps[opened] = None
         return opened
 
     def run(
-        self, function: Callable[..., Any], writer: serialize.SegmentWriter, options: wire.Options, stage: int, index: int
+        self,
+        function: Callable[..., Any],
+        writer: serialize.SegmentWriter,
+        options: wire.Options,
+        stage: int,
+        index: int,
     ) -> Any:
         """Call the function on a copy of its arguments; return a copy of the result."""
         data = b"".join(writer.finish()[0])
@@ -202,7 +221,9 @@ class InProcessMap:
         self._function = function
         self._options = options
         self._kind = segment_format.ONE if len(iterables) == 1 else segment_format.MANY
-        self._items: Iterator[Any] = iter(iterables[0]) if len(iterables) == 1 else zip(*iterables, strict=False)
+        self._items: Iterator[Any] = (
+            iter(iterables[0]) if len(iterables) == 1 else zip(*iterables, strict=False)
+        )
         self._safe = safe
         self._values = self._run()
         self._begun = False
@@ -223,7 +244,9 @@ class InProcessMap:
             writer = serialize.SegmentWriter(self._kind)
             writer.add(item)
             try:
-                value = self._session.run(self._function, writer, self._options, self._number, index)
+                value = self._session.run(
+                    self._function, writer, self._options, self._number, index
+                )
             except Exception as error:
                 if not self._safe or isinstance(error, bdb.BdbQuit):
                     raise
@@ -259,7 +282,10 @@ class InProcessMap:
 def _drawing(seed: int) -> Iterator[None]:
     """Seed the global random generators as in a task; afterwards they are as before."""
     generators = []
-    for name, get, set_ in (("random", "getstate", "setstate"), ("numpy.random", "get_state", "set_state")):
+    for name, get, set_ in (
+        ("random", "getstate", "setstate"),
+        ("numpy.random", "get_state", "set_state"),
+    ):
         module = sys.modules.get(name)
         if hasattr(module, get):
             generators.append((getattr(module, set_), getattr(module, get)()))

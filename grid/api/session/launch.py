@@ -69,11 +69,19 @@ def start() -> Embedded:
         )
     except OSError as error:
         ours.close()
-        raise GridError(f"the embedded grid can't be started with {sys.executable!r}: {error.strerror}") from error
+        raise GridError(
+            f"the embedded grid can't be started with {sys.executable!r}: {error.strerror}"
+        ) from error
     finally:
         theirs.close()
     assert started.stdin is not None
-    data = json.dumps({**origin(), "inherited": process.PROCESS.inherit().hex(), "started_with": loader.started_with()})
+    data = json.dumps(
+        {
+            **origin(),
+            "inherited": process.PROCESS.inherit().hex(),
+            "started_with": loader.started_with(),
+        }
+    )
     process.PROCESS.begin()
     with contextlib.suppress(OSError), started.stdin as pipe:
         pipe.write(data.encode())
@@ -107,7 +115,9 @@ def origin() -> dict[str, Any]:
         "argv": sys.argv[1:],
         "cwd": os.getcwd(),
         "terminal": bool(sys.stdout and not sys.stdout.closed and sys.stdout.isatty()),
-        "flags": ["-O"] * sys.flags.optimize + ["-b"] * sys.flags.bytes_warning + ["-B"] * sys.dont_write_bytecode,
+        "flags": ["-O"] * sys.flags.optimize
+        + ["-b"] * sys.flags.bytes_warning
+        + ["-B"] * sys.dont_write_bytecode,
     }
 
 

@@ -42,6 +42,7 @@ ASPECTS: list[Aspect] = [folder.ASPECT, process.PROCESS, definitions.DEFINITIONS
 FOR_CLOSED = (process.PROCESS,)
 """Those that matter also to a task that neither looks names up nor opens files."""
 
+
 def capture() -> States:
     """Return the state that a function called now expects around it."""
     found = {aspect.name: aspect.capture() for aspect in ASPECTS}
@@ -77,5 +78,6 @@ def identify(data: bytes, states: States) -> bytes:
         lasting["folder"] = written(lasting["folder"])
     if "main" in lasting and main_module.ASKS not in function:
         lasting["main"] = lasting["main"].code
-    return hashlib.blake2b(wrap(function, {name: state for name, state in lasting.items() if state}), digest_size=32).digest()
-
+    return hashlib.blake2b(
+        wrap(function, {name: state for name, state in lasting.items() if state}), digest_size=32
+    ).digest()

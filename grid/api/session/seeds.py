@@ -1,5 +1,6 @@
-"""The random seed of each task. It follows from the job's seed, the stage and the index alone, so that results don't
-depend on which machine runs a task, nor on what ran before it there."""
+"""The random seed of each task. It follows from the job's seed, the stage and the index alone, so
+that results don't depend on which machine runs a task, nor on what ran before it there.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +11,9 @@ _MASK = (1 << 64) - 1
 
 def stage_seed(job_seed: int, stage: int) -> int:
     """64 bits from which the seeds of a stage's tasks are derived."""
-    return int.from_bytes(hashlib.blake2b(f"{job_seed}/{stage}".encode(), digest_size=8).digest(), "big")
+    return int.from_bytes(
+        hashlib.blake2b(f"{job_seed}/{stage}".encode(), digest_size=8).digest(), "big"
+    )
 
 
 def task_seed(stage_seed: int, index: int) -> int:

@@ -58,7 +58,12 @@ class Session:
     loop: Any = None
     """The latest that makes checkpoints (`grid.api.checkpoints.Loop`)."""
 
-    def __init__(self, channel: Channel, setup: wire.Setup, on_other: Callable[[Any, Any], None] | None = None) -> None:
+    def __init__(
+        self,
+        channel: Channel,
+        setup: wire.Setup,
+        on_other: Callable[[Any, Any], None] | None = None,
+    ) -> None:
         self.channel = channel
         self.setup = setup
         self.worker = setup.role == "worker"
@@ -82,11 +87,16 @@ class Session:
         self.functions = Functions(self.send, self.requests)
         self.flusher = Flusher(self.start_thread)
         self.shared_memory = SharedMemory(setup.shared_bytes)
-        self.on_close: list[Callable[[], None]] = [self.flusher.stop, self.callbacks.stop, self.shared_memory.closed.set]
+        self.on_close: list[Callable[[], None]] = [
+            self.flusher.stop,
+            self.callbacks.stop,
+            self.shared_memory.closed.set,
+        ]
         self.record = Record("" if self.worker else setup.replay)
         """How maps were cut by an earlier run of the same script."""
         if not self.worker:
-            self.start_threads()  # Later, after the script's last line, Python 3.12 would start none.
+            # Later, after the script's last line, Python 3.12 would start none.
+            self.start_threads()
 
     # ---- threads ---------------------------------------------------------------------------------
 
@@ -114,7 +124,9 @@ class Session:
             return None
         return thread
 
-    def wait(self, condition: threading.Condition, ready: Ready, timeout_s: float | None = None) -> bool:
+    def wait(
+        self, condition: threading.Condition, ready: Ready, timeout_s: float | None = None
+    ) -> bool:
         """Wait for calls, as `Reading.wait` does. A callback may do so, too."""
         if self.callbacks.is_current:
             with self.callbacks.stalled():
@@ -129,7 +141,9 @@ class Session:
             return self.reading.poll(done)
 
     def wait_for_callbacks(self) -> None:
-        """Wait until the callbacks of the futures that are done have run. A callback doesn't wait."""
+        """Wait until the callbacks of the futures that are done have run. A callback doesn't
+        wait.
+        """
         callbacks = self.callbacks
         callbacks.run_without_thread()
         if not callbacks.is_current:
@@ -149,7 +163,9 @@ class Session:
             callbacks.run_without_thread()
             if not callbacks.is_current:
                 self.wait(callbacks.changed, lambda: callbacks.idle)
-            if self.error is not None or not (again or before != (callbacks.ended, callbacks.backlogs_ended)):
+            if self.error is not None or not (
+                again or before != (callbacks.ended, callbacks.backlogs_ended)
+            ):
                 return
 
     # ---- what arrives ----------------------------------------------------------------------------
@@ -190,7 +206,9 @@ class Session:
         elif isinstance(cause, ChannelClosed):
             text = "the grid went away in the middle of this job: its peer stopped or was killed"
         else:
-            text = f"this process can't go on using the grid, because of an internal error: {cause!r}"
+            text = (
+                f"this process can't go on using the grid, because of an internal error: {cause!r}"
+            )
             self._lost = True
             with contextlib.suppress(Exception):  # Memory may be short, or stderr closed.
                 traceback.print_exception(cause)
@@ -223,7 +241,9 @@ class Session:
 
     # ---- stages ----------------------------------------------------------------------------------
 
-    def open_stage(self, stage: Stage, fn: int, name: str, ordered: bool, options: wire.Options, kind: int = 0) -> int:
+    def open_stage(
+        self, stage: Stage, fn: int, name: str, ordered: bool, options: wire.Options, kind: int = 0
+    ) -> int:
         """Declare a new stage; return its number. Raises GridError when the peer is gone."""
         with self.stages.lock:
             if self.error is not None:
@@ -276,7 +296,8 @@ class Session:
             stop()
 
     def release(self) -> None:
-        """After `close`, at exit: let Python close the files, and run the finalizers, in the script's globals.
+        """After `close`, at exit: let Python close the files, and run the finalizers, in the
+        script's globals.
 
         It never frees what daemon threads hold, nor what the grid's hooks lead to.
         """

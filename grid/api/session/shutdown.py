@@ -47,13 +47,16 @@ def finish() -> None:
 
 
 def _keep_modules() -> None:
-    """Have Python clear the script's globals, and so close its files, even if something still holds them.
+    """Have Python clear the script's globals, and so close its files, even if something still holds
+    them.
 
     It does that at its end only if their module is still alive, too.
     """
     for name, module in list(sys.modules.items()):
         with contextlib.suppress(OSError):  # the script has removed its working folder
-            if type(module) is ModuleType and (name == "__main__" or module_origin.is_own(vars(module).get("__file__"))):
+            if type(module) is ModuleType and (
+                name == "__main__" or module_origin.is_own(vars(module).get("__file__"))
+            ):
                 vars(module)["__grid_module__"] = module
 
 

@@ -4,8 +4,8 @@ A worker imports such a module with its defaults, so the script's values are sen
 `modules.py` does the same for the script's own modules, by comparing them with their state after
 the import. That doesn't work for installed ones. They change their own attributes all the time
 (`mimetypes.inited`), which must not reach other processes, and settings often sit on nested objects
-(`torch.backends.cudnn.benchmark`). So the script's syntax tree says which attributes to look at: the
-targets of all its assignments and `setattr` calls. Only their values at run time are sent.
+(`torch.backends.cudnn.benchmark`). So the script's syntax tree says which attributes to look at:
+the targets of all its assignments and `setattr` calls. Only their values at run time are sent.
 """
 
 from __future__ import annotations
@@ -50,7 +50,9 @@ _first: dict[Path, Any] = {}
 
 
 class Target(NamedTuple):
-    """An attribute that the script may assign. For `a.b.c = 1`, the name is "a" and the rest "b.c"."""
+    """An attribute that the script may assign. For `a.b.c = 1`, the name is "a" and the rest
+    "b.c".
+    """
 
     name: str
     rest: str
@@ -67,9 +69,11 @@ def assigned() -> list[Target]:
 @functools.cache
 def _assigned_in(file: str) -> list[Target]:
     try:
-        with open(file, "rb") as source, warnings.catch_warnings(action="ignore"):  # Python has shown them
+        # Python has shown them
+        with open(file, "rb") as source, warnings.catch_warnings(action="ignore"):
             nodes = list(ast.walk(ast.parse(source.read())))
-    except (OSError, SyntaxError, ValueError, RecursionError):  # the script runs from a zip file, or has been edited
+    # the script runs from a zip file, or has been edited
+    except (OSError, SyntaxError, ValueError, RecursionError):
         return []
     imported: dict[str, str] = {}
     found: list[tuple[int, int, list[str]]] = []
@@ -77,20 +81,34 @@ def _assigned_in(file: str) -> list[Target]:
         match node:
             case ast.Import(names):
                 imported.update((each.asname, each.name) for each in names if each.asname)
-                imported.update((top := each.name.partition(".")[0], top) for each in names if not each.asname)
+                imported.update(
+                    (top := each.name.partition(".")[0], top) for each in names if not each.asname
+                )
             case ast.ImportFrom(str(module), names, 0):
-                imported.update((each.asname or each.name, f"{module}.{each.name}") for each in names)
+                imported.update(
+                    (each.asname or each.name, f"{module}.{each.name}") for each in names
+                )
             case ast.Attribute(ctx=ast.Store()):
                 found.append((node.lineno, node.col_offset, _dotted(node)))
             case ast.Call(ast.Name("setattr"), [owner, name, _]):
-                last = name.value if isinstance(name, ast.Constant) and isinstance(name.value, str) else ANY_NAME
+                last = (
+                    name.value
+                    if isinstance(name, ast.Constant) and isinstance(name.value, str)
+                    else ANY_NAME
+                )
                 found.append((node.lineno, node.col_offset, [*_dotted(owner), last]))
-    targets = (Target(name, ".".join(rest), imported.get(name, "")) for _, _, (name, *rest) in sorted(found) if name)
+    targets = (
+        Target(name, ".".join(rest), imported.get(name, ""))
+        for _, _, (name, *rest) in sorted(found)
+        if name
+    )
     return list(dict.fromkeys(targets))
 
 
 def _dotted(node: ast.expr) -> list[str]:
-    """Return the parts of `a.b.c`. The first one is "" if the expression doesn't begin with a name."""
+    """Return the parts of `a.b.c`. The first one is "" if the expression doesn't begin with a
+    name.
+    """
     if isinstance(node, ast.Attribute):
         return [*_dotted(node.value), node.attr]
     return [node.id if isinstance(node, ast.Name) else ""]
@@ -99,13 +117,16 @@ def _dotted(node: ast.expr) -> list[str]:
 def _loaded(dotted: str) -> Any:
     """Return the loaded module, or the attribute of one, that has this name; or None."""
     module, _, attribute = dotted.rpartition(".")
-    return sys.modules.get(dotted) or getattr(sys.modules.get(module), "__dict__", {}).get(attribute)
+    return sys.modules.get(dotted) or getattr(sys.modules.get(module), "__dict__", {}).get(
+        attribute
+    )
 
 
 def _module_of(name: str, value: Any) -> Path | None:
     """Return the installed module that this value is, or that has it under the same name."""
     if isinstance(value, types.ModuleType):
-        built_in = value.__name__ in sys.builtin_module_names and value is not sys  # whose settings are in `standard.py`
+        # whose settings are in `standard.py`
+        built_in = value.__name__ in sys.builtin_module_names and value is not sys
         installed = is_installed(getattr(value, "__file__", None) or "")
         return (value.__name__, "") if built_in or installed else None
     module = type(value).__module__
@@ -125,7 +146,11 @@ def _expanded(owner: Any, rest: str) -> list[str]:
         values = list(vars(reduce(getattr, parents, owner)).items())
     except (AttributeError, TypeError):
         return []
-    return [".".join((*parents, name)) for name, value in values if name[0] != "_" and type(value) in SCALARS]
+    return [
+        ".".join((*parents, name))
+        for name, value in values
+        if name[0] != "_" and type(value) in SCALARS
+    ]
 
 
 def _read() -> dict[Path, Any]:
@@ -153,7 +178,9 @@ def _pack(value: dict[Path, Any], _base: Any) -> list[tuple[Path, Any]]:
 
 
 def _apply(value: dict[Path, Any]) -> None:
-    for path, wanted in ({path: _first[path] for path in _first if path not in value} | value).items():
+    for path, wanted in (
+        {path: _first[path] for path in _first if path not in value} | value
+    ).items():
         *folders, name = path[1].split(".")
         holder: Any = reduce(getattr, folders, importlib.import_module(path[0]))
         _first.setdefault(path, getattr(holder, name, None))

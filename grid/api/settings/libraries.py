@@ -31,7 +31,11 @@ def _library(
             now, first = read(sys.modules[name])
         except (KeyError, AttributeError):  # it isn't loaded, or not yet to the end
             return {}
-        return {option: value for option, value in now.items() if option in first and value != first[option]}
+        return {
+            option: value
+            for option, value in now.items()
+            if option in first and value != first[option]
+        }
 
     def apply(options: Options) -> None:
         library = importlib.import_module(name) if options else sys.modules[name]
@@ -40,7 +44,15 @@ def _library(
             warnings.simplefilter("ignore")  # options that the library is about to rename
             update(library, {option: first[option] for option in changed()} | options)
 
-    return Setting(changed, apply, setters, lambda value, _: list(value.items()), lambda pairs, _: dict(pairs), False, contextual)
+    return Setting(
+        changed,
+        apply,
+        setters,
+        lambda value, _: list(value.items()),
+        lambda pairs, _: dict(pairs),
+        False,
+        contextual,
+    )
 
 
 NUMPY_ERRORS = {"divide": "warn", "over": "warn", "under": "ignore", "invalid": "warn"}
@@ -106,7 +118,10 @@ LIBRARIES: dict[str, Setting] = {
         contextual=True,
     ),
     "matplotlib's options": _library(
-        "matplotlib", _read_matplotlib, _update_matplotlib, ("matplotlib.RcParams._set", "matplotlib.RcParams._update_raw")
+        "matplotlib",
+        _read_matplotlib,
+        _update_matplotlib,
+        ("matplotlib.RcParams._set", "matplotlib.RcParams._update_raw"),
     ),
     "pandas' options": _library(
         "pandas",

@@ -35,7 +35,13 @@ def read_logging() -> Logging:
     manager = logging.root.manager
     loggers: dict[str, Any] = {"": logging.root, **manager.loggerDict}
     found = {
-        name: (logger.level, logger.propagate, logger.disabled, tuple(logger.filters), tuple(logger.handlers))
+        name: (
+            logger.level,
+            logger.propagate,
+            logger.disabled,
+            tuple(logger.filters),
+            tuple(logger.handlers),
+        )
         for name, logger in loggers.items()
         if isinstance(logger, logging.Logger)
     }
@@ -48,23 +54,33 @@ def apply_logging(value: Logging) -> None:
     manager = logging.root.manager
     for name in {**read_logging()[2], **wanted}:
         logger = logging.getLogger(name)
-        level, logger.propagate, logger.disabled, logger.filters[:], logger.handlers[:] = wanted.get(name, _PLAIN)
+        level, logger.propagate, logger.disabled, logger.filters[:], logger.handlers[:] = (
+            wanted.get(name, _PLAIN)
+        )
         logger.setLevel(level)
     if captures != _captures():
         logging.captureWarnings(captures)
     manager.disable = disable
-    logging.root.setLevel(logging.root.level)  # which makes all loggers forget what they knew of levels
+    # which makes all loggers forget what they knew of levels
+    logging.root.setLevel(logging.root.level)
 
 
 def pack_logging(value: Logging, _base: Any) -> Logging:
     """Return what travels. Loaded, it has handlers of the process that loads it."""
     disable, captures, loggers = value
-    packed = {id(handler): _pack_handler(handler) for *_, handlers in loggers.values() for handler in handlers}
+    packed = {
+        id(handler): _pack_handler(handler)
+        for *_, handlers in loggers.values()
+        for handler in handlers
+    }
     return (
         disable,
         captures,
         {
-            name: (*rest, tuple(part for handler in handlers if (part := packed[id(handler)]) is not None))
+            name: (
+                *rest,
+                tuple(part for handler in handlers if (part := packed[id(handler)]) is not None),
+            )
             for name, (*rest, handlers) in sorted(loggers.items())
         },
     )
@@ -75,9 +91,15 @@ def _captures() -> bool:
 
 
 def _pack_handler(handler: logging.Handler) -> _Packed | None:
-    state = {name: paths.portable(value) for name, value in vars(handler).items() if name not in _LIVE}
+    state = {
+        name: paths.portable(value) for name, value in vars(handler).items() if name not in _LIVE
+    }
     try:
-        stream = None if isinstance(handler, logging.FileHandler) else _Standard.of(vars(handler).get("stream"))
+        stream = (
+            None
+            if isinstance(handler, logging.FileHandler)
+            else _Standard.of(vars(handler).get("stream"))
+        )
         cloud_dumps((type(handler), state))
     except Exception as error:
         loss = f"what tasks log doesn't reach the logging handler {type(handler).__qualname__}, which can't be sent"
@@ -101,8 +123,11 @@ class _Packed:
 def _load_handler(name: str, data: bytes) -> logging.Handler:
     try:
         return _make_handler(*pickle.loads(data))
-    except Exception as error:  # of any library that the script imports, whether tasks use it or not
-        return _Missing(f"what tasks log doesn't reach the logging handler {name}, which can't be loaded: {error}")
+    # of any library that the script imports, whether tasks use it or not
+    except Exception as error:
+        return _Missing(
+            f"what tasks log doesn't reach the logging handler {name}, which can't be loaded: {error}"
+        )
 
 
 class _Missing(logging.Handler):
@@ -120,14 +145,20 @@ class _Missing(logging.Handler):
 
 def _share(handler: logging.FileHandler) -> None:
     """Have this process append to its log, since tasks write to the same file."""
-    if handler.stream is None and handler.mode.startswith("w") and not getattr(handler, "_closed", False):
+    if (
+        handler.stream is None
+        and handler.mode.startswith("w")
+        and not getattr(handler, "_closed", False)
+    ):
         handler.stream = handler._open()  # it would empty the file at its first record
     if handler.stream is not None:
         descriptor = handler.stream.fileno()
         fcntl.fcntl(descriptor, fcntl.F_SETFL, fcntl.fcntl(descriptor, fcntl.F_GETFL) | os.O_APPEND)
 
 
-def _make_handler(kind: type[logging.Handler], state: dict[str, Any], stream: _Standard | None) -> logging.Handler:
+def _make_handler(
+    kind: type[logging.Handler], state: dict[str, Any], stream: _Standard | None
+) -> logging.Handler:
     handler = kind.__new__(kind)
     vars(handler).update(state)
     handler.createLock()
@@ -162,7 +193,8 @@ class _Standard:
         for name in ("stdout", "stderr"):
             if stream is getattr(sys, name) or stream is getattr(sys, f"__{name}__"):
                 return cls(name)
-        if isinstance(getattr(stream, "name", None), int):  # of a descriptor: a notebook's kernel keeps its terminal like this
+        # of a descriptor: a notebook's kernel keeps its terminal like this
+        if isinstance(getattr(stream, "name", None), int):
             return cls("stderr")
         raise TypeError(f"it writes to {stream!r}")
 

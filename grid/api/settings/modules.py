@@ -37,8 +37,22 @@ function is sent; those that the function itself names are its own business
 """
 VALUE_BYTES_MAX = 4 << 20
 """Of one that is looked at again at all: to pickle it takes the import some 30 ms."""
-_CONSTANT = frozenset({int, float, complex, str, bytes, bool, type(None), types.FunctionType, types.BuiltinFunctionType})
-_CONSTANTS_OF = frozenset({"datetime", "decimal", "fractions", "functools", "logging", "pathlib", "re", "typing", "uuid"})
+_CONSTANT = frozenset(
+    {
+        int,
+        float,
+        complex,
+        str,
+        bytes,
+        bool,
+        type(None),
+        types.FunctionType,
+        types.BuiltinFunctionType,
+    }
+)
+_CONSTANTS_OF = frozenset(
+    {"datetime", "decimal", "fractions", "functools", "logging", "pathlib", "re", "typing", "uuid"}
+)
 """Modules whose objects don't change in place, or travel by name."""
 Changes = dict[tuple[str, str], Any]
 """Values by module (or class in it, as "module:Class") and name."""
@@ -93,14 +107,22 @@ class _Imported:
         found = dict.fromkeys([name for name in self.values if name not in now], _Missing)
         for name, value in now.items():
             other = self.values.get(name, _Missing) is not value or id(value) in changed
-            if other and name[:2] != "__" and sys.modules.get(f"{self.holder.__name__}.{name}", _Missing) is not value:
+            if (
+                other
+                and name[:2] != "__"
+                and sys.modules.get(f"{self.holder.__name__}.{name}", _Missing) is not value
+            ):
                 found[name] = value  # and no part of a package, which its import put there
         return found
 
 
 def _is_constant(value: Any) -> bool:
     kind = type(value)
-    return kind in _CONSTANT or kind.__module__ in _CONSTANTS_OF or isinstance(value, (type, types.ModuleType))
+    return (
+        kind in _CONSTANT
+        or kind.__module__ in _CONSTANTS_OF
+        or isinstance(value, (type, types.ModuleType))
+    )
 
 
 class _Short(io.BytesIO):
@@ -163,7 +185,9 @@ class Modules:
                 self._imported[name].source = file.read()
         elif name in self._sources:
             self._make(name, self._sources[name])
-        self._apply({at: value for at, value in self._entered.items() if at[0].partition(":")[0] == name})
+        self._apply(
+            {at: value for at, value in self._entered.items() if at[0].partition(":")[0] == name}
+        )
 
     def _note(self, name: str, module: types.ModuleType) -> None:
         self._imported[name] = _Imported(module)
@@ -179,7 +203,11 @@ class Modules:
         """What a function that uses this module has to look at itself, by name."""
         imported = self._imported.get(module.__name__)
         large = set() if imported is None else {id(value) for value, _ in imported.large}
-        return {name: value for name, value in vars(module).items() if id(value) in large} if large else {}
+        return (
+            {name: value for name, value in vars(module).items() if id(value) in large}
+            if large
+            else {}
+        )
 
     # ---- the caller ------------------------------------------------------------------------------
 
@@ -195,7 +223,9 @@ class Modules:
                 seen.append(imported)
             else:
                 seen.append(_Imported(imported.holder))
-                changes.update({(name, key): value for key, value in imported.differences().items()})
+                changes.update(
+                    {(name, key): value for key, value in imported.differences().items()}
+                )
         state = self._pickle(changes, sources)
         self._last = state, seen
         return state
@@ -209,7 +239,11 @@ class Modules:
             return cloud_dumps((changes, sources))
         except Exception:
             loss = "tasks see {}.{} as it was when its module was imported, for what it is now"
-            sent = {at: value for at, value in changes.items() if can_send(value, loss.format(*at).replace(":", "."))}
+            sent = {
+                at: value
+                for at, value in changes.items()
+                if can_send(value, loss.format(*at).replace(":", "."))
+            }
             return cloud_dumps((sent, sources))
 
     def changed(self, state: bytes | None) -> bool:
@@ -228,7 +262,9 @@ class Modules:
     def enter(self, state: bytes | None) -> None:
         """Make the modules here what they are for the function's caller."""
         known = [at for at in self._entered if at[0] in self._imported]
-        self._apply({(name, key): self._imported[name].values.get(key, _Missing) for name, key in known})
+        self._apply(
+            {(name, key): self._imported[name].values.get(key, _Missing) for name, key in known}
+        )
         self._entered, sources = pickle.loads(state) if state is not None else ({}, {})
         for name in {**self._sources, **sources}:
             if self._sources.get(name) != sources.get(name):
@@ -266,7 +302,9 @@ _USED: Final = ("hashlib", "json", "pickle", "platform", "subprocess", "time")
 
 
 def watch(imported: Callable[[types.ModuleType], None]) -> None:
-    """Notice when imports end, and tell `imported`. The grid keeps copies of builtins and of the modules in `_USED`."""
+    """Notice when imports end, and tell `imported`. The grid keeps copies of builtins and of the
+    modules in `_USED`.
+    """
     execute = SourceFileLoader.exec_module
     functions = dict(vars(builtins))
     copies: dict[str, types.ModuleType] = {}
@@ -279,16 +317,22 @@ def watch(imported: Callable[[types.ModuleType], None]) -> None:
         imported(module)
 
     def exec_module(self: SourceFileLoader, module: types.ModuleType) -> None:
-        own = module.__name__.startswith(("grid.api.", "grid.ipc.", "grid.platform.", "grid.worker."))
+        own = module.__name__.startswith(
+            ("grid.api.", "grid.ipc.", "grid.platform.", "grid.worker.")
+        )
         if own:
             vars(module)["__builtins__"] = functions
         execute(self, module)
         if own:
-            vars(module).update({name: copy for name, copy in copies.items() if name in vars(module)})
+            vars(module).update(
+                {name: copy for name, copy in copies.items() if name in vars(module)}
+            )
         ended(module)
 
     # Python leaves frames of its import system out of tracebacks: this is one.
-    exec_module.__code__ = exec_module.__code__.replace(co_filename="<frozen importlib._bootstrap_external>")
+    exec_module.__code__ = exec_module.__code__.replace(
+        co_filename="<frozen importlib._bootstrap_external>"
+    )
     patches.replace("importlib.machinery.SourceFileLoader.exec_module", lambda _: exec_module)
     for module in list(sys.modules.values()):
         if isinstance(module, types.ModuleType) and module.__name__ != "__main__":

@@ -101,7 +101,9 @@ class Process:
         if inherited:
             fresh = dict(self._look().values)
             values = self._load(inherited, {})
-            self._inherited = frozenset(name for name in PYTHONS if name in values and values[name] != fresh[name])
+            self._inherited = frozenset(
+                name for name in PYTHONS if name in values and values[name] != fresh[name]
+            )
             self._apply(values)
         self._watch()
         seen = self._look()
@@ -110,7 +112,9 @@ class Process:
     def begin_elsewhere(self) -> None:
         """Take a process of another machine, which inherits nothing from here, as a fresh one."""
         self.begin()
-        self._base |= dict.fromkeys(("time zone", "umask", *PYTHONS, *LIBRARIES, "switches"), _UNSET)
+        self._base |= dict.fromkeys(
+            ("time zone", "umask", *PYTHONS, *LIBRARIES, "switches"), _UNSET
+        )
         self._base["environment"] = started_with()
         self._look().state = _UNKNOWN
 
@@ -123,7 +127,11 @@ class Process:
         self._watch()
         values = self._look().values
         return self._dump(
-            {name: self._table[name].pack(value, {}) for name, value in values.items() if not self._table[name].inherited}
+            {
+                name: self._table[name].pack(value, {})
+                for name, value in values.items()
+                if not self._table[name].inherited
+            }
         )
 
     def capture(self) -> bytes | None:
@@ -134,7 +142,8 @@ class Process:
         self._sample()
         self._assigned = frozenset(target.name for target in assigned())
         self._assigns_imported = any(target.imported for target in assigned())
-        self._names = vars(sys.modules["__main__"]).keys()  # a worker gets another one than it began with
+        # a worker gets another one than it began with
+        self._names = vars(sys.modules["__main__"]).keys()
         return self._state()
 
     def _state(self) -> bytes | None:
@@ -148,7 +157,9 @@ class Process:
         seen = self._look()
         if seen.state is _UNKNOWN:
             own = {name: value for name, value in seen.values.items() if value != self._base[name]}
-            packed = {name: self._table[name].pack(value, self._base[name]) for name, value in own.items()}
+            packed = {
+                name: self._table[name].pack(value, self._base[name]) for name, value in own.items()
+            }
             packed = {name: value for name, value in packed.items() if value != {}}
             seen.state = self._dump(packed) if packed else None
         return seen.state
@@ -156,7 +167,12 @@ class Process:
     def changed(self, state: bytes | None) -> bool:
         """See `grid.api.session.process_state`."""
         seen: _Seen | None = getattr(self._local, "seen", None)
-        if seen is None or seen.state is _UNKNOWN or not seen.holds(self._version) or (self._assigned and self._assigns(seen)):
+        if (
+            seen is None
+            or seen.state is _UNKNOWN
+            or not seen.holds(self._version)
+            or (self._assigned and self._assigns(seen))
+        ):
             return self._state() != state
         if self._switches and SWITCHES.read() != seen.values["switches"]:
             return self._state() != state
@@ -181,7 +197,9 @@ class Process:
         self._watch()
 
     def enter(self, state: bytes | None) -> None:
-        """See `grid.api.session.process_state`. Raises GridError if a setting can't be applied here."""
+        """See `grid.api.session.process_state`. Raises GridError if a setting can't be applied
+        here.
+        """
         if state != self._entered:
             values = self._load(state, self._base) if state is not None else {}
             self._target = self._base | values
@@ -189,7 +207,8 @@ class Process:
             self._entered = state
         self._apply(self._target)
         seen = self._look()
-        self._target, self._changes = dict(seen.values), seen.changes  # a time zone or a limit may come out a little differently
+        # a time zone or a limit may come out a little differently
+        self._target, self._changes = dict(seen.values), seen.changes
 
     @property
     def right(self) -> bool:
@@ -235,8 +254,13 @@ class Process:
         now = tuple(part.copy() if isinstance(part, list | dict) else part for part in glance())
         same_context, same_glance = seen.context == context, seen.glance == now
         for name, setting in self._table.items():
-            touched = seen.versions.get(name) != self._versions[name] or (setting.contextual and not same_context)
-            polled = name == "decimal" or (not same_glance and (setting.polled or name == "logging"))  # for `captureWarnings`
+            touched = seen.versions.get(name) != self._versions[name] or (
+                setting.contextual and not same_context
+            )
+            # for `captureWarnings`
+            polled = name == "decimal" or (
+                not same_glance and (setting.polled or name == "logging")
+            )
             if not touched and not polled:
                 continue
             seen.versions[name] = self._versions[name]
@@ -251,7 +275,9 @@ class Process:
 
     def _dump(self, packed: dict[str, Any]) -> bytes:
         """Pickle the system's settings and the others apart: see `_load`."""
-        system = {name: value for name, value in packed.items() if name in SYSTEMS and name != "signals"}
+        system = {
+            name: value for name, value in packed.items() if name in SYSTEMS and name != "signals"
+        }
         others = {name: value for name, value in packed.items() if name not in system}
         return pickle.dumps((self._dump_part(system), self._dump_part(others)), 5)
 
@@ -260,7 +286,13 @@ class Process:
             return cloud_dumps(packed)
         except Exception:
             loss = "tasks run without this process's {}, which"
-            return cloud_dumps({name: value for name, value in packed.items() if can_send(value, loss.format(name))})
+            return cloud_dumps(
+                {
+                    name: value
+                    for name, value in packed.items()
+                    if can_send(value, loss.format(name))
+                }
+            )
 
     # ---- changing --------------------------------------------------------------------------------
 
@@ -273,7 +305,10 @@ class Process:
         values: dict[str, Any] = {}
         for part in pickle.loads(data):
             self._apply(values)
-            values |= {name: self._table[name].unpack(value, base.get(name, {})) for name, value in pickle.loads(part).items()}
+            values |= {
+                name: self._table[name].unpack(value, base.get(name, {}))
+                for name, value in pickle.loads(part).items()
+            }
         return values
 
     def _apply(self, values: dict[str, Any]) -> None:
@@ -283,7 +318,9 @@ class Process:
                 try:
                     self._table[name].apply(value)
                 except Exception as error:
-                    raise GridError(f"this machine can't give the task its script's {name}: {error}") from error
+                    raise GridError(
+                        f"this machine can't give the task its script's {name}: {error}"
+                    ) from error
                 finally:
                     self._changed(name)
 
@@ -297,10 +334,13 @@ class Process:
             return
         self._modules = len(sys.modules)
         for path in list(self._setters):
-            if patches.is_loaded(path) and (name := self._setters.pop(path, None)):  # another thread may be here, too
-                if name in SYSTEMS or name in PYTHONS:  # another thread might read it between a notice and the change
+            # another thread may be here, too
+            if patches.is_loaded(path) and (name := self._setters.pop(path, None)):
+                # another thread might read it between a notice and the change
+                if name in SYSTEMS or name in PYTHONS:
                     patches.observe(path, after=functools.partial(self._set, name))
-                else:  # libraries search the stack for their caller, so they must find no frame of ours
+                # libraries search the stack for their caller, so they must find no frame of ours
+                else:
                     patches.notify(path, functools.partial(self._set, name))
 
     def _set(self, name: str, _call: patches.Call | None = None) -> None:

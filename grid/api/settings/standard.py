@@ -54,7 +54,9 @@ class Setting(NamedTuple):
     polled: bool = False
     """`glance` notices its changes, so a script's process doesn't patch its setters."""
     sampled: bool = False
-    """It is too slow to read at each submit. It is read at each new stage, and between a worker's tasks."""
+    """It is too slow to read at each submit. It is read at each new stage, and between a worker's
+    tasks.
+    """
 
 
 def glance() -> tuple[Any, ...]:
@@ -82,7 +84,8 @@ def glance() -> tuple[Any, ...]:
     )
 
 
-_TIME = vars(sys.modules["time"])  # the grid's own copy of this module has the values of when it was made
+# the grid's own copy of this module has the values of when it was made
+_TIME = vars(sys.modules["time"])
 _LOGGING = vars(logging)
 _DIALECTS = vars(_csv)["_dialects"]
 _field_size_limit = _csv.field_size_limit  # a worker patches it
@@ -120,10 +123,21 @@ def _pack_environment(value: Environment, base: Environment) -> Any:
     packed: dict[str, Any] = {}
     for key in sorted({**base, **value}):
         if value.get(key) != base.get(key):
-            name, text, known = os.fsdecode(key), os.fsdecode(value.get(key, b"")), os.fsdecode(base.get(key, b""))
+            name, text, known = (
+                os.fsdecode(key),
+                os.fsdecode(value.get(key, b"")),
+                os.fsdecode(base.get(key, b"")),
+            )
             pieces = text.split(known) if known and name in MACHINES_OWN else [text]
-            parts = [[paths.portable(part) for part in re.split(f"({os.pathsep})", piece)] for piece in pieces]
-            parts = [["".join(each)] if all(type(part) is str for part in each) else each for each in parts]  # see `set_sealed`
+            parts = [
+                [paths.portable(part) for part in re.split(f"({os.pathsep})", piece)]
+                for piece in pieces
+            ]
+            # see `set_sealed`
+            parts = [
+                ["".join(each)] if all(type(part) is str for part in each) else each
+                for each in parts
+            ]
             packed[name] = parts if key in value else None
     return packed
 
@@ -152,7 +166,8 @@ def _read_folder() -> str | None:
 
 def _apply_folder(path: str | None) -> None:
     if path is not None:
-        if paths.portable(path) is not path:  # below the job's own folders: the script may have made it
+        # below the job's own folders: the script may have made it
+        if paths.portable(path) is not path:
             os.makedirs(path, exist_ok=True)
         os.chdir(path)
 
@@ -191,7 +206,11 @@ class _Decimal:
     def __init__(self, context: decimal.Context) -> None:
         self.context = context.copy()
         self.context.clear_flags()
-        self.prec, self.rounding, self.traps = self.context.prec, self.context.rounding, self.context.traps
+        self.prec, self.rounding, self.traps = (
+            self.context.prec,
+            self.context.rounding,
+            self.context.traps,
+        )
 
     def __eq__(self, other: object) -> bool:
         return isinstance(other, _Decimal) and repr(other.context) == repr(self.context)
@@ -235,12 +254,15 @@ class _Apart:
 def _unpack_filters(packed: list[Any], _base: Any) -> list[Any]:
     filters = []
     for entry in packed:
-        with contextlib.suppress(ImportError, AttributeError):  # no task gives a warning whose category it can't import
+        # no task gives a warning whose category it can't import
+        with contextlib.suppress(ImportError, AttributeError):
             filters.append(pickle.loads(entry) if isinstance(entry, bytes) else entry)
     return filters
 
 
-SIGNALS = tuple(number for number in range(1, signal.NSIG) if number not in (signal.SIGKILL, signal.SIGSTOP))
+SIGNALS = tuple(
+    number for number in range(1, signal.NSIG) if number not in (signal.SIGKILL, signal.SIGSTOP)
+)
 SIGNALS_SENT = (signal.SIGALRM, signal.SIGVTALRM, signal.SIGPROF, signal.SIGUSR1, signal.SIGUSR2)
 """Signals that tasks send to themselves. Handlers of others stay with the script."""
 
@@ -264,7 +286,10 @@ class Handler:
 
 def _pack_signals(value: dict[int, Any], base: dict[int, Any]) -> dict[int, Any]:
     found = _pack_changed({number: value[number] for number in SIGNALS_SENT}, base)
-    return {number: Handler(part) if getattr(part, "__module__", "") == "__main__" else part for number, part in found.items()}
+    return {
+        number: Handler(part) if getattr(part, "__module__", "") == "__main__" else part
+        for number, part in found.items()
+    }
 
 
 def _apply_signals(value: dict[int, Any]) -> None:
@@ -273,7 +298,9 @@ def _apply_signals(value: dict[int, Any]) -> None:
             signal.signal(number, handler)
 
 
-LIMITS = tuple(sorted({value for name, value in vars(resource).items() if name.startswith("RLIMIT_")}))
+LIMITS = tuple(
+    sorted({value for name, value in vars(resource).items() if name.startswith("RLIMIT_")})
+)
 
 
 def _read_limits() -> dict[int, tuple[int, int]]:
@@ -286,7 +313,9 @@ def _apply_limits(value: dict[int, tuple[int, int]]) -> None:
             resource.setrlimit(number, limit)
 
 
-def _unpack_limits(packed: dict[int, tuple[int, int]], base: dict[int, tuple[int, int]]) -> dict[int, tuple[int, int]]:
+def _unpack_limits(
+    packed: dict[int, tuple[int, int]], base: dict[int, tuple[int, int]]
+) -> dict[int, tuple[int, int]]:
     """Within what the machine allows; no hard limit goes down, for it would stay down."""
     found = dict(base)
     for number, (soft, _) in packed.items():
@@ -318,12 +347,23 @@ def _read_stack_size(size: Callable[[int], int] = threading.stack_size) -> int:
 
 CSV_OWN = frozenset({"excel", "excel-tab", "unix"})
 """Dialects that the csv module registers itself."""
-CSV_FORMAT = ("delimiter", "doublequote", "escapechar", "lineterminator", "quotechar", "quoting", "skipinitialspace", "strict")
+CSV_FORMAT = (
+    "delimiter",
+    "doublequote",
+    "escapechar",
+    "lineterminator",
+    "quotechar",
+    "quoting",
+    "skipinitialspace",
+    "strict",
+)
 
 
 def _read_dialects() -> dict[str, dict[str, Any]]:
     names = sorted(set(_csv.list_dialects()) - CSV_OWN)
-    return {name: {part: getattr(_csv.get_dialect(name), part) for part in CSV_FORMAT} for name in names}
+    return {
+        name: {part: getattr(_csv.get_dialect(name), part) for part in CSV_FORMAT} for name in names
+    }
 
 
 def _apply_dialects(value: dict[str, dict[str, Any]]) -> None:
@@ -357,13 +397,28 @@ SYSTEMS: dict[str, Setting] = {
         pack=lambda value, _: paths.portable(value),
         inherited=True,
     ),
-    "path": Setting(lambda: list(sys.path), _apply_path, pack=_pack_path, unpack=_unpack_path, inherited=True, polled=True),
+    "path": Setting(
+        lambda: list(sys.path),
+        _apply_path,
+        pack=_pack_path,
+        unpack=_unpack_path,
+        inherited=True,
+        polled=True,
+    ),
     "arguments": Setting(
-        lambda: list(sys.argv), _apply_arguments, pack=lambda value, _: list(map(paths.portable, value)), polled=True
+        lambda: list(sys.argv),
+        _apply_arguments,
+        pack=lambda value, _: list(map(paths.portable, value)),
+        polled=True,
     ),
     "umask": Setting(processes.umask, os.umask, ("os.umask",), inherited=True),
     "limits": Setting(
-        _read_limits, _apply_limits, ("resource.setrlimit",), pack=_pack_changed, unpack=_unpack_limits, inherited=True
+        _read_limits,
+        _apply_limits,
+        ("resource.setrlimit",),
+        pack=_pack_changed,
+        unpack=_unpack_limits,
+        inherited=True,
     ),
     "priority": Setting(
         lambda: os.getpriority(os.PRIO_PROCESS, 0),
@@ -385,12 +440,24 @@ PYTHONS: dict[str, Setting] = {
     "recursion limit": Setting(sys.getrecursionlimit, sys.setrecursionlimit, polled=True),
     "stack size": Setting(_read_stack_size, threading.stack_size, ("threading.stack_size",)),
     "digits": Setting(sys.get_int_max_str_digits, sys.set_int_max_str_digits, polled=True),
-    "collector": Setting(lambda: (gc.isenabled(), gc.get_threshold()), _apply_collector, polled=True),
-    "decimal": Setting(lambda: _Decimal(getcontext()), lambda value: decimal.setcontext(value.context.copy()), polled=True),
+    "collector": Setting(
+        lambda: (gc.isenabled(), gc.get_threshold()), _apply_collector, polled=True
+    ),
+    "decimal": Setting(
+        lambda: _Decimal(getcontext()),
+        lambda value: decimal.setcontext(value.context.copy()),
+        polled=True,
+    ),
     "socket timeout": Setting(socket.getdefaulttimeout, socket.setdefaulttimeout, polled=True),
     "csv field size": Setting(_field_size_limit, _field_size_limit, polled=True),
     "csv dialects": Setting(_read_dialects, _apply_dialects, polled=True),
-    "warnings": Setting(lambda: list(warnings.filters), _apply_filters, pack=_pack_filters, unpack=_unpack_filters, polled=True),
+    "warnings": Setting(
+        lambda: list(warnings.filters),
+        _apply_filters,
+        pack=_pack_filters,
+        unpack=_unpack_filters,
+        polled=True,
+    ),
     "names of levels": Setting(logging.getLevelNamesMapping, _apply_levels, polled=True),
     "log records": Setting(logging.getLogRecordFactory, logging.setLogRecordFactory, polled=True),
     "logging": Setting(

@@ -28,16 +28,26 @@ class Switch(NamedTuple):
 
 
 def _jax(name: str, default: Any) -> Switch:
-    return Switch(default, lambda jax: getattr(jax.config, name), lambda jax, value: jax.config.update(name, value))
+    return Switch(
+        default,
+        lambda jax: getattr(jax.config, name),
+        lambda jax, value: jax.config.update(name, value),
+    )
 
 
 def _keyword(getter: str, setter: str, name: str, default: Any) -> Switch:
     return Switch(
-        default, lambda module: getattr(module, getter)()[name], lambda module, value: getattr(module, setter)(**{name: value})
+        default,
+        lambda module: getattr(module, getter)()[name],
+        lambda module, value: getattr(module, setter)(**{name: value}),
     )
 
 
-_JAX: Final = {"jax_enable_x64": False, "jax_debug_nans": False, "jax_default_matmul_precision": None}
+_JAX: Final = {
+    "jax_enable_x64": False,
+    "jax_debug_nans": False,
+    "jax_default_matmul_precision": None,
+}
 _SKLEARN: Final = {"transform_output": "default", "enable_metadata_routing": False}
 
 KNOWN: Final = {
@@ -47,16 +57,29 @@ KNOWN: Final = {
             lambda torch: str(torch.get_default_dtype()).removeprefix("torch."),
             lambda torch, name: torch.set_default_dtype(getattr(torch, name)),
         ),
-        "gradients": Switch(True, lambda torch: torch.is_grad_enabled(), lambda torch, on: torch.set_grad_enabled(on)),
+        "gradients": Switch(
+            True,
+            lambda torch: torch.is_grad_enabled(),
+            lambda torch, on: torch.set_grad_enabled(on),
+        ),
         "deterministic algorithms": Switch(
-            0, lambda torch: torch.get_deterministic_debug_mode(), lambda torch, mode: torch.set_deterministic_debug_mode(mode)
+            0,
+            lambda torch: torch.get_deterministic_debug_mode(),
+            lambda torch, mode: torch.set_deterministic_debug_mode(mode),
         ),
     },
     "jax": {name: _jax(name, default) for name, default in _JAX.items()},
     "keras": {
-        "floatx": Switch("float32", lambda keras: keras.backend.floatx(), lambda keras, name: keras.backend.set_floatx(name))
+        "floatx": Switch(
+            "float32",
+            lambda keras: keras.backend.floatx(),
+            lambda keras, name: keras.backend.set_floatx(name),
+        )
     },
-    "sklearn": {name: _keyword("get_config", "set_config", name, default) for name, default in _SKLEARN.items()},
+    "sklearn": {
+        name: _keyword("get_config", "set_config", name, default)
+        for name, default in _SKLEARN.items()
+    },
     "xarray": {
         "arithmetic_join": _keyword("get_options", "set_options", "arithmetic_join", "inner"),
         "keep_attrs": _keyword("get_options", "set_options", "keep_attrs", "default"),
@@ -65,7 +88,9 @@ KNOWN: Final = {
         "configuration": Switch(
             False,
             lambda structlog: structlog.is_configured() and structlog.get_config(),
-            lambda structlog, options: structlog.configure(**options) if options else structlog.reset_defaults(),
+            lambda structlog, options: (
+                structlog.configure(**options) if options else structlog.reset_defaults()
+            ),
         )
     },
 }
@@ -84,7 +109,8 @@ def _read() -> dict[Key, Any]:
         for name, switch in switches.items() if module in sys.modules else ():
             try:
                 value = switch.get(sys.modules[module])
-            except (AttributeError, KeyError):  # it isn't loaded to the end, or this version lacks the switch
+            # it isn't loaded to the end, or this version lacks the switch
+            except (AttributeError, KeyError):
                 continue
             if value != switch.default:
                 found[module, name] = value
@@ -101,7 +127,11 @@ def _apply(values: dict[Key, Any]) -> None:
 
 
 def _pack(values: dict[Key, Any], _base: Any) -> list[tuple[Key, Any]]:
-    return [(key, value) for key, value in values.items() if can_send(value, f"tasks run without {key[0]}'s {key[1]}, which")]
+    return [
+        (key, value)
+        for key, value in values.items()
+        if can_send(value, f"tasks run without {key[0]}'s {key[1]}, which")
+    ]
 
 
 SWITCHES: Final = Setting(_read, _apply, pack=_pack, unpack=lambda packed, _: dict(packed))

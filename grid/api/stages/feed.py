@@ -51,13 +51,20 @@ def start(stage: MapStage, iterables: tuple[Iterable[Any], ...]) -> None:
         work: Any = lambda: _feed_sequences(stage, sequences, rest, None)  # noqa: E731
     else:
         try:
-            iterator = iter(iterables[0]) if len(iterables) == 1 else iter(zip(*iterables, strict=False))
+            iterator = (
+                iter(iterables[0]) if len(iterables) == 1 else iter(zip(*iterables, strict=False))
+            )
         except BaseException:
             stage.cancel("its input can't be iterated")
             raise
         work = lambda: _feed_iterator(stage, iterator)  # noqa: E731
     context = contextvars.copy_context()
-    if stage.session.start_thread(f"grid-feed-{stage.number}", lambda: context.run(_run, stage, work)) is None:
+    if (
+        stage.session.start_thread(
+            f"grid-feed-{stage.number}", lambda: context.run(_run, stage, work)
+        )
+        is None
+    ):
         context.run(_run, stage, work)
 
 
@@ -85,12 +92,19 @@ def _as_sequence(iterable: Any) -> Sequence[Any] | None:
         return iterable  # type: ignore[no-any-return]
     if kind in _SIZED and len(iterable) <= _COPY_ITEMS_MAX:
         return tuple(iterable)
-    if kind.__module__ == "numpy" and kind.__name__ == "ndarray" and iterable.ndim and not iterable.dtype.hasobject:
+    if (
+        kind.__module__ == "numpy"
+        and kind.__name__ == "ndarray"
+        and iterable.ndim
+        and not iterable.dtype.hasobject
+    ):
         return iterable  # type: ignore[no-any-return]
     return None
 
 
-def _feed_sequences(stage: MapStage, sequences: list[Sequence[Any]], position: int, deadline: float | None) -> int:
+def _feed_sequences(
+    stage: MapStage, sequences: list[Sequence[Any]], position: int, deadline: float | None
+) -> int:
     """Feed from `position` on; return -1 when all is sent, at the deadline where to go on."""
     single = sequences[0] if len(sequences) == 1 else None
     as_slices = single is not None and type(single) not in (list, tuple) and _slices_well(single)
@@ -98,7 +112,9 @@ def _feed_sequences(stage: MapStage, sequences: list[Sequence[Any]], position: i
     if as_slices and not isinstance(single, range):
         step = max(1, SEGMENT_BYTES * 3 // 4 // _row_bytes(single))
     while not stage.over:
-        if not _may_go_on(stage, wait=deadline is None) or (deadline is not None and time.monotonic() > deadline):
+        if not _may_go_on(stage, wait=deadline is None) or (
+            deadline is not None and time.monotonic() > deadline
+        ):
             return position
         ahead = stage.recorded or step
         if single is not None:
@@ -123,7 +139,9 @@ def _feed_sequences(stage: MapStage, sequences: list[Sequence[Any]], position: i
     return -1
 
 
-def _feed_chunk(stage: MapStage, chunk: Sequence[Any], position: int, deadline: float | None) -> int:
+def _feed_chunk(
+    stage: MapStage, chunk: Sequence[Any], position: int, deadline: float | None
+) -> int:
     for item in chunk:
         stage.add(item)
         position += 1
@@ -196,6 +214,11 @@ def _may_go_on(stage: MapStage, wait: bool) -> bool:
         return False
     stage.session.wait(
         stage.changed,
-        lambda: stage.over or not (stage.held or (stage.reading and stage.sent - stage.delivered > AHEAD_TASKS_MAX)),
+        lambda: (
+            stage.over
+            or not (
+                stage.held or (stage.reading and stage.sent - stage.delivered > AHEAD_TASKS_MAX)
+            )
+        ),
     )
     return not stage.over

@@ -113,7 +113,10 @@ class OrderedFuture(concurrent.futures.Future[Any]):
             try:
                 callback(self)
             except BaseException as error:
-                if not isinstance(error, Exception) and threading.current_thread() is threading.main_thread():
+                if (
+                    not isinstance(error, Exception)
+                    and threading.current_thread() is threading.main_thread()
+                ):
                     raise
                 LOGGER.exception("exception calling callback for %r", self)
 
@@ -141,7 +144,11 @@ class OrderedFuture(concurrent.futures.Future[Any]):
             # `concurrent.futures.wait` asks only whether there is an error. It holds the locks of
             # all its futures meanwhile, and the reader may need those, so nothing may wait here.
             outcome = self._outcome
-            return TaskError("the task failed") if outcome is not None and outcome.failed else self._exception
+            return (
+                TaskError("the task failed")
+                if outcome is not None and outcome.failed
+                else self._exception
+            )
         error = self.load()
         task_output.show((self.call, 0))
         return error

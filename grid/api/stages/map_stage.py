@@ -126,7 +126,9 @@ class MapStage(Stage):
             if not cuts:
                 full = writer.size >= SEGMENT_BYTES or writer.count >= SEGMENT_TASKS_MAX
             else:  # where an earlier run cut, or sooner if the segment grows large
-                full = writer.count >= cuts[0] or writer.size >= min(2 * SEGMENT_BYTES, before + SEGMENT_BYTES)
+                full = writer.count >= cuts[0] or writer.size >= min(
+                    2 * SEGMENT_BYTES, before + SEGMENT_BYTES
+                )
             if full:
                 self._cut()
                 self.send_soon()
@@ -138,7 +140,9 @@ class MapStage(Stage):
             return max(0, self._cuts[0] - self._writer.count) if self._cuts else 0
 
     def add_batch(self, items: Sequence[Any], is_last: bool) -> int:
-        """Add a segment of items that can't change; return its bytes. The last one goes with `closed`."""
+        """Add a segment of items that can't change; return its bytes. The last one goes with
+        `closed`.
+        """
         with self._lock:
             if self._writer.count:
                 self._cut()
@@ -178,12 +182,18 @@ class MapStage(Stage):
             shared = bool(self._segments) and len(self._segments[-1][0]) > 1
             if self.held and not shared:
                 return
-            if shared or self._segment_bytes >= PAGE_BYTES or time.monotonic() - self._flushed_at > FLUSH_S:
+            if (
+                shared
+                or self._segment_bytes >= PAGE_BYTES
+                or time.monotonic() - self._flushed_at > FLUSH_S
+            ):
                 self._send_page(cut=False)
 
     # ---- what arrives ----------------------------------------------------------------------------
 
-    def on_result(self, lo: int, hi: int, body: bytes | bytearray, path: str, skip: int = 0) -> None:
+    def on_result(
+        self, lo: int, hi: int, body: bytes | bytearray, path: str, skip: int = 0
+    ) -> None:
         size = len(body)
         if path:
             with contextlib.suppress(OSError), open(path, "rb") as file:
@@ -196,7 +206,9 @@ class MapStage(Stage):
     def on_failure(self, failure: wire.Failure, body: bytes | bytearray) -> None:
         error = Failure(failure, body)
         self._first_failure = self._first_failure or error
-        self._arrive(Arrived(failure.index, 1, body if serialize.has_files(body) else b"", error=error))
+        self._arrive(
+            Arrived(failure.index, 1, body if serialize.has_files(body) else b"", error=error)
+        )
 
     def _arrive(self, arrived: Arrived) -> None:
         with self.changed:
@@ -241,7 +253,15 @@ class MapStage(Stage):
             if hi < 0 or self.total is None or hi >= self.total or hi - lo > 1:
                 self._end(concurrent.futures.CancelledError(f"{self.name} was cancelled"))
             else:
-                self._arrive(Arrived(lo, 1, error=Outcome(error=concurrent.futures.CancelledError(f"{self.name} was cancelled"))))
+                self._arrive(
+                    Arrived(
+                        lo,
+                        1,
+                        error=Outcome(
+                            error=concurrent.futures.CancelledError(f"{self.name} was cancelled")
+                        ),
+                    )
+                )
 
     def fail(self, error: GridError) -> None:
         self._end(error)
@@ -429,6 +449,8 @@ class MapStage(Stage):
         if self._lost is not None:
             raise self._lost
         if self._failed or self.input_error not in (None, self.session.error):
-            first = self.input_error if self._first_failure is None else self._first_failure.load(0)[1]
+            first = (
+                self.input_error if self._first_failure is None else self._first_failure.load(0)[1]
+            )
             report_unread(self._failed, self.name, first)
             self._failed, self.input_error = 0, None  # `finish` may be called again

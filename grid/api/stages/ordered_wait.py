@@ -39,7 +39,11 @@ def _settled(future: Any) -> int:
     return number
 
 
-def wait(fs: Iterable[Any], timeout: float | None = None, return_when: str = concurrent.futures.ALL_COMPLETED) -> Any:
+def wait(
+    fs: Iterable[Any],
+    timeout: float | None = None,
+    return_when: str = concurrent.futures.ALL_COMPLETED,
+) -> Any:
     """As concurrent.futures.wait; FIRST_COMPLETED returns only the future that was done first."""
     futures = set(fs)
     result = _standard_wait(futures, timeout, return_when)
@@ -57,7 +61,9 @@ def wait(fs: Iterable[Any], timeout: float | None = None, return_when: str = con
 def as_completed(fs: Iterable[Any], timeout: float | None = None) -> Iterator[Any]:
     """As concurrent.futures.as_completed; the grid's futures come in the order of completion."""
     futures = set(fs)
-    if not all(isinstance(future, GridFuture) and not future.waits_in_session for future in futures):
+    if not all(
+        isinstance(future, GridFuture) and not future.waits_in_session for future in futures
+    ):
         return _standard_as_completed(futures, timeout)
     done = _Waiter()
     with _base._AcquireFutures(futures):  # none of them ends meanwhile
@@ -70,7 +76,9 @@ def as_completed(fs: Iterable[Any], timeout: float | None = None) -> Iterator[An
 
 
 class _Waiter(queue.SimpleQueue[Any]):
-    """A queue that futures put themselves into when they are done (see concurrent.futures._base)."""
+    """A queue that futures put themselves into when they are done (see
+    concurrent.futures._base).
+    """
 
     add_result = add_exception = add_cancelled = queue.SimpleQueue.put
 
@@ -79,7 +87,11 @@ def _taken(done: queue.SimpleQueue[Any], total: int, timeout: float | None) -> I
     deadline = None if timeout is None else time.monotonic() + timeout
     for left in range(total, 0, -1):
         try:
-            found = [done.get(timeout=None if deadline is None else max(0.0, deadline - time.monotonic()))]
+            found = [
+                done.get(
+                    timeout=None if deadline is None else max(0.0, deadline - time.monotonic())
+                )
+            ]
         except queue.Empty:
             raise TimeoutError(f"{left} (of {total}) futures unfinished") from None
         yield found.pop()  # nothing here keeps it alive

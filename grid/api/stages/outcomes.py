@@ -74,14 +74,20 @@ class Values(Outcome):
     def load(self, index: int) -> tuple[Any, BaseException | None]:
         if self._values is None and not self._singly:
             try:
-                self._values = list(serialize.load_results(self._data, self._lo + self._offset, self._hi + self._offset))
+                self._values = list(
+                    serialize.load_results(
+                        self._data, self._lo + self._offset, self._hi + self._offset
+                    )
+                )
                 self._data = b""
             except Exception:  # One value can't be unpickled, and the others must not suffer.
                 self._singly = True
         if self._values is not None:
             return self._values[index - self._lo], None
         try:
-            return serialize.load_results(self._data, index + self._offset, index + self._offset + 1)[0], None
+            return serialize.load_results(
+                self._data, index + self._offset, index + self._offset + 1
+            )[0], None
         except Exception as error:
             return None, error
 
@@ -93,7 +99,11 @@ class Values(Outcome):
 def _exception_of(failure: wire.Failure, body: bytes | bytearray) -> BaseException:
     error = serialize.load_exception(body)
     if error is not None:
-        if error.__cause__ is not None or error.__context__ is not None or error.__suppress_context__:
+        if (
+            error.__cause__ is not None
+            or error.__context__ is not None
+            or error.__suppress_context__
+        ):
             return error  # It says itself what led to it.
     else:
         text = failure.message

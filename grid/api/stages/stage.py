@@ -70,9 +70,12 @@ class Stage(open_stages.Stage):
         self._flushed_at = 0.0
         self._settled = 0
         self._credit = 0
-        self._credit_lock = RLock()  # its own: a caller that submits would be held up for each result
+        # its own: a caller that submits would be held up for each result
+        self._credit_lock = RLock()
         self._cuts: deque[int] = deque()
-        """How many tasks the next segments lack to be as in an earlier run, as far as that is known."""
+        """How many tasks the next segments lack to be as in an earlier run, as far as that is
+        known.
+        """
         self.number = session.open_stage(self, fn, name, ordered, options, kind)
 
     # ---- sending (under the lock) ----------------------------------------------------------------
@@ -84,7 +87,10 @@ class Stage(open_stages.Stage):
             parts, length = writer.finish()
             if writer.reads and len(self._reads) < PAGE_READS_MAX:
                 first = self._flushed + sum(count for _, _, count, _ in self._segments)
-                self._reads += [(first + read[0], *read[1:]) for read in writer.reads[: PAGE_READS_MAX - len(self._reads)]]
+                self._reads += [
+                    (first + read[0], *read[1:])
+                    for read in writer.reads[: PAGE_READS_MAX - len(self._reads)]
+                ]
             self._segments.append((parts, length, writer.count, writer.refs))
             self._segment_bytes += length
             self._writer = serialize.SegmentWriter(self._kind, self._table)
@@ -103,7 +109,9 @@ class Stage(open_stages.Stage):
             return
         self._segments = []
         size, self._segment_bytes = self._segment_bytes, 0
-        buffers, lengths, counts, named = zip(*segments, strict=True) if segments else ((), (), (), ())
+        buffers, lengths, counts, named = (
+            zip(*segments, strict=True) if segments else ((), (), (), ())
+        )
         parts = [*chain.from_iterable(buffers)]
         refs: tuple[tuple[str, ...], ...] = ()
         if self._function_refs or any(named):
@@ -117,14 +125,20 @@ class Stage(open_stages.Stage):
             shared = bool(path)
             try:
                 path = path or self.session.requests.spool(parts)
-            except GridError as error:  # Pages are consecutive, so the stage can't go on without this one.
+            # Pages are consecutive, so the stage can't go on without this one.
+            except GridError as error:
                 self.fail(error)
                 self.session.close_stage(self)
                 self.session.send(wire.Cancel(self.number, 0, -1, str(error)))
                 raise
-            self.session.send(wire.Page(self.number, first, counts, lengths, refs, path, final, shared, reads))
+            self.session.send(
+                wire.Page(self.number, first, counts, lengths, refs, path, final, shared, reads)
+            )
         else:
-            self.session.send(wire.Page(self.number, first, counts, lengths, refs, "", final, False, reads), *parts)
+            self.session.send(
+                wire.Page(self.number, first, counts, lengths, refs, "", final, False, reads),
+                *parts,
+            )
         if final:
             self.total = self._flushed
 

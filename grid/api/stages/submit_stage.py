@@ -41,11 +41,24 @@ class SubmitStage(Stage):
     """Calls of one function that were submitted one by one."""
 
     def __init__(
-        self, session: Session, function: Callable[..., Any], args: tuple[Any, ...], name: str, options: wire.Options
+        self,
+        session: Session,
+        function: Callable[..., Any],
+        args: tuple[Any, ...],
+        name: str,
+        options: wire.Options,
     ) -> None:
         """`args`: all arguments of the first call."""
         self._futures: dict[int, GridFuture] = {}
-        super().__init__(session, function, tuple([arg] for arg in args), name, False, options, segment_format.CALL)
+        super().__init__(
+            session,
+            function,
+            tuple([arg] for arg in args),
+            name,
+            False,
+            options,
+            segment_format.CALL,
+        )
         self._table.watch(Captures)
         self._first_at = 0.0
         session.flusher.start()
@@ -60,7 +73,9 @@ class SubmitStage(Stage):
         return self._table.changed()
 
     def submit(self, future: GridFuture, args: tuple[Any, ...], kwargs: dict[str, Any]) -> bool:
-        """Freeze the arguments and send the future's call soon. Return False if the stage is closed."""
+        """Freeze the arguments and send the future's call soon. Return False if the stage is
+        closed.
+        """
         if self.session.callers is not None:
             self.session.callers.note(self.number)
         item = pickle_call(args, kwargs, self._table)
@@ -106,20 +121,28 @@ class SubmitStage(Stage):
             self.session.flusher.soon(self)
         return True
 
-    def on_result(self, lo: int, hi: int, body: bytes | bytearray, path: str, skip: int = 0) -> None:
+    def on_result(
+        self, lo: int, hi: int, body: bytes | bytearray, path: str, skip: int = 0
+    ) -> None:
         data = open_results(self.session.requests, body, path)
         self._give_credit(len(data))
-        self._complete(range(lo, hi), self._arrive_files(lo, hi, data, skip) or Values(data, skip, lo, hi))
+        self._complete(
+            range(lo, hi), self._arrive_files(lo, hi, data, skip) or Values(data, skip, lo, hi)
+        )
 
     def on_failure(self, failure: wire.Failure, body: bytes | bytearray) -> None:
         index = failure.index
-        self._complete((index,), self._arrive_files(index, index + 1, body, 0) or Failure(failure, body))
+        self._complete(
+            (index,), self._arrive_files(index, index + 1, body, 0) or Failure(failure, body)
+        )
 
     def on_cancelled(self, lo: int, hi: int) -> None:
         self._complete(range(lo, hi), CANCELLED)
 
     def _arrive_files(self, lo: int, hi: int, data: wire.Buffer, skip: int) -> Outcome | None:
-        """Put the files of tasks [lo, hi) in place. If that fails, return the error for their futures."""
+        """Put the files of tasks [lo, hi) in place. If that fails, return the error for their
+        futures.
+        """
         try:
             for position, found in serialize.files_in(data).items():
                 index = lo + position - skip
@@ -131,7 +154,9 @@ class SubmitStage(Stage):
 
     def _complete(self, indexes: Sequence[int], outcome: Outcome) -> None:
         futures = self._futures
-        self.session.callbacks.complete([future for future in map(futures.get, indexes) if future is not None], outcome)
+        self.session.callbacks.complete(
+            [future for future in map(futures.get, indexes) if future is not None], outcome
+        )
         for index in indexes:
             futures.pop(index, None)
         if not futures:
@@ -183,7 +208,8 @@ class SubmitStage(Stage):
 
     def _wait_for_calls(self) -> None:
         self.flush()
-        while (self._writer.count or self._segments) and not self.over:  # The peer wants no pages for now.
+        # The peer wants no pages for now.
+        while (self._writer.count or self._segments) and not self.over:
             self.session.wait(self.changed, lambda: not self.held or self.over)
             self.flush()
         self.session.wait(self.changed, lambda: not self._futures)

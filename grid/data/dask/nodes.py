@@ -35,14 +35,17 @@ class Numbers:
 def function_name(node: Any) -> str:
     """Return the full name of what a node calls, to know it without importing its module."""
     function = getattr(node, "func", None)
-    if type(function) is functools.partial and isinstance(function.func, type):  # as partd's formats are
+    # as partd's formats are
+    if type(function) is functools.partial and isinstance(function.func, type):
         function = function.func
     named = function if isinstance(getattr(function, "__qualname__", None), str) else type(function)
     return f"{getattr(named, '__module__', '')}.{getattr(named, '__qualname__', '')}"
 
 
 def anonymous(node: Any, number: Numbers, share: Callable[[Any], Any]) -> Any:
-    """Return an equal node whose keys are numbers, and whose constants have gone through `share`."""
+    """Return an equal node whose keys are numbers, and whose constants have gone through
+    `share`.
+    """
     if isinstance(node, TaskRef | Alias):
         return Alias(number(node.target if isinstance(node, Alias) else node.key))
     if not isinstance(node, Task):
@@ -71,6 +74,10 @@ def _fused(node: Any, number: Numbers, share: Callable[[Any], Any]) -> Any:
     given = dict(zip(names, args, strict=True))
     inner = Numbers()
     inner(result)
-    steps = {inner(key): anonymous(graph[key], inner, share) for key in inner.keys if key not in given}
-    inputs = {inner(key): anonymous(given[key], number, share) for key in inner.keys if key in given}
+    steps = {
+        inner(key): anonymous(graph[key], inner, share) for key in inner.keys if key not in given
+    }
+    inputs = {
+        inner(key): anonymous(given[key], number, share) for key in inner.keys if key in given
+    }
     return Task(None, node.func, steps, 0, tuple(inputs), *inputs.values())

@@ -1,4 +1,6 @@
-"""The results of one graph's nodes. A stored one frees its disk space when no key stands for it any more."""
+"""The results of one graph's nodes. A stored one frees its disk space when no key stands for it any
+more.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +20,8 @@ class Results(dict[Any, Any]):
     """Dask's loop sets each key once, and deletes it when all nodes that read it are done."""
 
     def __init__(self) -> None:
-        self._keys: Counter[int] = Counter()  # by a Ref's identity: an alias has the same, an equal result another
+        # by a Ref's identity: an alias has the same, an equal result another
+        self._keys: Counter[int] = Counter()
         self._loaded: list[grid.Ref[Any]] = []
         self._free: list[grid.Ref[Any]] = []
         self._shuffled: dict[int, Written] = {}
@@ -40,7 +43,9 @@ class Results(dict[Any, Any]):
             self._free.clear()
 
     def load(self, value: Any) -> Any:
-        """Return a result for the script. It is never freed: a script that runs again loads it again."""
+        """Return a result for the script. It is never freed: a script that runs again loads it
+        again.
+        """
         self._loaded += _refs(value)
         self._keys.update(map(id, _refs(value)))
         return load(value)
@@ -49,7 +54,9 @@ class Results(dict[Any, Any]):
         """Free the rest, once the script has loaded what it asked for."""
         for key in list(self):
             del self[key]
-        self._free += (grid.Ref(name, size) for written in self._shuffled.values() for _, name, size in written)
+        self._free += (
+            grid.Ref(name, size) for written in self._shuffled.values() for _, name, size in written
+        )
         grid.discard(*self._free)
 
 

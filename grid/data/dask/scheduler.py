@@ -27,7 +27,9 @@ from grid.data.sharing import LARGE_BYTES, Parts, Sharing, Stored, each, is_coll
 
 AHEAD_TASKS_MAX = 16_384
 """Submitted and not done: enough for any grid to steal from."""
-_JOINS = frozenset({"dask.dataframe.core._concat", "dask.array.core.finalize", "dask.array.core.concatenate3"})
+_JOINS = frozenset(
+    {"dask.dataframe.core._concat", "dask.array.core.finalize", "dask.array.core.concatenate3"}
+)
 """They make one value of all partitions, which need not fit in a task's memory."""
 _OPTIONS = tuple(inspect.signature(grid.options).parameters)
 
@@ -48,13 +50,18 @@ def _leave(value: Any) -> Any:
 def get(graph: Any, keys: Any, num_workers: int | None = None, **options: Any) -> Any:
     """See `grid.dask`."""
     calls = grid.options(**{name: options.pop(name) for name in _OPTIONS if name in options})
-    graph = convert_legacy_graph(dict(graph if isinstance(graph, Mapping) else graph.__dask_graph__()))
+    graph = convert_legacy_graph(
+        dict(graph if isinstance(graph, Mapping) else graph.__dask_graph__())
+    )
     run = _Run(graph, list(flatten([keys])), calls)
     limit = num_workers or config.get("num_workers", None) or AHEAD_TASKS_MAX
-    if config.get("cache", None) is None and "dask.cache" not in sys.modules:  # a cache keeps results for later graphs
+    # a cache keeps results for later graphs
+    if config.get("cache", None) is None and "dask.cache" not in sys.modules:
         options.setdefault("cache", run.results)
     try:
-        found = run.loaded(keys, get_async(run.submit, limit, graph, keys, **{**options, "chunksize": 1}))
+        found = run.loaded(
+            keys, get_async(run.submit, limit, graph, keys, **{**options, "chunksize": 1})
+        )
     finally:
         for future in list(run.running):
             future.cancel()
@@ -93,7 +100,11 @@ class _Run:
 
     def loaded(self, keys: Any, values: Any) -> Any:
         """Return the results of nested lists of keys, as nested tuples."""
-        return tuple(map(self.loaded, keys, values)) if isinstance(keys, list) else self.results.load(values)
+        return (
+            tuple(map(self.loaded, keys, values))
+            if isinstance(keys, list)
+            else self.results.load(values)
+        )
 
     def submit(self, _execute: Any, batch: list[Any]) -> _Outcome:
         """Begin one node, which comes in the form that `get_async` has for pools."""
@@ -112,7 +123,9 @@ class _Run:
                 future.set_result(sent.value)
             else:
                 inputs = Parts([self._sharing.share(data[name]) for name in number.keys])
-                future = self._calls.submit(dask_task, self._number(key), sent, inputs, key not in self._read_whole)
+                future = self._calls.submit(
+                    dask_task, self._number(key), sent, inputs, key not in self._read_whole
+                )
         self.running[future] = None
         return _Outcome(key, future, self.running)
 

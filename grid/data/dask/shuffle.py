@@ -20,11 +20,15 @@ import grid
 from grid.api.refs import get_shared
 
 BLOB_BYTES_MIN = 4 << 20
-"""Smaller shares of neighbouring readers lie in one blob, or there would be one for each pair of tasks."""
+"""Smaller shares of neighbouring readers lie in one blob, or there would be one for each pair of
+tasks.
+"""
 
 
 class Written(list[tuple[int, str, int]]):
-    """One writer's blobs: the last reader, name and size of each. As Refs, all would be fetched for each reader."""
+    """One writer's blobs: the last reader, name and size of each. As Refs, all would be fetched for
+    each reader.
+    """
 
 
 class _Partd:
@@ -78,7 +82,9 @@ def _pieces(writers: list[Written], reader: int, copy: bool) -> Iterator[Any]:
             yield from (ref.get(copy=True) if copy else get_shared(ref)).get(reader, ())
 
 
-def _read_frame(_collect: Any, _folder: None, reader: int, empty: Any, writers: list[Written]) -> Any:
+def _read_frame(
+    _collect: Any, _folder: None, reader: int, empty: Any, writers: list[Written]
+) -> Any:
     from dask.dataframe.dispatch import concat
 
     pieces = list(_pieces(writers, reader, copy=False))
@@ -87,7 +93,9 @@ def _read_frame(_collect: Any, _folder: None, reader: int, empty: Any, writers: 
     return pieces[0].copy() if pieces else empty
 
 
-def _read_bag(collect: Any, grouper: Any, reader: int, _folder: None, writers: list[Written]) -> Any:
+def _read_bag(
+    collect: Any, grouper: Any, reader: int, _folder: None, writers: list[Written]
+) -> Any:
     items = [item for piece in _pieces(writers, reader, copy=True) for item in piece]
     return collect(grouper, reader, _Partd(items), None)
 

@@ -24,8 +24,12 @@ def main(text: str, tables: dict[str, list[str]], form: str, path: str) -> int:
             Path(path).write_text(f"{result.preview(TERMINAL_ROWS)}{more}\n", "utf-8")
         else:
             query.sql(text, **sources).write(path, form)
-    except (GridError, OSError, NotImplementedError) as error:  # the last: a type that the format can't hold
-        text = "".join(char if char.isprintable() or char in "\n\t" else repr(char)[1:-1] for char in str(error))
+    # the last: a type that the format can't hold
+    except (GridError, OSError, NotImplementedError) as error:
+        text = "".join(
+            char if char.isprintable() or char in "\n\t" else repr(char)[1:-1]
+            for char in str(error)
+        )
         print(f"error: {text}", file=sys.stderr)  # it may quote a cell
         return 1
     except KeyboardInterrupt:

@@ -18,16 +18,24 @@ _NAME = r'(?:"(?:[^"]|"")*"|[^\s".,]+)'
 
 
 class SqlError(GridError):
-    """A query is wrong, or its data doesn't fit it. The message points at the word if there is one."""
+    """A query is wrong, or its data doesn't fit it. The message points at the word if there is
+    one.
+    """
 
 
 def at(message: str, text: str, start: int, end: int) -> SqlError:
     """Return an error that shows the query's line, with characters `[start, end)` underlined."""
     before, after = text[:start].rpartition("\n")[2], text[start:].partition("\n")[0]
     number = text.count("\n", 0, start) + 1
-    lead = f"  line {number}: {'…' * (len(before) > CONTEXT_CHARS)}{before[-CONTEXT_CHARS:]}".replace("\t", " ")
+    lead = (
+        f"  line {number}: {'…' * (len(before) > CONTEXT_CHARS)}{before[-CONTEXT_CHARS:]}".replace(
+            "\t", " "
+        )
+    )
     width = max(1, min(end - start, len(after)))
-    return SqlError(f"{message}\n{lead}{after[: width + CONTEXT_CHARS]}\n{' ' * len(lead)}{'^' * width}")
+    return SqlError(
+        f"{message}\n{lead}{after[: width + CONTEXT_CHARS]}\n{' ' * len(lead)}{'^' * width}"
+    )
 
 
 def at_word(message: str, text: str, word: str) -> SqlError:
@@ -39,32 +47,61 @@ def at_word(message: str, text: str, word: str) -> SqlError:
 def explained(error: BaseException, text: str) -> SqlError:
     """Return what DataFusion said about this query, for people."""
     said = " ".join(_PREFIXES.sub("", str(error)).partition("Candidate functions:")[0].split())
-    if found := re.match(r'(?:Parser|Tokenizer)Error\("(.*?)(?: at Line: (\d+), Column: (\d+))?"\)', said):
+    if found := re.match(
+        r'(?:Parser|Tokenizer)Error\("(.*?)(?: at Line: (\d+), Column: (\d+))?"\)', said
+    ):
         start = len(text.rstrip())
         if found[2]:
-            start = sum(len(line) + 1 for line in text.split("\n")[: int(found[2]) - 1]) + int(found[3]) - 1
+            start = (
+                sum(len(line) + 1 for line in text.split("\n")[: int(found[2]) - 1])
+                + int(found[3])
+                - 1
+            )
         end = next((token.end for token in tokens(text) if token.start == start), start)
-        words = found[1].replace("Expected:", "expected").replace("found: EOF", "found the end").replace("found:", "found")
+        words = (
+            found[1]
+            .replace("Expected:", "expected")
+            .replace("found: EOF", "found the end")
+            .replace("found:", "found")
+        )
         return at("syntax error: " + words.replace('\\"', '"'), text, start, end)
     if found := re.match(rf"No field named ((?:{_NAME}\.)*({_NAME}))", said):
         word = found[2].strip('"')
-        valid = [name.strip('"') for name in re.findall(rf"({_NAME})(?:, |\.$)", said.partition("Valid fields are ")[2])]
-        return at_word(f"no column is named {found[1]}{_advice(word, list(dict.fromkeys(valid)))}", text, word)
+        valid = [
+            name.strip('"')
+            for name in re.findall(rf"({_NAME})(?:, |\.$)", said.partition("Valid fields are ")[2])
+        ]
+        return at_word(
+            f"no column is named {found[1]}{_advice(word, list(dict.fromkeys(valid)))}", text, word
+        )
     if found := re.match(r"table '(?:datafusion\.)?(?:public\.)?(.*)' not found", said):
         how = f"Write a path in quotes, FROM '{found[1]}'"
         if found[1].isidentifier():
             how += f", or give it with --table {found[1]}=PATH (in a script: {found[1]}=PATH)"
         return at_word(f"no table is named {found[1]}. {how}", text, found[1].partition(".")[0])
     if found := re.search(r"Function '(\w+)' (?:requires|expects) .*? but received String", said):
-        how = "Convert it: try_cast(x AS DOUBLE), or with decimal commas replace(x, ',', '.')::DOUBLE"
+        how = (
+            "Convert it: try_cast(x AS DOUBLE), or with decimal commas replace(x, ',', '.')::DOUBLE"
+        )
         return at_word(f"{found[1]} can't take text. {how}", text, found[1])
-    if re.search(r"does not support logical expression (InSubquery|Exists|ScalarSubquery|SetComparison)", said):
-        return SqlError("a subquery of this form, or in this place, is not supported. Write it as a join")
+    if re.search(
+        r"does not support logical expression (InSubquery|Exists|ScalarSubquery|SetComparison)",
+        said,
+    ):
+        return SqlError(
+            "a subquery of this form, or in this place, is not supported. Write it as a join"
+        )
     if found := re.search(r"Unsupported JOIN operator (Semi|Anti)", said):
-        return at_word(f"this join needs a side. Write LEFT {found[1].upper()} JOIN", text, found[1])
+        return at_word(
+            f"this join needs a side. Write LEFT {found[1].upper()} JOIN", text, found[1]
+        )
     if found := re.match(r"Ambiguous reference to unqualified field (\S+)$", said):
-        return at_word(f"{found[1]} is ambiguous. Name its table: TABLE.{found[1]}", text, found[1].strip('"'))
-    if found := re.search(r"""unqualified field "?(\w+)|column "(?:[^"]*\.)?([^".]+)" must|'([^'(]+)['(]""", said):
+        return at_word(
+            f"{found[1]} is ambiguous. Name its table: TABLE.{found[1]}", text, found[1].strip('"')
+        )
+    if found := re.search(
+        r"""unqualified field "?(\w+)|column "(?:[^"]*\.)?([^".]+)" must|'([^'(]+)['(]""", said
+    ):
         return at_word(said, text, found[1] or found[2] or found[3])
     return SqlError(said)
 
@@ -73,7 +110,11 @@ def _advice(word: str, columns: list[str]) -> str:
     spelled = {column.lower(): column for column in columns}
     if close := difflib.get_close_matches(word.lower(), spelled, 1):
         return f". Did you mean {spelled[close[0]]}?"
-    return f". There are: {', '.join(columns[:COLUMNS_SHOWN])}{', …' * (len(columns) > COLUMNS_SHOWN)}" if columns else ""
+    return (
+        f". There are: {', '.join(columns[:COLUMNS_SHOWN])}{', …' * (len(columns) > COLUMNS_SHOWN)}"
+        if columns
+        else ""
+    )
 
 
 def is_out_of_memory(error: BaseException) -> bool:
@@ -83,4 +124,9 @@ def is_out_of_memory(error: BaseException) -> bool:
 
 def is_in_data(error: BaseException) -> bool:
     """Return whether a value caused the error, so that any plan would meet it."""
-    return bool(re.search(r"Divide ?[bB]y ?[zZ]ero|Cast ?[eE]rror|Parser? ?[eE]rror|[oO]verflow|Parquet error", str(error)))
+    return bool(
+        re.search(
+            r"Divide ?[bB]y ?[zZ]ero|Cast ?[eE]rror|Parser? ?[eE]rror|[oO]verflow|Parquet error",
+            str(error),
+        )
+    )

@@ -91,14 +91,23 @@ def write_arrow(reader: Any, out: IO[bytes]) -> None:
 
 
 def write_csv(reader: Any, out: IO[bytes], delimiter: str = ",") -> None:
-    """Write a header and the rows. Arrow's own writer would quote every string, and refuse lists."""
+    """Write a header and the rows. Arrow's own writer would quote every string, and refuse
+    lists.
+    """
     import pyarrow as pa
     import pyarrow.compute as pc
 
     def cells(column: Any) -> Any:
         texts = _texts(column)
-        if not _is_number(column.type) and pc.any(odd := pc.match_substring_regex(texts, f'^$|["\r\n{delimiter}]')).as_py():
-            texts = pc.if_else(odd, pc.binary_join_element_wise('"', pc.replace_substring(texts, '"', '""'), '"', ""), texts)
+        if (
+            not _is_number(column.type)
+            and pc.any(odd := pc.match_substring_regex(texts, f'^$|["\r\n{delimiter}]')).as_py()
+        ):
+            texts = pc.if_else(
+                odd,
+                pc.binary_join_element_wise('"', pc.replace_substring(texts, '"', '""'), '"', ""),
+                texts,
+            )
         return texts.fill_null("")
 
     header = [pa.array([name]) for name in reader.schema.names]
@@ -113,8 +122,15 @@ def write_json(reader: Any, out: IO[bytes]) -> None:
 
     names = reader.schema.names
     for batch in reader:
-        columns = [(_texts(column) if pa.types.is_temporal(column.type) else column).to_pylist() for column in batch.columns]
-        out.write(_JSON.encode_lines([dict(zip(names, row, strict=True)) for row in zip(*columns, strict=True)]))
+        columns = [
+            (_texts(column) if pa.types.is_temporal(column.type) else column).to_pylist()
+            for column in batch.columns
+        ]
+        out.write(
+            _JSON.encode_lines(
+                [dict(zip(names, row, strict=True)) for row in zip(*columns, strict=True)]
+            )
+        )
 
 
 def write_table(reader: Any, out: IO[bytes], rows_max: int | None = None, total: int = 0) -> None:
@@ -127,11 +143,18 @@ def write_table(reader: Any, out: IO[bytes], rows_max: int | None = None, total:
     count = -2
     for row in itertools.chain(head, rows):
         gaps = (" " * (width - _width(cell)) for cell, width in zip(row, widths, strict=True))
-        cells = (gap + cell if right else cell + gap for cell, gap, right in zip(row, gaps, numbers, strict=True))
+        cells = (
+            gap + cell if right else cell + gap
+            for cell, gap, right in zip(row, gaps, numbers, strict=True)
+        )
         out.write(("  ".join(cells).rstrip() + "\n").encode())
         count += 1
     out.write(
-        (f"(the first {count:,} of {total:,} rows)\n" if total > count else f"({count:,} row{'s' * (count != 1)})\n").encode()
+        (
+            f"(the first {count:,} of {total:,} rows)\n"
+            if total > count
+            else f"({count:,} row{'s' * (count != 1)})\n"
+        ).encode()
     )
 
 
@@ -158,21 +181,32 @@ def _texts(column: Any) -> Any:
     import pyarrow.compute as pc
 
     def each(show: Callable[[Any], str], values: Any = column) -> Any:
-        return pa.array([None if value is None else show(value) for value in values.to_pylist()], pa.string())
+        return pa.array(
+            [None if value is None else show(value) for value in values.to_pylist()], pa.string()
+        )
 
     kind = column.type
     if pa.types.is_nested(kind):
         return each(lambda value: _JSON.encode(value).decode())
-    if pa.types.is_binary(kind) or pa.types.is_large_binary(kind) or pa.types.is_fixed_size_binary(kind):
+    if (
+        pa.types.is_binary(kind)
+        or pa.types.is_large_binary(kind)
+        or pa.types.is_fixed_size_binary(kind)
+    ):
         return each(lambda value: "\\x" + value.hex())
     if pa.types.is_duration(kind):
         return each(str, column.cast(pa.duration("us"), safe=False))
     if pa.types.is_interval(kind):
-        return each(lambda value: f"{value.months} months {value.days} days {value.nanoseconds / 1e9} seconds")
+        return each(
+            lambda value: (
+                f"{value.months} months {value.days} days {value.nanoseconds / 1e9} seconds"
+            )
+        )
     texts = column.cast(pa.string())
     if pa.types.is_decimal(kind) and pc.any(pc.match_substring(texts, "E")).as_py():  # 0E-10
         return each("{:f}".format)
-    if pa.types.is_float64(kind) and pc.any(pc.match_substring(texts, "e+")).as_py():  # from ten billion on
+    # from ten billion on
+    if pa.types.is_float64(kind) and pc.any(pc.match_substring(texts, "e+")).as_py():
         return each(repr)
     if pa.types.is_floating(kind):  # so that it is read back as one
         return pc.replace_substring_regex(texts, r"^(-?\d+)$", r"\1.0")
@@ -183,7 +217,9 @@ def _texts(column: Any) -> Any:
 
 def _shown_rows(batches: Iterable[Any]) -> Iterator[tuple[str, ...]]:
     for batch in batches:
-        yield from zip(*(map(_shown, _texts(column).to_pylist()) for column in batch.columns), strict=True)
+        yield from zip(
+            *(map(_shown, _texts(column).to_pylist()) for column in batch.columns), strict=True
+        )
 
 
 def _shown(text: str | None) -> str:
@@ -194,4 +230,7 @@ def _shown(text: str | None) -> str:
 def _width(text: str) -> int:
     if text.isascii():
         return len(text)
-    return sum(0 if unicodedata.combining(char) else 1 + (unicodedata.east_asian_width(char) in "WF") for char in text)
+    return sum(
+        0 if unicodedata.combining(char) else 1 + (unicodedata.east_asian_width(char) in "WF")
+        for char in text
+    )

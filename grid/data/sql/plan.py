@@ -58,14 +58,30 @@ _INPUTS: dict[Kind, tuple[int, ...]] = {
 }
 """The fields that hold an operator's inputs."""
 
-INNER, LEFT, RIGHT, FULL, LEFT_SEMI, LEFT_ANTI, RIGHT_SEMI, RIGHT_ANTI, LEFT_MARK, RIGHT_MARK = range(10)
+INNER, LEFT, RIGHT, FULL, LEFT_SEMI, LEFT_ANTI, RIGHT_SEMI, RIGHT_ANTI, LEFT_MARK, RIGHT_MARK = (
+    range(10)
+)
 JOIN_KEYS, JOIN_TYPE, JOIN_IS_PARTITIONED, JOIN_NULL_EQUALITY, JOIN_IS_NULL_AWARE = 3, 4, 6, 7, 10
 LOOP_JOIN_TYPE, KEPT_COLUMNS = 3, 9
-AGGREGATE_KEYS, AGGREGATE_MODE, AGGREGATE_NAMES, AGGREGATE_SCHEMA, AGGREGATE_SETS, SINGLE = 1, 3, 5, 7, 9, 3
+AGGREGATE_KEYS, AGGREGATE_MODE, AGGREGATE_NAMES, AGGREGATE_SCHEMA, AGGREGATE_SETS, SINGLE = (
+    1,
+    3,
+    5,
+    7,
+    9,
+    3,
+)
 SCHEMA_FIELDS, FIELD_TYPE = 1, 2
 WINDOW_FUNCTIONS, FUNCTION_ORDER, FUNCTION_NAME, FUNCTION_KIND, KEY_ASCENDS = 2, 6, 8, 10, 2
 PARTITIONING, HASH, HASH_KEYS, HASH_COUNT = 5, 2, 1, 2
-SCAN_CONFIG, CONFIG_GROUPS, CONFIG_SCHEMA, CONFIG_STATISTICS, CONFIG_CONSTRAINTS, GROUP_FILES = 1, 1, 2, 6, 11, 1
+SCAN_CONFIG, CONFIG_GROUPS, CONFIG_SCHEMA, CONFIG_STATISTICS, CONFIG_CONSTRAINTS, GROUP_FILES = (
+    1,
+    1,
+    2,
+    6,
+    11,
+    1,
+)
 VALUES_SCHEMA, STATISTICS_COLUMNS = 2, 3
 PROJECTION_VALUES, PROJECTION_NAMES, COLUMN, COLUMN_NAME, COLUMN_INDEX = 2, 3, 1, 1, 2
 FILE_PATH, FILE_SIZE, FILE_TIME, FILE_RANGE = 1, 2, 3, 5
@@ -116,7 +132,11 @@ class Node:
     @property
     def kinds(self) -> set[Kind]:
         """Of this operator and all below it, except runtime filters."""
-        return self.inputs[1].kinds if self.is_runtime_filter else {self.kind}.union(*(node.kinds for node in self.inputs))
+        return (
+            self.inputs[1].kinds
+            if self.is_runtime_filter
+            else {self.kind}.union(*(node.kinds for node in self.inputs))
+        )
 
     @property
     def join_type(self) -> int:
@@ -128,16 +148,24 @@ class Node:
         """Whether each partition reads all of the first input."""
         if self.kind == Kind.HASH_JOIN:
             return bool(get(self.settings, JOIN_IS_PARTITIONED) != 1)
-        return self.kind in (Kind.COALESCE, Kind.MERGE, Kind.REPARTITION, Kind.CROSS_JOIN, Kind.LOOP_JOIN)
+        return self.kind in (
+            Kind.COALESCE,
+            Kind.MERGE,
+            Kind.REPARTITION,
+            Kind.CROSS_JOIN,
+            Kind.LOOP_JOIN,
+        )
 
     @property
     def is_separable(self) -> bool:
         """Whether this operator's partitions may run in different processes."""
         if self.partitions == 1 or self.kind in (*SCANS, Kind.UNION):
             return True
-        if self.kind == Kind.HASH_JOIN and get(self.settings, JOIN_IS_NULL_AWARE):  # NOT IN: one null anywhere decides
+        # NOT IN: one null anywhere decides
+        if self.kind == Kind.HASH_JOIN and get(self.settings, JOIN_IS_NULL_AWARE):
             return False
-        if self.kind in JOINS and self.collects:  # rows of the collected side would be emitted once by each task
+        # rows of the collected side would be emitted once by each task
+        if self.kind in JOINS and self.collects:
             return self.join_type in (INNER, RIGHT, RIGHT_SEMI, RIGHT_ANTI, RIGHT_MARK)
         return not self.collects and {node.partitions for node in self.inputs} == {self.partitions}
 
@@ -150,7 +178,11 @@ class Node:
     def with_files(self, groups: Callable[[Node], tuple[tuple[Split, ...], ...]]) -> Node:
         """Return the plan for tasks: each scan reads what `groups` returns for it."""
         inputs = tuple(node.with_files(groups) for node in self.inputs)
-        return replace(self, groups=groups(self)) if self.kind in SCANS else replace(self, inputs=inputs, text="")
+        return (
+            replace(self, groups=groups(self))
+            if self.kind in SCANS
+            else replace(self, inputs=inputs, text="")
+        )
 
     def restricted(self, lo: int, hi: int) -> Node:
         """Return the plan that computes only partitions `[lo, hi)` of this separable one."""
@@ -167,7 +199,13 @@ class Node:
                 first += node.partitions
         if self.kind == Kind.UNION and len(inputs) == 1:
             return inputs[0]
-        return replace(self, inputs=tuple(inputs), partitions=hi - lo, groups=self.groups[lo:hi], first=self.first + lo)
+        return replace(
+            self,
+            inputs=tuple(inputs),
+            partitions=hi - lo,
+            groups=self.groups[lo:hi],
+            first=self.first + lo,
+        )
 
 
 def column(index: int, name: str) -> bytes:
@@ -176,12 +214,23 @@ def column(index: int, name: str) -> bytes:
 
 
 def stage_reader(stage: int, partitions: int, schema: bytes, names: list[str]) -> Node:
-    """Return a scan of a stage's output below a projection that gives these names to its columns "0", "1" and so on."""
+    """Return a scan of a stage's output below a projection that gives these names to its columns
+    "0", "1" and so on.
+    """
     unknown = field(STATISTICS_COLUMNS, b"") * len(names)
-    config = field(CONFIG_SCHEMA, schema) + field(CONFIG_STATISTICS, unknown) + field(CONFIG_CONSTRAINTS, b"")
-    scan = Node(Kind.ARROW_SCAN, field(SCAN_CONFIG, config), (), partitions, "", ((),) * partitions, stage)
+    config = (
+        field(CONFIG_SCHEMA, schema)
+        + field(CONFIG_STATISTICS, unknown)
+        + field(CONFIG_CONSTRAINTS, b"")
+    )
+    scan = Node(
+        Kind.ARROW_SCAN, field(SCAN_CONFIG, config), (), partitions, "", ((),) * partitions, stage
+    )
     columns = (column(index, str(index)) for index in range(len(names)))
-    settings = [*(field(PROJECTION_VALUES, each) for each in columns), *(field(PROJECTION_NAMES, name) for name in names)]
+    settings = [
+        *(field(PROJECTION_VALUES, each) for each in columns),
+        *(field(PROJECTION_NAMES, name) for name in names),
+    ]
     return Node(Kind.PROJECTION, b"".join(settings), (scan,), partitions)
 
 
@@ -198,33 +247,59 @@ def decode(data: bytes, plan: Any, source_of: Callable[[str], Any]) -> Node:
         config = get(body, SCAN_CONFIG)
         groups = tuple(
             tuple(
-                Split(source_of(get(file, FILE_PATH).decode()), get(file, FILE_SIZE), without(file, FILE_PATH, FILE_TIME))
+                Split(
+                    source_of(get(file, FILE_PATH).decode()),
+                    get(file, FILE_SIZE),
+                    without(file, FILE_PATH, FILE_TIME),
+                )
                 for file in every(group, GROUP_FILES)
             )
             for group in every(config, CONFIG_GROUPS)
         )
         settings = field(SCAN_CONFIG, without(config, CONFIG_GROUPS)) + without(body, SCAN_CONFIG)
         return Node(kind, settings, (), plan.partition_count, text, groups)
-    inputs = tuple(decode(*pair, source_of) for pair in zip(every(body, *_INPUTS[kind]), plan.children(), strict=True))
+    inputs = tuple(
+        decode(*pair, source_of)
+        for pair in zip(every(body, *_INPUTS[kind]), plan.children(), strict=True)
+    )
     return Node(kind, without(body, *_INPUTS[kind]), inputs, plan.partition_count, text)
 
 
 def _check_window(body: bytes) -> None:
-    """Raise Unsplittable for what a window function loses in its bytes, though it looks the same afterwards."""
+    """Raise Unsplittable for what a window function loses in its bytes, though it looks the same
+    afterwards.
+    """
     for function in every(body, WINDOW_FUNCTIONS):
         name = get(function, FUNCTION_NAME).decode()
         if lost := re.search(r" (FILTER|IGNORE NULLS) ", name):
             raise Unsplittable(f"a window function with {lost[1]} can't be sent")
-        used = ["ASC" if get(key, KEY_ASCENDS) else "DESC" for key in every(function, FUNCTION_ORDER)]
-        if get(function, FUNCTION_KIND, b"") in (b"lag", b"lead", b"nth_value") and used != re.findall(r"(ASC|DESC) NULLS", name):
+        used = [
+            "ASC" if get(key, KEY_ASCENDS) else "DESC" for key in every(function, FUNCTION_ORDER)
+        ]
+        if get(function, FUNCTION_KIND, b"") in (
+            b"lag",
+            b"lead",
+            b"nth_value",
+        ) and used != re.findall(r"(ASC|DESC) NULLS", name):
             raise Unsplittable("a window function that runs backwards can't be sent")
 
 
 def encode(node: Node, path_of: Callable[[Split], str]) -> bytes:
     """Return the bytes of an `ExecutionPlan`."""
     numbers = _INPUTS[node.kind] * len(node.inputs)
-    body = [field(number, encode(below, path_of)) for number, below in zip(numbers, node.inputs, strict=False)]
+    body = [
+        field(number, encode(below, path_of))
+        for number, below in zip(numbers, node.inputs, strict=False)
+    ]
     for group in node.groups:  # a message that comes several times is merged
-        files = (field(FILE_PATH, path_of(split)) + field(FILE_SIZE, split.size) + split.settings for split in group)
-        body.append(field(SCAN_CONFIG, field(CONFIG_GROUPS, b"".join(field(GROUP_FILES, file) for file in files))))
+        files = (
+            field(FILE_PATH, path_of(split)) + field(FILE_SIZE, split.size) + split.settings
+            for split in group
+        )
+        body.append(
+            field(
+                SCAN_CONFIG,
+                field(CONFIG_GROUPS, b"".join(field(GROUP_FILES, file) for file in files)),
+            )
+        )
     return field(node.kind, b"".join([node.settings, *body]))

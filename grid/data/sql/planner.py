@@ -54,7 +54,9 @@ class Plan:
     """For people, if it was asked for."""
 
 
-def plan_query(query: str, tables: Mapping[str, Table], partitions: int, frugal: bool, explain: bool) -> Plan:
+def plan_query(
+    query: str, tables: Mapping[str, Table], partitions: int, frugal: bool, explain: bool
+) -> Plan:
     """Plan a query from its files' footers. partitions: 0 to choose. Raises SqlError."""
     with local.scratch() as folder, session.explaining(query):
         context = session.open_session(folder, frugal=frugal)
@@ -63,16 +65,26 @@ def plan_query(query: str, tables: Mapping[str, Table], partitions: int, frugal:
         session.configure(context, _sizes(size, partitions, frugal) | session.SPLIT)
         frame = session.frame_of(context, query, tables, huge)
         session.configure(context, {"optimizer.enable_physical_uncorrelated_scalar_subquery": True})
-        whole = functools.cache(lambda: session.frame_of(context, query, tables, huge).execution_plan())
+        whole = functools.cache(
+            lambda: session.frame_of(context, query, tables, huge).execution_plan()
+        )
         schema = result_schema(frame.schema(), tables)
         try:
             if not paths:
                 raise Unsplittable("it reads no files")
-            scalars = list(_scalars(whole())) if _may_need_row_check(frame.logical_plan().display_indent()) else []
+            scalars = (
+                list(_scalars(whole()))
+                if _may_need_row_check(frame.logical_plan().display_indent())
+                else []
+            )
             stages = _stages(context, frame.execution_plan(), scalars)
             texts = [_describe(context, number, stage) for number, stage in enumerate(stages)]
         except Exception as error:
-            reason = error if isinstance(error, Unsplittable) else f"its plan can't be sent ({str(error)[:100].splitlines()[0]})"
+            reason = (
+                error
+                if isinstance(error, Unsplittable)
+                else f"its plan can't be sent ({str(error)[:100].splitlines()[0]})"
+            )
             stages, texts = [], [f"One task runs this query: {reason}.", whole().display_indent()]
         return Plan(schema, stages, _tidied("\n".join(texts), list(tables)) if explain else "")
 
@@ -81,10 +93,13 @@ def _sizes(size: int, partitions: int, frugal: bool) -> dict[str, object]:
     pool, slots = resources.pool_bytes(), partitions or grid.slots()
     rounds = 1 if partitions else max(1, math.ceil(size / min(pool, PARTITION_BYTES) / slots))
     broadcast = 0 if frugal else min(BROADCAST_BYTES_MAX, pool // 16)
-    is_forced = partitions and size < SPLIT_BYTES_MIN  # DataFusion splits no file that has fewer rows than a batch
+    # DataFusion splits no file that has fewer rows than a batch
+    is_forced = partitions and size < SPLIT_BYTES_MIN
     return {
         **({"execution.batch_size": 16} if is_forced else {}),
-        "execution.target_partitions": min(PARTITIONS_MAX, slots * rounds * (FRUGAL_FACTOR if frugal else 1)),
+        "execution.target_partitions": min(
+            PARTITIONS_MAX, slots * rounds * (FRUGAL_FACTOR if frugal else 1)
+        ),
         "optimizer.repartition_file_min_size": 1 if partitions else SPLIT_BYTES_MIN,
         "optimizer.hash_join_single_partition_threshold": broadcast,
         "optimizer.hash_join_single_partition_threshold_rows": broadcast // ROW_BYTES,
@@ -100,8 +115,14 @@ def result_schema(schema: Any, tables: Mapping[str, Table]) -> bytes:
         name = column.name
         for table in tables if re.search(r"[( \[]", name) else ():
             name = re.sub(rf"(?<![\w./]){re.escape(table)}\.(?=\w)", "", name)
-        others = (f"{name}_{count}" for count in range(1, 2 * len(schema)) if f"{name}_{count}" not in schema.names)
-        columns[next(other for other in others if other not in columns) if name in columns else name] = plain(column.type)
+        others = (
+            f"{name}_{count}"
+            for count in range(1, 2 * len(schema))
+            if f"{name}_{count}" not in schema.names
+        )
+        columns[
+            next(other for other in others if other not in columns) if name in columns else name
+        ] = plain(column.type)
     return bytes(pa.schema(columns).serialize())
 
 
@@ -113,10 +134,15 @@ def _may_need_row_check(logical: str) -> bool:
 
 
 def _scalars(physical: Any) -> Iterator[Any]:
-    """Yield the scalar subqueries that may have several rows: as joins, they would multiply rows instead of failing."""
+    """Yield the scalar subqueries that may have several rows: as joins, they would multiply rows
+    instead of failing.
+    """
     for index, below in enumerate(physical.children()):
         if index and physical.display().startswith("ScalarSubqueryExec"):
-            is_one_row = re.match(r"(\s*ProjectionExec.*\n)*\s*(AggregateExec: \S+ gby=\[\]|Placeholder)", below.display_indent())
+            is_one_row = re.match(
+                r"(\s*ProjectionExec.*\n)*\s*(AggregateExec: \S+ gby=\[\]|Placeholder)",
+                below.display_indent(),
+            )
             yield from () if is_one_row else (below,)
         yield from _scalars(below)
 
@@ -124,7 +150,10 @@ def _scalars(physical: Any) -> Iterator[Any]:
 def _stages(context: Any, physical: Any, scalars: list[Any]) -> list[Stage]:
     cutter = Cutter(functools.partial(_reader, context))
     for each in (*scalars, physical):
-        cutter.add(plan.decode(each.to_bytes(), each, lambda path: int(Path(path).stem)), is_scalar=each is not physical)
+        cutter.add(
+            plan.decode(each.to_bytes(), each, lambda path: int(Path(path).stem)),
+            is_scalar=each is not physical,
+        )
     return runtime_filters.added(cutter.stages)
 
 
@@ -135,37 +164,56 @@ def _load(context: Any, node: Node) -> Any:
 
 
 def _reader(context: Any, root: Node, stage: int) -> Node:
-    """Return what reads a stage's output. In its files columns are numbered, for names may come twice."""
+    """Return what reads a stage's output. In its files columns are numbered, for names may come
+    twice.
+    """
     import pyarrow as pa
 
     schema = _schema(context, root)
-    numbered = pa.record_batch([pa.nulls(0, kind) for kind in schema.types], list(map(str, range(len(schema)))))
+    numbered = pa.record_batch(
+        [pa.nulls(0, kind) for kind in schema.types], list(map(str, range(len(schema))))
+    )
     values = get(context.create_dataframe([[numbered]]).execution_plan().to_bytes(), Kind.VALUES)
     return plan.stage_reader(stage, root.partitions, get(values, plan.VALUES_SCHEMA), schema.names)
 
 
 def _schema(context: Any, root: Node) -> Any:
-    """Return a plan's columns. Only batches tell them, so this runs `(nothing CROSS JOIN plan) RIGHT JOIN one row`."""
+    """Return a plan's columns. Only batches tell them, so this runs `(nothing CROSS JOIN plan)
+    RIGHT JOIN one row`.
+    """
     no_columns = field(1, b"")
     idle = Node(Kind.COALESCE, inputs=(root.with_files(lambda scan: ((),) * scan.partitions),))
     no_rows = Node(Kind.CROSS_JOIN, inputs=(Node(Kind.EMPTY, no_columns), idle))
-    nulls = Node(Kind.LOOP_JOIN, field(plan.LOOP_JOIN_TYPE, plan.RIGHT), (no_rows, Node(Kind.ONE_ROW, no_columns)))
+    nulls = Node(
+        Kind.LOOP_JOIN,
+        field(plan.LOOP_JOIN_TYPE, plan.RIGHT),
+        (no_rows, Node(Kind.ONE_ROW, no_columns)),
+    )
     return next(context.execute(_load(context, nulls), 0)).to_pyarrow().schema
 
 
 def _describe(context: Any, number: int, stage: Stage) -> str:
-    """Return a stage as text. Raises Unsplittable if its bytes mean something else than was planned."""
+    """Return a stage as text. Raises Unsplittable if its bytes mean something else than was
+    planned.
+    """
 
     def lines(node: Node, loaded: Any, indent: str) -> Iterator[str]:
         text = loaded.display().strip()
-        if loaded.partition_count != node.partitions or (node.text and _DERIVED.sub("", text) != _DERIVED.sub("", node.text)):
+        if loaded.partition_count != node.partitions or (
+            node.text and _DERIVED.sub("", text) != _DERIVED.sub("", node.text)
+        ):
             raise Unsplittable(f"its {text.partition(':')[0]} changes when it is sent")
         if node.inputs and node.inputs[0].stage is not None:
             yield f"{indent}Output of stage {node.inputs[0].stage + 1}"
             return
-        yield indent + "Runtime filter, if there are few keys: " * node.is_runtime_filter + (node.text or text)
+        yield (
+            indent
+            + "Runtime filter, if there are few keys: " * node.is_runtime_filter
+            + (node.text or text)
+        )
         for below, its in zip(node.inputs, loaded.children(), strict=True):
-            is_wrapped = node.kind == Kind.UNION and _has_more_projections(below, its)  # to make its columns nullable
+            # to make its columns nullable
+            is_wrapped = node.kind == Kind.UNION and _has_more_projections(below, its)
             yield from lines(below, its.children()[0] if is_wrapped else its, indent + "  ")
 
     head = f"Stage {number + 1}: {stage.name}, {'1 task' if stage.tasks_max == 1 else f'up to {stage.tasks_max} tasks'}"
@@ -175,9 +223,13 @@ def _describe(context: Any, number: int, stage: Stage) -> str:
 def _has_more_projections(node: Node, loaded: Any) -> bool:
     if not loaded.display().startswith("ProjectionExec"):
         return False
-    return node.kind != Kind.PROJECTION or _has_more_projections(node.inputs[0], loaded.children()[0])
+    return node.kind != Kind.PROJECTION or _has_more_projections(
+        node.inputs[0], loaded.children()[0]
+    )
 
 
 def _tidied(text: str, tables: list[str]) -> str:
-    text = re.sub(r"file_groups=\{.*?/table(\d+)/.*?\]\}", lambda found: tables[int(found[1])], text)
+    text = re.sub(
+        r"file_groups=\{.*?/table(\d+)/.*?\]\}", lambda found: tables[int(found[1])], text
+    )
     return re.sub(r", file_type=parquet|, pruning_predicate=.*", "", text).rstrip()

@@ -1,4 +1,6 @@
-"""Protobuf's wire format, one level at a time and without a schema: what isn't understood is kept."""
+"""Protobuf's wire format, one level at a time and without a schema: what isn't understood is
+kept.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +12,9 @@ _FIXED_SIZES = {1: 8, 5: 4}
 
 
 def field(number: int, value: bytes | str | int) -> bytes:
-    """Return one encoded field. A message is its fields, joined; of a repeated scalar the last counts."""
+    """Return one encoded field. A message is its fields, joined; of a repeated scalar the last
+    counts.
+    """
     if isinstance(value, int):
         return _varint(number << 3 | _VARINT) + _varint(value)
     data = value.encode() if isinstance(value, str) else value
@@ -27,7 +31,9 @@ def fields(message: bytes) -> Iterator[tuple[int, Any, slice]]:
         if key & 7 == _VARINT:
             value, at = _read_varint(message, at)
         else:
-            size, at = _read_varint(message, at) if key & 7 == _BYTES else (_FIXED_SIZES[key & 7], at)
+            size, at = (
+                _read_varint(message, at) if key & 7 == _BYTES else (_FIXED_SIZES[key & 7], at)
+            )
             value, at = message[at : at + size], at + size
         yield key >> 3, value, slice(start, at)
 

@@ -19,7 +19,15 @@ from typing import Any
 
 import grid
 from grid.api.session.current import current, is_embedded
-from grid.data.sql import DATAFUSION, PARTITIONS_VARIABLE, REQUIREMENTS, errors, progress, runtime_filters, tasks
+from grid.data.sql import (
+    DATAFUSION,
+    PARTITIONS_VARIABLE,
+    REQUIREMENTS,
+    errors,
+    progress,
+    runtime_filters,
+    tasks,
+)
 from grid.data.sql import text as words
 from grid.data.sql.errors import SqlError
 from grid.data.sql.plan import Node, Split, Unsplittable
@@ -31,7 +39,9 @@ from grid.data.sql.stages import Stage
 from grid.data.sql.table import Table
 
 THREADS_BYTES_MAX = 1 << 30
-"""Of Parquet. More is cut into stages on one machine, too: joins then hold one partition at a time."""
+"""Of Parquet. More is cut into stages on one machine, too: joins then hold one partition at a
+time.
+"""
 
 
 def sql(text: str, /, **tables: Any) -> Result:
@@ -39,9 +49,9 @@ def sql(text: str, /, **tables: Any) -> Result:
 
     A table is a path in quotes (`FROM 'sales/*.parquet'`) or a keyword's name. A keyword's value is
     a path, folder or pattern, a `grid.File`, a list of these, a data frame of pandas or polars, an
-    Arrow table, or an earlier result. Files are Parquet, CSV, JSON or Arrow. A path may also be that
-    of a Delta or Iceberg table, `FILE.db/TABLE`, or `postgresql://USER@HOST/DATABASE/TABLE`. Any other
-    name is that of a view (`grid view`).
+    Arrow table, or an earlier result. Files are Parquet, CSV, JSON or Arrow. A path may also be
+    that of a Delta or Iceberg table, `FILE.db/TABLE`, or `postgresql://USER@HOST/DATABASE/TABLE`.
+    Any other name is that of a view (`grid view`).
 
     Raises SqlError if the query is wrong, a table can't be read, or the tasks' memory isn't enough,
     and GridError if DataFusion isn't installed.
@@ -50,17 +60,31 @@ def sql(text: str, /, **tables: Any) -> Result:
     for frugal in (False, True):
         try:
             return _run(text, found, frugal)
-        except (MemoryError, grid.WorkerDied) as error:  # Rust ends a process that is refused memory
+        # Rust ends a process that is refused memory
+        except (MemoryError, grid.WorkerDied) as error:
             cause = error
-    what = "ran out of memory" if isinstance(cause, MemoryError) else "died, probably for lack of memory"
-    raise SqlError(f"a task of the query {what}, even with smaller partitions. Allow more with --memory") from cause
+    what = (
+        "ran out of memory"
+        if isinstance(cause, MemoryError)
+        else "died, probably for lack of memory"
+    )
+    raise SqlError(
+        f"a task of the query {what}, even with smaller partitions. Allow more with --memory"
+    ) from cause
 
 
 def explain(text: str, /, **tables: Any) -> str:
     """Return the stages in which `sql` would run the query, for people. Raises as `sql` does."""
     found = _tables(text, tables, read=False)
-    asked = [f"{name} is read from its database with: {table.asked}\n" for name, table in found.items() if table.asked]
-    note = "\nWithout a grid or a memory limit, the threads of one task run all of this." * _suits_threads(found)
+    asked = [
+        f"{name} is read from its database with: {table.asked}\n"
+        for name, table in found.items()
+        if table.asked
+    ]
+    note = (
+        "\nWithout a grid or a memory limit, the threads of one task run all of this."
+        * _suits_threads(found)
+    )
     return "".join(asked) + _plan(text, found, explain=True).text + note
 
 
@@ -78,9 +102,15 @@ def _check_installed() -> None:
     except importlib.metadata.PackageNotFoundError:
         version = ""
     if not version.startswith(f"{DATAFUSION}."):
-        run = f"grid run {sys.argv[0]} (which brings it along), or " if sys.argv[0].endswith(".py") else ""
+        run = (
+            f"grid run {sys.argv[0]} (which brings it along), or "
+            if sys.argv[0].endswith(".py")
+            else ""
+        )
         has = f"this Python has {version or 'none'}"
-        raise grid.GridError(f"grid.sql needs DataFusion {DATAFUSION}; {has}. Try: {run}pip install '{REQUIREMENTS[0]}'")
+        raise grid.GridError(
+            f"grid.sql needs DataFusion {DATAFUSION}; {has}. Try: {run}pip install '{REQUIREMENTS[0]}'"
+        )
 
 
 def _check_supported(text: str) -> None:
@@ -88,13 +118,27 @@ def _check_supported(text: str) -> None:
     for token, following in itertools.pairwise(words.tokens(text)):
         if token.key in ("except", "intersect") and following.key == "all":
             how = "Leave out ALL, or number equal rows with row_number() first"
-            raise errors.at(f"{token.key.upper()} ALL is not supported. {how}", text, token.start, following.end)
+            raise errors.at(
+                f"{token.key.upper()} ALL is not supported. {how}", text, token.start, following.end
+            )
         if (token.key, following.key) == ("show", "tables") and not text[: token.start].strip():
-            raise SqlError("SHOW TABLES is not supported: any file is a table. Try: grid ls, or grid view")
-        if token.kind == "number" and following.start == token.end and following.key.startswith("_"):  # 1 AS _000
+            raise SqlError(
+                "SHOW TABLES is not supported: any file is a table. Try: grid ls, or grid view"
+            )
+        # 1 AS _000
+        if (
+            token.kind == "number"
+            and following.start == token.end
+            and following.key.startswith("_")
+        ):
             raise errors.at("a number can't have underscores", text, token.start, following.end)
         if token.key == "tablesample":
-            raise errors.at("TABLESAMPLE is not supported. Write WHERE random() < 0.1", text, token.start, token.end)
+            raise errors.at(
+                "TABLESAMPLE is not supported. Write WHERE random() < 0.1",
+                text,
+                token.start,
+                token.end,
+            )
 
 
 def _partitions() -> int:
@@ -104,7 +148,9 @@ def _partitions() -> int:
     return int(value)
 
 
-def _plan(text: str, tables: Mapping[str, Table], frugal: bool = False, explain: bool = False) -> Plan:
+def _plan(
+    text: str, tables: Mapping[str, Table], frugal: bool = False, explain: bool = False
+) -> Plan:
     (plan,) = grid.options(pure=False).map(
         progress.Named("plan", plan_query), [text], [tables], [_partitions()], [frugal], [explain]
     )
@@ -122,26 +168,35 @@ def _run(text: str, tables: Mapping[str, Table], frugal: bool) -> Result:
             try:
                 return Result(plan.schema, _run_stages(text, plan.stages, files, frugal))
             except Unsplittable as error:
-                print(f"grid: a stage failed, so one task runs the query: {str(error).splitlines()[0]}", file=sys.stderr)
+                print(
+                    f"grid: a stage failed, so one task runs the query: {str(error).splitlines()[0]}",
+                    file=sys.stderr,
+                )
         return _run_whole(text, tables, frugal)
     except SqlError as error:
         raise SqlError(str(error)) from None  # the task's traceback says nothing about the query
 
 
 def _suits_threads(tables: Mapping[str, Table]) -> bool:
-    """Whether the grid is this machine alone and the tables are small: then threads need no files to exchange rows."""
+    """Whether the grid is this machine alone and the tables are small: then threads need no files
+    to exchange rows.
+    """
     size = sum(file.size for table in tables.values() for file in table.files)
     current()  # starts an embedded grid if there is no other
     return not _partitions() and size <= THREADS_BYTES_MAX and is_embedded() and grid.slots() > 1
 
 
 def _run_whole(text: str, tables: Mapping[str, Table], frugal: bool, cores: int = 1) -> Result:
-    results = grid.options(cpus=cores).map(progress.Named("query", tasks.whole_query), [text], [tables], [frugal], [cores])
+    results = grid.options(cpus=cores).map(
+        progress.Named("query", tasks.whole_query), [text], [tables], [frugal], [cores]
+    )
     (result,) = progress.counted(results, "the whole query", 1)
     return result
 
 
-def _run_stages(text: str, stages: list[Stage], files: Sequence[grid.File], frugal: bool) -> list[Piece]:
+def _run_stages(
+    text: str, stages: list[Stage], files: Sequence[grid.File], frugal: bool
+) -> list[Piece]:
     """Start each stage when those that it reads are done; return the last one's rows."""
     outputs: dict[int, list[list[Piece]]] = {}
     running: dict[int, Iterator[list[list[Piece]]]] = {}
@@ -150,23 +205,43 @@ def _run_stages(text: str, stages: list[Stage], files: Sequence[grid.File], frug
 
     def groups(scan: Node) -> tuple[tuple[Split, ...], ...]:
         if scan.stage is None:
-            return tuple(tuple(split._replace(source=files[split.source]) for split in group) for group in scan.groups)
+            return tuple(
+                tuple(split._replace(source=files[split.source]) for split in group)
+                for group in scan.groups
+            )
         partitions = outputs[scan.stage][scan.first : scan.first + scan.partitions]
-        return tuple(tuple(Split(piece.data, piece.size) for piece in pieces) for pieces in partitions)
+        return tuple(
+            tuple(Split(piece.data, piece.size) for piece in pieces) for pieces in partitions
+        )
 
     try:
         while waiting or running:
-            for number in [number for number, needs in waiting.items() if all(need in outputs for need in needs)]:
+            for number in [
+                number
+                for number, needs in waiting.items()
+                if all(need in outputs for need in needs)
+            ]:
                 del waiting[number]
-                stage = replace(stages[number], root=runtime_filters.pruned(stages[number].root.with_files(groups)))
+                stage = replace(
+                    stages[number],
+                    root=runtime_filters.pruned(stages[number].root.with_files(groups)),
+                )
                 plans = stage.tasks(coalesce=not _partitions())
                 running[number] = grid.map(tasks.StageTask(stage.name, text, frugal), plans)
                 titles[number] = f"stage {number + 1} of {len(stages)}: {stage.name}", len(plans)
             number = next(iter(running))
-            outputs[number] = _output(stages[number], list(progress.counted(running.pop(number), *titles[number])))
+            outputs[number] = _output(
+                stages[number], list(progress.counted(running.pop(number), *titles[number]))
+            )
             read = {need for later in (*waiting, *running) for need in stages[later].needs}
             for done in [done for done in outputs if done not in read and done != len(stages) - 1]:
-                grid.discard(*(piece.data for piece in itertools.chain(*outputs.pop(done)) if isinstance(piece.data, grid.File)))
+                grid.discard(
+                    *(
+                        piece.data
+                        for piece in itertools.chain(*outputs.pop(done))
+                        if isinstance(piece.data, grid.File)
+                    )
+                )
     finally:
         for results in running.values():
             results.close()  # type: ignore[attr-defined]

@@ -1,4 +1,5 @@
-"""Reads CSV, JSON and Arrow files block by block, each block with the narrowest types that lose nothing.
+"""Reads CSV, JSON and Arrow files block by block, each block with the narrowest types that lose
+nothing.
 
 CSV has a header; its delimiter is the commonest one there. An empty field is null, and so is `NA`
 among numbers or dates. Numbers with leading zeros, phone numbers and those beyond 64 bits are text.
@@ -83,13 +84,17 @@ def is_record(line: bytes, kind: str) -> bool:
 
 
 def read(chunk: Chunk, schema: Any) -> Iterator[Any]:
-    """Yield Arrow tables, with the types of `schema` if that isn't None. Raises SqlError, CutInQuotes."""
+    """Yield Arrow tables, with the types of `schema` if that isn't None. Raises SqlError,
+    CutInQuotes.
+    """
     import pyarrow as pa
 
     rows = 0
     try:
         with opened(chunk.file) as data:
-            for block in {"json": _json, "arrow": _arrow}.get(chunk.kind, _csv)(chunk, data, schema):
+            for block in {"json": _json, "arrow": _arrow}.get(chunk.kind, _csv)(
+                chunk, data, schema
+            ):
                 for key, value in chunk.constants.items():
                     block = block.drop_columns([key] if key in block.schema.names else [])
                     block = block.append_column(key, pa.repeat(value, len(block)))
@@ -97,7 +102,14 @@ def read(chunk: Chunk, schema: Any) -> Iterator[Any]:
                 rows += len(block)
                 if chunk.rows is not None and rows >= chunk.rows:
                     return
-    except (ValueError, OSError, EOFError, lzma.LZMAError, csv.Error, pa.ArrowNotImplementedError) as error:
+    except (
+        ValueError,
+        OSError,
+        EOFError,
+        lzma.LZMAError,
+        csv.Error,
+        pa.ArrowNotImplementedError,
+    ) as error:
         raise SqlError(f"can't read {chunk.file.name}: {_reason(error, chunk.file)}") from None
 
 
@@ -105,7 +117,11 @@ def _reason(error: Exception, file: grid.File) -> str:
     said = " ".join(str(error).split())
     if isinstance(error, UnicodeError) or "invalid UTF8" in said:
         with opened(file) as data:
-            encoding = "UTF-16" if data.read(2) in (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE) else "WINDOWS-1252"
+            encoding = (
+                "UTF-16"
+                if data.read(2) in (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
+                else "WINDOWS-1252"
+            )
         return f'it is not UTF-8. Save it as "CSV UTF-8", or try: iconv -f {encoding} -t UTF-8 {shlex.quote(file.name)} > new.csv'
     if found := re.search(r"Expected (\d+) columns, got (\d+): (.*)", said):
         return f"its first line, the header, has {found[1]} fields, but this row has {found[2]}: {found[3]}"
@@ -139,7 +155,9 @@ def _json(chunk: Chunk, data: Any, schema: Any) -> Iterator[Any]:
     while block := head + data.read(BLOCK_BYTES) + data.readline():
         head = b""
         if not block.isspace():
-            yield pyarrow.json.read_json(pa.BufferReader(block), pyarrow.json.ReadOptions(False, len(block) + 1), parsing)
+            yield pyarrow.json.read_json(
+                pa.BufferReader(block), pyarrow.json.ReadOptions(False, len(block) + 1), parsing
+            )
 
 
 def _csv(chunk: Chunk, data: Any, schema: Any) -> Iterator[Any]:
@@ -149,11 +167,17 @@ def _csv(chunk: Chunk, data: Any, schema: Any) -> Iterator[Any]:
     header = chunk.first_line if chunk.start else data.readline()
     if declared := DELIMITER_LINE.match(header):
         header = b""
-    while (not header.strip() or not is_record(header, "csv")) and len(header) < BLOCK_BYTES and (line := data.readline()):
+    while (
+        (not header.strip() or not is_record(header, "csv"))
+        and len(header) < BLOCK_BYTES
+        and (line := data.readline())
+    ):
         header += line
     if not (text := header.decode("utf-8-sig").strip("\r\n")):
         return
-    delimiter = declared[1].decode() if declared else "\t" if chunk.kind == "tsv" else _delimiter(text)
+    delimiter = (
+        declared[1].decode() if declared else "\t" if chunk.kind == "tsv" else _delimiter(text)
+    )
     names: list[str] = []
     for at, name in enumerate(map(str.strip, next(csv.reader([text], delimiter=delimiter)))):
         names.append(f"{name}_{at}" if name in names else name or f"column{at}")
@@ -162,24 +186,37 @@ def _csv(chunk: Chunk, data: Any, schema: Any) -> Iterator[Any]:
         if not is_record(rest, "csv"):
             raise CutInQuotes
         data = io.BufferedReader(io.BytesIO(rest))
-    kept = [name for name in names if not chunk.columns or name.lower() in chunk.columns] or names[:1]
+    kept = [name for name in names if not chunk.columns or name.lower() in chunk.columns] or names[
+        :1
+    ]
     if not data.peek(1):
         yield pa.schema(dict.fromkeys(kept, pa.null())).empty_table()
         return
-    types, last = {names[-1]: pa.binary()} | dict.fromkeys(kept, pa.string()), None  # an open quote shows in the last column
+    # an open quote shows in the last column
+    types, last = {names[-1]: pa.binary()} | dict.fromkeys(kept, pa.string()), None
     for batch in pyarrow.csv.open_csv(
         data,
         pyarrow.csv.ReadOptions(use_threads=False, block_size=BLOCK_BYTES, column_names=names),
-        pyarrow.csv.ParseOptions(delimiter=delimiter, newlines_in_values=True, ignore_empty_lines=len(names) > 1),
-        pyarrow.csv.ConvertOptions(column_types=types, include_columns=[*types], null_values=[""], strings_can_be_null=True),
+        pyarrow.csv.ParseOptions(
+            delimiter=delimiter, newlines_in_values=True, ignore_empty_lines=len(names) > 1
+        ),
+        pyarrow.csv.ConvertOptions(
+            column_types=types, include_columns=[*types], null_values=[""], strings_can_be_null=True
+        ),
     ):
         last = batch[names[-1]][-1].cast(pa.binary()).as_py() if len(batch) else last
         if schema is None:
             yield pa.table([_inferred(batch[name]) for name in kept], kept)
         else:
-            yield conformed(pa.table({name: _cast(batch[name], schema.field(name).type) for name in kept}), schema)
-    if last and b"\n" in last and not _ends_with_quote(chunk.file):  # Arrow takes all later rows for that value
-        raise ValueError(f'a quote is never closed: "{last.splitlines()[0].decode(errors="replace")[:50]}')
+            yield conformed(
+                pa.table({name: _cast(batch[name], schema.field(name).type) for name in kept}),
+                schema,
+            )
+    # Arrow takes all later rows for that value
+    if last and b"\n" in last and not _ends_with_quote(chunk.file):
+        raise ValueError(
+            f'a quote is never closed: "{last.splitlines()[0].decode(errors="replace")[:50]}'
+        )
 
 
 def _delimiter(header: str) -> str:
@@ -206,7 +243,9 @@ def _bare(texts: Any) -> Any:
 
 
 def _cast(texts: Any, kind: Any) -> Any:
-    return texts if kind == texts.type or texts.null_count == len(texts) else _bare(texts).cast(kind)
+    return (
+        texts if kind == texts.type or texts.null_count == len(texts) else _bare(texts).cast(kind)
+    )
 
 
 def _inferred(texts: Any) -> Any:
@@ -218,8 +257,16 @@ def _inferred(texts: Any) -> Any:
     bare = _bare(texts)
     if not len(first := bare.drop_null()[:TRIED_ROWS]):  # NA alone may be North America
         return texts
-    times = [pa.date32(), *(pa.timestamp(unit, zone) for unit in ("us", "ns") for zone in (None, "UTC"))]
-    for kind, unless in {pa.int64(): _NO_NUMBER, pa.float64(): _NO_FLOAT, pa.bool_(): "[01]", **dict.fromkeys(times, "")}.items():
+    times = [
+        pa.date32(),
+        *(pa.timestamp(unit, zone) for unit in ("us", "ns") for zone in (None, "UTC")),
+    ]
+    for kind, unless in {
+        pa.int64(): _NO_NUMBER,
+        pa.float64(): _NO_FLOAT,
+        pa.bool_(): "[01]",
+        **dict.fromkeys(times, ""),
+    }.items():
         with contextlib.suppress(pa.ArrowInvalid):
             first.cast(kind)
             if not unless or not pc.any(pc.match_substring_regex(_joined(bare), unless)).as_py():
@@ -241,14 +288,23 @@ def conformed(block: Any, schema: Any) -> Any:
     import pyarrow as pa
 
     filled = {
-        name: column for name, column in zip(block.schema.names, block.columns, strict=True) if column.null_count < len(block)
+        name: column
+        for name, column in zip(block.schema.names, block.columns, strict=True)
+        if column.null_count < len(block)
     }
-    columns = [filled[each.name].cast(each.type) if each.name in filled else pa.nulls(len(block), each.type) for each in schema]
+    columns = [
+        filled[each.name].cast(each.type)
+        if each.name in filled
+        else pa.nulls(len(block), each.type)
+        for each in schema
+    ]
     return pa.table(columns, schema=schema)
 
 
 def widest(schemas: Sequence[Any]) -> Any:
-    """Return the schema that holds the rows of all these; where types have nothing in common, text."""
+    """Return the schema that holds the rows of all these; where types have nothing in common,
+    text.
+    """
     import pyarrow as pa
 
     kinds: dict[str, Any] = {}
@@ -273,6 +329,8 @@ def _wider(one: Any, other: Any) -> Any:
     if {one, other} == {pa.date32(), pa.timestamp("us")}:
         return pa.timestamp("us")
     try:
-        return pa.unify_schemas([pa.schema({"": one}), pa.schema({"": other})], promote_options="permissive").types[0]
+        return pa.unify_schemas(
+            [pa.schema({"": one}), pa.schema({"": other})], promote_options="permissive"
+        ).types[0]
     except pa.ArrowException:
         return pa.string()

@@ -17,7 +17,9 @@ ROWS_SHOWN = 20
 
 
 class Result:
-    """The rows of a query, in its order. It may be a table of another query, or a task's argument."""
+    """The rows of a query, in its order. It may be a table of another query, or a task's
+    argument.
+    """
 
     def __init__(self, schema: bytes, pieces: list[Piece]) -> None:
         self._schema = schema
@@ -35,7 +37,9 @@ class Result:
         import pyarrow as pa
 
         schema = self.schema
-        return pa.RecordBatchReader.from_batches(schema, (each for piece in self._pieces for each in shuffle.read(piece, schema)))
+        return pa.RecordBatchReader.from_batches(
+            schema, (each for piece in self._pieces for each in shuffle.read(piece, schema))
+        )
 
     def to_arrow(self) -> Any:
         """Return all rows as a `pyarrow.Table`."""
@@ -50,9 +54,15 @@ class Result:
         return importlib.import_module("polars").DataFrame(self.to_arrow())
 
     def files(self) -> list[grid.File]:
-        """Return the rows as Parquet files on the grid, in order; at least one. Tasks write them."""
+        """Return the rows as Parquet files on the grid, in order; at least one. Tasks write
+        them.
+        """
         shares = [[piece] for piece in self._pieces] or [[]]
-        return list(grid.map(to_parquet, [Result(self._schema, share) for share in shares], range(len(shares))))
+        return list(
+            grid.map(
+                to_parquet, [Result(self._schema, share) for share in shares], range(len(shares))
+            )
+        )
 
     def write(self, path: str | os.PathLike[str], format: str | None = None) -> None:
         """Write all rows to one file, a batch at a time.

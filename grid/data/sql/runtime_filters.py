@@ -1,4 +1,5 @@
-"""Runtime filters: the keys of a join's small side remove rows of the other side before they move. No I/O.
+"""Runtime filters: the keys of a join's small side remove rows of the other side before they move.
+No I/O.
 
 A filter is a semi join in an earlier stage, which waits for the small side. Rules this file keeps:
 
@@ -20,7 +21,9 @@ from grid.data.sql.protobuf import every, field, fields, get, packed
 from grid.data.sql.stages import Stage
 
 BYTES_MIN, BYTES_MAX = 64 << 10, 2 << 20
-"""Every task fetches the whole small side. Between these sizes, it depends on the task whether that pays."""
+"""Every task fetches the whole small side. Between these sizes, it depends on the task whether that
+pays.
+"""
 INPUT_RATIO = 8
 """A task's own input is at least so many times larger than the small side."""
 PIECES_MAX = 256
@@ -28,7 +31,9 @@ PIECES_MAX = 256
 _DROPS_UNMATCHED = (plan.INNER, plan.LEFT, plan.LEFT_SEMI, plan.LEFT_ANTI, plan.RIGHT_SEMI)
 """Joins in which a right row without a match has no effect."""
 _EXACT_TYPES = (*range(3, 11), 14, 17, 32)
-"""Integers, strings and dates in `ArrowType`. Groups and joins needn't agree on which floats are equal."""
+"""Integers, strings and dates in `ArrowType`. Groups and joins needn't agree on which floats are
+equal.
+"""
 
 
 class _Column(NamedTuple):
@@ -54,7 +59,9 @@ def added(stages: list[Stage]) -> list[Stage]:
 
 
 def pruned(node: Node) -> Node:
-    """Return a plan that has its files without the filters whose small side turned out to be large."""
+    """Return a plan that has its files without the filters whose small side turned out to be
+    large.
+    """
     node = replace(node, inputs=tuple(map(pruned, node.inputs)))
     if not node.is_runtime_filter:
         return node
@@ -75,7 +82,11 @@ class _Placer:
         if scan is None or scan.stage is None or join.join_type not in _DROPS_UNMATCHED:
             return
         before = self._lineage(scan.stage)
-        has_condition = any(node.kind == Kind.FILTER for number in before for node in self.stages[number].root.walk())
+        has_condition = any(
+            node.kind == Kind.FILTER
+            for number in before
+            for node in self.stages[number].root.walk()
+        )
         if not has_condition or get(join.settings, plan.JOIN_IS_NULL_AWARE):
             return
         for pair in every(join.settings, plan.JOIN_KEYS):
@@ -95,32 +106,49 @@ class _Placer:
         return found
 
     def _sink(self, node: Node, column: _Column, keys: _Keys, barred: set[int]) -> bool:
-        """Put a filter into the earliest stage that `node` has the column from; return whether there is one."""
+        """Put a filter into the earliest stage that `node` has the column from; return whether
+        there is one.
+        """
         while origin := _origin(node, column):
             node = node.inputs[origin[0]]
-            column = origin[1] if node.stage is None else column  # its name is a number only in the files
+            # its name is a number only in the files
+            column = origin[1] if node.stage is None else column
         if node.stage is None or node.stage in barred or self._readers[node.stage] > 1:
             return False
         stage = self.stages[node.stage]
-        is_filtered = stage.body.kind == Kind.HASH_JOIN and not stage.body.text and not stage.body.is_runtime_filter
-        if not is_filtered and not self._sink(stage.root, column, keys, barred):  # `Cutter` adds semi joins, too
+        is_filtered = (
+            stage.body.kind == Kind.HASH_JOIN
+            and not stage.body.text
+            and not stage.body.is_runtime_filter
+        )
+        # `Cutter` adds semi joins, too
+        if not is_filtered and not self._sink(stage.root, column, keys, barred):
             self.stages[node.stage] = replace(stage, root=_filtered(stage.root, column, keys))
         return True
 
 
 def _column(expression: bytes) -> _Column | None:
     found = get(expression, plan.COLUMN, None)
-    return None if found is None else _Column(get(found, plan.COLUMN_INDEX), get(found, plan.COLUMN_NAME, b"").decode())
+    return (
+        None
+        if found is None
+        else _Column(get(found, plan.COLUMN_INDEX), get(found, plan.COLUMN_NAME, b"").decode())
+    )
 
 
 def _origin(node: Node, column: _Column) -> tuple[int, _Column] | None:
-    """Return the input that a column comes from, and what it is there; None if a filter can't move below `node`."""
+    """Return the input that a column comes from, and what it is there; None if a filter can't move
+    below `node`.
+    """
     if "fetch=" in node.text or "lim=" in node.text:
         return None
     if node.kind in (Kind.COALESCE, Kind.REPARTITION):
         return 0, column
     if node.kind == Kind.PROJECTION or (node.kind == Kind.AGGREGATE and _has_plain_groups(node)):
-        values = every(node.settings, plan.PROJECTION_VALUES if node.kind == Kind.PROJECTION else plan.AGGREGATE_KEYS)
+        values = every(
+            node.settings,
+            plan.PROJECTION_VALUES if node.kind == Kind.PROJECTION else plan.AGGREGATE_KEYS,
+        )
         below = _column(values[column.at]) if column.at < len(values) else None
         return below and (0, below)
     if node.kind not in (Kind.FILTER, Kind.HASH_JOIN):
@@ -139,17 +167,28 @@ def _origin(node: Node, column: _Column) -> tuple[int, _Column] | None:
 
 def _has_plain_groups(aggregate: Node) -> bool:
     """ROLLUP and its kin count a row in groups that lack its key."""
-    return packed(aggregate.settings, plan.AGGREGATE_SETS) == [0] * len(every(aggregate.settings, plan.AGGREGATE_KEYS))
+    return packed(aggregate.settings, plan.AGGREGATE_SETS) == [0] * len(
+        every(aggregate.settings, plan.AGGREGATE_KEYS)
+    )
 
 
 def _filtered(node: Node, column: _Column, keys: _Keys) -> Node:
     """Return a stage's plan with the filter as far down as it goes."""
     if _stage_scan(node) is None and (origin := _origin(node, column)):
-        inputs = (_filtered(below, origin[1], keys) if at == origin[0] else below for at, below in enumerate(node.inputs))
+        inputs = (
+            _filtered(below, origin[1], keys) if at == origin[0] else below
+            for at, below in enumerate(node.inputs)
+        )
         return replace(node, inputs=tuple(inputs))
-    settings = field(plan.JOIN_KEYS, field(1, plan.column(0, "key")) + field(2, plan.column(*column)))
-    settings += field(plan.JOIN_TYPE, plan.RIGHT_SEMI) + field(plan.JOIN_NULL_EQUALITY, keys.null_equality)
-    return Node(Kind.HASH_JOIN, settings, (keys.distinct, node), node.partitions, is_runtime_filter=True)
+    settings = field(
+        plan.JOIN_KEYS, field(1, plan.column(0, "key")) + field(2, plan.column(*column))
+    )
+    settings += field(plan.JOIN_TYPE, plan.RIGHT_SEMI) + field(
+        plan.JOIN_NULL_EQUALITY, keys.null_equality
+    )
+    return Node(
+        Kind.HASH_JOIN, settings, (keys.distinct, node), node.partitions, is_runtime_filter=True
+    )
 
 
 def _stage_scan(node: Node) -> Node | None:
@@ -163,11 +202,20 @@ def _schema(scan: Node) -> bytes:
 
 
 def _types(scan: Node) -> list[int]:
-    return [next(fields(get(each, plan.FIELD_TYPE)))[0] for each in every(_schema(scan), plan.SCHEMA_FIELDS)]
+    return [
+        next(fields(get(each, plan.FIELD_TYPE)))[0]
+        for each in every(_schema(scan), plan.SCHEMA_FIELDS)
+    ]
 
 
 def _distinct(scan: Node, at: int) -> Node:
     """Return each value of a column once: a semi join visits every match."""
-    settings = field(plan.AGGREGATE_KEYS, plan.column(at, str(at))) + field(plan.AGGREGATE_NAMES, "key")
+    settings = field(plan.AGGREGATE_KEYS, plan.column(at, str(at))) + field(
+        plan.AGGREGATE_NAMES, "key"
+    )
     settings += field(plan.AGGREGATE_MODE, plan.SINGLE) + field(plan.AGGREGATE_SETS, b"\0")
-    return Node(Kind.AGGREGATE, settings + field(plan.AGGREGATE_SCHEMA, _schema(scan)), (Node(Kind.COALESCE, inputs=(scan,)),))
+    return Node(
+        Kind.AGGREGATE,
+        settings + field(plan.AGGREGATE_SCHEMA, _schema(scan)),
+        (Node(Kind.COALESCE, inputs=(scan,)),),
+    )

@@ -30,9 +30,14 @@ class Piece(NamedTuple):
 
 def write(partitions: Iterable[Iterable[Any]], folder: Path) -> list[list[Piece]]:
     """Store each partition's record batches; return its pieces."""
-    written = [list(_files(batches, folder / f"out{index}")) for index, batches in enumerate(partitions)]
+    written = [
+        list(_files(batches, folder / f"out{index}")) for index, batches in enumerate(partitions)
+    ]
     small = {path: size for path, size, _ in itertools.chain(*written) if size <= PACKED_BYTES_MAX}
-    offsets, pack = dict(zip(small, itertools.accumulate(small.values(), initial=0), strict=False)), None
+    offsets, pack = (
+        dict(zip(small, itertools.accumulate(small.values(), initial=0), strict=False)),
+        None,
+    )
     if sum(small.values()) > INLINE_BYTES_MAX:
         with (folder / "pack").open("wb") as out:
             out.writelines(path.read_bytes() for path in small)
@@ -43,7 +48,9 @@ def write(partitions: Iterable[Iterable[Any]], folder: Path) -> list[list[Piece]
             return grid.store(path, move=True)
         return path.read_bytes() if pack is None else pack.part(offsets[path], size)
 
-    return [[Piece(data(path, size), size, rows) for path, size, rows in files] for files in written]
+    return [
+        [Piece(data(path, size), size, rows) for path, size, rows in files] for files in written
+    ]
 
 
 def _files(batches: Iterable[Any], stem: Path) -> Iterator[tuple[Path, int, int]]:
@@ -55,7 +62,9 @@ def _files(batches: Iterable[Any], stem: Path) -> Iterator[tuple[Path, int, int]
         schema = pa.schema((str(index), kind) for index, kind in enumerate(first.schema.types))
         with pa.OSFile(str(path), "wb") as out, pa.ipc.new_file(out, schema) as writer:
             for batch in itertools.chain([first], filled):
-                writer.write_batch(pa.record_batch(batch.columns, schema=schema) if len(schema) else batch)
+                writer.write_batch(
+                    pa.record_batch(batch.columns, schema=schema) if len(schema) else batch
+                )
                 rows += batch.num_rows
                 if out.tell() >= PIECE_BYTES:
                     break
@@ -66,6 +75,8 @@ def read(piece: Piece, schema: Any) -> Iterator[Any]:
     """Yield a piece's record batches with the names and types of `schema`."""
     import pyarrow as pa
 
-    reader = pa.ipc.open_file(piece.data if isinstance(piece.data, bytes) else pa.memory_map(piece.data.__fspath__()))
+    reader = pa.ipc.open_file(
+        piece.data if isinstance(piece.data, bytes) else pa.memory_map(piece.data.__fspath__())
+    )
     for index in range(reader.num_record_batches):
         yield pa.record_batch(reader.get_batch(index).columns, schema=schema)

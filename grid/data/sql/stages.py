@@ -59,8 +59,16 @@ class Stage:
     def name(self) -> str:
         """What it does, in a word."""
         kinds = self.root.kinds
-        words = {**dict.fromkeys(JOINS, "join"), Kind.PARQUET_SCAN: "scan", Kind.WINDOW: "window", Kind.AGGREGATE: "group"}
-        return next((word for kind, word in words.items() if kind in kinds), "sort" if Kind.SORT in kinds else "merge")
+        words = {
+            **dict.fromkeys(JOINS, "join"),
+            Kind.PARQUET_SCAN: "scan",
+            Kind.WINDOW: "window",
+            Kind.AGGREGATE: "group",
+        }
+        return next(
+            (word for kind, word in words.items() if kind in kinds),
+            "sort" if Kind.SORT in kinds else "merge",
+        )
 
     def tasks(self, coalesce: bool) -> list[Node]:
         """Return the plan of each task. coalesce: partitions with little input share a task."""
@@ -68,11 +76,16 @@ class Stage:
         if coalesce and not body.kinds & {*JOINS}:  # a join can make much of little
             count = min(count, 1 + body.input_bytes // TASK_BYTES_MIN)
         shares = _shares(body, count)
-        return [replace(self.root, inputs=(share,)) for share in shares] if self.shuffles else shares
+        return (
+            [replace(self.root, inputs=(share,)) for share in shares] if self.shuffles else shares
+        )
 
 
 def _shares(node: Node, count: int) -> list[Node]:
-    return [node.restricted(node.partitions * at // count, node.partitions * (at + 1) // count) for at in range(count)]
+    return [
+        node.restricted(node.partitions * at // count, node.partitions * (at + 1) // count)
+        for at in range(count)
+    ]
 
 
 class Cutter:
@@ -90,7 +103,8 @@ class Cutter:
         node = replace(node, inputs=tuple(map(self._cut, node.inputs)))
         if node.kind == Kind.REPARTITION:
             is_hashed = get(get(node.settings, plan.PARTITIONING), plan.HASH)
-            keeps_order = "_order=true" in node.text  # a shuffle doesn't, and operators above may rely on it
+            # a shuffle doesn't, and operators above may rely on it
+            keeps_order = "_order=true" in node.text
             return self._end(node, shuffles=True) if is_hashed and not keeps_order else node
         if not node.collects or node.inputs[-1].partitions == 1:
             return node
@@ -99,7 +113,11 @@ class Cutter:
             shares = _shares(runs, math.ceil(runs.partitions / MERGED_MAX))
             merges = tuple(replace(node, inputs=(share,)) for share in shares)
             node = replace(node, inputs=(self._end(Node(Kind.UNION, b"", merges, len(merges))),))
-        if node.kind == Kind.HASH_JOIN and not node.is_separable and not get(node.settings, plan.JOIN_IS_NULL_AWARE):
+        if (
+            node.kind == Kind.HASH_JOIN
+            and not node.is_separable
+            and not get(node.settings, plan.JOIN_IS_NULL_AWARE)
+        ):
             return self._partitioned(node)
         return node
 
@@ -111,16 +129,30 @@ class Cutter:
         left, right = join.inputs
         keys = every(join.settings, plan.JOIN_KEYS)
         if join.join_type != plan.FULL:  # rows of the large side that match nothing need not move
-            semi = b"".join(field(plan.JOIN_KEYS, pair) for pair in keys) + field(plan.JOIN_TYPE, plan.RIGHT_SEMI)
+            semi = b"".join(field(plan.JOIN_KEYS, pair) for pair in keys) + field(
+                plan.JOIN_TYPE, plan.RIGHT_SEMI
+            )
             semi += field(plan.JOIN_NULL_EQUALITY, get(join.settings, plan.JOIN_NULL_EQUALITY))
             right = Node(Kind.HASH_JOIN, semi, (left, right), right.partitions)
         inputs = []
         for side, node in enumerate((left, right), 1):
-            by = b"".join(field(plan.HASH_KEYS, get(pair, side)) for pair in keys) + field(plan.HASH_COUNT, join.partitions)
-            shuffle = Node(Kind.REPARTITION, field(plan.PARTITIONING, field(plan.HASH, by)), (node,), join.partitions)
+            by = b"".join(field(plan.HASH_KEYS, get(pair, side)) for pair in keys) + field(
+                plan.HASH_COUNT, join.partitions
+            )
+            shuffle = Node(
+                Kind.REPARTITION,
+                field(plan.PARTITIONING, field(plan.HASH, by)),
+                (node,),
+                join.partitions,
+            )
             inputs.append(self._end(shuffle, shuffles=True))
         text = join.text.replace("mode=CollectLeft", "mode=Partitioned", 1)
-        return replace(join, settings=join.settings + field(plan.JOIN_IS_PARTITIONED, 1), inputs=tuple(inputs), text=text)
+        return replace(
+            join,
+            settings=join.settings + field(plan.JOIN_IS_PARTITIONED, 1),
+            inputs=tuple(inputs),
+            text=text,
+        )
 
     def _stored(self, node: Node) -> Node:
         below = node.inputs[0] if node.kind == Kind.COALESCE and not node.settings else node
@@ -128,7 +160,11 @@ class Cutter:
 
     def _end(self, root: Node, shuffles: bool = False) -> Node:
         stage = Stage(root, shuffles)
-        if shuffles and stage in self.stages and not any(_VOLATILE.search(node.text) for node in root.walk()):
+        if (
+            shuffles
+            and stage in self.stages
+            and not any(_VOLATILE.search(node.text) for node in root.walk())
+        ):
             return self._reader(root, self.stages.index(stage))  # a WITH query that is used twice
         self.stages.append(stage)
         return self._reader(root, len(self.stages) - 1)

@@ -1,4 +1,6 @@
-"""A table as a query reads it: Parquet files, the values in their folders' names, one schema. No I/O."""
+"""A table as a query reads it: Parquet files, the values in their folders' names, one schema. No
+I/O.
+"""
 
 from __future__ import annotations
 
@@ -34,19 +36,29 @@ class Table:
 
 def parts_of(file: File) -> tuple[str, ...]:
     """Return the names of a file's folders and its own, without fetching it."""
-    return tuple((file.url or file.name).removeprefix("grid://").split("/")) if isinstance(file, StoredFile) else file.parts
+    return (
+        tuple((file.url or file.name).removeprefix("grid://").split("/"))
+        if isinstance(file, StoredFile)
+        else file.parts
+    )
 
 
 def hive_partitions(files: Sequence[File]) -> dict[str, list[Any]]:
     """Return the columns that folders such as `year=2024` stand for, with a value for each file."""
-    rows = [dict(part.split("=", 1) for part in parts_of(file)[:-1] if "=" in part[1:]) for file in files]
+    rows = [
+        dict(part.split("=", 1) for part in parts_of(file)[:-1] if "=" in part[1:])
+        for file in files
+    ]
     keys = dict.fromkeys(key for row in rows for key in row)
     return {key: _typed([row.get(key, NULL_PARTITION) for row in rows]) for key in keys}
 
 
 def _typed(texts: list[str]) -> list[Any]:
     def parsed(parse: Callable[[str], Any]) -> list[Any]:
-        return [None if text in (NULL_PARTITION, "NULL") else parse(urllib.parse.unquote(text)) for text in texts]
+        return [
+            None if text in (NULL_PARTITION, "NULL") else parse(urllib.parse.unquote(text))
+            for text in texts
+        ]
 
     for parse in (_integer, datetime.date.fromisoformat):
         with contextlib.suppress(ValueError):
@@ -67,16 +79,26 @@ def plain(kind: Any) -> Any:
 
     if pa.types.is_dictionary(kind):
         return plain(kind.value_type)
-    return pa.string() if pa.types.is_string_view(kind) else pa.binary() if pa.types.is_binary_view(kind) else kind
+    return (
+        pa.string()
+        if pa.types.is_string_view(kind)
+        else pa.binary()
+        if pa.types.is_binary_view(kind)
+        else kind
+    )
 
 
 def check_spelling(schemas: Sequence[Any]) -> None:
-    """Raise SqlError if one file has `id` where another has `ID`: a query would see only some of the values."""
+    """Raise SqlError if one file has `id` where another has `ID`: a query would see only some of
+    the values.
+    """
     spellings: dict[str, str] = {}
     for name in (name for schema in schemas for name in schema.names):
         other = spellings.setdefault(name.lower(), name)
         if other != name and not any({name, other} <= {*schema.names} for schema in schemas):
-            raise SqlError(f"a column is {other} in some files and {name} in others. Rename it, or combine them with UNION ALL")
+            raise SqlError(
+                f"a column is {other} in some files and {name} in others. Rename it, or combine them with UNION ALL"
+            )
 
 
 def merged(name: str, schemas: Sequence[Any]) -> Any:
@@ -85,7 +107,12 @@ def merged(name: str, schemas: Sequence[Any]) -> Any:
 
     check_spelling(schemas)
     several = len(schemas) > 1
-    plains = [pa.schema(pa.field(each.name, plain(each.type), each.nullable or several) for each in schema) for schema in schemas]
+    plains = [
+        pa.schema(
+            pa.field(each.name, plain(each.type), each.nullable or several) for each in schema
+        )
+        for schema in schemas
+    ]
     try:
         return pa.unify_schemas(plains, promote_options="permissive")
     except pa.ArrowException as error:

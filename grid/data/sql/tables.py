@@ -26,7 +26,8 @@ COPIES_KNOWN_MAX = 50_000
 
 
 def resolve(name: str, source: Any, query: str = "") -> Table:
-    """Return the table for one of `grid.sql`'s sources; given a query, perhaps only what that reads of it.
+    """Return the table for one of `grid.sql`'s sources; given a query, perhaps only what that reads
+    of it.
 
     Raises SqlError, FileNotFoundError, TypeError.
     """
@@ -36,22 +37,30 @@ def resolve(name: str, source: Any, query: str = "") -> Table:
         return Table(source.files())
     if hasattr(source, "__arrow_c_stream__") or isinstance(source, dict):
         return _of_frame(name, source)
-    places = [source] if isinstance(source, str) or not hasattr(source, "__iter__") else list(source)
+    places = (
+        [source] if isinstance(source, str) or not hasattr(source, "__iter__") else list(source)
+    )
     if places and all(isinstance(place, dict) for place in places):
         keys = dict.fromkeys(key for row in places for key in row)
         return _of_frame(name, {key: [row.get(key) for row in places] for key in keys})
     if not all(isinstance(place, str | os.PathLike) for place in places):
-        raise TypeError(f"the table {name} is a {type(source).__name__}: give a path, files, a data frame or a query's result")
+        raise TypeError(
+            f"the table {name} is a {type(source).__name__}: give a path, files, a data frame or a query's result"
+        )
     return _of_files(name, [file for place in places for file in _files(place)], query)
 
 
 def shared(file: grid.File) -> grid.File:
-    """Return a file that all machines can read. A job of `grid.connect` has no inputs, so it stores a copy."""
+    """Return a file that all machines can read. A job of `grid.connect` has no inputs, so it stores
+    a copy.
+    """
     setup = current().setup
     if isinstance(file, StoredFile) or not is_session(setup):
         return file
     status = os.stat(file)
-    return _copy(setup.job, os.path.abspath(file), (status.st_ino, status.st_size, status.st_ctime_ns))
+    return _copy(
+        setup.job, os.path.abspath(file), (status.st_ino, status.st_size, status.st_ctime_ns)
+    )
 
 
 @functools.lru_cache(COPIES_KNOWN_MAX)
@@ -60,13 +69,18 @@ def _copy(job: str, path: str, version: tuple[int, ...]) -> grid.File:
 
 
 def _files(place: str | os.PathLike[str]) -> list[grid.File]:
-    """Return the data files of a path, folder or pattern: from the working folder, else from the script's."""
+    """Return the data files of a path, folder or pattern: from the working folder, else from the
+    script's.
+    """
     if isinstance(place, grid.File):
         return [place]
     given = os.path.expanduser(place)
     is_relative = not os.path.isabs(given) and "://" not in given
-    bases = [os.path.relpath(given or os.devnull, script_folder()), given] if is_relative else [given]
-    for pattern in dict.fromkeys(each for base in bases for each in (glob.escape(base), base)):  # `a[1].csv` may be a name
+    bases = (
+        [os.path.relpath(given or os.devnull, script_folder()), given] if is_relative else [given]
+    )
+    # `a[1].csv` may be a name
+    for pattern in dict.fromkeys(each for base in bases for each in (glob.escape(base), base)):
         try:
             return _data_files(pattern, grid.files(pattern))
         except FileNotFoundError as error:
@@ -75,14 +89,31 @@ def _files(place: str | os.PathLike[str]) -> list[grid.File]:
 
 
 def _data_files(pattern: str, files: list[grid.File]) -> list[grid.File]:
-    """Leave out what writers put beside the data in a folder: `_SUCCESS`, `_temporary/`, a README."""
-    if any("_delta_log" in parts_of(file) or file.name.endswith(".metadata.json") for file in files) and "json" not in pattern:
-        raise SqlError(f"{pattern} holds a Delta or Iceberg table, whose files include old rows: name the table's own folder")
+    """Leave out what writers put beside the data in a folder: `_SUCCESS`, `_temporary/`, a
+    README.
+    """
+    if (
+        any(
+            "_delta_log" in parts_of(file) or file.name.endswith(".metadata.json") for file in files
+        )
+        and "json" not in pattern
+    ):
+        raise SqlError(
+            f"{pattern} holds a Delta or Iceberg table, whose files include old rows: name the table's own folder"
+        )
     named = {*os.path.abspath(patterns.split(pattern)[0]).split("/")}
     shown = [
-        file for file in files if not any(part[0] == "_" and "=" not in part and part not in named for part in parts_of(file))
+        file
+        for file in files
+        if not any(
+            part[0] == "_" and "=" not in part and part not in named for part in parts_of(file)
+        )
     ]
-    data = [file for file in shown if file.suffix not in (".md", ".crc") and file.stem.upper() not in ("README", "LICENSE")]
+    data = [
+        file
+        for file in shown
+        if file.suffix not in (".md", ".crc") and file.stem.upper() not in ("README", "LICENSE")
+    ]
     return data or files
 
 
@@ -93,11 +124,17 @@ def _of_files(name: str, files: list[grid.File], query: str) -> Table:
     kinds = {_format(file): file for file in files}
     if len(kinds) > 1:
         examples = " and ".join(file.name for file in kinds.values())
-        raise SqlError(f"{name} has files of several formats, such as {examples}. Choose with a pattern, such as *.parquet")
+        raise SqlError(
+            f"{name} has files of several formats, such as {examples}. Choose with a pattern, such as *.parquet"
+        )
     (kind,) = kinds
     partitions = hive_partitions(files)
     files = list(map(shared, files))
-    return Table(files, None, partitions) if kind == "parquet" else convert.to_table(name, kind, files, partitions, query)
+    return (
+        Table(files, None, partitions)
+        if kind == "parquet"
+        else convert.to_table(name, kind, files, partitions, query)
+    )
 
 
 def _format(file: grid.File) -> str:
@@ -106,8 +143,18 @@ def _format(file: grid.File) -> str:
     with readers.opened(file) as data:
         head = data.read(6)
     if head[:4] in (b"PK\x03\x04", b"\xd0\xcf\x11\xe0"):
-        raise SqlError(f"{file.name} is a spreadsheet or a ZIP archive. Save it as CSV, or unpack it")
-    return "parquet" if head[:4] == b"PAR1" else "arrow" if head == b"ARROW1" else "json" if head[:1] in b"[{" else "csv"
+        raise SqlError(
+            f"{file.name} is a spreadsheet or a ZIP archive. Save it as CSV, or unpack it"
+        )
+    return (
+        "parquet"
+        if head[:4] == b"PAR1"
+        else "arrow"
+        if head == b"ARROW1"
+        else "json"
+        if head[:1] in b"[{"
+        else "csv"
+    )
 
 
 def _of_frame(name: str, frame: Any) -> Table:
@@ -117,5 +164,7 @@ def _of_frame(name: str, frame: Any) -> Table:
         frame = pa.Table.from_pandas(frame, preserve_index=any(frame.index.names))
     rows = pa.table(frame)
     with local.scratch() as folder:
-        formats.write_parquet(rows.cast(merged(name, [rows.schema])).to_reader(FRAME_ROWS), folder / "frame.parquet")
+        formats.write_parquet(
+            rows.cast(merged(name, [rows.schema])).to_reader(FRAME_ROWS), folder / "frame.parquet"
+        )
         return Table([grid.store(folder / "frame.parquet", move=True)])

@@ -38,14 +38,22 @@ class StageTask:
                 physical = ExecutionPlan.from_bytes(context, data)
                 if physical.partition_count != root.partitions:
                     raise Unsplittable("a stage has other partitions than were planned")
-                streams = [context.execute(physical, partition) for partition in range(root.partitions)]
-                return shuffle.write(((batch.to_pyarrow() for batch in stream) for stream in streams), folder)
+                streams = [
+                    context.execute(physical, partition) for partition in range(root.partitions)
+                ]
+                return shuffle.write(
+                    ((batch.to_pyarrow() for batch in stream) for stream in streams), folder
+                )
             except (GridError, OSError):
                 raise
             except Exception as error:  # DataFusion raises the bare class
                 if errors.is_out_of_memory(error):
                     raise MemoryError(str(error)) from None
-                raise errors.explained(error, self._query) if errors.is_in_data(error) else Unsplittable(str(error)) from None
+                raise (
+                    errors.explained(error, self._query)
+                    if errors.is_in_data(error)
+                    else Unsplittable(str(error))
+                ) from None
 
 
 def _with_paths(root: Node, folder: Path) -> bytes:
@@ -62,7 +70,9 @@ def _with_paths(root: Node, folder: Path) -> bytes:
             path.symlink_to(os.path.abspath(split.source))
         return split._replace(source=str(path).lstrip("/"))
 
-    here = root.with_files(lambda scan: tuple(tuple(placed(scan, split) for split in group) for group in scan.groups))
+    here = root.with_files(
+        lambda scan: tuple(tuple(placed(scan, split) for split in group) for group in scan.groups)
+    )
     return plan.encode(here, lambda split: str(split.source))
 
 
@@ -72,16 +82,29 @@ def whole_query(query: str, tables: Mapping[str, Table], frugal: bool, cores: in
         raise MemoryError("a task's limit is meant for one core's share of the query")
     with local.scratch() as folder, session.explaining(query):
         partitions = 2 if frugal else cores  # with one, DataFusion plans no sort-merge joins
-        context = session.open_session(folder, {"execution.target_partitions": partitions}, frugal, 4 * cores, cores)
+        context = session.open_session(
+            folder, {"execution.target_partitions": partitions}, frugal, 4 * cores, cores
+        )
         import pyarrow as pa
 
         paths = [os.path.abspath(file) for table in tables.values() for file in table.files]
         huge = session.register(context, tables, paths, folder, query).huge
         frame = session.frame_of(context, query, tables, huge)
-        physical, schema = frame.execution_plan(), pa.schema((each.name, plain(each.type)) for each in frame.schema())
-        if physical.partition_count > 1 and re.search("Join|Repartition", physical.display_indent()):
+        physical, schema = (
+            frame.execution_plan(),
+            pa.schema((each.name, plain(each.type)) for each in frame.schema()),
+        )
+        if physical.partition_count > 1 and re.search(
+            "Join|Repartition", physical.display_indent()
+        ):
             streams = [frame.execute_stream()]  # its partitions may wait for each other
         else:  # rows stay in their files' order
-            streams = [context.execute(physical, partition) for partition in range(physical.partition_count)]
-        batches = (pa.record_batch(batch.to_pyarrow().columns, schema=schema) for batch in itertools.chain(*streams))
+            streams = [
+                context.execute(physical, partition)
+                for partition in range(physical.partition_count)
+            ]
+        batches = (
+            pa.record_batch(batch.to_pyarrow().columns, schema=schema)
+            for batch in itertools.chain(*streams)
+        )
         return Result(result_schema(frame.schema(), tables), shuffle.write([batches], folder)[0])

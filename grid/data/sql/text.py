@@ -20,7 +20,9 @@ _TOKEN = re.compile(
 )
 READERS = frozenset({"read_parquet", "read_csv", "read_csv_auto", "read_json", "read_json_auto"})
 """DuckDB's functions: `read_csv('a.csv')` means `'a.csv'`."""
-_AFTER_FROM = frozenset({"where", "group", "having", "order", "limit", "window", "qualify", "values"})
+_AFTER_FROM = frozenset(
+    {"where", "group", "having", "order", "limit", "window", "qualify", "values"}
+)
 
 
 class Token(NamedTuple):
@@ -58,13 +60,25 @@ def names(text: str) -> set[str]:
 def summed(text: str) -> set[str]:
     """Return words, in lower case, among which are all columns that are the argument of `sum`."""
     words = tokens(text)
-    return {token.value.lower() for at, word in enumerate(words) if word.key == "sum" for token in words[at + 2 : at + 6]}
+    return {
+        token.value.lower()
+        for at, word in enumerate(words)
+        if word.key == "sum"
+        for token in words[at + 2 : at + 6]
+    }
 
 
 def tables(text: str, given: Iterable[str]) -> list[str]:
     """Return those of the given names of tables that the query may use, and its paths."""
     used = names(text)
-    return list(dict.fromkeys([*(name for name in given if used & {name.lower(), "show", "information_schema"}), *paths(text)]))
+    return list(
+        dict.fromkeys(
+            [
+                *(name for name in given if used & {name.lower(), "show", "information_schema"}),
+                *paths(text),
+            ]
+        )
+    )
 
 
 def quoted(name: str) -> str:
@@ -74,27 +88,52 @@ def quoted(name: str) -> str:
 
 def paths(text: str) -> list[str]:
     """Return the paths, patterns and URLs that stand in place of tables."""
-    return list(dict.fromkeys(token.value for token in _in_place_of_tables(text) if _is_path(token)))
+    return list(
+        dict.fromkeys(token.value for token in _in_place_of_tables(text) if _is_path(token))
+    )
 
 
 def table_names(text: str) -> list[str]:
-    """Return the names that stand in place of tables and aren't the query's own (`WITH name AS (`), in lower case."""
+    """Return the names that stand in place of tables and aren't the query's own (`WITH name AS (`),
+    in lower case.
+    """
     words = tokens(text)
     threes = zip(words, words[1:], words[2:], strict=False)
-    own = {name.value.lower() for name, second, third in threes if (second.key, third.key) == ("as", "(")}
-    calls = {token.start for token, following in itertools.pairwise(words) if following.key in ("(", ".")}
-    calls |= {token.start for token in words if token.key in ("select", "with", "values", "from", "lateral")}
-    found = (token for token in _in_place_of_tables(text) if token.kind in ("word", "quoted") and token.start not in calls)
-    return [name for name in dict.fromkeys(token.value.lower() for token in found if not _is_path(token)) if name not in own]
+    own = {
+        name.value.lower()
+        for name, second, third in threes
+        if (second.key, third.key) == ("as", "(")
+    }
+    calls = {
+        token.start for token, following in itertools.pairwise(words) if following.key in ("(", ".")
+    }
+    calls |= {
+        token.start
+        for token in words
+        if token.key in ("select", "with", "values", "from", "lateral")
+    }
+    found = (
+        token
+        for token in _in_place_of_tables(text)
+        if token.kind in ("word", "quoted") and token.start not in calls
+    )
+    return [
+        name
+        for name in dict.fromkeys(token.value.lower() for token in found if not _is_path(token))
+        if name not in own
+    ]
 
 
 def _is_path(token: Token) -> bool:
-    return token.kind == "string" or (token.kind == "quoted" and bool(re.search(r"[./]", token.value)))
+    return token.kind == "string" or (
+        token.kind == "quoted" and bool(re.search(r"[./]", token.value))
+    )
 
 
 def _in_place_of_tables(text: str) -> list[Token]:
     found = []
-    clauses = ["select"]  # one for each open bracket: the FROM in `extract(year FROM '…')` follows no SELECT
+    # one for each open bracket: the FROM in `extract(year FROM '…')` follows no SELECT
+    clauses = ["select"]
     before, is_table = "", False
     for token in tokens(_without_readers(text)):
         key = token.key
@@ -108,9 +147,14 @@ def _in_place_of_tables(text: str) -> list[Token]:
             clauses[-1] = "select"
         elif key == "from" and before == "distinct":
             key = ""
-        elif (key == "from" and (clauses[-1] or before == "(")) or (key == "describe" and not before):
+        elif (key == "from" and (clauses[-1] or before == "(")) or (
+            key == "describe" and not before
+        ):
             clauses[-1] = "from"
-        before, is_table = key or token.kind, clauses[-1] == "from" and key in ("from", "describe", "join", ",", "(")
+        before, is_table = (
+            key or token.kind,
+            clauses[-1] == "from" and key in ("from", "describe", "join", ",", "("),
+        )
     return found
 
 
@@ -122,7 +166,11 @@ def prepared(text: str, known: Iterable[str]) -> str:
     """
     text = _exact_sums(_without_readers(text))
     words, exact = tokens(text), dict.fromkeys(known)
-    aliases = [token.value for before, token in itertools.pairwise(words) if before.key == "as" or token.kind == "quoted"]
+    aliases = [
+        token.value
+        for before, token in itertools.pairwise(words)
+        if before.key == "as" or token.kind == "quoted"
+    ]
     spellings = {name.lower(): name for name in reversed([*exact, *aliases])}
     letters = list(text)
     for token in words:
@@ -134,21 +182,32 @@ def prepared(text: str, known: Iterable[str]) -> str:
 
 
 def columns(text: str) -> tuple[str, ...]:
-    """Return words, in lower case, among which are all columns that the query reads; none if it may read others."""
+    """Return words, in lower case, among which are all columns that the query reads; none if it may
+    read others.
+    """
     words = tokens(text + "\n;")
     keys = [token.key for token in words]
     if keys[0] not in ("select", "with") or {"natural", "information_schema", "table"} & {*keys}:
         return ()
     for before, key, after in zip(keys, keys[1:], keys[2:], strict=False):
-        is_count, follows_value = (before, after) == ("(", ")"), before not in ("select", "distinct", "all", ",", ".", "(")
-        if key == "*" and not is_count and (not follows_value or after in ("from", ",", "except", "exclude", "replace")):
+        is_count, follows_value = (
+            (before, after) == ("(", ")"),
+            before not in ("select", "distinct", "all", ",", ".", "("),
+        )
+        if (
+            key == "*"
+            and not is_count
+            and (not follows_value or after in ("from", ",", "except", "exclude", "replace"))
+        ):
             return ()
     return tuple(sorted(names(text)))
 
 
 def rows(text: str) -> int | None:
     """Return n if the query is `SELECT * FROM table LIMIT n`."""
-    found = re.fullmatch(r"(?i)\s*(?:select\s*\*\s*)?from\s+(?:'[^']*'|\w+)\s+limit\s+(\d+)[\s;]*", text)
+    found = re.fullmatch(
+        r"(?i)\s*(?:select\s*\*\s*)?from\s+(?:'[^']*'|\w+)\s+limit\s+(\d+)[\s;]*", text
+    )
     return int(found[1]) if found else None
 
 
@@ -162,14 +221,22 @@ def _without_readers(text: str) -> str:
 
 
 def _exact_sums(text: str) -> str:
-    """Add up bounds such as `<= 0.06 + 0.01`: DataFusion would do it in floating point, and miss 0.07."""
+    """Add up bounds such as `<= 0.06 + 0.01`: DataFusion would do it in floating point, and miss
+    0.07.
+    """
     words = tokens(text + "\n;")
-    for before, left, sign, right, after in zip(*(words[start:] for start in range(5)), strict=False):
-        is_bound = before.key in ("between", "and", "<", ">", "=", "(") and (after.kind == "word" or after.key in (")", ";"))
+    for before, left, sign, right, after in zip(
+        *(words[start:] for start in range(5)), strict=False
+    ):
+        is_bound = before.key in ("between", "and", "<", ">", "=", "(") and (
+            after.kind == "word" or after.key in (")", ";")
+        )
         if is_bound and sign.key in ("+", "-") and left.kind == right.kind == "number":
             digits = left.value + right.value
             if "." in digits and "e" not in digits.lower():
                 total = f"{Decimal(left.value) + Decimal(sign.key + right.value):f}"
                 if "." in total and len(total) <= right.end - left.start:
-                    text = text[: left.start] + total.rjust(right.end - left.start) + text[right.end :]
+                    text = (
+                        text[: left.start] + total.rjust(right.end - left.start) + text[right.end :]
+                    )
     return text

@@ -15,9 +15,14 @@ class _Finder:
             return None
         from importlib.machinery import SourceFileLoader
 
-        later = [finder for finder in sys.meta_path[sys.meta_path.index(self) + 1 :] if hasattr(finder, "find_spec")]
+        later = [
+            finder
+            for finder in sys.meta_path[sys.meta_path.index(self) + 1 :]
+            if hasattr(finder, "find_spec")
+        ]
         spec = next(filter(None, (finder.find_spec(name, path, target) for finder in later)), None)
-        if spec is not None and isinstance(spec.loader, SourceFileLoader):  # other loaders may serve many modules
+        # other loaders may serve many modules
+        if spec is not None and isinstance(spec.loader, SourceFileLoader):
             loader = spec.loader
 
             def exec_module(module):
@@ -33,7 +38,8 @@ def _register(module):
     import os
     from importlib import util
 
-    found = None if "grid" in sys.modules else util.find_spec("grid")  # once imported, it registers itself
+    # once imported, it registers itself
+    found = None if "grid" in sys.modules else util.find_spec("grid")
     for folder in getattr(found, "submodule_search_locations", None) or ():
         path = os.path.join(folder, "data", "hooks.py")
         if os.path.exists(path):  # else the program has a `grid` of its own

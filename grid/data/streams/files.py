@@ -69,15 +69,26 @@ def poll(source: str, follow: bool, position: Position | None) -> Batch:
     single = os.path.isfile(source) or not (os.path.isdir(source) or glob.has_magic(source))
     machine, folder = os.uname().nodename, _folder_of(source)
     session = attached()
-    if position is None and session is not None and session.setup.walls and sandbox_messages.hides(source, session.setup.walls):
-        raise GridError(f"{sandbox_messages.not_shown(folder, session.setup)}; if only some have it, tag them and pass tags=[...]")
+    if (
+        position is None
+        and session is not None
+        and session.setup.walls
+        and sandbox_messages.hides(source, session.setup.walls)
+    ):
+        raise GridError(
+            f"{sandbox_messages.not_shown(folder, session.setup)}; if only some have it, tag them and pass tags=[...]"
+        )
     listed = _list(source, single)
     missing = not os.path.isfile(source) if single else not listed and not follow
     if not os.path.isdir(folder) or (position is None and missing):
-        raise FileNotFoundError(f"{machine} has no {source}: if only some machines have it, tag them and pass tags=[...]")
+        raise FileNotFoundError(
+            f"{machine} has no {source}: if only some machines have it, tag them and pass tags=[...]"
+        )
     after = Position({}, machine, os.stat(folder).st_ino)
     if position is not None and position.machine != machine and position.folder != after.folder:
-        raise OSError(f"{machine} and {position.machine} each have their own {source}: tag one of them and pass tags=[...]")
+        raise OSError(
+            f"{machine} and {position.machine} each have their own {source}: tag one of them and pass tags=[...]"
+        )
     try:
         batch = _read_all(listed, position, after, source if single else "", follow)
     except FileNotFoundError:
@@ -85,14 +96,22 @@ def poll(source: str, follow: bool, position: Position | None) -> Batch:
     again = _list(source, single)
     known = position.marks if position is not None else {}
     if any(status.st_ino in known and path not in listed for path, status in again.items()) or any(
-        path not in again or again[path].st_ino != status.st_ino or again[path].st_size < status.st_size
+        path not in again
+        or again[path].st_ino != status.st_ino
+        or again[path].st_size < status.st_size
         for path, status in listed.items()
     ):
         raise _MovedError
     return batch
 
 
-def _read_all(listed: dict[str, os.stat_result], before: Position | None, after: Position, single: str, follow: bool) -> Batch:
+def _read_all(
+    listed: dict[str, os.stat_result],
+    before: Position | None,
+    after: Position,
+    single: str,
+    follow: bool,
+) -> Batch:
     offsets = _offsets(listed, before.marks if before is not None else {})
     records: dict[Hashable, list[bytes]] = {}
     behind: list[Hashable] = []
@@ -112,51 +131,80 @@ def _read_all(listed: dict[str, os.stat_result], before: Position | None, after:
         if more or follow:
             data = data[: data.rfind(b"\n") + 1]
         if more and not data and room == BATCH_BYTES < status.st_size - offset:
-            raise ValueError(f"{path} has a line of more than {BATCH_BYTES >> 20} MiB: a stream reads lines of text")
+            raise ValueError(
+                f"{path} has a line of more than {BATCH_BYTES >> 20} MiB: a stream reads lines of text"
+            )
         room, offset = 0 if more else room - len(data), offset + len(data)
         partition = single or status.st_ino
         if data:
             records.setdefault(partition, []).extend(lines_of(data))
         if more:
             behind.append(partition)
-        after.marks[status.st_ino] = Mark(path, offset, _fingerprint(path, offset), None if more else _stamp(status))
+        after.marks[status.st_ino] = Mark(
+            path, offset, _fingerprint(path, offset), None if more else _stamp(status)
+        )
     return Batch(records, behind, after)
 
 
 def _offsets(listed: dict[str, os.stat_result], marks: dict[int, Mark]) -> dict[str, int]:
-    """Return where each file goes on. Raises OSError if one has gone with lines that weren't read."""
+    """Return where each file goes on. Raises OSError if one has gone with lines that weren't
+    read.
+    """
     found: dict[str, int] = {}
     left = dict(marks)
     for path, status in listed.items():
         mark = marks.get(status.st_ino)
-        if mark is not None and (mark.stamp == _stamp(status) or _fingerprint(path, mark.offset) == mark.fingerprint):
+        if mark is not None and (
+            mark.stamp == _stamp(status) or _fingerprint(path, mark.offset) == mark.fingerprint
+        ):
             found[path] = left.pop(status.st_ino).offset
     for path in [path for path in listed if path not in found]:
         original = ROTATED.sub("", path)
         for inode, mark in left.items():
-            if mark.path in (path, original) and _fingerprint(path, mark.offset) == mark.fingerprint:
+            if (
+                mark.path in (path, original)
+                and _fingerprint(path, mark.offset) == mark.fingerprint
+            ):
                 found[path] = left.pop(inode).offset
                 break
         else:
             size = listed[path].st_size
-            if original == path or original not in listed or _fingerprint(original, size) != _fingerprint(path, size):
+            if (
+                original == path
+                or original not in listed
+                or _fingerprint(original, size) != _fingerprint(path, size)
+            ):
                 found[path] = 0  # else it is a copy whose original is not truncated yet
     for mark in left.values():
         if mark.stamp is None:
-            raise OSError(f"{mark.path} was removed before the stream had read all of it: keep its files for longer")
+            raise OSError(
+                f"{mark.path} was removed before the stream had read all of it: keep its files for longer"
+            )
     return {path: found[path] for path in listed if path in found}
 
 
 def _list(source: str, single: bool) -> dict[str, os.stat_result]:
     """Return the source's files, each under one name, the oldest first."""
     if single:
-        paths = [source, *(path for path in glob.glob(glob.escape(source) + "?*") if ROTATED.fullmatch(path[len(source) :]))]
+        paths = [
+            source,
+            *(
+                path
+                for path in glob.glob(glob.escape(source) + "?*")
+                if ROTATED.fullmatch(path[len(source) :])
+            ),
+        ]
     else:
-        paths = glob.glob(os.path.join(glob.escape(source), "**") if os.path.isdir(source) else source, recursive=True)
+        paths = glob.glob(
+            os.path.join(glob.escape(source), "**") if os.path.isdir(source) else source,
+            recursive=True,
+        )
     found: dict[int, tuple[str, os.stat_result]] = {}
     for path in sorted(filter(os.path.isfile, paths)):
         if path.endswith(COMPRESSED):
-            raise ValueError(f"{path} is compressed, and a stream reads plain lines: name the other files by a pattern")
+            raise ValueError(
+                f"{path} is compressed, and a stream reads plain lines: name the other files by a pattern"
+            )
         with contextlib.suppress(FileNotFoundError):
             status = os.stat(path)
             found.setdefault(status.st_ino, (path, status))
@@ -181,4 +229,6 @@ def _bytes(path: str, offset: int, size: int) -> bytes:
 
 def _fingerprint(path: str, offset: int) -> bytes:
     size = min(offset, FINGERPRINT_BYTES)
-    return hashlib.blake2b(_bytes(path, 0, size) + _bytes(path, offset - size, size), digest_size=8).digest()
+    return hashlib.blake2b(
+        _bytes(path, 0, size) + _bytes(path, offset - size, size), digest_size=8
+    ).digest()

@@ -1,7 +1,7 @@
 """Reading a Kafka topic from given offsets, with confluent-kafka. It runs as a task.
 
-The offsets are part of the job's checkpoint and are never committed to the broker: so they can't get
-out of step with what was shown.
+The offsets are part of the job's checkpoint and are never committed to the broker: so they can't
+get out of step with what was shown.
 """
 
 from __future__ import annotations
@@ -42,18 +42,26 @@ def read(url: str, follow: bool, position: dict[int, int] | None) -> Batch:
     try:
         client = importlib.import_module("confluent_kafka")
     except ModuleNotFoundError:
-        raise ModuleNotFoundError("reading Kafka needs a package: grid submit --with confluent-kafka") from None
+        raise ModuleNotFoundError(
+            "reading Kafka needs a package: grid submit --with confluent-kafka"
+        ) from None
     given = {name: os.path.expandvars(value) for name, value in parse_qsl(parts.query)}
     try:
-        with contextlib.closing(client.Consumer({**SETTINGS, "bootstrap.servers": parts.netloc, **given})) as consumer:
-            found = consumer.list_topics(topic, CONNECT_S if position is None else RECONNECT_S).topics[topic]
+        with contextlib.closing(
+            client.Consumer({**SETTINGS, "bootstrap.servers": parts.netloc, **given})
+        ) as consumer:
+            found = consumer.list_topics(
+                topic, CONNECT_S if position is None else RECONNECT_S
+            ).topics[topic]
             if found.error is not None:
                 raise client.KafkaException(found.error)
             offsets = dict.fromkeys(found.partitions, client.OFFSET_BEGINNING) | (position or {})
             consumer.assign([client.TopicPartition(topic, *each) for each in offsets.items()])
             return _consume(client, consumer, offsets, follow)
     except client.KafkaException as error:
-        raise OSError(f"the topic {topic} at {parts.netloc} can't be read: {error.args[0].str()}") from None
+        raise OSError(
+            f"the topic {topic} at {parts.netloc} can't be read: {error.args[0].str()}"
+        ) from None
 
 
 def _consume(client: Any, consumer: Any, offsets: dict[int, int], follow: bool) -> Batch:

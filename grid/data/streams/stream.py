@@ -1,7 +1,8 @@
-"""`grid.windows`: read a batch, aggregate it in tasks, make a checkpoint, hand out what is complete.
+"""`grid.windows`: read a batch, aggregate it in tasks, make a checkpoint, hand out what is
+complete.
 
-The checkpoint comes before the windows are handed out and has them in it. So nothing that the script
-shows depends on what the source would answer a second time.
+The checkpoint comes before the windows are handed out and has them in it. So nothing that the
+script shows depends on what the source would answer a second time.
 """
 
 from __future__ import annotations
@@ -60,15 +61,15 @@ def windows(
 ) -> Iterator[Window]:
     """Yield a `Window` for each key and span of time that has events, once it is complete.
 
-    source: a file, folder or pattern, "tcp://HOST:PORT" or "kafka://HOST:PORT/TOPIC". parse: turns a
-    line or message into (time, key, value), or None to skip it; times are seconds or datetimes.
+    source: a file, folder or pattern, "tcp://HOST:PORT" or "kafka://HOST:PORT/TOPIC". parse: turns
+    a line or message into (time, key, value), or None to skip it; times are seconds or datetimes.
     size, slide: a window is `size` seconds long, and one begins every `slide` (default: `size`).
-    lateness: seconds by which events may be out of order; later ones are counted on stderr.
-    reduce: combines two values into a new one, and must be associative.
+    lateness: seconds by which events may be out of order; later ones are counted on stderr. reduce:
+    combines two values into a new one, and must be associative.
 
     state: a dict with everything that your loop keeps from one window to the next, `{}` if nothing.
-    With it the stream makes checkpoints, and the dict is restored in place after a takeover. Without
-    it the job's record keeps the whole stream.
+    With it the stream makes checkpoints, and the dict is restored in place after a takeover.
+    Without it the job's record keeps the whole stream.
 
     follow=False ends at the source's present end; `until` ends after the windows up to that time.
     tags: of the peers that can read the source. encoding=None hands bytes to `parse`.
@@ -76,12 +77,25 @@ def windows(
     Raises ValueError for wrong arguments; while it runs, OSError if the source can't be read, and
     what `parse` and `reduce` raise.
     """
-    rules = Rules(_duration(size), _duration(size if slide is None else slide), _duration(lateness), parse, reduce, encoding)
+    rules = Rules(
+        _duration(size),
+        _duration(size if slide is None else slide),
+        _duration(lateness),
+        parse,
+        reduce,
+        encoding,
+    )
     if not 0 < rules.slide_s <= rules.size_s < math.inf or not rules.lateness_s >= 0:
         raise ValueError("windows need 0 < slide <= size, and a lateness of 0 seconds or more")
     if state is not None and not isinstance(state, dict):
         raise ValueError(f"a stream's state must be a dict, not {type(state).__name__}")
-    return _run(_open(os.fspath(source), follow, tags, state is not None), rules, state, follow, seconds(until))
+    return _run(
+        _open(os.fspath(source), follow, tags, state is not None),
+        rules,
+        state,
+        follow,
+        seconds(until),
+    )
 
 
 Source = contextlib.AbstractContextManager[Callable[[Any], Batch]]
@@ -92,21 +106,40 @@ def _open(source: str, follow: bool, tags: Iterable[str], saved: bool) -> Source
     read: Callable[[str, bool, Any], Batch] = files.read
     if source.startswith("tcp://"):
         if not saved:
-            raise ValueError(f"{source} can't be read twice, so its stream needs checkpoints: pass state={{}}")
+            raise ValueError(
+                f"{source} can't be read twice, so its stream needs checkpoints: pass state={{}}"
+            )
         return tcp.Socket(source, follow)
     if source.startswith("kafka://"):
         read = kafka.read
     elif "://" in source:
-        raise ValueError(f"{source} is no source of a stream: give a path, tcp://HOST:PORT or kafka://HOST:PORT/TOPIC")
-    elif not os.path.isabs(source) and (session := attached()) is not None and unsent_messages.is_session(session.setup):
-        source, tags = os.path.abspath(source), tuple(tags) or (f"peer:{session.setup.peer[:16]}",)  # a notebook's own file
-    elif follow and folder.current is not None and os.path.abspath(source).startswith(folder.current.copy.root):
-        raise ValueError(f"{source} is the job's own copy, which doesn't grow: give an absolute path, or follow=False")
+        raise ValueError(
+            f"{source} is no source of a stream: give a path, tcp://HOST:PORT or kafka://HOST:PORT/TOPIC"
+        )
+    elif (
+        not os.path.isabs(source)
+        and (session := attached()) is not None
+        and unsent_messages.is_session(session.setup)
+    ):
+        # a notebook's own file
+        source, tags = os.path.abspath(source), tuple(tags) or (f"peer:{session.setup.peer[:16]}",)
+    elif (
+        follow
+        and folder.current is not None
+        and os.path.abspath(source).startswith(folder.current.copy.root)
+    ):
+        raise ValueError(
+            f"{source} is the job's own copy, which doesn't grow: give an absolute path, or follow=False"
+        )
     once = calls.options(pure=False, tags=tags)
-    return contextlib.nullcontext(lambda position: once.submit(read, source, follow, position).result())
+    return contextlib.nullcontext(
+        lambda position: once.submit(read, source, follow, position).result()
+    )
 
 
-def _run(source: Source, rules: Rules, state: dict[Any, Any] | None, follow: bool, until_s: float) -> Iterator[Window]:
+def _run(
+    source: Source, rules: Rules, state: dict[Any, Any] | None, follow: bool, until_s: float
+) -> Iterator[Window]:
     progress, loop = _Progress(), None
     if state is not None:
         loop = Loop((progress, state))
@@ -127,25 +160,40 @@ def _run(source: Source, rules: Rules, state: dict[Any, Any] | None, follow: boo
                 if _may_save(variables, source):
                     loop.save((progress, state))
             elif batches == UNSAVED_BATCHES_WARN:
-                warn("the job's record keeps all of this stream: pass state={...} with what your loop remembers")
+                warn(
+                    "the job's record keeps all of this stream: pass state={...} with what your loop remembers"
+                )
 
 
 def _may_save(variables: LoopState, source: Source) -> bool:
-    """Warn of a variable that a checkpoint would lose. A socket needs its checkpoints all the same."""
+    """Warn of a variable that a checkpoint would lose. A socket needs its checkpoints all the
+    same.
+    """
     needed = isinstance(source, tcp.Socket)
     if name := variables.forgotten():
         harm = "which a takeover would reset" if needed else "so the stream makes no checkpoints"
-        warn(f"the loop changes `{name}`, {harm}: write state[{name!r}] in its place", about=f"stream {name}")
+        warn(
+            f"the loop changes `{name}`, {harm}: write state[{name!r}] in its place",
+            about=f"stream {name}",
+        )
     return needed or not name
 
 
 def _advance(progress: _Progress, rules: Rules, batch: Batch, follow: bool) -> None:
-    starts = [(partition, at) for partition, records in batch.records.items() for at in range(0, len(records), CHUNK_RECORDS)]
+    starts = [
+        (partition, at)
+        for partition, records in batch.records.items()
+        for at in range(0, len(records), CHUNK_RECORDS)
+    ]
     if chunks := [batch.records[partition][at : at + CHUNK_RECORDS] for partition, at in starts]:
-        for (partition, _), found in zip(starts, calls.map(partial(aggregate, rules), chunks), strict=True):
+        for (partition, _), found in zip(
+            starts, calls.map(partial(aggregate, rules), chunks), strict=True
+        ):
             progress.open.add(rules, partition, found)
     progress.position = batch.position
-    progress.complete = progress.open.close(rules, batch.behind, ended=not follow and not batch.behind)
+    progress.complete = progress.open.close(
+        rules, batch.behind, ended=not follow and not batch.behind
+    )
 
 
 def _tell_late(progress: _Progress, ended: bool) -> None:
@@ -154,7 +202,10 @@ def _tell_late(progress: _Progress, ended: bool) -> None:
     if late > progress.late_told and (ended or late >= 2 * progress.late_told):
         progress.late_told = late
         events = "1 event" if late == 1 else f"{late:,} events"
-        print(f"grid: {events} came too late for a window{'' if ended else ' so far'}: raise lateness=", file=sys.stderr)
+        print(
+            f"grid: {events} came too late for a window{'' if ended else ' so far'}: raise lateness=",
+            file=sys.stderr,
+        )
 
 
 def _duration(length: float | timedelta) -> float:

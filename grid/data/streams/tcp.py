@@ -57,12 +57,17 @@ class Socket:
             return Batch({0: lines_of(last)}, [], True)
         whole, end, self._rest = (self._rest + data).rpartition(b"\n")
         if len(self._rest) > BATCH_BYTES:
-            raise ValueError(f"{self._url} sent a line of more than {BATCH_BYTES >> 20} MiB: a stream reads lines of text")
+            raise ValueError(
+                f"{self._url} sent a line of more than {BATCH_BYTES >> 20} MiB: a stream reads lines of text"
+            )
         return Batch({0: lines_of(whole + end)}, [0], True)
 
     def _connect(self, again: bool) -> socket.socket:
         if again:
-            print(f"grid: connecting to {self._url} again: lines that it sent meanwhile are lost", file=sys.stderr)
+            print(
+                f"grid: connecting to {self._url} again: lines that it sent meanwhile are lost",
+                file=sys.stderr,
+            )
         for _ in range(RECONNECTS_MAX if again else 1):
             time.sleep(WAIT_S if again else 0)
             try:
@@ -73,4 +78,6 @@ class Socket:
                 connection.settimeout(None)
                 connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
                 return connection
-        raise ConnectionError(f"{socket.gethostname()} can't connect to {self._url}: {why}; start the server first")
+        raise ConnectionError(
+            f"{socket.gethostname()} can't connect to {self._url}: {why}; start the server first"
+        )

@@ -68,11 +68,15 @@ def aggregate(rules: Rules, records: list[bytes]) -> Partial:
     cells, overlap = found.cells, rules.size_s / rules.slide_s
     for record in records:
         try:
-            event = rules.parse(record.decode(rules.encoding, "replace") if rules.encoding else record)
+            event = rules.parse(
+                record.decode(rules.encoding, "replace") if rules.encoding else record
+            )
             if event is None:
                 continue
             if not isinstance(event, tuple | list) or len(event) != 3:
-                raise TypeError(f"a stream's parse function must return (time, key, value) or None, not {event!r:.80}")
+                raise TypeError(
+                    f"a stream's parse function must return (time, key, value) or None, not {event!r:.80}"
+                )
             at_s, key, value = seconds(event[0]), event[1], event[2]
             slides = at_s / rules.slide_s
             last = math.floor(slides)
@@ -125,14 +129,23 @@ class OpenWindows:
         self._latest_s = max(self._latest_s, partial.latest_s)
 
     def close(self, rules: Rules, behind: Iterable[Hashable], ended: bool) -> list[Window]:
-        """Return the windows that are complete now, by time and key; all if the source has ended."""
-        self._partitions_s = {partition: self._partitions_s.get(partition, -math.inf) for partition in behind}
+        """Return the windows that are complete now, by time and key; all if the source has
+        ended.
+        """
+        self._partitions_s = {
+            partition: self._partitions_s.get(partition, -math.inf) for partition in behind
+        }
         reached_s = math.inf if ended else min(self._partitions_s.values(), default=self._latest_s)
         self.watermark_s = max(self.watermark_s, reached_s - rules.lateness_s)
         closed: list[Window] = []
-        for number in sorted(number for number in self._cells if rules.end_s(number) <= self.watermark_s):
+        for number in sorted(
+            number for number in self._cells if rules.end_s(number) <= self.watermark_s
+        ):
             cells, start, end = self._cells.pop(number), number * rules.slide_s, rules.end_s(number)
-            closed += [Window(start, end, key, cells[key].count, cells[key].value) for key in _in_order(list(cells))]
+            closed += [
+                Window(start, end, key, cells[key].count, cells[key].value)
+                for key in _in_order(list(cells))
+            ]
         return closed
 
 

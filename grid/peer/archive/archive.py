@@ -63,8 +63,16 @@ def pins_of(job: bytes) -> str:
 class Archive(Mapping[JobId, ArchivedJob]):
     """The ended jobs by their ids. Looking one up may read its folder; `in` never does."""
 
-    def __init__(self, folder: Path, me: PeerId, pin: Callable[[str, Any], None], unpin: Callable[[str], None]) -> None:
-        """`pin` keeps a blob for an owner in the blob store, and `unpin` gives up an owner's blobs."""
+    def __init__(
+        self,
+        folder: Path,
+        me: PeerId,
+        pin: Callable[[str, Any], None],
+        unpin: Callable[[str], None],
+    ) -> None:
+        """`pin` keeps a blob for an owner in the blob store, and `unpin` gives up an owner's
+        blobs.
+        """
         self.keep_s = KEEP_S
         self._folder = folder
         self._me = me
@@ -138,7 +146,9 @@ class Archive(Mapping[JobId, ArchivedJob]):
             if os.path.exists(path):
                 damaged(Path(path), error)
         except OSError as error:  # this may pass, as when the process has no descriptor left
-            log.warning("the folder of job %s can't be read now: %s", os.path.basename(path)[:8], error)
+            log.warning(
+                "the folder of job %s can't be read now: %s", os.path.basename(path)[:8], error
+            )
         return None
 
     # ---- keeping ----
@@ -150,21 +160,27 @@ class Archive(Mapping[JobId, ArchivedJob]):
         self.refresh(ended.job)
 
     def refresh(self, job: JobId) -> None:
-        """Update the index after a job's folder has changed. Other jobs than kept ones are ignored."""
+        """Update the index after a job's folder has changed. Other jobs than kept ones are
+        ignored.
+        """
         if (ended := self.get(job)) is not None:
             self._index.put([self._record(job, ended.spec, ended.outcome, ended.shown)])
             self._pin_files(job)
             self._index.compact()
 
     def mark_fetched(self, job: JobId) -> None:
-        """Note that a job's owner has its results. The job may still be on its way to the archive."""
+        """Note that a job's owner has its results. The job may still be on its way to the
+        archive.
+        """
         mark = self._folder / job.hex() / folders.FETCHED
         with contextlib.suppress(OSError):
             mark.touch(exist_ok=False)
             self.refresh(job)
 
     def kept_until_s(self, job: JobId, ended_s: float = 0.0) -> float:
-        """Return when a job's time is over. `ended_s` matters for one that is about to be archived."""
+        """Return when a job's time is over. `ended_s` matters for one that is about to be
+        archived.
+        """
         return self._since_s(job, ended_s) + self.keep_s
 
     def _since_s(self, job: JobId, ended_s: float) -> float:
@@ -178,10 +194,16 @@ class Archive(Mapping[JobId, ArchivedJob]):
         since_s = folders.kept_since(path, self._since_s(job, outcome.ended_s))
         row = summary(describe(job, spec, outcome.state, outcome, shown))
         blobs = {file.blob.id: max(0, file.blob.size) for file in outcome.files}
-        entry = Entry(job, spec.owner, name_hash(row["name"]), spec.created_s, since_s, folders.stamp(path))
-        entry.folder_bytes, entry.fetched = folders.disk_bytes(path), os.access(f"{path}/{folders.FETCHED}", os.F_OK)
+        entry = Entry(
+            job, spec.owner, name_hash(row["name"]), spec.created_s, since_s, folders.stamp(path)
+        )
+        entry.folder_bytes, entry.fetched = (
+            folders.disk_bytes(path),
+            os.access(f"{path}/{folders.FETCHED}", os.F_OK),
+        )
         entry.blobs, entry.blob_bytes = tuple(blobs), min(sum(blobs.values()), 1 << 62)
-        return entry, {"row": row if answers.is_row(row) else None}  # it is made of other peers' words
+        # it is made of other peers' words
+        return entry, {"row": row if answers.is_row(row) else None}
 
     def _pin_files(self, job: JobId) -> None:
         for blob in self.entries[job].blobs:
@@ -191,8 +213,13 @@ class Archive(Mapping[JobId, ArchivedJob]):
         self._loaded[ended.job] = ended
         self._loaded.move_to_end(ended.job)
         if len(self._loaded) > LOADED_MAX:
-            # A job whose missing output is being fetched stays, or two objects would write its files.
-            idle = (job for job, each in self._loaded.items() if each.output.filling is None and each is not ended)
+            # A job whose missing output is being fetched stays, or two objects would write its
+            # files.
+            idle = (
+                job
+                for job, each in self._loaded.items()
+                if each.output.filling is None and each is not ended
+            )
             for job in list(islice(idle, len(self._loaded) - LOADED_MAX)):
                 del self._loaded[job]
 
@@ -211,9 +238,20 @@ class Archive(Mapping[JobId, ArchivedJob]):
             ended = self.get(job)
             if ended is not None and not any((self._folder / job.hex()).glob(folders.JOURNALS)):
                 shown, entry = ended.describe(), self.entries[job]
-                row = summary(shown) | {"state": REMOVED, "ended_as": shown["state"], "removed_s": now_s, "files": 0}
-                details = {"row": row if answers.is_row(row) else None, "why": why, "holders": shown["replicas"]}
-                records.append((Entry(job, entry.owner, entry.name_hash, entry.submitted_s, now_s), details))
+                row = summary(shown) | {
+                    "state": REMOVED,
+                    "ended_as": shown["state"],
+                    "removed_s": now_s,
+                    "files": 0,
+                }
+                details = {
+                    "row": row if answers.is_row(row) else None,
+                    "why": why,
+                    "holders": shown["replicas"],
+                }
+                records.append(
+                    (Entry(job, entry.owner, entry.name_hash, entry.submitted_s, now_s), details)
+                )
         self._tombstones.put(records, durable=True)
         for entry, _ in records:
             self._delete(JobId(entry.job))
@@ -258,31 +296,48 @@ class Archive(Mapping[JobId, ArchivedJob]):
         yield from self._tombstones.entries.values()
 
     def count_listed(self, others: Iterable[str] = ()) -> int:
-        """Return the number of kept and removed jobs, together with some other jobs (ids in hex)."""
+        """Return the number of kept and removed jobs, together with some other jobs (ids in
+        hex).
+        """
         ids = (JobId(bytes.fromhex(job)) for job in others)
-        return len(self) + len(self._tombstones.entries) + sum(job not in self and not self.was_removed(job) for job in ids)
+        return (
+            len(self)
+            + len(self._tombstones.entries)
+            + sum(job not in self and not self.was_removed(job) for job in ids)
+        )
 
     def newest(self, count: int) -> list[JobId]:
         """Return the kept or removed jobs that were submitted last, the newest first."""
-        return [JobId(entry.job) for entry in heapq.nlargest(count, self.listed(), key=lambda entry: entry.submitted_s)]
+        return [
+            JobId(entry.job)
+            for entry in heapq.nlargest(count, self.listed(), key=lambda entry: entry.submitted_s)
+        ]
 
     def matching(self, text: str, count: int) -> list[JobId]:
-        """Return the newest jobs that may have this name, and some whose ids begin with the text."""
+        """Return the newest jobs that may have this name, and some whose ids begin with the
+        text.
+        """
         wanted, prefix = name_hash(text), text.lower()
         named = (entry for entry in self.listed() if entry.name_hash == wanted)
         begun = (entry for entry in self.listed() if entry.job.hex().startswith(prefix))
-        found = *heapq.nlargest(count, named, key=lambda entry: entry.submitted_s), *islice(begun, count)
+        found = (
+            *heapq.nlargest(count, named, key=lambda entry: entry.submitted_s),
+            *islice(begun, count),
+        )
         return [JobId(entry.job) for entry in found]
 
     def rows(self, jobs: Iterable[JobId]) -> dict[JobId, dict[str, Any]]:
         """Return the rows of `grid jobs` for those of the jobs that are kept or were removed."""
         jobs = list(jobs)
         found = self._tombstones.details(jobs) | self._index.details(jobs)
-        if lost := [job for job in jobs if job in self and job not in found]:  # the index was damaged meanwhile
+        # the index was damaged meanwhile
+        if lost := [job for job in jobs if job in self and job not in found]:
             for job in lost:
                 self.refresh(job)
             found |= self._index.details(lost)
-        rows = {job: found[job]["row"] for job in jobs if job in found and found[job]["row"] is not None}
+        rows = {
+            job: found[job]["row"] for job in jobs if job in found and found[job]["row"] is not None
+        }
         for job, row in rows.items():
             if job in self:
                 row["kept_until_s"] = self.kept_until_s(job)

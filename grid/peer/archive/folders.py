@@ -37,7 +37,13 @@ class ArchivedJob:
     """An ended job that is loaded into memory."""
 
     def __init__(
-        self, job: JobId, spec: JobSpec, outcome: Outcome, folder: Path, shown: dict[str, Any], output: JobOutput | None = None
+        self,
+        job: JobId,
+        spec: JobSpec,
+        outcome: Outcome,
+        folder: Path,
+        shown: dict[str, Any],
+        output: JobOutput | None = None,
     ) -> None:
         self.job = job
         self.spec = spec
@@ -76,7 +82,8 @@ def read_end(folder: str, me: PeerId) -> tuple[Outcome, dict[str, Any]]:
     """Return an ended job's outcome and its leader's description. Raises OSError, CodecError."""
     outcome = codec.decode(read(f"{folder}/outcome"), Outcome)
     shown: dict[str, Any] = {}
-    with contextlib.suppress(FileNotFoundError, codec.CodecError):  # without it less is known of the job
+    # without it less is known of the job
+    with contextlib.suppress(FileNotFoundError, codec.CodecError):
         shown = answers.read("show", read(f"{folder}/shown.json"))
     shown["leader"] = shown.get("leader") or me.hex()
     return outcome, shown
@@ -106,11 +113,15 @@ def stamp(folder: str) -> int:
 
 
 def disk_bytes(folder: str) -> int:
-    """Return about how much disk the folder takes. Only the files that can be large are measured."""
+    """Return about how much disk the folder takes. Only the files that can be large are
+    measured.
+    """
     size = BLOCK_BYTES
     with contextlib.suppress(OSError):
         for name in os.listdir(folder):
-            size += BLOCK_BYTES + (os.stat(f"{folder}/{name}").st_size if name in MAY_BE_LARGE else 0)
+            size += BLOCK_BYTES + (
+                os.stat(f"{folder}/{name}").st_size if name in MAY_BE_LARGE else 0
+            )
     return size
 
 

@@ -58,7 +58,8 @@ class Index:
     def __init__(self, path: Path) -> None:
         self.entries: dict[JobId, Entry] = {}
         self._path = path
-        self._lines: dict[JobId, int | bytes] = {}  # a line's offset, or the line if it is not in the file
+        # a line's offset, or the line if it is not in the file
+        self._lines: dict[JobId, int | bytes] = {}
         self._written = 0  # lines in the file
 
     def load(self) -> None:
@@ -76,14 +77,18 @@ class Index:
         """Add or replace the entries and details of some jobs."""
         lines: dict[JobId, bytes] = {}
         for entry, details in records:
-            job, text = JobId(entry.job), b"%s\t%s\n" % (msgspec.json.encode(entry), json.dumps(details).encode())
+            job, text = (
+                JobId(entry.job),
+                b"%s\t%s\n" % (msgspec.json.encode(entry), json.dumps(details).encode()),
+            )
             self.entries[job] = entry
             self._lines[job] = lines[job] = b"%08x\t%s" % (zlib.crc32(text), text)
         if not lines:
             return
         with contextlib.suppress(OSError), self._path.open("a+b") as file:
             offset = file.tell()
-            if offset and os.pread(file.fileno(), 1, offset - 1) != b"\n":  # a crash cut the last line short
+            # a crash cut the last line short
+            if offset and os.pread(file.fileno(), 1, offset - 1) != b"\n":
                 offset += file.write(b"\n")
             file.writelines(lines.values())
             file.flush()
@@ -101,7 +106,9 @@ class Index:
 
     def details(self, jobs: Iterable[JobId]) -> dict[JobId, dict[str, Any]]:
         """Return the details of those of the jobs whose lines can be read."""
-        return {job: json.loads(line.rpartition(b"\t")[2].decode()) for job, line in self._read(jobs)}
+        return {
+            job: json.loads(line.rpartition(b"\t")[2].decode()) for job, line in self._read(jobs)
+        }
 
     def compact(self) -> None:
         """Write the file anew if most of its lines are outdated."""

@@ -24,7 +24,9 @@ if TYPE_CHECKING:
     from grid.storage.blobs.store import BlobStore
 
 DISK_SHARE: Final = 0.25
-"""Ended jobs may take this share of the room that is free, or taken by them, when the peer starts."""
+"""Ended jobs may take this share of the room that is free, or taken by them, when the peer
+starts.
+"""
 SHARE_BYTES_MIN: Final = 512 << 20
 DISK_SHARE_MIN: Final = 0.1
 """They may always take this much, or this share of a small disk. If something else has filled the
@@ -32,7 +34,9 @@ disk, evicting a few small results would lose them and help nobody."""
 KEPT_JOBS_MAX: Final = 100_000
 """Each job counts as at least this fraction of the share, which bounds the index in memory."""
 FRESH_S: Final = 60.0
-"""A job is not evicted this soon after its end unless it was fetched: a command may be fetching it."""
+"""A job is not evicted this soon after its end unless it was fetched: a command may be fetching
+it.
+"""
 REMOVALS_MAX: Final = 200
 """Jobs that one sweep removes for each reason. The peer does nothing else meanwhile."""
 EXPIRED: Final = "its time was over (grid join --keep)"
@@ -43,20 +47,31 @@ class Retention:
     """The limits on one peer's archive. The peer calls `sweep` every few seconds."""
 
     def __init__(
-        self, archive: Archive, is_open: Callable[[JobId], bool], store: BlobStore, disk_bytes: int, free_bytes: int
+        self,
+        archive: Archive,
+        is_open: Callable[[JobId], bool],
+        store: BlobStore,
+        disk_bytes: int,
+        free_bytes: int,
     ) -> None:
         """The archive must have been loaded. Jobs for which `is_open` is true are left alone."""
         self._archive, self._is_open, self._store = archive, is_open, store
         entries = self._archive.entries.values()
-        self.blob_bytes = stored_bytes(store, {blob: None for entry in entries for blob in entry.blobs})
+        self.blob_bytes = stored_bytes(
+            store, {blob: None for entry in entries for blob in entry.blobs}
+        )
         """The size of the files that were kept when the peer started."""
         room = free_bytes + self.blob_bytes + sum(entry.folder_bytes for entry in entries)
-        self.share_bytes = int(max(DISK_SHARE * room, min(SHARE_BYTES_MIN, DISK_SHARE_MIN * disk_bytes)))
+        self.share_bytes = int(
+            max(DISK_SHARE * room, min(SHARE_BYTES_MIN, DISK_SHARE_MIN * disk_bytes))
+        )
 
     def sweep(self) -> None:
         """Remove the jobs whose time is over, and then as many as it takes to fit the share."""
         now_s, archive = time.time(), self._archive
-        expired = (job for job, entry in archive.entries.items() if entry.since_s + archive.keep_s <= now_s)
+        expired = (
+            job for job, entry in archive.entries.items() if entry.since_s + archive.keep_s <= now_s
+        )
         if due := list(islice((job for job in expired if not self._is_open(job)), REMOVALS_MAX)):
             archive.remove(due, EXPIRED)
         if len(due) < REMOVALS_MAX and (victims := self._victims(now_s)):
@@ -65,13 +80,19 @@ class Retention:
     def _victims(self, now_s: float) -> list[JobId]:
         """Return the jobs to evict, in order."""
         entries, least = self._archive.entries.values(), self.share_bytes // KEPT_JOBS_MAX
-        if sum(max(entry.folder_bytes, least) + entry.blob_bytes for entry in entries) <= self.share_bytes:
+        if (
+            sum(max(entry.folder_bytes, least) + entry.blob_bytes for entry in entries)
+            <= self.share_bytes
+        ):
             return []  # this is an upper bound, and much cheaper than the exact sum
         total, by_owner = _Usage(self._store, least), dict[bytes, _Usage]()
         queues: dict[bytes, deque[Entry]] = {}
-        # The latest job stays until it is fetched. Else a result larger than the share could never be had.
+        # The latest job stays until it is fetched. Else a result larger than the share could never
+        # be had.
         latest = max(entries, key=lambda entry: entry.since_s)
-        for entry in sorted(entries, key=lambda entry: (not entry.fetched, entry.since_s, entry.submitted_s)):
+        for entry in sorted(
+            entries, key=lambda entry: (not entry.fetched, entry.since_s, entry.submitted_s)
+        ):
             if entry.owner not in by_owner:
                 by_owner[entry.owner], queues[entry.owner] = _Usage(self._store, least), deque()
             total.count(entry, 1)

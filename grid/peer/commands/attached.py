@@ -45,15 +45,23 @@ class AttachedJob(JobRun):
     stream: trio.SocketStream
     _shown: Child | None = None
 
-    async def _drive(self, place: Workspace, scheduler: Scheduler, nursery: trio.Nursery) -> Outcome:
+    async def _drive(
+        self, place: Workspace, scheduler: Scheduler, nursery: trio.Nursery
+    ) -> Outcome:
         assert self.caller is not None
         for _ in range(min(2, self._services.slots.free)):
             place.runner.start_worker()
         driver = self._shown = Child("driver", socket_of(self.stream.socket), None)
         nursery.start_soon(driver.write)
         name = place.setup.workdir.removeprefix(place.setup.code).strip("/")
-        driver.post(msgspec.structs.replace(place.setup, role="driver", workdir=self.caller.workdir, picture=name))
-        broken = await serve_driver(driver, scheduler, place, nursery, Checkpoints(scheduler, place, self.copies))
+        driver.post(
+            msgspec.structs.replace(
+                place.setup, role="driver", workdir=self.caller.workdir, picture=name
+            )
+        )
+        broken = await serve_driver(
+            driver, scheduler, place, nursery, Checkpoints(scheduler, place, self.copies)
+        )
         if broken:
             return Outcome(FAILED, None, broken)
         cancelled = any(stage.cancelled for stage in scheduler.ledger.stages if not stage.parent)
@@ -72,19 +80,27 @@ def socket_of(connection: trio.socket.SocketType) -> Any:
     return socket.socket(fileno=connection.detach())
 
 
-async def run_attached(call: Call, submissions: Submissions, led: LedJobs, services: Services, *, alone: bool) -> Any:
+async def run_attached(
+    call: Call, submissions: Submissions, led: LedJobs, services: Services, *, alone: bool
+) -> Any:
     """Run a process's job until the process goes. Raises ControlError, OSError.
 
     alone: there is no other peer, so no packages have to be locked for one.
     """
     submissions.check_allowed()
     params = call.params
-    name, path, cwd = str(params.get("name") or "session"), [str(entry) for entry in params["path"]], str(params["cwd"])
+    name, path, cwd = (
+        str(params.get("name") or "session"),
+        [str(entry) for entry in params["path"]],
+        str(params["cwd"]),
+    )
     minor = ".".join(str(params["python"]).split(".")[:2])
     pins = f"attached:{secrets.token_hex(8)}"
     with tempfile.TemporaryDirectory(dir=services.jobs) as staging:
         archive = Path(staging, "code.tar")
-        lock, notes = await trio.to_thread.run_sync(partial(notebook.pack, path, minor, archive, alone=alone))
+        lock, notes = await trio.to_thread.run_sync(
+            partial(notebook.pack, path, minor, archive, alone=alone)
+        )
         submission = {
             "name": name,
             "script": f"{notebook.FOLDER}/session",

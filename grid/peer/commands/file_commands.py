@@ -43,14 +43,30 @@ async def open_files(
 
     def name(peer: PeerId) -> str:
         hello = mesh.hello(peer)
-        return (options.name if peer == mesh.id else hello.name[:NAME_CHARS_MAX] if hello is not None else "") or peer.hex()[:8]
+        return (
+            options.name
+            if peer == mesh.id
+            else hello.name[:NAME_CHARS_MAX]
+            if hello is not None
+            else ""
+        ) or peer.hex()[:8]
 
     for path in home.staging.glob("file-*"):  # their writers have lost their peer
         path.unlink(missing_ok=True)
     peers = Peers(mesh, lambda: (contact.id for contact in dht.contacts()), access.may_submit)
     folder = home.files / membership.grid.hex()[:16]
     disk = machine.journal_disk()
-    node = FileNode(folder, peers, fetcher, options.storage_bytes, access.works_for, disk, rng, machine.entropy, overseer)
+    node = FileNode(
+        folder,
+        peers,
+        fetcher,
+        options.storage_bytes,
+        access.works_for,
+        disk,
+        rng,
+        machine.entropy,
+        overseer,
+    )
     await node.start()
     return FileService(node, membership, name)
 

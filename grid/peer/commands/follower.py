@@ -75,7 +75,9 @@ class Follower:
         """Send the output that there is. Returns the last answer."""
         answer: dict[str, Any]
         while True:
-            answer, body = await self._queries.ask(self._job, "poll", {**self._asked(), "seen": -1, "wait_s": 0.0})
+            answer, body = await self._queries.ask(
+                self._job, "poll", {**self._asked(), "seen": -1, "wait_s": 0.0}
+            )
             await self._pass_on(answer, body)
             if not body:
                 return answer
@@ -86,7 +88,11 @@ class Follower:
         last: dict[str, Any] = {"state": "running"}
         while True:
             quiet_s = max(QUIET_S, QUIET_SHARE * (trio.current_time() - self._news_s))
-            asked = {**self._asked(), "seen": self._shown, "wait_s": min(quiet_s, limits.POLL_S_MAX)}
+            asked = {
+                **self._asked(),
+                "seen": self._shown,
+                "wait_s": min(quiet_s, limits.POLL_S_MAX),
+            }
             with trio.CancelScope(deadline=until_s) as scope:
                 last, body = await self._queries.ask(self._job, "poll", asked)
             if scope.cancelled_caught:
@@ -97,7 +103,14 @@ class Follower:
                 self._print = 0
                 continue
             for stage, index, fd, peer, length in last["prints"]:
-                told = {"stage": stage, "index": index, "fd": fd, "peer": peer, "next": last["print_next"], "by": self._by}
+                told = {
+                    "stage": stage,
+                    "index": index,
+                    "fd": fd,
+                    "peer": peer,
+                    "next": last["print_next"],
+                    "by": self._by,
+                }
                 await self._call.event("print", told, body[at : at + length])
                 at += length
             self._print = last["print_next"]
@@ -150,7 +163,9 @@ class Follower:
         if "stages" not in answer or answer["version"] == self._shown:
             return False
         self._shown = answer["version"]
-        await self._call.event("progress", {"stages": answer["stages"], "peers": answer.get("peers", 0)})
+        await self._call.event(
+            "progress", {"stages": answer["stages"], "peers": answer.get("peers", 0)}
+        )
         return True
 
     async def _explain(self) -> None:
@@ -159,8 +174,16 @@ class Follower:
         with suppress(ControlError), trio.move_on_after(EXPLAIN_S):
             reasons = (await self._queries.ask(self._job, "explain", {}))[0]["reasons"]
         runs = any(reason.get("code") in RUNNING for reason in reasons)
-        text = "" if runs else "; ".join(str(reason.get("text", "")) for reason in reasons)[: limits.TEXT_MAX]
+        text = (
+            ""
+            if runs
+            else "; ".join(str(reason.get("text", "")) for reason in reasons)[: limits.TEXT_MAX]
+        )
         if text or self._waiting:
             self._waiting = bool(text)
-            told = {"text": text, "code": reasons[0].get("code", "") if text else "", "for_s": trio.current_time() - self._news_s}
+            told = {
+                "text": text,
+                "code": reasons[0].get("code", "") if text else "",
+                "for_s": trio.current_time() - self._news_s,
+            }
             await self._call.event("waiting", told)

@@ -62,20 +62,27 @@ class GridCommands:
 
     def table(self) -> dict[str, Handler]:
         """Return the methods by the names that `grid.ipc.control_client` uses."""
-        return {method.__name__: method for method in (self.status, self.trust, self.leave, self.doctor)}
+        return {
+            method.__name__: method for method in (self.status, self.trust, self.leave, self.doctor)
+        }
 
     async def status(self, call: Call | None = None) -> Any:
         """Return all peers, the latest jobs, and what has become of them lately."""
         me, presence = self.jobs.me, self.presence
-        contacts = [contact for contact in await self.node.crawl() if contact.id != me][:STATUS_PEERS_MAX]
+        contacts = [contact for contact in await self.node.crawl() if contact.id != me][
+            :STATUS_PEERS_MAX
+        ]
         rows = {
-            contact.id: _unanswered(contact.id, "silent", presence) | {"address": format_address(contact.address)}
+            contact.id: _unanswered(contact.id, "silent", presence)
+            | {"address": format_address(contact.address)}
             for contact in contacts
         }
         jobs: list[dict[str, Any]] = []
 
         async def ask_jobs() -> None:
-            jobs.extend(await self.job_list.rows({row["leader"] for row in self.jobs.known().values()}))
+            jobs.extend(
+                await self.job_list.rows({row["leader"] for row in self.jobs.known().values()})
+            )
 
         async def ask(contact: Any) -> None:
             try:
@@ -91,9 +98,21 @@ class GridCommands:
                     nursery.start_soon(ask, contact)
         names = {row["name"] for row in rows.values()}
         for peer, gone_s in presence.gone().items():
-            if rows[peer]["state"] == "silent" if peer in rows else presence.name(peer) not in names:  # it may be back as another
-                rows[peer] = _unanswered(peer, "gone", presence) | {"gone_s": gone_s, "left": self.node.has_left(peer)}
-        rows = {peer: found for peer, found in rows.items() if peer not in self.members.out or found["state"] == "alive"}
+            # it may be back as another
+            if (
+                rows[peer]["state"] == "silent"
+                if peer in rows
+                else presence.name(peer) not in names
+            ):
+                rows[peer] = _unanswered(peer, "gone", presence) | {
+                    "gone_s": gone_s,
+                    "left": self.node.has_left(peer),
+                }
+        rows = {
+            peer: found
+            for peer, found in rows.items()
+            if peer not in self.members.out or found["state"] == "alive"
+        }
         own = {"id": me.hex(), "address": self.profile.address} | read_info(self.profile.info())
         updates = self.releases.annotate(own, rows)
         roles = self.members.directory.roles()
@@ -103,19 +122,25 @@ class GridCommands:
             (own if peer == me else rows.get(peer, {}))["copy"] = address
         for peer, owner, job, until_s in self.quarantine.findings():
             finding = {"owner": owner.hex(), "job": job.hex(), "until_s": until_s}
-            (own if peer == me else rows.get(peer, {})).setdefault("quarantined", []).append(finding)
-        # Removed jobs are left out: only their leaders were asked, and another machine may still have them.
+            (own if peer == me else rows.get(peer, {})).setdefault("quarantined", []).append(
+                finding
+            )
+        # Removed jobs are left out: only their leaders were asked, and another machine may still
+        # have them.
         known = [row for row in jobs or self.jobs.known().values() if row["state"] != REMOVED]
         now_s, wall_s = trio.current_time(), self.wall_s()
         return {
             "grid": self.grid.hex(),
             "self": me.hex(),
             "peers": [own, *sorted(rows.values(), key=lambda row: (row["name"], row["id"]))],
-            "jobs": sorted(known, key=lambda row: row["state"] in FINAL)[:STATUS_JOBS_MAX],  # those that run, then the newest
+            # those that run, then the newest
+            "jobs": sorted(known, key=lambda row: row["state"] in FINAL)[:STATUS_JOBS_MAX],
             "jobs_known": self.jobs.archived.count_listed({row["id"] for row in known}),
             "refused": self.refused(),
             "updates": updates,
-            "news": [{"at_s": wall_s - (now_s - at_s), "text": text} for at_s, text in presence.news],
+            "news": [
+                {"at_s": wall_s - (now_s - at_s), "text": text} for at_s, text in presence.news
+            ],
         }
 
     async def trust(self, call: Call) -> Any:
@@ -145,7 +170,11 @@ class GridCommands:
             raise ControlError("jobs-here", f"no other machine keeps a copy of {names}", hint)
         await self.hand_over_files(note, forget and not call.params.get("force"))
         for run in alone:
-            end = "is lost with this home's membership" if forget else "goes on here when this machine joins again"
+            end = (
+                "is lost with this home's membership"
+                if forget
+                else "goes on here when this machine joins again"
+            )
             await note(f"{run.spec.name} is on this machine alone: it {end}")
         for run in bound:
             await note(f"{run.spec.name} is driven by a process of this machine: it ends")
@@ -160,15 +189,32 @@ class GridCommands:
         connected = len(self.mesh.connected())
         text, hint = f"other machines: {others} known, {connected} connected", ""
         if not others:
-            text, hint = "no other member found", "start them; if they run, paste one's invite here: grid join - <<<INVITE"
+            text, hint = (
+                "no other member found",
+                "start them; if they run, paste one's invite here: grid join - <<<INVITE",
+            )
         outdated = await self.releases.outdated()
-        # Machines of another protocol version can't be connected to, which is no fault of the network.
-        incompatible = {PeerId(bytes.fromhex(each["id"])) for each in outdated if not each["can_talk"]}
-        reachable = {contact.id for contact in self.node.contacts()} - {self.jobs.me, *incompatible, *self.mesh.incompatible()}
+        # Machines of another protocol version can't be connected to, which is no fault of the
+        # network.
+        incompatible = {
+            PeerId(bytes.fromhex(each["id"])) for each in outdated if not each["can_talk"]
+        }
+        reachable = {contact.id for contact in self.node.contacts()} - {
+            self.jobs.me,
+            *incompatible,
+            *self.mesh.incompatible(),
+        }
         ok = connected > 0 if reachable or connected else None
         reach = {"name": "reach", "ok": ok if others else None, "text": text, "hint": hint}
         shares = [*(self.profile.options.shares or ()), *shares_in_environment()]
-        return {"checks": [reach, *self.profile.trust.checks(shares), refusals.check(self.refused()), *update_checks(outdated)]}
+        return {
+            "checks": [
+                reach,
+                *self.profile.trust.checks(shares),
+                refusals.check(self.refused()),
+                *update_checks(outdated),
+            ]
+        }
 
 
 def _unanswered(peer: PeerId, state: str, presence: Presence) -> dict[str, Any]:

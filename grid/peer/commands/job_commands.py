@@ -56,10 +56,15 @@ class Commands:
         """Return the methods by the names that `grid.ipc.control_client` uses."""
         about_jobs = (self.jobs, self.show, self.resolve, self.explain, self.cancel, self.forget)
         following = (self.follow, self.logs, self.wait, self.result, self.result_file)
-        return {method.__name__: method for method in (self.submit, self.attach, self.secrets_changed, *following, *about_jobs)}
+        return {
+            method.__name__: method
+            for method in (self.submit, self.attach, self.secrets_changed, *following, *about_jobs)
+        }
 
     async def secrets_changed(self, call: Call | None = None) -> Any:
-        """Let this peer take the tasks that need its machine, or one of the secrets that it has now."""
+        """Let this peer take the tasks that need its machine, or one of the secrets that it has
+        now.
+        """
         slots = self.services.slots
         slots.tags = slots.given_tags | own_tags(self.services.jobs.parent, self.services.me.hex())
         return {}
@@ -70,12 +75,18 @@ class Commands:
         """Accept a packed script and follow it. detach: until this machine may be switched off."""
         pins = f"submit:{secrets.token_hex(8)}"
         try:
-            spec, signed, blobs, key = await self.submissions.accept(call.params["submission"], pins)
+            spec, signed, blobs, key = await self.submissions.accept(
+                call.params["submission"], pins
+            )
             job = await self.hosted.found(spec, signed, blobs, pins, key)
         except OSError as error:
-            raise ControlError("disk", f"the job can't be kept on this peer's disk: {error.strerror}") from None
+            raise ControlError(
+                "disk", f"the job can't be kept on this peer's disk: {error.strerror}"
+            ) from None
         except GridError as error:
-            raise ControlError(error.code, f"the job was not accepted: {error}", error.hint) from None
+            raise ControlError(
+                error.code, f"the job was not accepted: {error}", error.hint
+            ) from None
         if not call.params.get("detach"):
             await call.event("accepted", {"job": job.hex()})
             for note in self.submissions.notes(spec):
@@ -97,7 +108,13 @@ class Commands:
         notes = [*reasons, *self.submissions.notes(spec)]
         shown = self.hosted.jobs.describe(job)
         failure = shown["error"] if shown.get("state") == FAILED else ""
-        accepted = {"job": job.hex(), "copies": copies, "notes": notes, "can_close": not warning, "failure": failure}
+        accepted = {
+            "job": job.hex(),
+            "copies": copies,
+            "notes": notes,
+            "can_close": not warning,
+            "failure": failure,
+        }
         await call.event("accepted", accepted)
         return {}
 
@@ -105,7 +122,6 @@ class Commands:
         """Make the client the driver of a job here (`grid.connect`)."""
         # Imported here because it would slow down each peer's start.
         from grid.peer.commands.attached import run_attached
-
 
         alone = not self.node.contacts()
         return await run_attached(call, self.submissions, self.led, self.services, alone=alone)
@@ -118,25 +134,41 @@ class Commands:
         return {}
 
     async def _follow(self, call: Call, job: JobId, params: dict[str, Any]) -> None:
-        """params: from_stdout, from_stderr, prints (bool), from_print, by, shown (see `Follower`)."""
+        """params: from_stdout, from_stderr, prints (bool), from_print, by, shown (see
+        `Follower`).
+        """
         stdout, stderr = int(params.get("from_stdout", 0)), int(params.get("from_stderr", 0))
         prints = int(params.get("from_print", 0)) if params.get("prints", True) else -1
         by = str(params.get("by", ""))
-        follower = self._follower(call, job, stdout=stdout, stderr=stderr, prints=prints, by=by, shown=params.get("shown", ()))
+        follower = self._follower(
+            call,
+            job,
+            stdout=stdout,
+            stderr=stderr,
+            prints=prints,
+            by=by,
+            shown=params.get("shown", ()),
+        )
         await call.event("final", (await follower.to_end())["outcome"])
 
     def _follower(self, call: Call, job: JobId, **positions: Any) -> Follower:
         return Follower(call, self.queries, self.presence.names, job, **positions)
 
     async def logs(self, call: Call) -> Any:
-        """Send the script's stdout and stderr, and return the outcome if there is one; or send what one task printed."""
+        """Send the script's stdout and stderr, and return the outcome if there is one; or send what
+        one task printed.
+        """
         params = call.params
         job = _job(params)
         if params.get("stage") is not None:
-            told, body = await self.queries.ask(job, "task_log", {"stage": params["stage"], "index": params["index"]})
+            told, body = await self.queries.ask(
+                job, "task_log", {"stage": params["stage"], "index": params["index"]}
+            )
             await call.event("stdout", {"offset": 0}, body)
             if error := str(told.get("error") or ""):
-                await call.event("stderr", {"offset": 0}, f"{error.rstrip()}\n".encode(errors="replace"))
+                await call.event(
+                    "stderr", {"offset": 0}, f"{error.rstrip()}\n".encode(errors="replace")
+                )
             elif note := str(told.get("note") or ""):
                 await call.event("note", {"text": note})
             return {}
@@ -149,12 +181,19 @@ class Commands:
         timeout_s = call.params.get("timeout_s")
         follower = self._follower(call, _job(call.params))
         answer = await follower.to_end(float("inf") if timeout_s is None else float(timeout_s))
-        return answer.get("outcome") or {"state": answer["state"], "exit_code": None, "signal": None, "error": None}
+        return answer.get("outcome") or {
+            "state": answer["state"],
+            "exit_code": None,
+            "signal": None,
+            "error": None,
+        }
 
     async def result(self, call: Call) -> Any:
         """Wait for the end, sending stdout; return the outcome with the list of the job's files."""
         job = _job(call.params)
-        answer = await self._follower(call, job, stdout=0 if call.params.get("stdout") else -1).to_end()
+        answer = await self._follower(
+            call, job, stdout=0 if call.params.get("stdout") else -1
+        ).to_end()
         files = await self._files(job)
         self.owner_requests.result_sent(job, files)
         return {**answer["outcome"], "files": files}
@@ -167,7 +206,9 @@ class Commands:
             files = files + part if state else part
             if state != b"more":
                 return files
-        raise ControlError("output", f"the job's list of files is damaged: it has more than {FILE_PARTS_MAX} parts")
+        raise ControlError(
+            "output", f"the job's list of files is damaged: it has more than {FILE_PARTS_MAX} parts"
+        )
 
     async def result_file(self, call: Call) -> Any:
         """Send a file that the job left. Its entry from `result` spares a question."""
@@ -214,8 +255,17 @@ class Commands:
     async def show(self, call: Call) -> Any:
         """Return what is known of a job, with the names of its machines."""
         shown = (await self.queries.ask(_job(call.params), "show", {}))[0]
-        peers = {*shown.get("replicas", ()), *shown.get("peers", ()), shown.get("leader")} - {"", None}
-        return {"needs": [], **shown, "names": {peer: self.presence.name(PeerId(bytes.fromhex(peer))) for peer in sorted(peers)}}
+        peers = {*shown.get("replicas", ()), *shown.get("peers", ()), shown.get("leader")} - {
+            "",
+            None,
+        }
+        return {
+            "needs": [],
+            **shown,
+            "names": {
+                peer: self.presence.name(PeerId(bytes.fromhex(peer))) for peer in sorted(peers)
+            },
+        }
 
     async def resolve(self, call: Call) -> Any:
         """Return {"id"} of the one job that an id's beginning or a name stands for."""
@@ -227,7 +277,11 @@ class Commands:
 
     async def cancel(self, call: Call) -> Any:
         """End a job of this user; with `force`, an admin ends anybody's."""
-        return (await self.queries.ask(_job(call.params), "cancel", {"force": bool(call.params.get("force"))}))[0]
+        return (
+            await self.queries.ask(
+                _job(call.params), "cancel", {"force": bool(call.params.get("force"))}
+            )
+        )[0]
 
     async def forget(self, call: Call) -> Any:
         """Remove an ended job of this user from all machines, and return which still keep it."""

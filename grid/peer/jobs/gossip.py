@@ -58,7 +58,9 @@ class Gossip:
     heard: Callable[[JobId, Entry], None]
     witnesses: Witnesses
     _kept: set[PeerId] = field(default_factory=set, init=False)
-    _corrected: OrderedDict[tuple[PeerId, JobId], float] = field(default_factory=OrderedDict, init=False)
+    _corrected: OrderedDict[tuple[PeerId, JobId], float] = field(
+        default_factory=OrderedDict, init=False
+    )
 
     # ---- news ----
 
@@ -74,19 +76,33 @@ class Gossip:
         job = job_id(announcement.spec.payload)
         spec = self.board.spec(job)
         if spec is None:
-            ending = by is None or announcement.state in FINAL  # a revoked member's job must be able to end
+            # a revoked member's job must be able to end
+            ending = by is None or announcement.state in FINAL
             check = partial(verify_chain, self.grid, now_s=ANY_TIME) if ending else self.check
             job, spec = open_spec(announcement.spec, check, self.grid)
-        if by is not None and (self.board.is_newer(job, announcement) or self.board.is_conflict(job, announcement)):
+        if by is not None and (
+            self.board.is_newer(job, announcement) or self.board.is_conflict(job, announcement)
+        ):
             known = self.board.get(job)
-            check_announcement(announcement, spec, known.voters if known else (), known.announcement if known else None)
+            check_announcement(
+                announcement,
+                spec,
+                known.voters if known else (),
+                known.announcement if known else None,
+            )
             self.witnesses.check(job, spec, announcement, by, partial(self._believe, job, spec, by))
         else:
             self._believe(job, spec, by, announcement)
 
-    def _believe(self, job: JobId, spec: JobSpec, by: PeerId | None, announcement: Announcement) -> None:
+    def _believe(
+        self, job: JobId, spec: JobSpec, by: PeerId | None, announcement: Announcement
+    ) -> None:
         before = self.board.get(job)
-        end = before.announcement if before is not None and before.announcement.state in FINAL else None
+        end = (
+            before.announcement
+            if before is not None and before.announcement.state in FINAL
+            else None
+        )
         fresh = self.board.hear(job, spec, announcement, trio.current_time())
         entry = self.board.get(job)
         if entry is None:  # the table is full of jobs that matter more
@@ -99,7 +115,8 @@ class Gossip:
                 if peer != by and peer != announcement.leader:
                     self.outgoing.post(peer, announcement)
         if end is not None and end.branch.name != entry.announcement.branch.name:
-            for peer in self.mesh.neighbours():  # where the other end is known, nobody may have heard of this one
+            # where the other end is known, nobody may have heard of this one
+            for peer in self.mesh.neighbours():
                 self.outgoing.post(peer, end)
         if by is not None and wins(standing(entry.announcement), standing(announcement)):
             self._correct(by, job, entry, announcement)
@@ -107,7 +124,10 @@ class Gossip:
     def _correct(self, by: PeerId, job: JobId, entry: Entry, announcement: Announcement) -> None:
         """Tell a neighbour that it is behind; seldom, as its message may have taken long."""
         known = entry.announcement
-        if entry.live and (announcement.branch.name, announcement.epoch) == (known.branch.name, known.epoch):
+        if entry.live and (announcement.branch.name, announcement.epoch) == (
+            known.branch.name,
+            known.epoch,
+        ):
             return
         now_s = trio.current_time()
         if now_s - self._corrected.get((by, job), -limits.ANNOUNCE_S) < limits.ANNOUNCE_S:
@@ -129,8 +149,8 @@ class Gossip:
             self._greet(peer)
 
     def _greet(self, peer: PeerId) -> None:
-        """Ask a new neighbour what it knows, and tell it how branches ended: its side may have come to
-        another end.
+        """Ask a new neighbour what it knows, and tell it how branches ended: its side may have come
+        to another end.
         """
         for message in (JobsWanted(), *self.board.ended_branches()):
             self.outgoing.post(peer, message)
@@ -143,9 +163,15 @@ class Gossip:
         pause_s = FIRST_CHECK_S
         while True:
             now_s = trio.current_time()
-            contacts = {contact.id: contact for contact in self.node.contacts() if contact.id != self.me}
+            contacts = {
+                contact.id: contact for contact in self.node.contacts() if contact.id != self.me
+            }
             gone = self._kept - set(contacts)
-            if gone or now_s - chosen_s >= RECHOOSE_S or len(self._kept) < min(limits.NEIGHBOURS, len(contacts)):
+            if (
+                gone
+                or now_s - chosen_s >= RECHOOSE_S
+                or len(self._kept) < min(limits.NEIGHBOURS, len(contacts))
+            ):
                 chosen_s = now_s
                 self._choose(set(contacts))
             for peer in sorted(self._kept):
@@ -155,7 +181,9 @@ class Gossip:
 
     def _choose(self, peers: set[PeerId]) -> None:
         own = int.from_bytes(self.me, "big")
-        near = sorted(peers, key=lambda peer: int.from_bytes(peer, "big") ^ own)[: limits.NEIGHBOURS // 2]
+        near = sorted(peers, key=lambda peer: int.from_bytes(peer, "big") ^ own)[
+            : limits.NEIGHBOURS // 2
+        ]
         rest = sorted(peers - set(near))
         chosen = {*near, *self.rng.sample(rest, min(len(rest), limits.NEIGHBOURS - len(near)))}
         for peer in sorted(self._kept - chosen):

@@ -25,10 +25,29 @@ from grid.peer.takeover.detach_wait import until_copied
 from grid.protocol import codec, limits
 from grid.protocol.codec import CodecError
 from grid.protocol.errors import RefusedError
-from grid.protocol.job import FINAL, RUNNING, BlobRef, JobId, JobSpec, Outcome, SignedSpec, Stored, job_id
+from grid.protocol.job import (
+    FINAL,
+    RUNNING,
+    BlobRef,
+    JobId,
+    JobSpec,
+    Outcome,
+    SignedSpec,
+    Stored,
+    job_id,
+)
 from grid.protocol.messages import Discard, Keep, Release
 from grid.replication.aside import BROKEN, FAILED
-from grid.replication.state.events import Checkpointed, Confirmed, Ended, JobEvent, Output, RangeDone, SegmentsCut, Told
+from grid.replication.state.events import (
+    Checkpointed,
+    Confirmed,
+    Ended,
+    JobEvent,
+    Output,
+    RangeDone,
+    SegmentsCut,
+    Told,
+)
 from grid.scheduler.summary import unpack_outcome, unpack_shown
 from grid.storage.copies import owner_of
 from grid.storage.needed import Needed
@@ -65,15 +84,23 @@ class HostedJobs:
     nursery: Nursery
     replicas: ReplicaManager = field(init=False)
     """Set by whoever builds both: it calls the hooks here."""
-    run_changed: trio.lowlevel.ParkingLot = field(default_factory=trio.lowlevel.ParkingLot, init=False)
+    run_changed: trio.lowlevel.ParkingLot = field(
+        default_factory=trio.lowlevel.ParkingLot, init=False
+    )
     """Wakes those who wait for a run to begin or end."""
     _replacing: set[JobId] = field(default_factory=set, init=False)
-    _leading: WeakValueDictionary[JobId, trio.Lock] = field(default_factory=WeakValueDictionary, init=False)
-    """Held while a job runs here. It outlives `HostedJob`: the replica may be replaced meanwhile."""
+    _leading: WeakValueDictionary[JobId, trio.Lock] = field(
+        default_factory=WeakValueDictionary, init=False
+    )
+    """Held while a job runs here. It outlives `HostedJob`: the replica may be replaced
+    meanwhile.
+    """
 
     # ---- jobs that begin ----
 
-    async def found(self, spec: JobSpec, signed: SignedSpec, blobs: Sequence[BlobRef], pins: str, key: bytes) -> JobId:
+    async def found(
+        self, spec: JobSpec, signed: SignedSpec, blobs: Sequence[BlobRef], pins: str, key: bytes
+    ) -> JobId:
         """Accept a job submitted here. It is led, and its log on a majority's disks, when this
         returns.
 
@@ -86,7 +113,9 @@ class HostedJobs:
             for ref in blobs:
                 self.store.pin(owner_of(job), ref.id)  # type: ignore[arg-type]
             held = self.jobs.host(job, signed, spec)
-            replica = await self.replicas.found(spec, signed, candidates, blobs=[(ref.id, ref.size) for ref in blobs], key=key)
+            replica = await self.replicas.found(
+                spec, signed, candidates, blobs=[(ref.id, ref.size) for ref in blobs], key=key
+            )
         except BaseException:
             self.jobs.release(job)
             self.store.unpin(owner_of(job))
@@ -94,13 +123,14 @@ class HostedJobs:
         finally:
             self.store.unpin(pins)
         while replica.leads() and job not in self.jobs.led and held.output.outcome is None:
-            with trio.move_on_after(limits.HEARTBEAT_S):  # nothing rings when another member comes to lead
+            # nothing rings when another member comes to lead
+            with trio.move_on_after(limits.HEARTBEAT_S):
                 await self.run_changed.park()
         return job
 
     async def durable(self, job: JobId, tell: Callable[[int], Awaitable[None]]) -> str:
-        """Wait until a majority of the replicas has all files, or the job is over. Returns a warning,
-        or "".
+        """Wait until a majority of the replicas has all files, or the job is over. Returns a
+        warning, or "".
 
         tell: called now and then with how many bytes are to be copied yet.
         """
@@ -116,7 +146,9 @@ class HostedJobs:
         if held.output.outcome is not None:
             return ""
         if not copied:
-            return "leave this machine on: the job's files have not been copied to enough others yet"
+            return (
+                "leave this machine on: the job's files have not been copied to enough others yet"
+            )
         if len(replica.voters) == 2 and replica.spec.options.strict:
             return "with --strict and one copy the job waits while either machine is off"
         return ""
@@ -130,7 +162,10 @@ class HostedJobs:
 
     async def given_up(self) -> None:
         """Return when no job is led here that others could lead."""
-        while any(run.replica is not None and len(run.replica.voters) > 1 for run in self.jobs.led.values()):
+        while any(
+            run.replica is not None and len(run.replica.voters) > 1
+            for run in self.jobs.led.values()
+        ):
             await self.run_changed.park()
 
     # ---- the log's hooks ----
@@ -185,25 +220,32 @@ class HostedJobs:
         if held is not None:
             try:
                 held.output.sync()
-            except OSError as error:  # after a power cut, output that is missing here comes from others
+            # after a power cut, output that is missing here comes from others
+            except OSError as error:
                 log.warning("the output of %s can't be kept here: %s", replica.spec.name, error)
 
     def restored(self, replica: Replica) -> None:
         """Catch up with a snapshot, which may have replaced events that this peer has not seen."""
         held = self.jobs.hosted.get(replica.job)
-        if held is None or held.output.outcome is not None:  # what is final here stays, whatever another branch has
+        # what is final here stays, whatever another branch has
+        if held is None or held.output.outcome is not None:
             return
         output, provisional = held.output, replica.job_state.provisional
         if held.history != replica.branch.name:
             same = provisional is not None and held.history == replica.branch.ancestors[-1]
-            held.enter(replica.branch.name, provisional.lengths if provisional is not None and same else (0, 0))
+            held.enter(
+                replica.branch.name,
+                provisional.lengths if provisional is not None and same else (0, 0),
+            )
         output.hold(provisional.lengths if provisional is not None else None)
         self._restore_output(replica, output)
         self._begin_filling(held.job, held.output, held.history)
         for stored in replica.job_state.blobs():
             self._keep(replica.job, stored.blob)
         if replica.job_state.outcome is not None:
-            self._ended(held, replica, unpack_outcome(replica.job_state.outcome), replica.branch.name)
+            self._ended(
+                held, replica, unpack_outcome(replica.job_state.outcome), replica.branch.name
+            )
 
     def _restore_output(self, replica: Replica, output: JobOutput) -> None:
         """Write the part of the output that the log's state has."""
@@ -239,9 +281,19 @@ class HostedJobs:
             if output.filling == history:
                 output.filling = None
 
-    async def _fill_from(self, job: JobId, output: JobOutput, history: bytes, fd: int, name: str, at: int) -> bool:
+    async def _fill_from(
+        self, job: JobId, output: JobOutput, history: bytes, fd: int, name: str, at: int
+    ) -> bool:
         """Fetch one piece from whichever replica has it; return whether one has."""
-        params = {"stdout": -1, "stderr": -1, "print": -1, "seen": -1, "replica": True, "held": True, name: at}
+        params = {
+            "stdout": -1,
+            "stderr": -1,
+            "print": -1,
+            "seen": -1,
+            "replica": True,
+            "held": True,
+            name: at,
+        }
         for peer in self.queries.holders(job)[:HOLDERS_ASKED]:
             with suppress(ControlError):
                 answer, body = await self.queries.request(peer, job, "poll", params)
@@ -286,7 +338,9 @@ class HostedJobs:
         """Stop leading the job, as another peer leads its log."""
         run = self.jobs.led.get(replica.job)
         if run is not None and run.replica is replica:
-            log.debug("job %s: leadership of epoch %d ended: %s", replica.job.hex()[:8], run.epoch, why)
+            log.debug(
+                "job %s: leadership of epoch %d ended: %s", replica.job.hex()[:8], run.epoch, why
+            )
             run.abandon()
 
     def changed(self, replica: Replica) -> None:
@@ -318,8 +372,14 @@ class HostedJobs:
 
     def keep(self, peer: PeerId, message: Keep | Discard) -> None:
         """Keep copies of blobs, or no longer, as a job's leader asks. Raises RefusedError."""
-        replica, entry = self.replicas.get(JobId(message.job)), self.jobs.board.get(JobId(message.job))
-        if peer not in (replica.leader if replica is not None else None, entry.leader if entry is not None else None):
+        replica, entry = (
+            self.replicas.get(JobId(message.job)),
+            self.jobs.board.get(JobId(message.job)),
+        )
+        if peer not in (
+            replica.leader if replica is not None else None,
+            entry.leader if entry is not None else None,
+        ):
             raise RefusedError("only a job's leader may say what is to be kept")
         if isinstance(message, Discard):
             self.copy_holder.discard(JobId(message.job), message.blobs)
@@ -327,7 +387,9 @@ class HostedJobs:
             self.nursery.start_soon(self.copy_holder.answer_keep, peer, message)
 
     def release(self, peer: PeerId, message: Release) -> None:
-        """Delete what a job needs no more, unless the log here still names it. Raises RefusedError."""
+        """Delete what a job needs no more, unless the log here still names it. Raises
+        RefusedError.
+        """
         job = JobId(message.job)
         replica, helped = self.replicas.get(job), self.helper.jobs.get(job)
         known = replica or self.jobs.board.get(job)
@@ -355,14 +417,18 @@ class HostedJobs:
                 self.nursery.start_soon(self._compare_outcome, job)
         if not entry.live and job not in self.jobs.hosted:
             self.copy_holder.release(job)
-        self.replicas.heard(job, (announcement.branch, announcement.epoch, announcement.version, not entry.live))
+        self.replicas.heard(
+            job, (announcement.branch, announcement.epoch, announcement.version, not entry.live)
+        )
 
     async def _compare_outcome(self, job: JobId) -> None:
-        """Where both sides of a cut have finished the job, put the outcome that counts in the place of
-        this branch's.
+        """Where both sides of a cut have finished the job, put the outcome that counts in the place
+        of this branch's.
         """
         try:
-            while (mine := self.jobs.describe(job).get("branch", "")) and (entry := self.jobs.board.get(job)):
+            while (mine := self.jobs.describe(job).get("branch", "")) and (
+                entry := self.jobs.board.get(job)
+            ):
                 history = entry.announcement.branch.name
                 if history.hex() == mine or not await self._replace_outcome(job, history):
                     return
@@ -373,7 +439,10 @@ class HostedJobs:
         for peer in self.queries.holders(job)[:HOLDERS_ASKED]:
             with suppress(ControlError, CodecError, OSError):
                 shown, data = await self.queries.request(peer, job, "outcome", {})
-                if shown.get("branch", "") == history.hex() and (old := self.jobs.archived.get(job)) is not None:
+                if (
+                    shown.get("branch", "") == history.hex()
+                    and (old := self.jobs.archived.get(job)) is not None
+                ):
                     old.output.filling = None
                     known = self.jobs.replace(job, codec.decode(data, Outcome), shown)
                     self._begin_filling(job, known.output, history)
@@ -381,14 +450,17 @@ class HostedJobs:
         return False
 
     def standing(self, job: JobId) -> tuple[Standing, PeerId, float] | None:
-        """Return what was announced of a job last, its leader, and how many seconds ago that was.
-        """
+        """Return what was announced of a job last, its leader, and how many seconds ago that was."""
         entry = self.jobs.board.get(job)
         if entry is None:
             return None
         announcement = entry.announcement
         age_s = trio.current_time() - entry.heard_s
-        return (announcement.branch, announcement.epoch, announcement.version, not entry.live), entry.leader, age_s
+        return (
+            (announcement.branch, announcement.epoch, announcement.version, not entry.live),
+            entry.leader,
+            age_s,
+        )
 
     def is_final(self, job: JobId) -> bool:
         """See `grid.replication.recovery.Knowledge`."""
@@ -404,7 +476,9 @@ class HostedJobs:
                 shown, data = await self.queries.request(peer, replica.job, "outcome", {})
                 outcome = codec.decode(data, Outcome)
             except (ControlError, CodecError) as error:
-                log.debug("job %s: no outcome from %s: %s", replica.job.hex()[:8], peer.hex()[:8], error)
+                log.debug(
+                    "job %s: no outcome from %s: %s", replica.job.hex()[:8], peer.hex()[:8], error
+                )
                 continue
             assert held is not None
             held.shown = shown
@@ -451,5 +525,7 @@ class HostedJobs:
             self.jobs.led.pop(job, None)
             self.run_changed.unpark_all()
             if run.output.outcome is not None:
-                self.jobs.archive(job, replica.spec, run.output.outcome, held.shown or run.describe())
+                self.jobs.archive(
+                    job, replica.spec, run.output.outcome, held.shown or run.describe()
+                )
             self.helper.resume(job)

@@ -37,7 +37,9 @@ FILES_BYTES_MAX: Final = 512 << 10
 """One part of a list of files. A message has room for twice as much."""
 LIST_BYTES_MAX: Final = 1 << 20
 LISTED_MAX: Final = 2_000
-"""The size of a list of jobs for another peer, which must fit a message, and the jobs considered for it."""
+"""The size of a list of jobs for another peer, which must fit a message, and the jobs considered
+for it.
+"""
 MATCHES_MAX: Final = 8
 """Archived jobs that are listed because they fit a name or the beginning of an id."""
 REMOVED_HINT: Final = "for its output and files, submit it again"
@@ -70,13 +72,16 @@ class JobAnswers:
         run, source = self.jobs.running(job), self.jobs.get(job)
         if source is None and self.jobs.archived.was_removed(job):
             error = removed_error(self.jobs.archived, job, self.jobs.names([self.jobs.me]))
-            # A peer that doesn't know this code gives up when a leader answers with it, but not when
-            # one of several replicas does. It must go on to the replicas, which may have the job.
+            # A peer that doesn't know this code gives up when a leader answers with it, but not
+            # when one of several replicas does. It must go on to the replicas, which may have the
+            # job.
             if not params.get("replica") and method not in ("cancel", "credentials", "forget"):
                 raise ControlError("unknown-job", error.message, error.hint)
             raise error
         if source is None:
-            raise ControlError("unknown-job", f"no job {job.hex()[:12]} is kept here", "list jobs with: grid jobs")
+            raise ControlError(
+                "unknown-job", f"no job {job.hex()[:12]} is kept here", "list jobs with: grid jobs"
+            )
         if method == "credentials":
             return None, self.jobs.credentials(job)
         if method in ("forget", "fetched") and self.for_owner is not None:
@@ -110,7 +115,9 @@ class JobAnswers:
     def _explain(self, run: JobRun) -> list[dict[str, Any]]:
         if isinstance(run, ReplicatedRun) and (reasons := run.why_waiting()):
             return reasons + self.refusing(run.spec)
-        return explain(run, self.jobs.names([self.jobs.me]), self.jobs.names) + self.refusing(run.spec)
+        return explain(run, self.jobs.names([self.jobs.me]), self.jobs.names) + self.refusing(
+            run.spec
+        )
 
     async def reply(self, peer: PeerId, message: Ask) -> Answer:
         """Return the answer to another peer's message. Raises ControlError, RefusedError."""
@@ -121,33 +128,52 @@ class JobAnswers:
             job = JobId(bytes.fromhex(question.job))
         except (msgspec.MsgspecError, ValueError, RecursionError) as error:
             raise RefusedError(f"not a question: {error}") from None
-        result, body = await self.answer(job, message.method, msgspec.structs.asdict(question), peer)
+        result, body = await self.answer(
+            job, message.method, msgspec.structs.asdict(question), peer
+        )
         return Answer(json.dumps(result).encode(), body)
 
     def _list(self, question: ListQuestion) -> bytes:
         """Return as many rows of `grid jobs` as fit a message: running jobs, then the newest."""
         archive = self.jobs.archived
-        wanted = dict.fromkeys(archive.matching(question.match, MATCHES_MAX) if question.match else ())
+        wanted = dict.fromkeys(
+            archive.matching(question.match, MATCHES_MAX) if question.match else ()
+        )
         known = self.jobs.known([*wanted, *(archive.newest(LISTED_MAX) if question.older else ())])
         rows, room = [], LIST_BYTES_MAX
-        for job in sorted(known, key=lambda job: job not in wanted and known[job]["state"] in (*FINAL, REMOVED)):
+        for job in sorted(
+            known, key=lambda job: job not in wanted and known[job]["state"] in (*FINAL, REMOVED)
+        ):
             row = json.dumps(known[job], separators=(",", ":"))
             if (room := room - len(row) - 1) < 0:
                 break
             rows.append(row)
         return f"[{','.join(rows)}]".encode()
 
-    async def _answer_following(self, hosted: HostedJob, method: str, params: dict[str, Any]) -> Reply:
+    async def _answer_following(
+        self, hosted: HostedJob, method: str, params: dict[str, Any]
+    ) -> Reply:
         match method:
             case "poll":
                 if hosted.replica is not None and hosted.replica.empty:
                     raise ControlError("not-here", "nothing of the job's log has reached this peer")
                 history = hosted.history.hex()
                 params = await _following(hosted.output, history, params)
-                answer, body = await hosted.output.poll({**params, "print": -1, "seen": hosted.output.version})
+                answer, body = await hosted.output.poll(
+                    {**params, "print": -1, "seen": hosted.output.version}
+                )
                 answer["history"] = params.get("history", history)
-                answer |= {"state": hosted.state, "print_next": params.get("print", -1), "leader": "", "by": ""}
-                answer["final"] = answer["final"] and hosted.output.outcome is not None and "history" not in params
+                answer |= {
+                    "state": hosted.state,
+                    "print_next": params.get("print", -1),
+                    "leader": "",
+                    "by": "",
+                }
+                answer["final"] = (
+                    answer["final"]
+                    and hosted.output.outcome is not None
+                    and "history" not in params
+                )
                 return _with_outcome(answer, hosted.output), body
             case "show":
                 return self.jobs.describe(hosted.job), b""
@@ -156,42 +182,68 @@ class JobAnswers:
                 return {"reasons": leaderless(self.jobs.why_leaderless(hosted.job), log)}, b""
             case "files":
                 return [], b""
-        raise ControlError("not-leader", f"only the leader of job {hosted.job.hex()[:12]} can do that")
+        raise ControlError(
+            "not-leader", f"only the leader of job {hosted.job.hex()[:12]} can do that"
+        )
 
     async def _poll(self, run: JobRun | None, source: KnownJob, params: dict[str, Any]) -> Reply:
         """Return what is new of a job that is led here, or over."""
         # Followers ask many times a second, so the cost must not grow with the number of stages.
-        describe = run.describe if run is not None and run is source else lambda _stages_max: source.describe()
+        describe = (
+            run.describe
+            if run is not None and run is source
+            else lambda _stages_max: source.describe()
+        )
         history = describe(0).get("branch", "")
         params = await _following(source.output, history, params)
         answer, body = await source.output.poll(params)
         answer["history"] = params.get("history", history)
-        answer["final"] = answer["final"] and "history" not in params  # else it has yet to get the output
+        # else it has yet to get the output
+        answer["final"] = answer["final"] and "history" not in params
         if source.output.held_from is not None and run is not None:
             answer["held"] = why_held(run, self.jobs.names)
         shown = describe(STAGES_TOLD_MAX)
         if run is None or run.scheduler is not None:
             answer["stages"] = shown["stages"][-STAGES_TOLD_MAX:]
-            answer["peers"] = sum(1 for tally in shown["peers"].values() if tally.get("executed", tally["done"]))
+            answer["peers"] = sum(
+                1 for tally in shown["peers"].values() if tally.get("executed", tally["done"])
+            )
         answer["leader"] = shown["leader"]
-        answer["by"] = f"{shown['leader']}:{shown['epoch']}" if shown["leader"] == self.jobs.me.hex() else ""
+        answer["by"] = (
+            f"{shown['leader']}:{shown['epoch']}" if shown["leader"] == self.jobs.me.hex() else ""
+        )
         return _with_outcome(answer, source.output), body
 
     def _task_log(self, source: KnownJob, stage: int, index: int) -> Reply:
-        """Return what a task printed, and its error. Raises ControlError unless the job has this task."""
+        """Return what a task printed, and its error. Raises ControlError unless the job has this
+        task.
+        """
         shown, task = source.describe(), f"{stage}:{index}"
         prints, error = source.output.prints, self.jobs.error_of(source.job, stage, index)
         if printed := prints.of_task(stage, index):
             return {"error": error}, printed
         if shown["leader"] != self.jobs.me.hex():
             text = "what tasks printed was kept only by the machine that ran the script, which can't be reached"
-            raise ControlError("not-here", text, f"task {task} failed: {error.splitlines()[-1]}" if error else "")
+            raise ControlError(
+                "not-here", text, f"task {task} failed: {error.splitlines()[-1]}" if error else ""
+            )
         found = next((each for each in shown["stages"] if each["index"] == stage), None)
         if found is None or index >= found["total"]:
-            what = f"no stage {stage}" if found is None else f"no task {task}, the stage has {found['total']}"
-            raise ControlError("unknown-task", f"the job has {what}", "list its stages with: grid show JOB")
+            what = (
+                f"no stage {stage}"
+                if found is None
+                else f"no task {task}, the stage has {found['total']}"
+            )
+            raise ControlError(
+                "unknown-task", f"the job has {what}", "list its stages with: grid show JOB"
+            )
         whole = prints.whole and shown["epoch"] == 1
-        return {"error": error, "note": f"task {task} has printed nothing" if whole else f"no output of task {task} is kept"}, b""
+        return {
+            "error": error,
+            "note": f"task {task} has printed nothing"
+            if whole
+            else f"no output of task {task} is kept",
+        }, b""
 
     async def _cancel(self, run: JobRun) -> None:
         """Return once the job is over: a later leader might not know what is not final yet."""
@@ -204,7 +256,9 @@ class JobAnswers:
                     await run.output.updated.park()
         if run.output.outcome is None:
             held = why_held(run, self.jobs.names, "it counts as cancelled")
-            text = f"the job was stopped here, but isn't cancelled for good yet{held and ': '}{held}"
+            text = (
+                f"the job was stopped here, but isn't cancelled for good yet{held and ': '}{held}"
+            )
             raise ControlError("not-final", text, "to see whether it is: grid show JOB")
 
 

@@ -43,7 +43,9 @@ class JobList:
     mesh: Mesh
     presence: Presence
 
-    async def rows(self, leaders: set[str] | None = None, older: bool = False) -> list[dict[str, Any]]:
+    async def rows(
+        self, leaders: set[str] | None = None, older: bool = False
+    ) -> list[dict[str, Any]]:
         """Return a row for each running or recent job, the newest first.
 
         leaders (hex): ask only these peers. older: ask them for as many jobs as they can send.
@@ -56,7 +58,8 @@ class JobList:
                 table[job.hex()] = row
         gone = {peer.hex() for peer in self.presence.gone()}
         rows, room = [], ROWS_BYTES_MAX
-        for row in sorted(table.values(), key=lambda row: row.pop("told_as", 0)):  # no peer crowds out the others' jobs
+        # no peer crowds out the others' jobs
+        for row in sorted(table.values(), key=lambda row: row.pop("told_as", 0)):
             row.pop("told_by", None)
             self._name_machines(row, gone)
             if (room := room - len(json.dumps(row))) < 0:
@@ -70,11 +73,18 @@ class JobList:
         seen = {row["id"] for row in listed}
         jobs = [job for job in archive.newest(archive.count_listed()) if job.hex() not in seen]
         for first in range(0, len(jobs), BATCH_JOBS):
-            yield [self._name_machines(row, gone) for row in archive.rows(jobs[first : first + BATCH_JOBS]).values()]
+            yield [
+                self._name_machines(row, gone)
+                for row in archive.rows(jobs[first : first + BATCH_JOBS]).values()
+            ]
 
     def _name_machines(self, row: dict[str, Any], gone: set[str]) -> dict[str, Any]:
-        machines = list(dict.fromkeys((*([row["leader"]] if row["leader"] else ()), *row.get("peers", ()))))[:MACHINES_MAX]
-        row["machines"] = [self.presence.name(PeerId(bytes.fromhex(peer))) for peer in machines if peer not in gone]
+        machines = list(
+            dict.fromkeys((*([row["leader"]] if row["leader"] else ()), *row.get("peers", ())))
+        )[:MACHINES_MAX]
+        row["machines"] = [
+            self.presence.name(PeerId(bytes.fromhex(peer))) for peer in machines if peer not in gone
+        ]
         return row
 
     async def resolve(self, text: str) -> str:
@@ -85,7 +95,8 @@ class JobList:
         if len(text) == ID_CHARS and not set(text) - set("0123456789abcdef"):
             return text
         here = self.jobs.known(self.jobs.archived.matching(text, MATCHES_MAX))
-        match = text.encode(errors="backslashreplace").decode()  # as `name_hash` does; JSON takes no lone surrogates
+        # as `name_hash` does; JSON takes no lone surrogates
+        match = text.encode(errors="backslashreplace").decode()
         for elsewhere in (False, True):
             rows = await self._elsewhere(match=match) if elsewhere else list(here.values())
             rows.sort(key=lambda row: -row["submitted_s"])
@@ -93,18 +104,29 @@ class JobList:
             found = named[:1] or [row["id"] for row in rows if row["id"].startswith(text.lower())]
             if len(found) > 1:
                 some = " or ".join(job[:12] for job in found[:4])
-                raise ControlError("ambiguous-job", f"{text!r} may be {some}", "type more of the id")
+                raise ControlError(
+                    "ambiguous-job", f"{text!r} may be {some}", "type more of the id"
+                )
             if found:
                 return str(found[0])
-        raise ControlError("unknown-job", f"no job {text!r} is known to this grid", "list jobs with: grid jobs")
+        raise ControlError(
+            "unknown-job", f"no job {text!r} is known to this grid", "list jobs with: grid jobs"
+        )
 
-    async def _elsewhere(self, leaders: set[str] | None = None, **question: Any) -> list[dict[str, Any]]:
+    async def _elsewhere(
+        self, leaders: set[str] | None = None, **question: Any
+    ) -> list[dict[str, Any]]:
         """Return what other peers know, the best row of each job. question: see `ListQuestion`."""
         contacts = [contact for contact in self.node.contacts() if contact.id != self.jobs.me]
         if leaders is not None:
             contacts = [contact for contact in contacts if contact.id.hex() in leaders]
         found: dict[str, dict[str, Any]] = {}
-        request = encode(Ask("jobs", json.dumps({name: value for name, value in question.items() if value}).encode()))
+        request = encode(
+            Ask(
+                "jobs",
+                json.dumps({name: value for name, value in question.items() if value}).encode(),
+            )
+        )
 
         async def ask(peer: PeerId) -> None:
             try:
@@ -129,7 +151,8 @@ def _rank(row: dict[str, Any], told_by: str) -> tuple[bool, bool, bool, int, boo
     """Return a key by which the better of two rows of a job is greater.
 
     Best is the row of a peer that keeps the ended job, which only such a peer shows by knowing the
-    time of the end. Then come a tombstone, hearsay of the end, a later epoch, and the leader's own row.
+    time of the end. Then come a tombstone, hearsay of the end, a later epoch, and the leader's own
+    row.
     """
     ended = row["state"] in FINAL
     kept = ended and row.get("ended_s") is not None

@@ -1,7 +1,7 @@
 """Checks a claim to lead a job with the replicas that were known before.
 
-A leader proof counts the signatures of whichever voters it names, so one replica can make one alone.
-That is what a lone survivor must do, and what a liar would. Rules:
+A leader proof counts the signatures of whichever voters it names, so one replica can make one
+alone. That is what a lone survivor must do, and what a liar would. Rules:
 
 - a claim that most of the voters known here have signed needs no witness;
 - any other waits until those voters were asked. One objects if its group has had a leader all along
@@ -44,10 +44,21 @@ class Witnesses:
     board: JobBoard
     survey: Callable[[PeerId, Survey], Awaitable[Surveyed | None]]
     nursery: Nursery
-    _waiting: dict[tuple[object, ...], tuple[PeerId, Announcement]] = field(default_factory=dict, init=False)
+    _waiting: dict[tuple[object, ...], tuple[PeerId, Announcement]] = field(
+        default_factory=dict, init=False
+    )
 
-    def check(self, job: JobId, spec: JobSpec, claim: Announcement, by: PeerId, believe: Callable[[Announcement], None]) -> None:
-        """Call `believe` with a correctly signed claim, or a later one of its leadership: now, later or never."""
+    def check(
+        self,
+        job: JobId,
+        spec: JobSpec,
+        claim: Announcement,
+        by: PeerId,
+        believe: Callable[[Announcement], None],
+    ) -> None:
+        """Call `believe` with a correctly signed claim, or a later one of its leadership: now,
+        later or never.
+        """
         key = job, leadership(claim)
         if not self._needs_witnesses(job, spec, claim):
             believe(claim)
@@ -76,7 +87,13 @@ class Witnesses:
         # Of a history that doesn't come from theirs, these voters know nothing.
         return branch in path(claim.branch) and 2 * len(voters & _signers(claim)) <= len(voters)
 
-    async def _hear(self, job: JobId, spec: JobSpec, claim: Announcement, believe: Callable[[Announcement], None]) -> None:
+    async def _hear(
+        self,
+        job: JobId,
+        spec: JobSpec,
+        claim: Announcement,
+        believe: Callable[[Announcement], None],
+    ) -> None:
         key = job, leadership(claim)
         try:
             for _ in range(ROUNDS_MAX):
@@ -84,7 +101,11 @@ class Witnesses:
                     believe(self._waiting[key][1])
                     return
                 await trio.sleep(AGAIN_S)
-            log.debug("job %s: peer %s claims to lead it, which its replicas deny", job.hex()[:8], claim.leader.hex()[:8])
+            log.debug(
+                "job %s: peer %s claims to lead it, which its replicas deny",
+                job.hex()[:8],
+                claim.leader.hex()[:8],
+            )
         finally:
             del self._waiting[key]
 
@@ -97,7 +118,11 @@ class Witnesses:
 
         async def ask(peer: PeerId) -> None:
             answer = await self.survey(peer, Survey(job, branch))
-            if answer is not None and answer.steady and not (claim.branch.name == branch and _follows(answer, claim)):
+            if (
+                answer is not None
+                and answer.steady
+                and not (claim.branch.name == branch and _follows(answer, claim))
+            ):
                 objectors.add(peer)
 
         async with trio.open_nursery() as nursery:

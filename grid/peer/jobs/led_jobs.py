@@ -57,24 +57,44 @@ class LedJobs:
 
     def new_run(self, replica: Replica, term: int, output: JobOutput) -> JobRun:
         """Return a run of the job whose log this peer leads in `term`."""
-        run = ReplicatedRun(replica.job, replica.spec, self.services, self.connect, term, replica, output)
+        run = ReplicatedRun(
+            replica.job, replica.spec, self.services, self.connect, term, replica, output
+        )
         run.readiness, run.candidates = self.readiness, self.candidates
         wanted = run.spec.options.replicas
-        run.copies = self._copies(run.job, replica.voters, max(1, min(wanted, len(replica.voters))), wanted)
+        run.copies = self._copies(
+            run.job, replica.voters, max(1, min(wanted, len(replica.voters))), wanted
+        )
         run.announce = lambda: self.announce(run, replica.info.signed)
         return run
 
     def policy_changed(self) -> None:
         """Stop the scripts that may run here no longer: they go on elsewhere."""
         for run in self.jobs.led.values():
-            if isinstance(run, ReplicatedRun) and run.search is None and self.access.refusal(run.spec):
+            if (
+                isinstance(run, ReplicatedRun)
+                and run.search is None
+                and self.access.refusal(run.spec)
+            ):
                 run.abandon()
                 run.replica.resign(self.access.runners(run.replica.voters, run.spec))
 
-    def _copies(self, job: JobId, replicas: Sequence[PeerId], copies: int, result_copies: int) -> CopyManager:
+    def _copies(
+        self, job: JobId, replicas: Sequence[PeerId], copies: int, result_copies: int
+    ) -> CopyManager:
         post, mesh, holder = self.outgoing.post, self.mesh, self.copy_holder
         peers = mesh.connected()
-        return CopyManager(job, self.identity.id, holder, post, peers, replicas, mesh.read_blob, copies, result_copies)
+        return CopyManager(
+            job,
+            self.identity.id,
+            holder,
+            post,
+            peers,
+            replicas,
+            mesh.read_blob,
+            copies,
+            result_copies,
+        )
 
     def start_alone(self, run: JobRun, signed: SignedSpec, pins: str) -> None:
         """Begin a job whose driver is a process of this machine. Raises OSError.
@@ -82,7 +102,8 @@ class LedJobs:
         pins: the owner of the job's blobs in the store; they are released when the job is over.
         """
         self.jobs.begin(run.job, run, signed)
-        run.copies = self._copies(run.job, (), 1, run.spec.options.replicas)  # of what tasks store on other peers
+        # of what tasks store on other peers
+        run.copies = self._copies(run.job, (), 1, run.spec.options.replicas)
         run.announce = lambda: self.announce(run, signed)
         run.announce()
         self.nursery.start_soon(self._run_alone, run, pins)
@@ -108,7 +129,16 @@ class LedJobs:
             return decode(await self.mesh.request(peer, encode(message), timeout_s))
 
         may_lead = run.replica.leads if run.replica is not None else (lambda: True)
-        helpers = Helpers(run.scheduler, workspace.data, self.identity, run.epoch, self.outgoing, nursery, request, may_lead)
+        helpers = Helpers(
+            run.scheduler,
+            workspace.data,
+            self.identity,
+            run.epoch,
+            self.outgoing,
+            nursery,
+            request,
+            may_lead,
+        )
         gate = NeedGate(run, helpers, self.access, self.outgoing, nursery)
         run.scheduler.need, helpers.lacks_feature = gate.ask, gate.lacks
         self.verification.attach(run, helpers)
@@ -123,16 +153,35 @@ class LedJobs:
             self.announce_state(signed, run.epoch, run.output.state, run.replica, work=work)
 
     def announce_state(
-        self, signed: SignedSpec, epoch: int, state: str, replica: Replica | None, *, work: bool = False
+        self,
+        signed: SignedSpec,
+        epoch: int,
+        state: str,
+        replica: Replica | None,
+        *,
+        work: bool = False,
     ) -> None:
         """Announce that this peer leads a job in `epoch`. work: other peers could take tasks."""
         job = job_id(signed.payload)
         news = Announcement(
-            signed, epoch, self.identity.id, parse_address(self.profile.address), self._version(job, epoch), state, work
+            signed,
+            epoch,
+            self.identity.id,
+            parse_address(self.profile.address),
+            self._version(job, epoch),
+            state,
+            work,
         )
         if replica is not None:
-            news = replace(news, branch=replica.standing_branch, proof=replica.proof, lineage=replica.info.lineage)
-            news = replace(news, leaders=tuple(recorded_leaders(replica, first_leader(replica.spec))))
+            news = replace(
+                news,
+                branch=replica.standing_branch,
+                proof=replica.proof,
+                lineage=replica.info.lineage,
+            )
+            news = replace(
+                news, leaders=tuple(recorded_leaders(replica, first_leader(replica.spec)))
+            )
         self.gossip.tell(sign_announcement(news, self.identity))
 
     def _version(self, job: JobId, epoch: int) -> int:

@@ -4,8 +4,8 @@ The script, or one of its tasks, sends `wire.Need` and waits for the reply. In b
 takes these steps:
 
 1. It has the job's irreplaceable files copied to the replicas that will stay.
-2. It enters the need in its table (`grid.protocol.gossip.needs`). From then on it enlists no peer that
-   lacks the feature and grants it no tasks.
+2. It enters the need in its table (`grid.protocol.gossip.needs`). From then on it enlists no peer
+   that lacks the feature and grants it no tasks.
 3. It takes back the tasks that such peers hold, and tells the other helpers of the need.
 4. It waits until the group's repair has replaced or dropped the replicas that lack the feature, and
    has logged the need (`grid.replication.repair`).
@@ -91,10 +91,13 @@ class NeedGate:
             # A task may run on anybody's machine, so its word must not move the job elsewhere.
             if replica is None or nested:
                 leader = self.access.jobs.names([self.access.jobs.me])
-                raise RefusedError(f"{leader} leads the job and lacks {in_words([feature])}: update peergrid there")
+                raise RefusedError(
+                    f"{leader} leads the job and lacks {in_words([feature])}: update peergrid there"
+                )
             self._table.add(run.spec, [feature])
             run.abandon()
-            # If this peer is elected again, it searches for a successor (`grid.peer.takeover.replicated_run`).
+            # If this peer is elected again, it searches for a successor
+            # (`grid.peer.takeover.replicated_run`).
             replica.resign(self.access.runners(replica.voters, run.spec) or [self.access.jobs.me])
             await trio.sleep_forever()  # `abandon` has cancelled this task.
         if replica is None:
@@ -111,9 +114,14 @@ class NeedGate:
             await replica.progress.park()
         if replica.voters != before:
             await self._copy_files(replica, list(replica.voters), 0.0)
-            if len(replica.voters) == 1 and isinstance(recorder := self.helpers.scheduler.recorder, EventRecorder):
+            if len(replica.voters) == 1 and isinstance(
+                recorder := self.helpers.scheduler.recorder, EventRecorder
+            ):
                 text = f"the job needs {in_words([feature])}, and no other machine with it could take a copy of the job"
-                recorder.tell(f"alone:{feature}", f"{text}: leave the machine that runs it on, and see: grid explain")
+                recorder.tell(
+                    f"alone:{feature}",
+                    f"{text}: leave the machine that runs it on, and see: grid explain",
+                )
 
     def _exclude(self, feature: str) -> None:
         """Enter the need, take tasks back from the helpers that lack it, and tell all helpers."""
@@ -126,7 +134,9 @@ class NeedGate:
                 self.outgoing.post(peer, news)
 
     async def _copy_files(self, replica: Replica, peers: list[PeerId], wait_s: float) -> None:
-        """Have the job's inputs and checkpoints copied to these peers. Results can be made again."""
+        """Have the job's inputs and checkpoints copied to these peers. Results can be made
+        again.
+        """
         blobs = dict(replica.info.blobs)
         for checkpoint in replica.job_state.checkpoints.values():
             blobs.update(checkpoint.blobs)

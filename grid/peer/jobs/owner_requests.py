@@ -27,7 +27,9 @@ if TYPE_CHECKING:
     from grid.peer.jobs.queries import JobQueries
 
 CLOSING_S: Final = 8.0
-"""The wait for the replicas of a job that has just ended to close its log. The asker waits longer."""
+"""The wait for the replicas of a job that has just ended to close its log. The asker waits
+longer.
+"""
 MACHINES_ASKED_MAX: Final = 64
 """Machines that are asked to forget a job: its replicas, and then others that are connected."""
 DOWNLOADS_MAX: Final = 32
@@ -49,7 +51,8 @@ class OwnerRequests:
     # ---- asking ----
 
     async def forget(self, job: JobId) -> dict[str, Any]:
-        """Remove a job wherever possible, and return where it was removed and where it is still kept.
+        """Remove a job wherever possible, and return where it was removed and where it is still
+        kept.
 
         Raises ControlError if the job is unknown, has not ended, or is another owner's.
         """
@@ -60,12 +63,16 @@ class OwnerRequests:
             if error.code != REMOVED:  # else a machine that was off may still have it
                 raise
         else:
-            self._check_owner(self.jobs.me, job, str(shown.get("owner")), str(shown.get("owner_name") or ""))
+            self._check_owner(
+                self.jobs.me, job, str(shown.get("owner")), str(shown.get("owner_name") or "")
+            )
             if shown.get("state") not in FINAL:
                 raise _running(job)
             replicas = shown.get("replicas", [])
         known = [*(PeerId(bytes.fromhex(peer)) for peer in replicas), *self.queries.replicas(job)]
-        peers = list(dict.fromkeys((self.jobs.me, *known, *self.queries.holders(job))))[:MACHINES_ASKED_MAX]
+        peers = list(dict.fromkeys((self.jobs.me, *known, *self.queries.holders(job))))[
+            :MACHINES_ASKED_MAX
+        ]
         removed: list[PeerId] = []
         kept: dict[PeerId, str] = {}
 
@@ -86,14 +93,17 @@ class OwnerRequests:
         return {
             "job": job.hex(),
             "removed_from": [self._machine(peer) for peer in peers if peer in removed],
-            "kept_on": [self._machine(peer) | {"reason": kept[peer]} for peer in peers if peer in kept],
+            "kept_on": [
+                self._machine(peer) | {"reason": kept[peer]} for peer in peers if peer in kept
+            ],
         }
 
     async def _forget_on(self, peer: PeerId, job: JobId) -> None:
         if peer == self.jobs.me:
             await self.queries.local.answer(job, "forget", {}, peer)
             return
-        # Every release answers this if it has the job. It also connects, so that the hello is known.
+        # Every release answers this if it has the job. It also connects, so that the hello is
+        # known.
         await self.queries.request_unproved(peer, job, "credentials", {})
         if not self._understands(peer):
             raise ControlError("too-old", "it runs an older release, which can't forget jobs")
@@ -107,7 +117,9 @@ class OwnerRequests:
         return hello is not None and features.FORGET in hello.features
 
     def result_sent(self, job: JobId, files: Iterable[dict[str, Any]]) -> None:
-        """Note that a command has a job's outcome. The job is fetched once it has these files, too."""
+        """Note that a command has a job's outcome. The job is fetched once it has these files,
+        too.
+        """
         self._missing[job] = {file["blob"] for file in files if file["whole"]}
         if len(self._missing) > DOWNLOADS_MAX:
             del self._missing[next(iter(self._missing))]
@@ -125,7 +137,8 @@ class OwnerRequests:
                 self.nursery.start_soon(self._tell_fetched, peer, job)
 
     async def _tell_fetched(self, peer: PeerId, job: JobId) -> None:
-        with contextlib.suppress(ControlError):  # a machine that misses this only keeps the job for longer
+        # a machine that misses this only keeps the job for longer
+        with contextlib.suppress(ControlError):
             if peer == self.jobs.me:
                 await self.queries.local.answer(job, "fetched", {}, peer)
             else:
@@ -147,10 +160,14 @@ class OwnerRequests:
         if self.jobs.is_open(job):
             if source.output.outcome is None and (entry is None or entry.live):
                 raise _running(job)
-            raise ControlError("busy", "the job has only just ended, and its log is still open there")
+            raise ControlError(
+                "busy", "the job has only just ended, and its log is still open there"
+            )
         self.jobs.archived.remove([job], FORGOTTEN)
         if job in self.jobs.archived:
-            raise ControlError("disk", "the job's folder can't be removed there: see that peer's log")
+            raise ControlError(
+                "disk", "the job's folder can't be removed there: see that peer's log"
+            )
 
     def _check_owner(self, asker: PeerId, job: JobId, owner: str, owner_name: str) -> None:
         """Raise ControlError unless the asker is a machine of this owner, and may submit jobs."""
@@ -168,4 +185,8 @@ class OwnerRequests:
 
 
 def _running(job: JobId) -> ControlError:
-    return ControlError("not-ended", f"job {job.hex()[:8]} is still running", f"end it first: grid cancel {job.hex()[:8]}")
+    return ControlError(
+        "not-ended",
+        f"job {job.hex()[:8]} is still running",
+        f"end it first: grid cancel {job.hex()[:8]}",
+    )

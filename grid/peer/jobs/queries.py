@@ -7,7 +7,8 @@ was announced last.
   again when a newer one is announced.
 - Meanwhile, and for a job that has ended, replicas may answer, this peer's own first. What they say
   is committed.
-- A peer that isn't known here as a replica is asked nothing before it has proved that it is or was one.
+- A peer that isn't known here as a replica is asked nothing before it has proved that it is or was
+  one.
 - A job is called removed only after every machine that may still keep it has been asked.
 - After GIVE_UP_S without an answer there is an error. Polls of a job that has a replica here never
   give up.
@@ -56,7 +57,17 @@ HOLDER_POLL_S: Final = 2.0
 STARTED_S: Final = 5.0
 """For a peer that has just started to hear of the jobs that others know."""
 ELSEWHERE: Final = frozenset(
-    {"not-leader", "unknown-job", "unknown_job", "not-here", "fenced", "leader-unreachable", "internal", "busy", "shutting-down"}
+    {
+        "not-leader",
+        "unknown-job",
+        "unknown_job",
+        "not-here",
+        "fenced",
+        "leader-unreachable",
+        "internal",
+        "busy",
+        "shutting-down",
+    }
     | {REMOVED}
 )
 """Codes of errors after which another peer may have the answer."""
@@ -69,7 +80,9 @@ class JobQueries:
     local: JobAnswers
     mesh: Mesh
     grid: bytes
-    announced: trio.lowlevel.ParkingLot = field(default_factory=trio.lowlevel.ParkingLot, init=False)
+    announced: trio.lowlevel.ParkingLot = field(
+        default_factory=trio.lowlevel.ParkingLot, init=False
+    )
     """Wakes those who wait for an announcement of a job."""
     _began_s: float = field(default_factory=trio.current_time, init=False)
 
@@ -84,7 +97,9 @@ class JobQueries:
         return await _Question(self, job, method, params).put()
 
     async def request(self, peer: PeerId, job: JobId, method: str, params: dict[str, Any]) -> Reply:
-        """Return the answer of one of the job's replicas. Raises ControlError, also if the peer is none."""
+        """Return the answer of one of the job's replicas. Raises ControlError, also if the peer is
+        none.
+        """
         if peer not in self.replicas(job) and not await self._proves(peer, job):
             raise _unknown(job)
         return await self.request_unproved(peer, job, method, params)
@@ -93,17 +108,22 @@ class JobQueries:
         try:
             _, credentials = await self.request_unproved(peer, job, "credentials", {})
             signed, lineage = codec.decode(credentials, tuple[SignedSpec, Lineage])
-            named, spec = open_spec(signed, partial(verify_chain, self.grid, now_s=ANY_TIME), self.grid)
+            named, spec = open_spec(
+                signed, partial(verify_chain, self.grid, now_s=ANY_TIME), self.grid
+            )
             prove(lineage, job, spec, peer)
         except ControlError as error:
-            if error.code == REMOVED:  # its proof went with the job, and its word only chooses an error
+            # its proof went with the job, and its word only chooses an error
+            if error.code == REMOVED:
                 raise
             return False
         except (codec.CodecError, RefusedError, BadSignature, MembershipError):
             return False
         return named == job
 
-    async def request_unproved(self, peer: PeerId, job: JobId, method: str, params: dict[str, Any]) -> Reply:
+    async def request_unproved(
+        self, peer: PeerId, job: JobId, method: str, params: dict[str, Any]
+    ) -> Reply:
         """Return the answer of any member, replica or not. Raises ControlError."""
         wait_s = float(params.get("wait_s", 0.0)) + limits.CONTROL_TIMEOUT_S
         question = encode(Ask(method, json.dumps({**params, "job": job.hex()}).encode()))
@@ -139,11 +159,16 @@ class JobQueries:
 class _Question:
     """One question until its answer."""
 
-    def __init__(self, queries: JobQueries, job: JobId, method: str, params: dict[str, Any]) -> None:
+    def __init__(
+        self, queries: JobQueries, job: JobId, method: str, params: dict[str, Any]
+    ) -> None:
         self._queries, self._jobs = queries, queries.local.jobs
         self._job, self._method, self._params = job, method, params
-        self._until_s = trio.current_time() + min(float(params.get("wait_s", 0.0)), limits.POLL_S_MAX)
-        self._unreached: dict[tuple[Any, ...], float] = {}  # leaderships that did not answer, and when
+        self._until_s = trio.current_time() + min(
+            float(params.get("wait_s", 0.0)), limits.POLL_S_MAX
+        )
+        # leaderships that did not answer, and when
+        self._unreached: dict[tuple[Any, ...], float] = {}
         self._error = _unknown(job)
 
     async def put(self) -> Reply:
@@ -167,12 +192,18 @@ class _Question:
         if self._prints_lost():
             raise self._error
         if hosted is None and (removed := self._removed(entry)) is not None:
-            if entry is not None or not self._queries.just_started():  # else its holders may not be connected yet
+            # else its holders may not be connected yet
+            if entry is not None or not self._queries.just_started():
                 raise removed
         elif hosted is not None:
             if waited_s > GIVE_UP_S:
-                why = self._jobs.why_leaderless(self._job) or "the machines that keep it can't choose one now"
-                raise ControlError("no-leader", f"no machine runs {hosted.spec.name}: {why}", "see: grid explain")
+                why = (
+                    self._jobs.why_leaderless(self._job)
+                    or "the machines that keep it can't choose one now"
+                )
+                raise ControlError(
+                    "no-leader", f"no machine runs {hosted.spec.name}: {why}", "see: grid explain"
+                )
         elif entry is None:
             if not self._queries.just_started():
                 raise self._error
@@ -187,15 +218,22 @@ class _Question:
             raise ControlError("leader-unreachable", f"{text} ({self._error.message})", hint)
 
     def _removed(self, entry: Entry | None) -> ControlError | None:
-        """Return the error for a job that nobody has served, if there is reason to call it removed."""
+        """Return the error for a job that nobody has served, if there is reason to call it
+        removed.
+        """
         if self._jobs.archived.was_removed(self._job):
             return removed_error(self._jobs.archived, self._job, self._jobs.names([self._jobs.me]))
-        if entry is not None and entry.live and trio.current_time() - entry.heard_s < limits.JOB_FORGET_S:
+        if (
+            entry is not None
+            and entry.live
+            and trio.current_time() - entry.heard_s < limits.JOB_FORGET_S
+        ):
             return None
         if self._error.code == REMOVED:
             return self._error
         if entry is not None and not entry.live and self._error.code == "unknown-job":
-            # All its holders have answered. Older releases leave no tombstones, and ours don't last forever.
+            # All its holders have answered. Older releases leave no tombstones, and ours don't last
+            # forever.
             text = f"job {self._job.hex()[:8]} ({entry.spec.name}) has ended and was removed: no machine keeps it"
             return ControlError(REMOVED, text, REMOVED_HINT)
         return None
@@ -205,7 +243,9 @@ class _Question:
     def _situation(self) -> tuple[Any, ...]:
         """Return what changes when another place may have the answer."""
         entry, hosted = self._jobs.board.get(self._job), self._jobs.hosted.get(self._job)
-        over = self._job in self._jobs.archived or (hosted is not None and hosted.output.outcome is not None)
+        over = self._job in self._jobs.archived or (
+            hosted is not None and hosted.output.outcome is not None
+        )
         here = over or self._jobs.running(self._job) is not None
         return here, _leadership(entry), entry is None or entry.live, over
 
@@ -223,7 +263,11 @@ class _Question:
 
     async def _here(self) -> Reply | None:
         """Ask this peer if it leads the job, or keeps its outcome."""
-        return await self._attempt(lambda: self._answer_here(self._now())) if self._situation()[0] else None
+        return (
+            await self._attempt(lambda: self._answer_here(self._now()))
+            if self._situation()[0]
+            else None
+        )
 
     async def _leader(self) -> Reply | None:
         """Ask the leader that was announced."""
@@ -234,7 +278,9 @@ class _Question:
         if trio.current_time() - self._unreached.get(leadership, -RETRY_LEADER_S) < RETRY_LEADER_S:
             return None
         known = self._situation()
-        answer = await self._attempt(lambda: self._queries.request(leader, self._job, self._method, self._now()))
+        answer = await self._attempt(
+            lambda: self._queries.request(leader, self._job, self._method, self._now())
+        )
         if answer is None and self._situation() == known:
             self._unreached[leadership] = trio.current_time()
             if self._error.code == "not-leader":
@@ -254,14 +300,23 @@ class _Question:
     async def _unannounced(self) -> Reply | None:
         """Ask peers that may have become replicas unannounced."""
         entry, known = self._jobs.board.get(self._job), self._queries.replicas(self._job)
-        if entry is not None and entry.live and trio.current_time() - entry.heard_s < limits.JOB_FORGET_S:
+        if (
+            entry is not None
+            and entry.live
+            and trio.current_time() - entry.heard_s < limits.JOB_FORGET_S
+        ):
             return None
-        return await self._holders([peer for peer in self._queries.holders(self._job) if peer not in known][:HOLDERS_ASKED])
+        return await self._holders(
+            [peer for peer in self._queries.holders(self._job) if peer not in known][:HOLDERS_ASKED]
+        )
 
     async def _holders(self, holders: list[PeerId]) -> Reply | None:
-        """Ask other peers that may have a replica or the outcome; return the first useful answer.
-        """
-        waits_here = self._method == "poll" and self._job in self._jobs.hosted and self._error.code != "not-here"
+        """Ask other peers that may have a replica or the outcome; return the first useful answer."""
+        waits_here = (
+            self._method == "poll"
+            and self._job in self._jobs.hosted
+            and self._error.code != "not-here"
+        )
         if waits_here or not holders:
             return None
         params = self._now(HOLDER_POLL_S)
@@ -279,7 +334,9 @@ class _Question:
                         if error.code in ELSEWHERE:
                             return
                         refused.append(error)  # one peer's no doesn't beat another's answer
-                        nursery.cancel_scope.deadline = trio.current_time() + HOLDER_POLL_S + RETRY_S
+                        nursery.cancel_scope.deadline = (
+                            trio.current_time() + HOLDER_POLL_S + RETRY_S
+                        )
                         return
                     else:
                         if not self._useful(answer):
@@ -333,11 +390,15 @@ class _Question:
         """Keep the error that says most."""
         if self._error.code == REMOVED and error.code != "not-here":
             return
-        if not self._prints_lost() and (error.code != "unknown-job" or self._error.code == "unknown-job"):
+        if not self._prints_lost() and (
+            error.code != "unknown-job" or self._error.code == "unknown-job"
+        ):
             self._error = error
 
     def _prints_lost(self) -> bool:
-        """Return whether a replica has said that only the leader of the ended job had what is wanted."""
+        """Return whether a replica has said that only the leader of the ended job had what is
+        wanted.
+        """
         return self._method == "task_log" and self._error.code == "not-here"
 
     def _now(self, replica_wait_s: float | None = None) -> dict[str, Any]:
@@ -353,11 +414,15 @@ class _Question:
         """Return whether a replica's answer is new, or there is no time left to wait for more."""
         if self._method != "poll":
             return True
-        return bool(answer[1]) or answer[0]["state"] in FINAL or trio.current_time() >= self._until_s
+        return (
+            bool(answer[1]) or answer[0]["state"] in FINAL or trio.current_time() >= self._until_s
+        )
 
 
 def _unknown(job: JobId) -> ControlError:
-    return ControlError("unknown-job", f"no job {job.hex()[:12]} is known here", "list jobs with: grid jobs")
+    return ControlError(
+        "unknown-job", f"no job {job.hex()[:12]} is known here", "list jobs with: grid jobs"
+    )
 
 
 def _leadership(entry: Entry | None) -> tuple[Any, ...]:

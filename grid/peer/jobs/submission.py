@@ -68,8 +68,12 @@ class Submissions:
             hint = "to change its role, type grid leave --forget, then join with an invite from: grid invite --role member"
             raise ControlError("role", "this machine's membership doesn't let it submit jobs", hint)
 
-    async def accept(self, submission: dict[str, Any], pins: str) -> tuple[JobSpec, SignedSpec, list[BlobRef], bytes]:
-        """Return the job's spec, plain and signed, its pinned blobs and its key. Raises ControlError."""
+    async def accept(
+        self, submission: dict[str, Any], pins: str
+    ) -> tuple[JobSpec, SignedSpec, list[BlobRef], bytes]:
+        """Return the job's spec, plain and signed, its pinned blobs and its key. Raises
+        ControlError.
+        """
         self.check_allowed()
         key = secrets.token_bytes(sealing.KEY_BYTES) if submission.get("env") else b""
         try:
@@ -81,28 +85,42 @@ class Submissions:
             raise
         except OSError as error:
             self.store.unpin(pins)
-            raise ControlError("staging", f"the submission can't be read: {error.strerror or error}") from None
+            raise ControlError(
+                "staging", f"the submission can't be read: {error.strerror or error}"
+            ) from None
         except (KeyError, TypeError, msgspec.ValidationError) as error:
             self.store.unpin(pins)
             raise bad_request(f"its submission is malformed ({error!r})") from None
         except StoreFull as error:
             self.store.unpin(pins)
-            raise ControlError("disk-full", str(error), "free space, or give the peer a home on a larger disk") from None
+            raise ControlError(
+                "disk-full", str(error), "free space, or give the peer a home on a larger disk"
+            ) from None
         return spec, sign_spec(spec, self.membership.identity, self.membership.chain), blobs, key
 
     def notes(self, spec: JobSpec) -> list[str]:
         """Return what a job's submitter should know about where it runs."""
         notes = [reason["text"] for reason in self.access.explain(spec)]
         if not self.access.own().sandbox and not self.access.refusal(spec):
-            notes.append("this machine has no sandbox: here the job has all your user's rights. See: grid doctor")
+            notes.append(
+                "this machine has no sandbox: here the job has all your user's rights. See: grid doctor"
+            )
         return notes
 
     async def _place(self, spec: JobSpec, here: bool) -> JobSpec:
-        """Return the spec with its replicas. Raises ControlError if no peer may run it, or (here) not this one."""
+        """Return the spec with its replicas. Raises ControlError if no peer may run it, or (here)
+        not this one.
+        """
         if spec.needs and (lacking := self.access.missing(self.membership.identity.id, spec)):
             text = f"the job needs {in_words(lacking)}, which this machine's running peer lacks"
-            raise ControlError(Refusal.FEATURE.value, text, "update peergrid here, then type: grid leave; grid join -d")
-        missing = CANDIDATES_ASKED * spec.options.replicas - len(self.access.runners(self.mesh.connected(), spec))
+            raise ControlError(
+                Refusal.FEATURE.value,
+                text,
+                "update peergrid here, then type: grid leave; grid join -d",
+            )
+        missing = CANDIDATES_ASKED * spec.options.replicas - len(
+            self.access.runners(self.mesh.connected(), spec)
+        )
         await self._connect(self.node.contacts(), missing, CANDIDATES_S)
         if self.access.refusal(spec):  # of a peer's own job, that can only be for the network
             if here:
@@ -112,10 +130,17 @@ class Submissions:
                 await self.connect_widely()
             if not self.access.runners(self.mesh.connected(), spec):
                 text = "the job asks for the network, which no machine that would run it allows"
-                wary = [each["text"] for each in self.access.explain(spec) if each["code"] == Refusal.TRUST.value]
+                wary = [
+                    each["text"]
+                    for each in self.access.explain(spec)
+                    if each["code"] == Refusal.TRUST.value
+                ]
                 hint = ". ".join([f"on this machine or another one, type: {ALLOW_NETWORK}", *wary])
                 raise ControlError(Refusal.NETWORK.value, text, hint)
-            spec = replace(spec, options=replace(spec.options, replicas=max(2, spec.options.replicas)))  # one to lead it
+            # one to lead it
+            spec = replace(
+                spec, options=replace(spec.options, replicas=max(2, spec.options.replicas))
+            )
         return replace(spec, replicas=tuple(self.choose(spec)))
 
     async def connect_widely(self) -> None:
@@ -137,7 +162,9 @@ class Submissions:
                     for contact in self.rng.sample(others, min(count, len(others))):
                         nursery.start_soon(connect, contact)
 
-    async def _make(self, submission: dict[str, Any], pins: str, key: bytes) -> tuple[JobSpec, list[BlobRef]]:
+    async def _make(
+        self, submission: dict[str, Any], pins: str, key: bytes
+    ) -> tuple[JobSpec, list[BlobRef]]:
         store = self.store
         store.leave_free(limits.FREE_BYTES_MIN)
         options = submission.get("options") or {}
@@ -149,10 +176,14 @@ class Submissions:
 
         async def adopt(path: str) -> BlobRef:
             size = os.stat(path).st_size
-            return needed(BlobRef(bytes(await store.adopt(Path(path), owner=pins, durable=True)), size))
+            return needed(
+                BlobRef(bytes(await store.adopt(Path(path), owner=pins, durable=True)), size)
+            )
 
         async def put(data: bytes) -> BlobRef:
-            return needed(BlobRef(bytes(await store.put(data, owner=pins, durable=True)), len(data)))
+            return needed(
+                BlobRef(bytes(await store.put(data, owner=pins, durable=True)), len(data))
+            )
 
         for pack in submission.get("pack_paths") or ():
             await adopt(str(pack))
@@ -180,7 +211,9 @@ class Submissions:
             left=tuple(submission.get("left") or ()),
             lay_out=bool(submission.get("lay_out")),
             unsent=await adopt(str(submission["unsent"])) if submission.get("unsent") else None,
-            needs=tuple(sorted(set(msgspec.convert(submission.get("needs") or (), features.Names)))),
+            needs=tuple(
+                sorted(set(msgspec.convert(submission.get("needs") or (), features.Names)))
+            ),
         )
         return spec, blobs
 

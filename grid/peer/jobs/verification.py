@@ -43,7 +43,9 @@ class Verification:
     origin: Callable[[Chain], Chain]
 
     def check_owners(self, spec: JobSpec, access: Access) -> None:
-        """Raise ControlError if the job's mode doesn't exist, or surely too few owners will run it."""
+        """Raise ControlError if the job's mode doesn't exist, or surely too few owners will run
+        it.
+        """
         verify = spec.options.verify
         try:
             mode = parse_mode(verify)
@@ -51,15 +53,30 @@ class Verification:
             raise ControlError("usage", f"--verify {error}") from None
         if mode is None:
             return
-        peers = [self.membership.identity.id, *self.mesh.connected(), *(contact.id for contact in self.node.contacts())]
-        owners, chains = Owners({self.membership.owner}), {peer: self._chain_of(peer) for peer in peers}
+        peers = [
+            self.membership.identity.id,
+            *self.mesh.connected(),
+            *(contact.id for contact in self.node.contacts()),
+        ]
+        owners, chains = (
+            Owners({self.membership.owner}),
+            {peer: self._chain_of(peer) for peer in peers},
+        )
         barred = [peer for peer in chains if self.quarantine.bars(spec.owner, peer)]
-        count = len({owners.of(chains[peer]) for peer in access.runners(chains, spec) if chains[peer] and peer not in barred})
+        count = len(
+            {
+                owners.of(chains[peer])
+                for peer in access.runners(chains, spec)
+                if chains[peer] and peer not in barred
+            }
+        )
         if all(chains.values()) and count < mode.quorum:
             text = f"too few owners: --verify {verify} needs machines of {mode.quorum}, and this grid has {count} for this job"
             text += f"; in quarantine: {self.names(barred)}" if barred else ""
             refusals = [reason["text"] for reason in access.explain(spec)]
-            raise ControlError("too-few-owners", "; ".join([text, *refusals]), "" if refusals else MORE_OWNERS)
+            raise ControlError(
+                "too-few-owners", "; ".join([text, *refusals]), "" if refusals else MORE_OWNERS
+            )
 
     def attach(self, run: JobRun, helpers: Helpers) -> None:
         """Keep quarantined peers from a job, and have its results checked if it asks for that."""
@@ -69,10 +86,25 @@ class Verification:
             recorder = helpers.scheduler.recorder
             assert run.replica is not None
             assert isinstance(recorder, EventRecorder)
-            account = Account(run.replica.job_state.notes, recorder, self.names, partial(run.end, FAILED, None, code="verify"))
-            members = Members(self.membership.identity, run.spec.owner, self._chain_of, helpers.is_barred, self.quarantine.accuse)
-            helpers.verify(Verifier(mode, helpers.scheduler, members, account, helpers.able), options.alone_after_s)
-            account.save()  # an earlier leader may have died between catching a liar and ending the job
+            account = Account(
+                run.replica.job_state.notes,
+                recorder,
+                self.names,
+                partial(run.end, FAILED, None, code="verify"),
+            )
+            members = Members(
+                self.membership.identity,
+                run.spec.owner,
+                self._chain_of,
+                helpers.is_barred,
+                self.quarantine.accuse,
+            )
+            helpers.verify(
+                Verifier(mode, helpers.scheduler, members, account, helpers.able),
+                options.alone_after_s,
+            )
+            # an earlier leader may have died between catching a liar and ending the job
+            account.save()
 
     def _chain_of(self, peer: PeerId) -> Chain:
         if peer == self.membership.identity.id:

@@ -21,7 +21,14 @@ from msgspec.structs import replace
 from dht import invites
 from dht.core.codec import decode, encode
 from dht.core.identity import peer_id
-from dht.core.invite import INVITE_LIFETIME_S_MAX, USES_MAX, Grant, InviteError, check_grant, make_invite
+from dht.core.invite import (
+    INVITE_LIFETIME_S_MAX,
+    USES_MAX,
+    Grant,
+    InviteError,
+    check_grant,
+    make_invite,
+)
 from dht.core.membership import ROLES, Chain, Membership, MembershipError, Role
 from dht.core.rates import Buckets
 from dht.core.records import RecordError
@@ -45,7 +52,9 @@ LOOKUP_S: Final = 3.0
 LOOKUPS: Final = (20.0, 10)
 """Of unknown invites, a second and at once: each costs other members some thirty datagrams."""
 LOOKUPS_MAX: Final = 64
-"""Unknown invites that wait or are looked up: made-up ones leave half of the transport's JOINS_MAX to others."""
+"""Unknown invites that wait or are looked up: made-up ones leave half of the transport's JOINS_MAX
+to others.
+"""
 ASK_AGAIN: Final = "ask for a new one (`grid invite` prints it)"
 log = logging.getLogger(__name__)
 
@@ -68,30 +77,58 @@ class Admission:
 
     def __post_init__(self) -> None:
         saved = aside.read(self.path.parent, self.path, lambda data: decode(data, list[Grant]))
-        self._grants = [grant for grant in saved or () if grant.chain[-1].key == self.membership.identity.public]
+        self._grants = [
+            grant for grant in saved or () if grant.chain[-1].key == self.membership.identity.public
+        ]
 
     # ---- inviting ----
 
     async def invite(self, role: str, uses: int, expires_s: float, same_owner: bool) -> str:
-        """Return a new invite, one word long. Raises ControlError when this member may not make it."""
+        """Return a new invite, one word long. Raises ControlError when this member may not make
+        it.
+        """
         member = self.membership
         if role not in ROLES:
             raise ControlError("usage", f"{role!r} is no role", f"one of: {', '.join(ROLES)}")
         if not member.roles & Role.INVITE:
-            raise ControlError("refused", "this machine may not invite", "type it on one that joined as a member or an admin")
+            raise ControlError(
+                "refused",
+                "this machine may not invite",
+                "type it on one that joined as a member or an admin",
+            )
         if ROLES[role] & ~member.roles:
-            raise ControlError("refused", f"this machine is no {role}, so it can't invite one", "type it on an admin's machine")
+            raise ControlError(
+                "refused",
+                f"this machine is no {role}, so it can't invite one",
+                "type it on an admin's machine",
+            )
         if len(still_open := self._open()) >= INVITES_MAX:
-            raise ControlError("refused", f"this machine has {INVITES_MAX} open invites", "end some: grid invite --list")
+            raise ControlError(
+                "refused",
+                f"this machine has {INVITES_MAX} open invites",
+                "end some: grid invite --list",
+            )
         lifetime_s = int(min(max(expires_s, 1.0), INVITE_LIFETIME_S_MAX))
         owner = bytes(member.owner) if same_owner else b""
-        others = [format_address(contact.address) for contact in self.node.contacts() if contact.id != member.identity.id]
+        others = [
+            format_address(contact.address)
+            for contact in self.node.contacts()
+            if contact.id != member.identity.id
+        ]
         addresses = (self.address(), *others[: INVITE_ADDRESSES - 1])
         try:
             invite, grant = make_invite(
-                member, addresses, ROLES[role], owner, uses, self.sync.wall_s(), lifetime_s, random.SystemRandom()
+                member,
+                addresses,
+                ROLES[role],
+                owner,
+                uses,
+                self.sync.wall_s(),
+                lifetime_s,
+                random.SystemRandom(),
             )
-            closed = [each for each in self._grants if each not in still_open]  # their holders are told why
+            # their holders are told why
+            closed = [each for each in self._grants if each not in still_open]
             self._grants = [*closed[-INVITES_MAX:], *still_open, grant]
             write_file(self.path, encode(self._grants))
         except (MembershipError, InviteError, OSError) as error:
@@ -117,7 +154,9 @@ class Admission:
     def is_open(self, grant: Grant) -> bool:
         """Return whether somebody could still join with this invite."""
         roster = self.sync.roster
-        if grant.expires_s <= self.sync.wall_s() or roster.withdrawals(grant.key, grant.chain[-1].key):
+        if grant.expires_s <= self.sync.wall_s() or roster.withdrawals(
+            grant.key, grant.chain[-1].key
+        ):
             return False
         return len(roster.uses(grant.key, grant.terms)) < grant.uses
 
@@ -129,7 +168,9 @@ class Admission:
                 "role": next(name for name, roles in ROLES.items() if roles == grant.roles),
                 "same_owner": bool(grant.owner),
                 "uses": grant.uses,
-                "used_by": [each.claim.name for each in self.sync.roster.uses(grant.key, grant.terms)],
+                "used_by": [
+                    each.claim.name for each in self.sync.roster.uses(grant.key, grant.terms)
+                ],
                 "expires_at_s": grant.expires_s,
             }
             for grant in self._open()
@@ -140,35 +181,62 @@ class Admission:
 
         prefix: of its id. key, terms: empty unless the user has the invite itself.
         """
-        found = [grant for grant in self._grants if prefix and peer_id(grant.key).hex().startswith(prefix)]
+        found = [
+            grant
+            for grant in self._grants
+            if prefix and peer_id(grant.key).hex().startswith(prefix)
+        ]
         if not found and key:
             if not self.membership.roles & Role.ADMIN:
-                raise ControlError("refused", "another machine made that invite", "type this there, or on an admin's machine")
+                raise ControlError(
+                    "refused",
+                    "another machine made that invite",
+                    "type this there, or on an admin's machine",
+                )
             found = [grant] if (grant := await self._look_up(key, terms)) else []
         if len(found) != 1:
             what = "several invites" if found else "no invite"
-            raise ControlError("unknown-invite", f"this machine knows {what} {prefix[:8]!r}", "see: grid invite --list")
+            raise ControlError(
+                "unknown-invite",
+                f"this machine knows {what} {prefix[:8]!r}",
+                "see: grid invite --list",
+            )
         return found[0]
 
     def withdraw(self, grant: Grant) -> list[str]:
-        """End an invite; return the names of those who have used it. Raises MembershipError, OSError."""
+        """End an invite; return the names of those who have used it. Raises MembershipError,
+        OSError.
+        """
         claims = [each.claim for each in self.sync.roster.uses(grant.key, grant.terms)][:USES_MAX]
-        withdrawal = Withdrawal(self.membership.chain, grant.key, tuple(claim.key for claim in claims))
+        withdrawal = Withdrawal(
+            self.membership.chain, grant.key, tuple(claim.key for claim in claims)
+        )
         self.sync.add(signed(withdrawal, self.membership.identity))
         return [claim.name for claim in claims]
 
     # ---- admitting ----
 
     async def admit(self, hello: Hello) -> Chain:
-        """Return the chain for a joiner that has proven to hold `hello.invite`. Raises RemoteError."""
+        """Return the chain for a joiner that has proven to hold `hello.invite`. Raises
+        RemoteError.
+        """
         if not self.membership.roles & Role.INVITE:
             raise RemoteError("unknown", "the peer at that address may not admit others")
         if hello.claim is None or hello.claim.key != hello.public:
             raise RemoteError("refused", "the joiner has not signed for this invite")
-        grant = next((replace(each, chain=self.membership.chain) for each in self._grants if each.key == hello.invite), None)
+        grant = next(
+            (
+                replace(each, chain=self.membership.chain)
+                for each in self._grants
+                if each.key == hello.invite
+            ),
+            None,
+        )
         grant = grant or invites.held_grant(self.node, hello.invite, hello.claim.terms)
         if grant is None and self._lookups >= LOOKUPS_MAX:
-            raise RemoteError("full", "the peer looks up too many other invites just now: try again")
+            raise RemoteError(
+                "full", "the peer looks up too many other invites just now: try again"
+            )
         grant = grant or await self._look_up(hello.invite, hello.claim.terms)
         if grant is None:
             raise RemoteError("unknown", f"no peer here knows this invite: {ASK_AGAIN}")
@@ -177,7 +245,9 @@ class Admission:
         try:
             return self._admit(grant, hello.claim)
         except (MembershipError, OSError) as error:
-            raise RemoteError("refused", f"the peer at that address can't admit with this invite: {error}") from None
+            raise RemoteError(
+                "refused", f"the peer at that address can't admit with this invite: {error}"
+            ) from None
 
     async def _look_up(self, invite: bytes, terms: bytes) -> Grant | None:
         wait_s = self._turns.wait_s(None, trio.current_time())
@@ -198,7 +268,10 @@ class Admission:
         if roster.withdrawals(grant.key, grant.chain[-1].key):
             raise RemoteError("withdrawn", f"this invite was revoked: {ASK_AGAIN}")
         if claim.key in member.amendments.revoked:
-            raise RemoteError("refused", "this machine's key was revoked: add --new-identity to join with another one")
+            raise RemoteError(
+                "refused",
+                "this machine's key was revoked: add --new-identity to join with another one",
+            )
         check_grant(member.grid, grant, now_s, member.amendments)
         uses = roster.uses(grant.key, grant.terms)
         for earlier in uses:
@@ -207,7 +280,12 @@ class Admission:
         if len(uses) >= grant.uses:
             raise RemoteError("used", f"this invite has been used: {ASK_AGAIN}")
         chain = member.admit(claim.key, Role(grant.roles), grant.owner, now_s)
-        self.sync.add(signed(Admitted(chain, claim, grant.chain, replace(grant, chain=()), int(now_s)), member.identity))
+        self.sync.add(
+            signed(
+                Admitted(chain, claim, grant.chain, replace(grant, chain=()), int(now_s)),
+                member.identity,
+            )
+        )
         self.node.expect(chain)
         self.used()
         return chain

@@ -31,7 +31,9 @@ if TYPE_CHECKING:
 
 @dataclass
 class MemberCommands:
-    """The commands. "told" in an answer is the number of other peers that have confirmed the news."""
+    """The commands. "told" in an answer is the number of other peers that have confirmed the
+    news.
+    """
 
     membership: Membership
     node: Node
@@ -42,7 +44,16 @@ class MemberCommands:
 
     def table(self) -> dict[str, Handler]:
         """Return the methods by the names that the command line uses."""
-        return {each.__name__: each for each in (self.invite, self.invites, self.revoke_invite, self.revoke, self.export_key)}
+        return {
+            each.__name__: each
+            for each in (
+                self.invite,
+                self.invites,
+                self.revoke_invite,
+                self.revoke,
+                self.export_key,
+            )
+        }
 
     async def invite(self, call: Call) -> Any:
         """Return {"invite": text}."""
@@ -69,7 +80,11 @@ class MemberCommands:
         await self.sync.catch_up()
         with _recording():
             used_by = self.admission.withdraw(grant)
-        return {"id": peer_id(grant.key).hex(), "used_by": used_by, "told": await self.sync.spread()}
+        return {
+            "id": peer_id(grant.key).hex(),
+            "used_by": used_by,
+            "told": await self.sync.spread(),
+        }
 
     async def revoke(self, call: Call) -> Any:
         """Throw a machine out. With "ask", only say who would go, if that is more than this one."""
@@ -81,27 +96,47 @@ class MemberCommands:
         target = directory.resolve(known, str(params["peer"]))
         spared = [directory.resolve(known, str(text)) for text in params.get("keep", ())]
         if target == member.identity.public:
-            raise ControlError("refused", "that is this machine", "to take it out for good: grid leave --forget")
+            raise ControlError(
+                "refused", "that is this machine", "to take it out for good: grid leave --forget"
+            )
         if target in spared:
             raise ControlError("usage", "a machine can't be both revoked and kept")
-        plan = lineage.plan(self.sync.roster, known, target, [member.identity.public, *spared], bool(params.get("with_invited")))
+        plan = lineage.plan(
+            self.sync.roster,
+            known,
+            target,
+            [member.identity.public, *spared],
+            bool(params.get("with_invited")),
+        )
         answer = {
-            title: [{"id": peer_id(key).hex(), "name": known[key].name, "admin": known[key].is_admin} for key in keys]
+            title: [
+                {"id": peer_id(key).hex(), "name": known[key].name, "admin": known[key].is_admin}
+                for key in keys
+            ]
             for title, keys in (("revoked", [target, *plan.going]), ("kept", plan.staying))
         }
         if plan.going and params.get("ask"):
             return answer
-        root = [member.grid] if target == member.chain[0].key else []  # an older founder's home has that key, too
+        # an older founder's home has that key, too
+        root = [member.grid] if target == member.chain[0].key else []
         keys = (target, *root, *plan.going)[:KEYS_MAX]  # any further ones go for not being kept
         with _recording():
-            self.sync.add(signed(Revocation(member.chain, keys, tuple(plan.kept[:KEYS_MAX])), member.identity))
+            self.sync.add(
+                signed(Revocation(member.chain, keys, tuple(plan.kept[:KEYS_MAX])), member.identity)
+            )
             self._withdraw_invites_held_by(set(keys))
         return answer | {"told": await self.sync.spread()}
 
     def _withdraw_invites_held_by(self, keys: set[bytes]) -> None:
-        """Who joined with an invite for several machines could come back with it under a new key."""
+        """Who joined with an invite for several machines could come back with it under a new
+        key.
+        """
         for each in self.sync.roster.all(Admitted):
-            if each.grant is not None and each.claim.key in keys and not self.membership.amendments.is_revoked(each.sponsor):
+            if (
+                each.grant is not None
+                and each.claim.key in keys
+                and not self.membership.amendments.is_revoked(each.sponsor)
+            ):
                 grant = replace(each.grant, chain=each.sponsor)
                 if self.admission.is_open(grant):
                     self.admission.withdraw(grant)
@@ -109,7 +144,10 @@ class MemberCommands:
     async def export_key(self, call: Call) -> Any:
         """Return a new recovery key."""
         self._need_admin("export a recovery key")
-        addresses = [parse_address(self.admission.address()), *(contact.address for contact in self.node.contacts())]
+        addresses = [
+            parse_address(self.admission.address()),
+            *(contact.address for contact in self.node.contacts()),
+        ]
         with _recording():
             key, text = recovery.export_key(self.membership, self.sync, addresses)
         return {"id": key.hex(), "key": text, "told": await self.sync.spread()}
@@ -117,7 +155,9 @@ class MemberCommands:
     def _need_admin(self, verb: str) -> None:
         if not self.membership.roles & Role.ADMIN:
             hint = "type it on the machine that started the grid, or make this one an admin: grid keys import FILE"
-            raise ControlError("refused", f"only an admin may {verb}, and this machine is none", hint)
+            raise ControlError(
+                "refused", f"only an admin may {verb}, and this machine is none", hint
+            )
 
 
 @contextmanager

@@ -46,8 +46,12 @@ class Directory:
         self._name = name
         self._membership = membership
         self._roster = roster
-        saved = aside.read(home.path, home.machines, lambda data: codec.decode(data, list[tuple[str, Chain]]))
-        self._met: dict[bytes, tuple[str, Chain]] = {chain[-1].key: (name, chain) for name, chain in saved or ()}
+        saved = aside.read(
+            home.path, home.machines, lambda data: codec.decode(data, list[tuple[str, Chain]])
+        )
+        self._met: dict[bytes, tuple[str, Chain]] = {
+            chain[-1].key: (name, chain) for name, chain in saved or ()
+        }
 
     def met(self, hello: Hello) -> None:
         """Note who is at the other end of a connection."""
@@ -87,12 +91,20 @@ class Directory:
 
     def machines(self) -> dict[bytes, lineage.Machine]:
         """Return all known machines by key, this one and revoked ones included."""
-        return lineage.machines(self._roster, [*self._met.values(), (self._name, self._membership.chain)])
+        return lineage.machines(
+            self._roster, [*self._met.values(), (self._name, self._membership.chain)]
+        )
 
     def roles(self) -> dict[PeerId, str]:
-        """Return the role of each machine whose certificate is known, as `grid invite --role` names it."""
+        """Return the role of each machine whose certificate is known, as `grid invite --role` names
+        it.
+        """
         names = {int(roles): name for name, roles in ROLES.items()}
-        return {peer_id(key): names.get(each.chains[-1][-1].roles, "") for key, each in self.machines().items() if each.chains}
+        return {
+            peer_id(key): names.get(each.chains[-1][-1].roles, "")
+            for key, each in self.machines().items()
+            if each.chains
+        }
 
     def is_out(self, machine: lineage.Machine) -> bool:
         """Return whether all of a machine's chains are revoked."""
@@ -106,7 +118,11 @@ class Directory:
         """
         ids = {key: peer_id(key).hex() for key in known}
         found = [key for key in known if ids[key] == text]
-        found = found or [key for key in known if known[key].name == text or (len(text) >= 4 and ids[key].startswith(text))]
+        found = found or [
+            key
+            for key in known
+            if known[key].name == text or (len(text) >= 4 and ids[key].startswith(text))
+        ]
         found = [key for key in found if not self.is_out(known[key])] or found[-1:]
         if not found:
             hint = "give its name, or at least four digits of its id; see: grid status"

@@ -66,20 +66,39 @@ class Members:
     def __post_init__(self) -> None:
         home, member, mesh, profile = self.home, self.membership, self.mesh, self.profile
         roster = load_roster(home, member)
-        sync = self.sync = RosterSync(roster, home.roster, mesh, self.overseer, self.node.clock, self._changed, self._disagrees)
+        sync = self.sync = RosterSync(
+            roster,
+            home.roster,
+            mesh,
+            self.overseer,
+            self.node.clock,
+            self._changed,
+            self._disagrees,
+        )
         self._disagreeing: set[PeerId] = set()
-        self.admission = Admission(member, self.node, sync, home.invites, lambda: profile.address, self.invite_used)
-        self.renewal = Renewal(member, profile.name, mesh, sync, lambda: save(home, member, self.bootstrap), self.rng)
+        self.admission = Admission(
+            member, self.node, sync, home.invites, lambda: profile.address, self.invite_used
+        )
+        self.renewal = Renewal(
+            member, profile.name, mesh, sync, lambda: save(home, member, self.bootstrap), self.rng
+        )
         self.directory = Directory(home, profile.name, member, roster)
-        self.commands = MemberCommands(member, self.node, sync, self.admission, self.directory, profile.trust).table()
-        self.messages: dict[type, Callable[[PeerId, Any], Any]] = {messages.RosterDigest: sync.heard}
+        self.commands = MemberCommands(
+            member, self.node, sync, self.admission, self.directory, profile.trust
+        ).table()
+        self.messages: dict[type, Callable[[PeerId, Any], Any]] = {
+            messages.RosterDigest: sync.heard
+        }
         self.requests: dict[type, Callable[[PeerId, Any], Any]] = {
             messages.RosterWanted: sync.answer,
             messages.Renew: self.renewal.answer,
         }
         self.out = self._who_is_out()
         """The names of revoked machines; empty where none is known."""
-        mesh.credentials.statements_for, mesh.credentials.refused_with = self._statements_for, sync.take
+        mesh.credentials.statements_for, mesh.credentials.refused_with = (
+            self._statements_for,
+            sync.take,
+        )
         self.jobs.board.listeners.append(self._end_if_revoked)
 
     def start(self) -> None:
@@ -114,11 +133,19 @@ class Members:
             self._disagreeing = {peer, *self._disagreeing.intersection(self.mesh.connected())}
             name, revoked = self.presence.name(peer), self.out.get(peer_id(admin)) or "an admin"
             what = f"{name} disagrees on who is a member: it has believed {revoked}, which is revoked here"
-            self.presence.tell(f"{what}. On whichever is wrong, type grid leave --forget, and join with a new invite")
+            self.presence.tell(
+                f"{what}. On whichever is wrong, type grid leave --forget, and join with a new invite"
+            )
 
     def _who_is_out(self) -> dict[PeerId, str]:
-        names = dict.fromkeys(sorted(self.membership.amendments.revoked - {self.membership.grid}), "")
-        names |= {key: each.name for key, each in self.directory.machines().items() if self.directory.is_out(each)}
+        names = dict.fromkeys(
+            sorted(self.membership.amendments.revoked - {self.membership.grid}), ""
+        )
+        names |= {
+            key: each.name
+            for key, each in self.directory.machines().items()
+            if self.directory.is_out(each)
+        }
         return {peer_id(key): name for key, name in names.items()}
 
     def _end_if_revoked(self, job: JobId) -> None:

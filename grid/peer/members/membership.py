@@ -1,4 +1,5 @@
-"""How a home becomes a member of a grid, and what it keeps of that. `members/` has the running peer's part.
+"""How a home becomes a member of a grid, and what it keeps of that. `members/` has the running
+peer's part.
 
 - Joining changes nothing in the home before it has succeeded. A damaged file, or one of another
   grid, is an error that says what to do; it is never replaced silently.
@@ -48,25 +49,35 @@ async def enrol(
                 f"this home belongs to grid {membership.grid.hex()[:8]}, the invite to grid {invite.grid.hex()[:8]}",
                 "join it from another home: grid join --home DIR; or leave the old grid: grid leave --forget",
             )
-        return membership, [*(parse_address(text) for text in (invite.addresses if invite else ())), *known]
+        return membership, [
+            *(parse_address(text) for text in (invite.addresses if invite else ())),
+            *known,
+        ]
     if invite is not None:
         try:
             membership, known = await join(
-                network, invite, identity, time.time(), name=name, keep=lambda roster: write_file(home.roster, roster.dump())
+                network,
+                invite,
+                identity,
+                time.time(),
+                name=name,
+                keep=lambda roster: write_file(home.roster, roster.dump()),
             )
         except JoinError as error:
             raise ControlError(error.code, str(error)) from None
     else:
         root, now_s = Identity.generate(), time.time()
         membership, known = Membership.found(identity, root, now_s), []
-        write_file(home.roster, codec.encode([self_admitted(membership.chain, identity, name, root, now_s)]))
+        write_file(
+            home.roster,
+            codec.encode([self_admitted(membership.chain, identity, name, root, now_s)]),
+        )
     save(home, membership, known)
     return membership, known
 
 
 def identity_of(home: Home) -> Identity:
-    """Return the home's key, which is made at the first use. Raises ConfigError when it is damaged.
-    """
+    """Return the home's key, which is made at the first use. Raises ConfigError when it is damaged."""
     try:
         return Identity.from_seed(home.identity.read_bytes())
     except FileNotFoundError:
@@ -89,10 +100,14 @@ def take_new_identity(home: Home, *, invited: bool) -> None:
     if not invited and (saved := load(home, old)) is not None:
         membership, known = saved
         try:
-            chain = membership.admit(fresh.public, membership.roles, bytes(membership.owner), time.time())
+            chain = membership.admit(
+                fresh.public, membership.roles, bytes(membership.owner), time.time()
+            )
         except MembershipError as error:
             hint = "on another machine type: grid invite. Then here: grid join --new-identity - <<<INVITE"
-            raise ControlError("refused", f"this machine needs an invite for that: {error}", hint) from None
+            raise ControlError(
+                "refused", f"this machine needs an invite for that: {error}", hint
+            ) from None
         save(home, Membership(membership.grid, fresh, chain), known)
     else:
         home.membership.unlink(missing_ok=True)
@@ -112,7 +127,9 @@ def load(home: Home, identity: Identity) -> tuple[Membership, list[Address]] | N
 def read(home: Home, identity: Identity) -> tuple[Membership, list[Address]] | None:
     """Do what `load` does, without checking that the membership is still valid. Writes nothing."""
     try:
-        grid_id, chain, known = codec.decode(home.membership.read_bytes(), tuple[bytes, Chain, tuple[Address, ...]])
+        grid_id, chain, known = codec.decode(
+            home.membership.read_bytes(), tuple[bytes, Chain, tuple[Address, ...]]
+        )
         membership = Membership(grid_id, identity, chain)
     except FileNotFoundError:
         return None
@@ -130,7 +147,11 @@ def load_roster(home: Home, membership: Membership) -> Roster:
         with suppress(FileNotFoundError):
             roster.restore(home.roster.read_bytes())
     except ValueError as error:
-        raise ConfigError("home-damaged", f"{home.roster} is damaged: {error}", "copy that file from another member") from None
+        raise ConfigError(
+            "home-damaged",
+            f"{home.roster} is damaged: {error}",
+            "copy that file from another member",
+        ) from None
     return roster
 
 
@@ -156,7 +177,15 @@ def check_still_member(home: Home, membership: Membership) -> None:
 
 def forget_grid(home: Home) -> None:
     """Remove what ties a home to its grid."""
-    for path in (home.membership, home.contacts, home.roster, home.invites, home.machines, home.out, home.path / "root"):
+    for path in (
+        home.membership,
+        home.contacts,
+        home.roster,
+        home.invites,
+        home.machines,
+        home.out,
+        home.path / "root",
+    ):
         path.unlink(missing_ok=True)
     shutil.rmtree(home.files, ignore_errors=True)
 
@@ -175,12 +204,17 @@ def forget_if_out(home: Home) -> None:
 
 
 def role_despite(home: Home, invite_text: str) -> str:
-    """Return the role that this home keeps, if it is in the invite's grid but didn't join with it; else ""."""
+    """Return the role that this home keeps, if it is in the invite's grid but didn't join with it;
+    else "".
+    """
     invite, identity = _invite(invite_text), identity_of(home)
     saved = load(home, identity)
     if saved is None or saved[0].grid != invite.grid:
         return ""
-    if any(each.claim.key == identity.public for each in load_roster(home, saved[0]).uses(invite.key.public, invite.terms)):
+    if any(
+        each.claim.key == identity.public
+        for each in load_roster(home, saved[0]).uses(invite.key.public, invite.terms)
+    ):
         return ""
     return next((name for name, roles in ROLES.items() if roles == saved[0].roles), "member")
 

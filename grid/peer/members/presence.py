@@ -2,8 +2,8 @@
 what ended.
 
 Once a second this peer compares the machines that it can reach, and who leads which job, with what
-it saw before. A machine is gone when neither the DHT nor the mesh reaches it; if it said goodbye, it
-has left. Only messages to people depend on this.
+it saw before. A machine is gone when neither the DHT nor the mesh reaches it; if it said goodbye,
+it has left. Only messages to people depend on this.
 """
 
 from __future__ import annotations
@@ -40,7 +40,9 @@ NEWS_MAX: Final = 64
 class Presence:
     """The machines this peer has met, and the latest news."""
 
-    def __init__(self, name: str, node: Node, mesh: Mesh, jobs: JobRegistry, tell: Callable[[str], None]) -> None:
+    def __init__(
+        self, name: str, node: Node, mesh: Mesh, jobs: JobRegistry, tell: Callable[[str], None]
+    ) -> None:
         """tell: called with each piece of news, one line."""
         self.news: deque[tuple[float, str]] = deque(maxlen=NEWS_MAX)
         """When (trio's clock) and what, the oldest first."""
@@ -65,7 +67,9 @@ class Presence:
         return f"{', '.join(first)} and {last}" if first else last
 
     def met(self, peer: PeerId, name: str) -> None:
-        """Note what a machine that just answered is called. It is told of when it goes, even if it came since the last look."""
+        """Note what a machine that just answered is called. It is told of when it goes, even if it
+        came since the last look.
+        """
         self._reached.add(peer)
         if name and (peer in self._names or len(self._names) < NAMES_MAX):
             self._names[peer] = name[:NAME_CHARS_MAX]
@@ -73,7 +77,9 @@ class Presence:
     def gone(self) -> dict[PeerId, float]:
         """Return the machines that went away lately, and how many seconds ago."""
         now_s = trio.current_time()
-        self._gone_s = {peer: at_s for peer, at_s in self._gone_s.items() if now_s - at_s < GONE_SHOWN_S}
+        self._gone_s = {
+            peer: at_s for peer, at_s in self._gone_s.items() if now_s - at_s < GONE_SHOWN_S
+        }
         return {peer: now_s - at_s for peer, at_s in self._gone_s.items()}
 
     def copies(self) -> dict[PeerId, str]:
@@ -93,7 +99,9 @@ class Presence:
             peer, address = self._mesh.twins.found.popitem()
             address = address[:NAME_CHARS_MAX]
             if self.copies().get(peer) != address:
-                self.tell(f"a copy of {self.name(peer)} at {address} was turned away. There, type: grid join --new-identity")
+                self.tell(
+                    f"a copy of {self.name(peer)} at {address} was turned away. There, type: grid join --new-identity"
+                )
             self._copies[peer] = address, trio.current_time()
         connected = set(self._mesh.connected())
         reached = connected | {contact.id for contact in self._node.contacts()}
@@ -119,20 +127,31 @@ class Presence:
     def _moved(self) -> dict[PeerId, list[str]]:
         """Return what to say of jobs that moved, by earlier leader; tell of new and ended ones."""
         entries = self._jobs.board.entries()
-        before, self._leaders = self._leaders, {job: entry.leader if entry.live else None for job, entry in entries}
+        before, self._leaders = (
+            self._leaders,
+            {job: entry.leader if entry.live else None for job, entry in entries},
+        )
         moved: dict[PeerId, list[str]] = {}
         if before is None:
             return moved
-        changed = [(job, entry) for job, entry in entries if job not in before or before[job] != self._leaders[job]]
+        changed = [
+            (job, entry)
+            for job, entry in entries
+            if job not in before or before[job] != self._leaders[job]
+        ]
         for job, entry in changed[:CHANGES_TOLD_MAX]:
             old, new = before.get(job), self._leaders[job]
             if new is None:
                 self.tell(self._ended(job, entry))
             elif old is None:
-                self.tell(f"{entry.spec.name} was submitted on {self.name(first_leader(entry.spec))}")
+                self.tell(
+                    f"{entry.spec.name} was submitted on {self.name(first_leader(entry.spec))}"
+                )
             else:
                 where = "here" if new == self._jobs.me else f"on {self.name(new)}"
-                moved.setdefault(old, []).append(f"{entry.spec.name}{self._progress(job)} continues {where}")
+                moved.setdefault(old, []).append(
+                    f"{entry.spec.name}{self._progress(job)} continues {where}"
+                )
         if len(changed) > CHANGES_TOLD_MAX:
             self.tell(f"{len(changed) - CHANGES_TOLD_MAX} more jobs began or ended")
         return moved

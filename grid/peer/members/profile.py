@@ -91,12 +91,25 @@ class Profile:
     def _runs(self) -> Runs:
         if not self.membership.roles & Role.WORK:
             return "own"
-        return "all" if self.trust.policy.sandbox or self.trust.policy.trusts_all else "trusted" if self.trust.names else "own"
+        return (
+            "all"
+            if self.trust.policy.sandbox or self.trust.policy.trusts_all
+            else "trusted"
+            if self.trust.names
+            else "own"
+        )
 
 
 def read_info(info: bytes) -> dict[str, Any]:
     """Return what `Profile.info` encoded as `grid status --json` shows it. Raises CodecError."""
-    return row(*codec.decode(info, tuple[str, bytes, Count, Count, tuple[bytes, ...], str, str, str, str, bool, bool, Runs]))
+    return row(
+        *codec.decode(
+            info,
+            tuple[
+                str, bytes, Count, Count, tuple[bytes, ...], str, str, str, str, bool, bool, Runs
+            ],
+        )
+    )
 
 
 def row(
@@ -154,13 +167,16 @@ def _dialable(address: Address) -> Address:
         return address
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
         try:
-            probe.connect(("192.0.2.1", 9))  # sends nothing: it only chooses the interface (TEST-NET-1, RFC 5737)
+            # sends nothing: it only chooses the interface (TEST-NET-1, RFC 5737)
+            probe.connect(("192.0.2.1", 9))
             return probe.getsockname()[0], port
         except OSError:  # no route leads out of this network
             import ifaddr
 
             ips = [ip.ip for adapter in ifaddr.get_adapters() for ip in adapter.ips if ip.is_IPv4]
-            return next((str(ip) for ip in ips if not str(ip).startswith("127.")), "127.0.0.1"), port
+            return next(
+                (str(ip) for ip in ips if not str(ip).startswith("127.")), "127.0.0.1"
+            ), port
 
 
 def user() -> str:

@@ -13,7 +13,13 @@ from typing import TYPE_CHECKING, Final
 
 from dht.core.codec import Bytes32, decode, encode
 from dht.core.identity import Identity, PeerId
-from dht.core.membership import ALL_ROLES, CERTIFICATE_LIFETIME_S, Chain, Membership, MembershipError
+from dht.core.membership import (
+    ALL_ROLES,
+    CERTIFICATE_LIFETIME_S,
+    Chain,
+    Membership,
+    MembershipError,
+)
 from dht.core.statements import Extension, self_admitted, signed
 from dht.network import Address
 from grid.ipc.control_client import ControlError
@@ -31,7 +37,9 @@ ADDRESSES_MAX: Final = 32
 """In the file: many may have changed when it is needed."""
 
 
-def export_key(membership: Membership, sync: RosterSync, addresses: Sequence[Address]) -> tuple[PeerId, str]:
+def export_key(
+    membership: Membership, sync: RosterSync, addresses: Sequence[Address]
+) -> tuple[PeerId, str]:
     """Return the id and the text of a new recovery key. Raises MembershipError, OSError."""
     key, now_s = Identity.generate(), sync.wall_s()
     chain = membership.admit(key.public, ALL_ROLES, membership.owner, now_s, LIFETIME_S)
@@ -42,13 +50,19 @@ def export_key(membership: Membership, sync: RosterSync, addresses: Sequence[Add
 
 
 def import_key(home: Home, text: str) -> Membership:
-    """Make this home, which nobody may run, an admin of the key's grid. Raises ControlError, OSError."""
+    """Make this home, which nobody may run, an admin of the key's grid. Raises ControlError,
+    OSError.
+    """
     try:
         content = base64.b64decode(text.strip().removeprefix(RECOVERY_KEY))
-        grid, seed, chain, addresses, page = decode(content, tuple[Bytes32, Bytes32, Chain, list[Address], bytes])
+        grid, seed, chain, addresses, page = decode(
+            content, tuple[Bytes32, Bytes32, Chain, list[Address], bytes]
+        )
         key = Membership(grid, Identity.from_seed(seed), chain)
     except (ValueError, MembershipError):
-        raise ControlError("usage", "this is no recovery key, or a damaged one", "one is made by: grid keys export") from None
+        raise ControlError(
+            "usage", "this is no recovery key, or a damaged one", "one is made by: grid keys export"
+        ) from None
     forget_if_out(home)
     identity, now_s = identity_of(home), time.time()
     if (saved := load(home, identity)) is not None:

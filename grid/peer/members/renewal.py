@@ -18,7 +18,14 @@ from typing import TYPE_CHECKING, Final
 import trio
 
 from dht.core.identity import PeerId, peer_id
-from dht.core.membership import CERTIFICATE_LIFETIME_S, CHAIN_LENGTH_MAX, Chain, Membership, MembershipError, Role
+from dht.core.membership import (
+    CERTIFICATE_LIFETIME_S,
+    CHAIN_LENGTH_MAX,
+    Chain,
+    Membership,
+    MembershipError,
+    Role,
+)
 from dht.core.statements import Admitted, Extension, make_claim, signed
 from grid.protocol import codec
 from grid.protocol.codec import CodecError
@@ -65,10 +72,16 @@ class Renewal:
         if peer_id(theirs.key) != peer or not worth_asking(message.chain, member.chain):
             raise MembershipError("this peer has no better chain for the one that asks")
         for earlier in self.sync.roster.all(Admitted):
-            if earlier.sponsor == message.chain and earlier.grant is None and earlier.chain[:-1] == member.chain:
+            if (
+                earlier.sponsor == message.chain
+                and earlier.grant is None
+                and earlier.chain[:-1] == member.chain
+            ):
                 return Renewed(codec.encode(earlier.chain))
         chain = member.admit(theirs.key, Role(theirs.roles), theirs.owner, now_s)
-        self.sync.add(signed(Admitted(chain, message.claim, message.chain, None, int(now_s)), member.identity))
+        self.sync.add(
+            signed(Admitted(chain, message.claim, message.chain, None, int(now_s)), member.identity)
+        )
         return Renewed(codec.encode(chain))
 
     async def run(self) -> None:
@@ -78,14 +91,19 @@ class Renewal:
             self._extend()
             await trio.sleep(pause_s * (0.5 + self.rng.random()))
             pause_s = RENEW_CHECK_S
-            hellos = [hello for peer in self.mesh.connected() if (hello := self.mesh.hello(peer)) is not None]
+            hellos = [
+                hello
+                for peer in self.mesh.connected()
+                if (hello := self.mesh.hello(peer)) is not None
+            ]
             for hello in sorted(hellos, key=lambda hello: len(hello.chain)):
                 if worth_asking(self.membership.chain, hello.chain):
                     await self._ask(hello.id)
 
     def _extend(self) -> None:
         member, until_s = self.membership, int(self.sync.wall_s()) + CERTIFICATE_LIFETIME_S
-        extended_s = member.amendments.extended.get(member.certificate.subject, 0)  # those above it may get revoked
+        # those above it may get revoked
+        extended_s = member.amendments.extended.get(member.certificate.subject, 0)
         if until_s > max(extended_s, min(each.expires_s for each in member.chain)) + RENEW_GAIN_S:
             try:
                 self.sync.add(signed(Extension(member.chain, until_s), member.identity))
@@ -107,7 +125,10 @@ class Renewal:
         fresh = member.check(chain, self.sync.wall_s())
         if fresh.subject != member.certificate.subject:
             raise MembershipError("a renewed certificate for something else")
-        if expiry_s(chain) < expiry_s(member.chain) or fresh.expires_s < member.certificate.expires_s:
+        if (
+            expiry_s(chain) < expiry_s(member.chain)
+            or fresh.expires_s < member.certificate.expires_s
+        ):
             raise MembershipError("a renewed certificate that ends sooner")
         if not worth_asking(member.chain, chain[:-1]):
             raise MembershipError("a renewed chain that is no better")

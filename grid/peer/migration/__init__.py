@@ -38,7 +38,8 @@ STEPS: Final[dict[int, list[Step]]] = {
 def migrate(home: Home, progress: Progress) -> None:
     """Bring the home to `FORMAT`, if it is older. The caller holds the home's lock.
 
-    Raises ConfigError if the home is newer, or if the disk fails. The migration can then be repeated.
+    Raises ConfigError if the home is newer, or if the disk fails. The migration can then be
+    repeated.
     """
     for number in range(home.read_format() + 1, FORMAT + 1):
         try:

@@ -8,8 +8,8 @@ Identity, membership, contacts, blobs and jobs' output are the same in both form
 - The journal of a running job has another format. See `format1_restart`.
 - The trusted machines are among the settings. See `format1_trust`.
 
-The release 871222d took the jobs of format 1 for damaged. It marked each one at its first start, and
-moved it to `aside/` at the second. It also deleted the file `log` of their journals. This step
+The release 871222d took the jobs of format 1 for damaged. It marked each one at its first start,
+and moved it to `aside/` at the second. It also deleted the file `log` of their journals. This step
 therefore judges every file by its contents, and needs no old log.
 """
 
@@ -34,7 +34,9 @@ FAILED_MARK: Final = "failed"
 ALONE_MARK: Final = "alone"
 """This file marks a job that was driven by a user's process. Such a job can't start again."""
 SCRATCH: Final = ("code", "work", "inputs")
-"""A peer of format 1 ran a job in these parts of the job's folder, and removed them at its start."""
+"""A peer of format 1 ran a job in these parts of the job's folder, and removed them at its
+start.
+"""
 FILES_FIELD: Final = Outcome.__struct_fields__.index("files")
 
 
@@ -83,7 +85,11 @@ def _spec_of_format_1(folder: Path) -> SignedSpec | None:
         signed = codec.decode((folder / "spec").read_bytes(), SignedSpec)
     except (OSError, codec.CodecError):
         return None
-    return signed if is_format_1(signed.payload) and job_id(signed.payload).hex() == folder.name else None
+    return (
+        signed
+        if is_format_1(signed.payload) and job_id(signed.payload).hex() == folder.name
+        else None
+    )
 
 
 def _belongs_here(folder: Path, home: Home, me: PeerId | None) -> bool:
@@ -121,5 +127,7 @@ def _convert_outcome(path: Path, disk: Disk) -> None:
     except (OSError, codec.CodecError):  # It is missing or of format 2, or the peer will report it.
         return
     if whole:
-        files = tuple(OutputFile(file.name, file.blob, file.mode, 0, file.blob.size) for file in whole)
+        files = tuple(
+            OutputFile(file.name, file.blob, file.mode, 0, file.blob.size) for file in whole
+        )
         durable.write(disk, path, codec.encode(msgspec.structs.replace(outcome, files=files)))

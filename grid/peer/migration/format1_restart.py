@@ -7,9 +7,9 @@ would have several leaders in one epoch.
 
 So every replica writes the *same* founding record, computed from the signed spec alone: the voters
 are the replicas that the spec names, all under one fixed incarnation. To Raft this is a group whose
-members have all been switched off since its founding, and the ordinary rules do the rest. A majority
-elects a leader. A minority goes on in a branch after a while, as it does after any loss of a
-majority, and the others join that branch when they come back. A peer that became a replica later
+members have all been switched off since its founding, and the ordinary rules do the rest. A
+majority elects a leader. A minority goes on in a branch after a while, as it does after any loss of
+a majority, and the others join that branch when they come back. A peer that became a replica later
 than the founding is no voter. It waits to be enlisted, or opens a branch if no voter is left.
 
 The script writes its output again from the first byte. The earlier output and the old journals are
@@ -45,7 +45,9 @@ RETIRED: Final = "format-1"
 """The folder, in that of a job, with the journals and the output of its run before the upgrade."""
 OUTPUT: Final = ("stdout", "stderr", "stdout.missing", "stderr.missing")
 INCARNATION: Final = 2
-"""All replicas use this one. A survey reports 0 and 1 for a replica that is not the one asked for."""
+"""All replicas use this one. A survey reports 0 and 1 for a replica that is not the one asked
+for.
+"""
 JOURNAL_FORMAT: Final = 2
 CHECKSUM_BYTES: Final = 16
 """The file `replica` of an old journal begins with this much of the BLAKE3 hash of the rest."""
@@ -87,7 +89,9 @@ def holders(folder: Path) -> set[bytes]:
 
 
 def _free_place(folder: Path, name: str) -> Path:
-    """Return a folder without this name in it. It is taken if the home has been downgraded before."""
+    """Return a folder without this name in it. It is taken if the home has been downgraded
+    before.
+    """
     while (folder / name).exists():
         folder /= RETIRED
     return folder
@@ -102,7 +106,9 @@ def _is_converted(journal: Path) -> bool:
 
 def _old_replicas(folder: Path) -> list[_OldReplica]:
     found = []
-    for path in sorted(folder.glob("raft-*/replica")) + sorted(folder.glob(f"{RETIRED}/raft-*/replica")):
+    for path in sorted(folder.glob("raft-*/replica")) + sorted(
+        folder.glob(f"{RETIRED}/raft-*/replica")
+    ):
         with suppress(OSError, codec.CodecError):
             data = path.read_bytes()
             checksum, payload = data[:CHECKSUM_BYTES], data[CHECKSUM_BYTES:]
@@ -121,12 +127,15 @@ def _new_journal(folder: Path, signed: SignedSpec, me: PeerId) -> bytes:
     state = JobState()
     state.apply(Noted(STARTABLE, YES))
 
-    # The blobs that are listed here are kept and copied. Only the old replica names the inputs' packs.
+    # The blobs that are listed here are kept and copied. Only the old replica names the inputs'
+    # packs.
     blobs = {ref.id: ref.size for ref in (spec.code, spec.lock, spec.inputs, spec.stdin) if ref}
     for replica in _old_replicas(folder):
         blobs.update(replica.blobs)
 
-    info = ReplicaInfo(job_id(signed.payload), Branch(), NodeId(me, INCARNATION), signed, tuple(blobs.items()))
+    info = ReplicaInfo(
+        job_id(signed.payload), Branch(), NodeId(me, INCARNATION), signed, tuple(blobs.items())
+    )
     records = founding(config_of(voters), voters[0], encode_state(state))
     generation = 1
     return Chain().frame(codec.encode((JOURNAL_FORMAT, generation, info, records)))

@@ -26,8 +26,11 @@ def convert(home: Home, disk: Disk) -> None:
     if not words or not isinstance(words, list) or home.trusted.exists():
         return
     try:
-        grid, chain, _ = codec.decode(home.membership.read_bytes(), tuple[bytes, Chain, tuple[Address, ...]])
-    except (FileNotFoundError, codec.CodecError):  # A list is for one grid, and this home is in none.
+        grid, chain, _ = codec.decode(
+            home.membership.read_bytes(), tuple[bytes, Chain, tuple[Address, ...]]
+        )
+    # A list is for one grid, and this home is in none.
+    except (FileNotFoundError, codec.CodecError):
         return
     # A machine that joined with --same-owner trusts its owner's machines until it has a list.
     names = {OWNER: GROUPS[OWNER]} if chain and chain[-1].owner != peer_id(chain[-1].key) else {}
@@ -37,12 +40,17 @@ def convert(home: Home, disk: Disk) -> None:
         if key is not None and len(names) < TRUSTED_MAX:
             names[key] = GROUPS.get(key, key[:8])
         else:
-            log.warning("%r was trusted, but it is not clear which machine that is. Type: grid trust PEER", word)
+            log.warning(
+                "%r was trusted, but it is not clear which machine that is. Type: grid trust PEER",
+                word,
+            )
     durable.write(disk, home.trusted, json.dumps({grid.hex(): names}).encode())
 
 
 def _resolve(word: str, contacts: list[str]) -> str | None:
-    """Return the id or group that a word stands for. `grid join --trust` saved prefixes as typed."""
+    """Return the id or group that a word stands for. `grid join --trust` saved prefixes as
+    typed.
+    """
     if word == ALL or re.fullmatch(r"[0-9a-f]{40}", word):
         return word
     found = [contact for contact in contacts if contact.startswith(word)]

@@ -48,7 +48,8 @@ class Who(enum.Enum):
 
 
 RULES: Final[dict[type[messages.Message], Who]] = {
-    messages.Announcement: Who.MEMBER,  # anybody passes news on; `open_spec` checks the submitter's role
+    # anybody passes news on; `open_spec` checks the submitter's role
+    messages.Announcement: Who.MEMBER,
     messages.JobsWanted: Who.MEMBER,
     messages.PolicyChanged: Who.MEMBER,
     messages.Ask: Who.MEMBER,  # reads, but for "cancel": see `check_cancel`
@@ -90,7 +91,9 @@ RULES: Final[dict[type[messages.Message], Who]] = {
 
 @dataclass
 class Access:
-    """The roles and policies of this peer and the connected ones. own: returns this peer's policy."""
+    """The roles and policies of this peer and the connected ones. own: returns this peer's
+    policy.
+    """
 
     membership: Membership
     own: Callable[[], Policy]
@@ -141,35 +144,55 @@ class Access:
     def runs(self, peer: PeerId, spec: JobSpec) -> bool:
         """Return whether a peer is this one or connected, and may run a job."""
         known = self._of(peer)
-        return known is not None and policy.refusal(*known, spec) is None and not self.missing(peer, spec)
+        return (
+            known is not None
+            and policy.refusal(*known, spec) is None
+            and not self.missing(peer, spec)
+        )
 
     def runners(self, peers: Iterable[PeerId], spec: JobSpec) -> list[PeerId]:
         """Return those of the peers that `runs` is true of."""
         return [peer for peer in peers if self.runs(peer, spec)]
 
     def explain(self, spec: JobSpec) -> list[dict[str, Any]]:
-        """Return which machines don't run a job though they could be told to, as reasons of `grid explain`."""
+        """Return which machines don't run a job though they could be told to, as reasons of `grid
+        explain`.
+        """
         refusing: dict[Refusal, list[PeerId]] = {}
         for peer in (self.jobs.me, *sorted(self.mesh.connected())):
-            if (known := self._of(peer)) and (why := policy.refusal(*known, spec)) and why.remedy(spec):
+            if (
+                (known := self._of(peer))
+                and (why := policy.refusal(*known, spec))
+                and why.remedy(spec)
+            ):
                 refusing.setdefault(why, []).append(peer)
         texts = {
             why: f"{some(peers, self.jobs.names)} won't run the job: {why.reason}. There, type: {why.remedy(spec)}"
             for why, peers in refusing.items()
         }
-        return [{"code": why.value, "text": text, "tasks": 0} for why, text in texts.items()] + self._left_out(spec)
+        return [
+            {"code": why.value, "text": text, "tasks": 0} for why, text in texts.items()
+        ] + self._left_out(spec)
 
     def _left_out(self, spec: JobSpec) -> list[dict[str, Any]]:
         """Return the machines that lack features of a job, as reasons of `grid explain`."""
         lacking: dict[tuple[str, ...], list[PeerId]] = {}
         for peer in (self.jobs.me, *sorted(self.mesh.connected())):
-            if (missing := self.missing(peer, spec)) and (known := self._of(peer)) and policy.has_role(known[0], spec):
+            if (
+                (missing := self.missing(peer, spec))
+                and (known := self._of(peer))
+                and policy.has_role(known[0], spec)
+            ):
                 lacking.setdefault(missing, []).append(peer)
         reasons = []
         for missing, peers in lacking.items():
             more = len(peers) - LEFT_OUT_NAMED_MAX
-            who = self.jobs.names(peers[:LEFT_OUT_NAMED_MAX]) + (f" (and {more} more)" if more > 0 else "")
-            text = f"{who} can't run the job, which needs {in_words(missing)}: update peergrid there"
+            who = self.jobs.names(peers[:LEFT_OUT_NAMED_MAX]) + (
+                f" (and {more} more)" if more > 0 else ""
+            )
+            text = (
+                f"{who} can't run the job, which needs {in_words(missing)}: update peergrid there"
+            )
             reasons.append({"code": Refusal.FEATURE.value, "text": text, "tasks": 0})
         return reasons
 
@@ -180,16 +203,26 @@ class Access:
         who, known = RULES.get(type(message)), self._of(peer)
         if who is None or known is None:
             raise RefusedError(f"{type(message).__name__} is not expected here")
-        if who is Who.MEMBER or (who is Who.WORKER and policy.has_role(known[0], None)) or _is_storage(message):
+        if (
+            who is Who.MEMBER
+            or (who is Who.WORKER and policy.has_role(known[0], None))
+            or _is_storage(message)
+        ):
             return
         spec = self._spec_of(message)
-        if not policy.has_role(known[0], spec) or (who is Who.RUNNER and spec is not None and not self.runs(peer, spec)):
+        if not policy.has_role(known[0], spec) or (
+            who is Who.RUNNER and spec is not None and not self.runs(peer, spec)
+        ):
             raise RefusedError(f"only {who.value} may send {type(message).__name__}")
 
     def _spec_of(self, message: Any) -> JobSpec | None:
         if isinstance(message, messages.Enlist):
             return codec.decode(message.spec.payload, JobSpec)  # its handler checks the signature
-        about = codec.decode(message.signed.payload, Completion) if isinstance(message, messages.Completed) else message
+        about = (
+            codec.decode(message.signed.payload, Completion)
+            if isinstance(message, messages.Completed)
+            else message
+        )
         known = self.jobs.get(JobId(about.job))
         return known.spec if known is not None else self.jobs.board.spec(JobId(about.job))
 
@@ -199,34 +232,52 @@ class Access:
         return known is not None and bool(known[0].roles & Role.SUBMIT)
 
     def works_for(self, peer: PeerId, job: bytes, grants: Sequence[Signed]) -> bool:
-        """Return whether a peer leads a running job, or has shown a chain of grants from one of its leaders.
+        """Return whether a peer leads a running job, or has shown a chain of grants from one of its
+        leaders.
 
-        Raises NoAnswer, on which a writer asks again, if news of the job or its leader may be on their way.
+        Raises NoAnswer, on which a writer asks again, if news of the job or its leader may be on
+        their way.
         """
         if not job:
             return False
         if (entry := self.jobs.board.get(JobId(job))) is None:
             raise NoAnswer("this peer has not heard of the job")
-        if not entry.live or self.membership.amendments.is_revoked(entry.chain) or not self.runs(peer, entry.spec):
+        if (
+            not entry.live
+            or self.membership.amendments.is_revoked(entry.chain)
+            or not self.runs(peer, entry.spec)
+        ):
             return False
         if peer != entry.leader and peer not in entry.helpers:
             leaders = *entry.announcement.leaders, (entry.leader, entry.announcement.epoch)
-            if trio.current_time() - entry.heard_s > limits.JOB_FORGET_S or not was_granted(peer, grants, job, leaders):
+            if trio.current_time() - entry.heard_s > limits.JOB_FORGET_S or not was_granted(
+                peer, grants, job, leaders
+            ):
                 raise NoAnswer("nothing shows that the asker works for the job")
             entry.helpers.add(peer)
         return True
 
     def check_cancel(self, run: JobRun, by: PeerId, force: bool) -> None:
-        """Raise ControlError unless a job is the member's own, or it insists (force) and is an admin."""
+        """Raise ControlError unless a job is the member's own, or it insists (force) and is an
+        admin.
+        """
         known = self._of(by)
         if known is None:
             raise ControlError("refused", "the peer that asks is not connected")
         if not known[0].roles & Role.SUBMIT:
-            raise ControlError("role", "this machine's membership doesn't let it cancel jobs", "cancel it where it was submitted")
+            raise ControlError(
+                "role",
+                "this machine's membership doesn't let it cancel jobs",
+                "cancel it where it was submitted",
+            )
         if known[0].owner != run.spec.owner and not (force and known[0].roles & Role.ADMIN):
             owner = run.spec.owner_name or run.spec.owner.hex()[:8]
             mine = "if the machines are all yours, join them with what this prints: grid invite --same-owner"
-            admin = "this machine is no admin" if force else f"an admin may type: grid cancel --force {run.job.hex()[:8]}"
+            admin = (
+                "this machine is no admin"
+                if force
+                else f"an admin may type: grid cancel --force {run.job.hex()[:8]}"
+            )
             raise ControlError("not-owner", f"the job is {owner}'s", f"{admin}; {mine}")
 
 

@@ -46,7 +46,9 @@ class Quarantine:
         self._post = post
         self._connected = connected
         self._kept: dict[tuple[bytes, PeerId], tuple[Finding, Evidence]] = {}
-        for evidence in aside.read(path.parent, path, lambda data: codec.decode(data, list[Evidence])) or ():
+        for evidence in (
+            aside.read(path.parent, path, lambda data: codec.decode(data, list[Evidence])) or ()
+        ):
             with suppress(RefusedError, BadSignature, MembershipError):
                 self._keep(evidence)
 
@@ -86,7 +88,9 @@ class Quarantine:
 
     def _keep(self, evidence: Evidence) -> bool:
         now_s, owner = self._wall_s(), self._membership.owner
-        finding = check_evidence(evidence, lambda chain: self._membership.check(chain, now_s), now_s)
+        finding = check_evidence(
+            evidence, lambda chain: self._membership.check(chain, now_s), now_s
+        )
         alike = sum((known.owner == owner) == (finding.owner == owner) for known in self.findings())
         if alike >= FINDINGS_MAX or self.bars(finding.owner, finding.peer):
             return False

@@ -16,9 +16,15 @@ FLOODS: Final = ("throttled", "handshakes_delayed", "half_open_cut")
 
 
 def refusals(**layers: Mapping[str, int]) -> dict[str, dict[str, int]]:
-    """Return the counts by layer and reason. Some come about in any grid: a late answer, a peer that restarts."""
+    """Return the counts by layer and reason. Some come about in any grid: a late answer, a peer
+    that restarts.
+    """
     return {
-        layer: {_snake_case(reason): count for reason, count in sorted(counters.items()) if count and reason not in ORDINARY}
+        layer: {
+            _snake_case(reason): count
+            for reason, count in sorted(counters.items())
+            if count and reason not in ORDINARY
+        }
         for layer, counters in layers.items()
     }
 
@@ -27,8 +33,15 @@ def check(refused: Mapping[str, Mapping[str, int]]) -> dict[str, Any]:
     """Return the line of `grid doctor`."""
     counts = ", ".join(f"{layer}: {sum(reasons.values()):,}" for layer, reasons in refused.items())
     if any(reason in reasons for reasons in refused.values() for reason in FLOODS):
-        hint = "let only the grid's machines through the firewall; for the reasons: grid status --json"
-        return {"name": "refused", "ok": None, "text": f"this peer's port was flooded ({counts})", "hint": hint}
+        hint = (
+            "let only the grid's machines through the firewall; for the reasons: grid status --json"
+        )
+        return {
+            "name": "refused",
+            "ok": None,
+            "text": f"this peer's port was flooded ({counts})",
+            "hint": hint,
+        }
     return {"name": "refused", "ok": True, "text": counts, "hint": ""}
 
 

@@ -1,4 +1,6 @@
-"""What a machine's owner lets into its sandboxes: folders (`--share`, GRID_SHARE) and GPUs (`--tag gpu`)."""
+"""What a machine's owner lets into its sandboxes: folders (`--share`, GRID_SHARE) and GPUs (`--tag
+gpu`).
+"""
 
 from __future__ import annotations
 
@@ -21,17 +23,23 @@ def parse_shares(texts: Iterable[str]) -> tuple[str, ...]:
     for text in filter(None, texts):
         path = os.path.abspath(os.path.expanduser(re.sub(":r[ow]$", "", text)))
         if not os.path.exists(path):
-            raise ConfigError("usage", f"there is no {path} to share", "name a folder: --share PATH, or PATH:rw")
+            raise ConfigError(
+                "usage", f"there is no {path} to share", "name a folder: --share PATH, or PATH:rw"
+            )
         real = os.path.realpath(path)
         if real in ("/", "/dev") or is_within(real, "/proc"):
-            raise ConfigError("usage", f"sharing {path} would undo the sandbox", "name the folders that jobs need")
+            raise ConfigError(
+                "usage", f"sharing {path} would undo the sandbox", "name the folders that jobs need"
+            )
         shares.append(path + ":rw" * text.endswith(":rw"))
     return tuple(shares)
 
 
 def shares_in_environment() -> list[str]:
     """Return each "PATH[:rw]" of GRID_SHARE, as it is written."""
-    return [text for text in re.split(":(?!r[ow](?::|$))", os.environ.get("GRID_SHARE", "")) if text]
+    return [
+        text for text in re.split(":(?!r[ow](?::|$))", os.environ.get("GRID_SHARE", "")) if text
+    ]
 
 
 def sandbox_of(probe: Probe, home: Home, options: JoinOptions) -> Sandbox | None:
@@ -41,6 +49,14 @@ def sandbox_of(probe: Probe, home: Home, options: JoinOptions) -> Sandbox | None
     shares = [*(options.shares or ()), *parse_shares(shares_in_environment())]
     for path in (share.removesuffix(":rw") for share in shares):
         if is_within(os.path.realpath(path), os.path.realpath(home.path)):
-            raise ConfigError("usage", f"{path} is the peer's own, which no job may see", "share another folder")
-    hidden = home.path, platformdirs.user_state_path("peergrid")  # over NFS, other machines' homes lie there
-    return Sandbox(probe.bwrap, hidden=hidden, shares=shares, gpus=any(tag.startswith(GPU_TAG) for tag in options.tags or ()))
+            raise ConfigError(
+                "usage", f"{path} is the peer's own, which no job may see", "share another folder"
+            )
+    # over NFS, other machines' homes lie there
+    hidden = home.path, platformdirs.user_state_path("peergrid")
+    return Sandbox(
+        probe.bwrap,
+        hidden=hidden,
+        shares=shares,
+        gpus=any(tag.startswith(GPU_TAG) for tag in options.tags or ()),
+    )

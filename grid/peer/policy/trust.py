@@ -43,7 +43,11 @@ class TrustList:
         self._network = network
         initial = {OWNER: GROUPS[OWNER]} if membership.owner != membership.identity.id else {}
         existed = path.exists()
-        saved = aside.read(path.parent, path, lambda data: msgspec.json.decode(data, type=dict[str, dict[str, str]]))
+        saved = aside.read(
+            path.parent,
+            path,
+            lambda data: msgspec.json.decode(data, type=dict[str, dict[str, str]]),
+        )
         if saved is None and existed:
             # The user may have withdrawn the initial trust, which a missing file would restore.
             saved = {self._grid: {}}
@@ -53,12 +57,18 @@ class TrustList:
     def _set(self, names: dict[str, str]) -> None:
         self.names = names
         peers = tuple(map(bytes.fromhex, filter(_ID.fullmatch, names)))
-        self.policy = Policy(not self._sandbox.why, self._network, ALL in names, OWNER in names, peers)
+        self.policy = Policy(
+            not self._sandbox.why, self._network, ALL in names, OWNER in names, peers
+        )
 
-    async def add(self, words: Sequence[str], members: Callable[[], Awaitable[Mapping[str, str]]]) -> None:
+    async def add(
+        self, words: Sequence[str], members: Callable[[], Awaitable[Mapping[str, str]]]
+    ) -> None:
         """Trust all of these, or raise ControlError. members: returns the grid's names by id."""
         known = {**self.names, **await members()} if set(words) - set(GROUPS) else {}
-        keys = [word if _ID.fullmatch(word) else _find(word, known, "grid status") for word in words]
+        keys = [
+            word if _ID.fullmatch(word) else _find(word, known, "grid status") for word in words
+        ]
         self._save(self.names | {key: GROUPS.get(key) or known.get(key) or key[:8] for key in keys})
 
     def add_owner(self) -> None:
@@ -68,13 +78,21 @@ class TrustList:
     def remove(self, words: Sequence[str]) -> None:
         """Trust these no longer; "all": nobody. Raises ControlError."""
         if ALL in self.names and ALL not in words:
-            raise ControlError("trusts-all", "this machine trusts all members", "first type: grid trust --drop all")
+            raise ControlError(
+                "trusts-all", "this machine trusts all members", "first type: grid trust --drop all"
+            )
         gone = [_find(word, self.names, "grid trust") for word in words]
-        self._save({key: name for key, name in self.names.items() if key not in gone and ALL not in gone})
+        self._save(
+            {key: name for key, name in self.names.items() if key not in gone and ALL not in gone}
+        )
 
     def _save(self, names: dict[str, str]) -> None:
         if len(names) > TRUSTED_MAX:
-            raise ControlError("too-many", f"at most {TRUSTED_MAX} machines can be trusted one by one", "grid trust all")
+            raise ControlError(
+                "too-many",
+                f"at most {TRUSTED_MAX} machines can be trusted one by one",
+                "grid trust all",
+            )
         if names == self.names:
             return
         try:
@@ -90,23 +108,40 @@ class TrustList:
         """Whose jobs are trusted, in words."""
         if ALL in self.names:
             return "the jobs of all members"
-        return "only its own jobs" + f" and those of {', '.join(self.names.values())}" * bool(self.names)
+        return "only its own jobs" + f" and those of {', '.join(self.names.values())}" * bool(
+            self.names
+        )
 
     @property
     def warning(self) -> str:
         """What its user must know if this machine has no sandbox; else ""."""
         why = self._sandbox.why
-        return why and f"no sandbox ({why}): this machine runs {self.whose}, with all your user's rights"
+        return (
+            why
+            and f"no sandbox ({why}): this machine runs {self.whose}, with all your user's rights"
+        )
 
     def checks(self, shares: Sequence[str]) -> list[dict[str, Any]]:
         """Return the lines of `grid doctor` about what jobs may do here."""
-        sandbox: dict[str, Any] = {"ok": True, "text": f"jobs run in bubblewrap ({self._sandbox.bwrap})"}
+        sandbox: dict[str, Any] = {
+            "ok": True,
+            "text": f"jobs run in bubblewrap ({self._sandbox.bwrap})",
+        }
         if shares:
             sandbox["text"] += f" and see {', '.join(shares)}"
         if self.warning:
-            sandbox = {"ok": None, "text": self.warning, "hint": f"{self._sandbox.hint}; or: grid trust PEER"}
-        network = "may use it" if self._network else f"don't run here (to allow them: {ALLOW_NETWORK})"
-        return [{"name": "sandbox", **sandbox}, {"name": "network", "ok": True, "text": f"jobs that ask for it {network}"}]
+            sandbox = {
+                "ok": None,
+                "text": self.warning,
+                "hint": f"{self._sandbox.hint}; or: grid trust PEER",
+            }
+        network = (
+            "may use it" if self._network else f"don't run here (to allow them: {ALLOW_NETWORK})"
+        )
+        return [
+            {"name": "sandbox", **sandbox},
+            {"name": "network", "ok": True, "text": f"jobs that ask for it {network}"},
+        ]
 
     def describe(self) -> dict[str, Any]:
         """Return the object of `grid trust --json`."""
@@ -118,15 +153,20 @@ def _find(word: str, names: Mapping[str, str], listing: str) -> str:
     """Return the one id, or group, that a word stands for. Raises ControlError."""
     if word in GROUPS:
         return word
-    is_id = re.fullmatch(r"[0-9a-f]{8,}", word)  # a machine could call itself by the id of one that is away
+    # a machine could call itself by the id of one that is away
+    is_id = re.fullmatch(r"[0-9a-f]{8,}", word)
     found = [
         key
         for key, name in names.items()
         if (name == word and not is_id) or (len(word) >= PREFIX_CHARS_MIN and key.startswith(word))
     ]
     if not found:
-        raise ControlError("unknown-peer", f"no machine {word!r} is listed", f"see names and ids with: {listing}")
+        raise ControlError(
+            "unknown-peer", f"no machine {word!r} is listed", f"see names and ids with: {listing}"
+        )
     if len(found) > 1:
         ids = ", ".join(key[:ID_CHARS] for key in sorted(found))
-        raise ControlError("ambiguous-peer", f"{len(found)} machines match {word!r}", f"give one's id: {ids}")
+        raise ControlError(
+            "ambiguous-peer", f"{len(found)} machines match {word!r}", f"give one's id: {ids}"
+        )
     return found[0]

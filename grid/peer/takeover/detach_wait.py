@@ -21,7 +21,8 @@ TOLD_S: Final = 1.0
 async def until_copied(
     replica: Replica, copies: CopyManager, output: JobOutput, tell: Callable[[int], Awaitable[None]]
 ) -> bool:
-    """Wait until a majority of the replicas has all files, the job is over, or DURABLE_S have passed.
+    """Wait until a majority of the replicas has all files, the job is over, or DURABLE_S have
+    passed.
 
     tell: called now and then with how many bytes are to be copied yet. Returns whether they have.
     """

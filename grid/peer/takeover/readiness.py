@@ -82,7 +82,9 @@ class Readiness:
         job = JobId(request.job)
         entry = self.jobs.board.get(job)
         if entry is None or not entry.live or peer not in (entry.leader, first_leader(entry.spec)):
-            raise RefusedError("only the leader or the submitter of a running job may have it prepared")
+            raise RefusedError(
+                "only the leader or the submitter of a running job may have it prepared"
+            )
         unseal(entry.spec, request.key)  # A wrong key is the sender's fault, not this machine's.
         return self.check(job, entry.spec, request.key)
 
@@ -93,13 +95,19 @@ class Readiness:
         if self.is_leaving():
             return unable("it is leaving the grid")
         record = self._record(job)
-        if record.answer != READY and record.trial is None and trio.current_time() >= record.retry_at_s:
+        if (
+            record.answer != READY
+            and record.trial is None
+            and trio.current_time() >= record.retry_at_s
+        ):
             record.trial = trio.CancelScope()
             self.nursery.start_soon(self._try, job, spec, key, record, record.trial)
         return record.answer
 
     def is_in_doubt(self, job: JobId) -> bool:
-        """Return True if the last attempt to start the job here failed, or its first trial is running."""
+        """Return True if the last attempt to start the job here failed, or its first trial is
+        running.
+        """
         return job in self._records and self._records[job].answer != READY
 
     def failed(self, job: JobId, reason: str) -> None:
@@ -113,7 +121,9 @@ class Readiness:
         record.retry_at_s = trio.current_time() + record.pause_s
 
     def count_interruption(self, job: JobId) -> int:
-        """Record that the running script had to be given up here. Return how often that happened."""
+        """Record that the running script had to be given up here. Return how often that
+        happened.
+        """
         record = self._record(job)
         record.interruptions += 1
         return record.interruptions
@@ -132,7 +142,9 @@ class Readiness:
         if trial := self._records.pop(job).trial:
             trial.cancel()
 
-    async def _try(self, job: JobId, spec: JobSpec, key: bytes, record: _Record, scope: trio.CancelScope) -> None:
+    async def _try(
+        self, job: JobId, spec: JobSpec, key: bytes, record: _Record, scope: trio.CancelScope
+    ) -> None:
         try:
             with scope:
                 await self._start_a_worker(job, spec, key)
@@ -147,7 +159,9 @@ class Readiness:
 
         async def holders(blob: bytes) -> list[PeerId]:
             entry = self.jobs.board.get(job)
-            known: Sequence[PeerId] = entry.holders[: limits.HOLDERS_MAX] if entry is not None else ()
+            known: Sequence[PeerId] = (
+                entry.holders[: limits.HOLDERS_MAX] if entry is not None else ()
+            )
             return [peer for peer in known if peer != services.me]
 
         data = JobData(job, services.store, services.fetcher, holders)
@@ -156,6 +170,8 @@ class Readiness:
         data.owner = f"trial:{job.hex()}"
         no_scheduler = cast(SchedulerLink, None)  # No task is queued, so nothing is reported.
         async with trio.open_nursery() as nursery:
-            async with open_workspace(job, spec, services, no_scheduler, data, 0, nursery, leads=True, key=key) as workspace:
+            async with open_workspace(
+                job, spec, services, no_scheduler, data, 0, nursery, leads=True, key=key
+            ) as workspace:
                 await workspace.processes.start_worker()
             nursery.cancel_scope.cancel()

@@ -4,8 +4,9 @@ Raft elects whichever replica has the longest log, and knows nothing of Pythons,
 policies. Barring a replica from elections would block a group in which it has the longest log. So
 any replica may come to lead, and the one that can't start the job, or may not, *waits*: it leads
 the log, answers questions, obeys `grid cancel` and `--timeout`, and searches for a successor
-(`grid.peer.takeover.successors`). It resigns only in favour of a machine that has shown that it is ready, so
-waiting takes no elections. If this machine becomes able itself, it starts the job after all.
+(`grid.peer.takeover.successors`). It resigns only in favour of a machine that has shown that it is
+ready, so waiting takes no elections. If this machine becomes able itself, it starts the job after
+all.
 
 Waiting makes sense only for a job that some machine has been able to start. A job whose packages
 can be installed nowhere would otherwise wait for ever. The log therefore has a note that the job is
@@ -87,7 +88,9 @@ class ReplicatedRun(JobRun):
         async with trio.open_nursery() as nursery:
             outcome = None
             while outcome is None:
-                must_wait = self._services.refusal(self.spec) or self.readiness.is_in_doubt(self.job)
+                must_wait = self._services.refusal(self.spec) or self.readiness.is_in_doubt(
+                    self.job
+                )
                 if must_wait or self.epoch > 1:
                     self._start_timer(nursery)
                 if must_wait:
@@ -100,13 +103,18 @@ class ReplicatedRun(JobRun):
         """Enforce `--timeout` before the script has started, which is when `JobRun` begins to."""
         if (timeout_s := self.spec.options.timeout_s) and not self._has_timer:
             self._has_timer = True
-            nursery.start_soon(self._time_out, max(0.0, self.spec.created_s + timeout_s - time.time()))
+            nursery.start_soon(
+                self._time_out, max(0.0, self.spec.created_s + timeout_s - time.time())
+            )
 
     @property
     def _is_startable(self) -> bool:
         state = self.replica.job_state
         # A leader of an earlier release writes no note, but it announces that the job is running.
-        return bool(state.tallies) or state.notes.get(STARTABLE, YES if self._was_running else NO) == YES
+        return (
+            bool(state.tallies)
+            or state.notes.get(STARTABLE, YES if self._was_running else NO) == YES
+        )
 
     # ---- starting ----
 
@@ -116,7 +124,11 @@ class ReplicatedRun(JobRun):
         try:
             return await super()._run()
         except Exception as error:
-            if self.is_ending or self.output.outcome is not None or not self._is_machines_fault(error):
+            if (
+                self.is_ending
+                or self.output.outcome is not None
+                or not self._is_machines_fault(error)
+            ):
                 raise
             self.readiness.failed(self.job, reason_for(self.job, error))
         if self.place is not None:
@@ -127,10 +139,15 @@ class ReplicatedRun(JobRun):
     def _is_machines_fault(self, error: Exception) -> bool:
         if self._driver is None:
             return True
-        return isinstance(cause_of(error), WorkerStartError) and self.readiness.count_interruption(self.job) < INTERRUPTIONS_MAX
+        return (
+            isinstance(cause_of(error), WorkerStartError)
+            and self.readiness.count_interruption(self.job) < INTERRUPTIONS_MAX
+        )
 
     async def _take_back(self, was_startable: bool) -> None:
-        """Undo a start that failed late, when the workspace was open and the log was being written."""
+        """Undo a start that failed late, when the workspace was open and the log was being
+        written.
+        """
         if self._recorder is not None:
             self._recorder.lose()
         self._has_opened = True
@@ -138,9 +155,13 @@ class ReplicatedRun(JobRun):
         # Waiting for this note also waits for all earlier events. An outcome that is written later
         # takes the length of the output from the log's state, which must be complete by then.
         with suppress(NotLeadingError):
-            await self.replica.committed(self.replica.propose([Noted(STARTABLE, YES if was_startable else NO)]))
+            await self.replica.committed(
+                self.replica.propose([Noted(STARTABLE, YES if was_startable else NO)])
+            )
 
-    async def _drive(self, place: Workspace, scheduler: Scheduler, nursery: trio.Nursery) -> Outcome:
+    async def _drive(
+        self, place: Workspace, scheduler: Scheduler, nursery: trio.Nursery
+    ) -> Outcome:
         note_startable(self.replica)
         return await super()._drive(place, scheduler, nursery)
 
@@ -158,7 +179,9 @@ class ReplicatedRun(JobRun):
         When another machine takes over, the run is abandoned, which cancels this call.
         """
         replica = self.replica
-        search = self.search = Search(self.candidates, replica, lambda peer: observed(replica, peer))
+        search = self.search = Search(
+            self.candidates, replica, lambda peer: observed(replica, peer)
+        )
         while True:
             own = self.readiness.check(self.job, self.spec, self.key)
             self._own = None if self._services.refusal(self.spec) else own
@@ -189,23 +212,32 @@ class ReplicatedRun(JobRun):
             # `grid submit -d` waits for these copies, and only the leader learns of them.
             assert self.copies is not None
             await self.copies.durable(dict(replica.info.blobs), replica.voters, DURABLE_S)
-        current = {node.peer for node, progress in raft.progress.items() if progress.match == raft.log.last_index}
+        current = {
+            node.peer
+            for node, progress in raft.progress.items()
+            if progress.match == raft.log.last_index
+        }
         if successors := [peer for peer in voters if peer in current]:
             replica.resign(successors)
 
     def _failure(self, search: Search, reasons: list[dict[str, Any]]) -> str:
         """Return the error of a job that no machine could start. A common reason is told once."""
-        if self._own is not None and all(answer in (None, self._own) for answer in search.answers.values()):
+        if self._own is not None and all(
+            answer in (None, self._own) for answer in search.answers.values()
+        ):
             return self._own.reason
         return "; ".join(reason["text"] for reason in reasons)
 
     # ---- helpers ----
 
     def hold(self, peer: PeerId, message: Message) -> None:
-        """Keep a message until the workspace is ready, unless it would pile up during a long wait."""
+        """Keep a message until the workspace is ready, unless it would pile up during a long
+        wait.
+        """
         if isinstance(message, Claims) and message.blocked:
             self._note_complaint(peer, message.blocked)
-        if self.search is None or not isinstance(message, Claims | Completed):  # Helpers repeat these.
+        # Helpers repeat these.
+        if self.search is None or not isinstance(message, Claims | Completed):
             super().hold(peer, message)
 
     def _tell_blocked(self, peer: PeerId, reason: str) -> None:
@@ -217,19 +249,30 @@ class ReplicatedRun(JobRun):
         key = _complaint_key(peer)
         if not self.candidates.can_be_asked(peer) and key not in self.replica.job_state.notes:
             with suppress(NotLeadingError):
-                self.replica.propose([Noted(key, reason[:REASON_CHARS_MAX].encode(errors="replace"))], patient=True)
+                self.replica.propose(
+                    [Noted(key, reason[:REASON_CHARS_MAX].encode(errors="replace"))], patient=True
+                )
 
     # ---- what it tells ----
 
     def why_waiting(self) -> list[dict[str, Any]]:
-        """Return the reasons of `grid explain` while the job waits for a machine, and [] otherwise."""
+        """Return the reasons of `grid explain` while the job waits for a machine, and []
+        otherwise.
+        """
         if self.search is None or self.is_ending:
             return []
-        return leaderless("the job waits for a machine that can run it", self.replica.job_state) + self.search.explain(self._own)
+        return leaderless(
+            "the job waits for a machine that can run it", self.replica.job_state
+        ) + self.search.explain(self._own)
 
     def describe(self, stages_max: int | None = None) -> dict[str, Any]:
-        """Return the object of `grid show --json`. A waiting job has the progress that is in its log."""
+        """Return the object of `grid show --json`. A waiting job has the progress that is in its
+        log.
+        """
         shown = super().describe(stages_max)
         if self.search is not None:
-            shown |= {"stages": stages_of(self.replica.job_state), "peers": peers_of(self.replica.job_state)}
+            shown |= {
+                "stages": stages_of(self.replica.job_state),
+                "peers": peers_of(self.replica.job_state),
+            }
         return shown

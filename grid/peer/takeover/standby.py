@@ -29,7 +29,8 @@ installed in that time, and somebody who wants to leave is not kept waiting for 
 async def until_standby(candidates: Candidates, job: JobId) -> tuple[str, list[str]]:
     """Wait until another voter is ready, none can be, the job is over, or STANDBY_S have passed.
 
-    Returns a warning and the lines that explain it. The warning is "" if this machine may be closed.
+    Returns a warning and the lines that explain it. The warning is "" if this machine may be
+    closed.
     """
     held = candidates.jobs.hosted.get(job)
     if held is None or (replica := held.replica) is None:
@@ -50,7 +51,9 @@ async def until_standby(candidates: Candidates, job: JobId) -> tuple[str, list[s
     reasons = [reason["text"] for reason in search.explain()]
     if untested := search.untested_voters:
         names = candidates.jobs.names(untested)
-        reasons.append(f"an earlier release of the grid can't be asked whether it can run the job: upgrade {names}")
+        reasons.append(
+            f"an earlier release of the grid can't be asked whether it can run the job: upgrade {names}"
+        )
     return "leave this machine on: no other one has shown that it can run the job", reasons
 
 

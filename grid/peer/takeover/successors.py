@@ -1,9 +1,10 @@
 """Searches for another machine that can take a job over.
 
 A leader that can't start its job searches, and so does `grid submit -d` before it lets the user
-close the laptop. Both ask other peers to prepare the job (`grid.peer.takeover.readiness`), and go on asking
-until one is ready. The job's voters are asked first, because only a voter can lead. If none of them
-can run the job, the other connected peers are asked, and one that is ready is made a voter.
+close the laptop. Both ask other peers to prepare the job (`grid.peer.takeover.readiness`), and go
+on asking until one is ready. The job's voters are asked first, because only a voter can lead. If
+none of them can run the job, the other connected peers are asked, and one that is ready is made a
+voter.
 
 A peer of a release without the feature `PREPARE` can't be asked. It is judged by what it has done
 as a helper, and it stays untested if it has done nothing.
@@ -76,9 +77,16 @@ class Candidates:
 
 
 class Search:
-    """One search for one job. Its owner calls `ask`, looks at the answers, and calls `pause`, in a loop."""
+    """One search for one job. Its owner calls `ask`, looks at the answers, and calls `pause`, in a
+    loop.
+    """
 
-    def __init__(self, candidates: Candidates, replica: Replica, observed: Callable[[PeerId], Prepared | None]) -> None:
+    def __init__(
+        self,
+        candidates: Candidates,
+        replica: Replica,
+        observed: Callable[[PeerId], Prepared | None],
+    ) -> None:
         """`observed` judges a peer that can't be asked, and returns None if nothing is known."""
         self.answers: dict[PeerId, Prepared | None] = {}
         """The latest answer of each connected peer that was asked. None means that it has none."""
@@ -99,12 +107,20 @@ class Search:
     def untested_voters(self) -> list[PeerId]:
         """The other voters that can't be asked, and of which nothing is known."""
         unknown = [peer for peer, answer in self.answers.items() if answer is None]
-        return [peer for peer in unknown if peer in self._replica.voters and not self._candidates.can_be_asked(peer)]
+        return [
+            peer
+            for peer in unknown
+            if peer in self._replica.voters and not self._candidates.can_be_asked(peer)
+        ]
 
     @property
     def is_exhausted(self) -> bool:
-        """True if every connected peer that could take over was asked, and none is or is getting ready."""
-        return all(self.answers.get(peer, PREPARING) not in (PREPARING, READY) for peer in self._eligible())
+        """True if every connected peer that could take over was asked, and none is or is getting
+        ready.
+        """
+        return all(
+            self.answers.get(peer, PREPARING) not in (PREPARING, READY) for peer in self._eligible()
+        )
 
     async def ask(self) -> None:
         """Ask one round of peers, and have a ready one made a voter if no voter is ready."""
@@ -113,7 +129,9 @@ class Search:
             del self._asked_s[peer], self._heard_s[peer], self.answers[peer]
         voters = [peer for peer in eligible if peer in self._replica.voters]
         outsiders = [peer for peer in eligible if peer not in voters]
-        if self._age_s < VOTERS_FIRST_S and any(self.answers.get(peer, PREPARING) == PREPARING for peer in voters):
+        if self._age_s < VOTERS_FIRST_S and any(
+            self.answers.get(peer, PREPARING) == PREPARING for peer in voters
+        ):
             outsiders = []
         outsiders.sort(key=self._turn)
         async with trio.open_nursery() as nursery:
@@ -133,7 +151,9 @@ class Search:
             self._widened_s = trio.current_time()
 
     def explain(self, own: Prepared | None = None) -> list[dict[str, Any]]:
-        """Return the state of each machine as reasons of `grid explain`. `own` is this machine's."""
+        """Return the state of each machine as reasons of `grid explain`. `own` is this
+        machine's.
+        """
         jobs = self._candidates.jobs
         by_answer: dict[Prepared, list[PeerId]] = {}
         for peer, answer in {jobs.me: own, **self.answers}.items():
@@ -143,7 +163,13 @@ class Search:
         for answer, peers in list(by_answer.items())[:REASONS_MAX]:
             who, why = some(peers, jobs.names), " ".join(answer.reason[:REASON_CHARS_MAX].split())
             if answer.state == "unable":
-                reasons.append({"code": "cannot-start", "text": f"{who} can't start the job: {why}", "tasks": 0})
+                reasons.append(
+                    {
+                        "code": "cannot-start",
+                        "text": f"{who} can't start the job: {why}",
+                        "tasks": 0,
+                    }
+                )
             else:
                 text = f"the job's Python and packages are being prepared on {who}"
                 reasons.append({"code": "preparing", "text": text, "tasks": 0})
@@ -163,13 +189,23 @@ class Search:
 
     def _eligible(self) -> list[PeerId]:
         candidates, replica = self._candidates, self._replica
-        peers = [peer for peer in candidates.mesh.connected() if self._may_recruit or peer in replica.voters]
+        peers = [
+            peer
+            for peer in candidates.mesh.connected()
+            if self._may_recruit or peer in replica.voters
+        ]
         return sorted(peer for peer in peers if candidates.may_run(peer, replica.spec))
 
     def _turn(self, peer: PeerId) -> tuple[bool, float, bool]:
-        """Order outsiders: those at work on the question, then the longest unasked, helpers first."""
+        """Order outsiders: those at work on the question, then the longest unasked, helpers
+        first.
+        """
         is_busy = self.answers.get(peer) in (PREPARING, READY)
-        return not is_busy, self._asked_s.get(peer, -math.inf), peer not in self._replica.job_state.tallies
+        return (
+            not is_busy,
+            self._asked_s.get(peer, -math.inf),
+            peer not in self._replica.job_state.tallies,
+        )
 
     async def _ask(self, peer: PeerId) -> None:
         self._asked_s[peer] = trio.current_time()
@@ -185,4 +221,6 @@ class Search:
         if isinstance(answer, Prepared):
             self._heard_s[peer], self.answers[peer] = trio.current_time(), answer
         else:
-            self.answers[peer] = PREPARING if trio.current_time() < self._heard_s[peer] + SILENT_S else None
+            self.answers[peer] = (
+                PREPARING if trio.current_time() < self._heard_s[peer] + SILENT_S else None
+            )

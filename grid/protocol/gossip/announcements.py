@@ -2,8 +2,8 @@
 
 In epoch 1 of the root branch that is the submitter's peer, whose key the spec names. A later
 leader, or that of another branch, shows a leader proof: a majority of its replicas, at least one of
-which is known here as a replica of the job, or shows by its lineage that it is one.
-Whether those are the right replicas, no signature shows: `grid.peer.jobs.leader_check` asks the known ones.
+which is known here as a replica of the job, or shows by its lineage that it is one. Whether those
+are the right replicas, no signature shows: `grid.peer.jobs.leader_check` asks the known ones.
 """
 
 from __future__ import annotations
@@ -32,7 +32,8 @@ def _signed(announcement: Announcement) -> bytes:
         (
             job_id(announcement.spec.payload),
             announcement.spec.signature,
-            announcement.spec.chain,  # any inviter can make another one, whose revocation would end the job
+            # any inviter can make another one, whose revocation would end the job
+            announcement.spec.chain,
             announcement.epoch,
             announcement.leader,
             announcement.leader_address,
@@ -50,8 +51,14 @@ def _signed(announcement: Announcement) -> bytes:
 def sign_announcement(announcement: Announcement, leader: Identity) -> Announcement:
     """Return it with its leader's key and signature."""
     assert announcement.leader == leader.id
-    keyed = announcement if is_first(announcement) else msgspec.structs.replace(announcement, key=leader.public)
-    return msgspec.structs.replace(keyed, signature=leader.sign(ANNOUNCEMENT_DOMAIN, _signed(keyed)))
+    keyed = (
+        announcement
+        if is_first(announcement)
+        else msgspec.structs.replace(announcement, key=leader.public)
+    )
+    return msgspec.structs.replace(
+        keyed, signature=leader.sign(ANNOUNCEMENT_DOMAIN, _signed(keyed))
+    )
 
 
 def is_first(announcement: Announcement) -> bool:
@@ -60,7 +67,10 @@ def is_first(announcement: Announcement) -> bool:
 
 
 def check_announcement(
-    announcement: Announcement, spec: JobSpec, known: Iterable[bytes] = (), believed: Announcement | None = None
+    announcement: Announcement,
+    spec: JobSpec,
+    known: Iterable[bytes] = (),
+    believed: Announcement | None = None,
 ) -> None:
     """Return if the job's leader signed it; raise RefusedError, FencedError, BadSignature if not.
 
@@ -78,7 +88,10 @@ def check_announcement(
     if not announcement.key or peer_id(announcement.key) != announcement.leader:
         raise RefusedError("the announcement is not signed with its leader's key")
     verify(announcement.key, ANNOUNCEMENT_DOMAIN, _signed(announcement), announcement.signature)
-    if believed is None or (leadership(believed), believed.proof) != (leadership(announcement), announcement.proof):
+    if believed is None or (leadership(believed), believed.proof) != (
+        leadership(announcement),
+        announcement.proof,
+    ):
         _check_leader_proof(announcement, spec, known)
 
 
@@ -89,7 +102,12 @@ def _check_leader_proof(announcement: Announcement, spec: JobSpec, known: Iterab
         prove(announcement.lineage, job, spec, announcement.leader)
         trusted.add(announcement.leader)
     check_leader_proof(
-        announcement.proof, job, announcement.branch.name, announcement.epoch, PeerId(announcement.leader), trusted
+        announcement.proof,
+        job,
+        announcement.branch.name,
+        announcement.epoch,
+        PeerId(announcement.leader),
+        trusted,
     )
 
 

@@ -31,7 +31,12 @@ VOTERS_KNOWN_MAX: Final = 64
 
 def standing(announcement: Announcement) -> Standing:
     """Return what decides which of two announcements wins."""
-    return announcement.branch, announcement.epoch, announcement.version, announcement.state in FINAL
+    return (
+        announcement.branch,
+        announcement.epoch,
+        announcement.version,
+        announcement.state in FINAL,
+    )
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,7 +86,9 @@ class Entry:
     def holders(self) -> tuple[PeerId, ...]:
         """Peers that most likely hold the job: its leader, its replicas, the latest known first."""
         first = (first_leader(self.spec), *self.spec.replicas)
-        return tuple(PeerId(peer) for peer in dict.fromkeys((self.announcement.leader, *self.voters, *first)))
+        return tuple(
+            PeerId(peer) for peer in dict.fromkeys((self.announcement.leader, *self.voters, *first))
+        )
 
 
 class JobBoard:
@@ -120,7 +127,11 @@ class JobBoard:
     def is_conflict(self, job: JobId, announcement: Announcement) -> bool:
         """Is it an outcome of another branch than the known one, and not known yet?"""
         known = self._entries.get(job)
-        if known is None or announcement.state not in FINAL or announcement.branch.name == known.announcement.branch.name:
+        if (
+            known is None
+            or announcement.state not in FINAL
+            or announcement.branch.name == known.announcement.branch.name
+        ):
             return False
         return all(conflict.branch != announcement.branch.name for conflict in known.conflicts)
 
@@ -131,7 +142,9 @@ class JobBoard:
         """
         known = self._entries.get(job)
         if known is None:
-            fresh = self._add(job, Entry(spec, announcement, now_s, announcement.proof.voters[:VOTERS_KNOWN_MAX]))
+            fresh = self._add(
+                job, Entry(spec, announcement, now_s, announcement.proof.voters[:VOTERS_KNOWN_MAX])
+            )
         elif self.is_newer(job, announcement):
             fresh = True
             self._replace(job, known, announcement, now_s)
@@ -147,15 +160,21 @@ class JobBoard:
     def _add(self, job: JobId, entry: Entry) -> bool:
         self._entries[job] = entry
         while len(self._entries) > limits.JOBS_KNOWN_MAX:
-            oldest = min(self._entries, key=lambda j: (self._entries[j].live, self._entries[j].heard_s))
+            oldest = min(
+                self._entries, key=lambda j: (self._entries[j].live, self._entries[j].heard_s)
+            )
             del self._entries[oldest]
         return job in self._entries
 
     def _replace(self, job: JobId, known: Entry, announcement: Announcement, now_s: float) -> None:
         if not known.live and announcement.branch.name != known.announcement.branch.name:
             _remember(known, known.announcement)
-        known.conflicts = tuple(each for each in known.conflicts if each.branch != announcement.branch.name)
-        known.voters = tuple(dict.fromkeys((*announcement.proof.voters, *known.voters)))[:VOTERS_KNOWN_MAX]
+        known.conflicts = tuple(
+            each for each in known.conflicts if each.branch != announcement.branch.name
+        )
+        known.voters = tuple(dict.fromkeys((*announcement.proof.voters, *known.voters)))[
+            :VOTERS_KNOWN_MAX
+        ]
         known.announcement, known.heard_s, known.over = announcement, now_s, False
 
     def close(self, job: JobId) -> None:
@@ -166,16 +185,25 @@ class JobBoard:
 
     def ended_branches(self) -> list[Announcement]:
         """Return how jobs ended that had lost a majority of their replicas, the latest ones."""
-        ends = [entry.announcement for entry in self._entries.values() if entry.announcement.state in FINAL]
+        ends = [
+            entry.announcement
+            for entry in self._entries.values()
+            if entry.announcement.state in FINAL
+        ]
         return [end for end in ends if end.branch.name][-ENDS_TOLD_MAX:]
 
     def live(self, now_s: float) -> list[tuple[JobId, Entry]]:
         """Jobs that may have work: not over, heard of lately."""
         return [
-            (job, entry) for job, entry in self._entries.items() if entry.live and now_s - entry.heard_s <= limits.JOB_FORGET_S
+            (job, entry)
+            for job, entry in self._entries.items()
+            if entry.live and now_s - entry.heard_s <= limits.JOB_FORGET_S
         ]
 
 
 def _remember(entry: Entry, outcome: Announcement) -> None:
     conflict = Conflict(outcome.branch.name, outcome.state, PeerId(outcome.leader))
-    entry.conflicts = (*(each for each in entry.conflicts if each.branch != conflict.branch), conflict)[:CONFLICTS_MAX]
+    entry.conflicts = (
+        *(each for each in entry.conflicts if each.branch != conflict.branch),
+        conflict,
+    )[:CONFLICTS_MAX]

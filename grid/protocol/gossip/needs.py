@@ -6,8 +6,8 @@ peer learns of them from its replica of the job's log, from the script that it r
 whoever grants it tasks. Needs only ever grow.
 
 The table is keyed by the spec and not by the job's id, because all the code that asks whether a
-peer may run a job asks with the spec. One check (`grid.peer.policy.access`) therefore keeps a peer that
-lacks a feature from being a replica, a successor or a helper. No I/O.
+peer may run a job asks with the spec. One check (`grid.peer.policy.access`) therefore keeps a peer
+that lacks a feature from being a replica, a successor or a helper. No I/O.
 """
 
 from __future__ import annotations

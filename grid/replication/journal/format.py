@@ -50,7 +50,8 @@ class Chain:
     def __init__(self) -> None:
         self.number = 0
         self._value = _START
-        self._salt = 0  # from the first frame's checksum: no payload can pass for the frames after it
+        # from the first frame's checksum: no payload can pass for the frames after it
+        self._salt = 0
 
     def frame(self, payload: bytes) -> bytes:
         """Return the next frame."""
@@ -98,11 +99,18 @@ class Frames:
 
     def _take(self, rest: memoryview) -> bool:
         fields = self._chain.fields(rest[:HEAD_BYTES])
-        if fields is None or fields[1] != self._chain.number or len(rest) < OVERHEAD_BYTES + fields[0]:
+        if (
+            fields is None
+            or fields[1] != self._chain.number
+            or len(rest) < OVERHEAD_BYTES + fields[0]
+        ):
             return False
         end = HEAD_BYTES + fields[0]
         payload = rest[HEAD_BYTES:end]
-        if rest[end : end + CHAIN_BYTES + len(_END)] != self._chain.link(rest[:HEAD_BYTES], payload) + _END:
+        if (
+            rest[end : end + CHAIN_BYTES + len(_END)]
+            != self._chain.link(rest[:HEAD_BYTES], payload) + _END
+        ):
             self._chain.number -= 1
             return False
         self.payloads.append(payload)
@@ -145,7 +153,8 @@ class Frames:
             return False
         span = HEAD_BYTES if fields is None else OVERHEAD_BYTES + fields[0]
         if len(rest.rstrip(b"\0")) < span:
-            return True  # it reaches beyond the end of the file, or beyond its last byte that is not zero
+            # it reaches beyond the end of the file, or beyond its last byte that is not zero
+            return True
         start = 0
         while start < span:
             end = start + SECTOR_BYTES - (self.good_bytes + start) % SECTOR_BYTES

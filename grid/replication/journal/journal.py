@@ -47,6 +47,7 @@ log = logging.getLogger(__name__)
 FaultHook = Callable[[str], None]
 """Called at each point: where a simulation crashes, or a test kills the process."""
 
+
 def no_fault(point: str) -> None:
     """The hook of those who want none."""
 
@@ -67,7 +68,8 @@ class JournalTooNew(GridError):
 class ReplicaInfo(codec.Struct, frozen=True):
     """Who a replica is: a member of a branch of a job's group.
 
-    blobs: (blob, size) of what the job needs wherever it is led. wrapped_key: see `grid.protocol.sealing`.
+    blobs: (blob, size) of what the job needs wherever it is led. wrapped_key: see
+    `grid.protocol.sealing`.
     """
 
     job: bytes
@@ -114,7 +116,9 @@ class Journal:
         self._log_fd = self._mark_fd = -1
 
     @classmethod
-    async def create(cls, place: Path, info: ReplicaInfo, disk: Disk, at: FaultHook = no_fault) -> Journal:
+    async def create(
+        cls, place: Path, info: ReplicaInfo, disk: Disk, at: FaultHook = no_fault
+    ) -> Journal:
         """Return an empty journal in place of what was there, on the disk. Raises OSError."""
         journal = cls(place, info, disk, at)
         await journal._begin(journal._create)
@@ -154,11 +158,17 @@ class Journal:
         anew = any(isinstance(record, Snapshot) for record in records)
         while True:
             try:
-                await (self._disk.run(self._rewrite) if anew else self._disk.run(self._append, records))
+                await (
+                    self._disk.run(self._rewrite) if anew else self._disk.run(self._append, records)
+                )
                 break
             except OSError as error:
                 if not self.stuck:
-                    log.warning("job %s: this machine can't write its log and tries again: %s", self.info.job.hex()[:8], error)
+                    log.warning(
+                        "job %s: this machine can't write its log and tries again: %s",
+                        self.info.job.hex()[:8],
+                        error,
+                    )
                 self.stuck = anew = True
             await trio.sleep(RETRY_S)
         self.stuck = False
@@ -192,7 +202,9 @@ class Journal:
         self.at("journal.rewrite.begin")
         self._generation += 1
         chain = Chain()
-        frame = chain.frame(codec.encode(_First(FORMAT, self._generation, self.info, self.durable.records())))
+        frame = chain.frame(
+            codec.encode(_First(FORMAT, self._generation, self.info, self.durable.records()))
+        )
         new = self.place / NEW_NAME
         unlink_quietly(self._disk, new)
         fd = self._disk.open(new, os.O_RDWR | os.O_CREAT | os.O_EXCL, PRIVATE_MODE)
@@ -204,7 +216,9 @@ class Journal:
             self._disk.replace(new, self.place / LOG_NAME)
             self.at("journal.rewrite.renamed")
             if self._mark_fd < 0:
-                self._mark_fd = self._disk.open(self.place / MARK_NAME, os.O_RDWR | os.O_CREAT, PRIVATE_MODE)
+                self._mark_fd = self._disk.open(
+                    self.place / MARK_NAME, os.O_RDWR | os.O_CREAT, PRIVATE_MODE
+                )
             sync_folder(self._disk, self.place)
             self.at("journal.rewrite.folder_synced")
         except BaseException:
@@ -258,7 +272,9 @@ def _read(place: Path, disk: Disk) -> tuple[_First, Durable]:
         generation, synced_bytes = unpack_mark(_read_file(place / MARK_NAME, disk))
     try:
         if frames.payloads and codec.decode(frames.payloads[0], _Format).format > FORMAT:
-            raise JournalTooNew("a newer version of peergrid wrote this journal", "update peergrid on this machine")
+            raise JournalTooNew(
+                "a newer version of peergrid wrote this journal", "update peergrid on this machine"
+            )
         if why := frames.damage():
             raise JournalDamaged(f"this replica's journal is damaged: {why}")
         first = codec.decode(frames.payloads[0], _First)
@@ -266,7 +282,11 @@ def _read(place: Path, disk: Disk) -> tuple[_First, Durable]:
             raise JournalDamaged("an older file stands in the place of this replica's journal")
         if generation == first.generation and (why := frames.damage(synced_bytes)):
             raise JournalDamaged(f"this replica's journal is damaged: {why}")
-        records = [record for payload in frames.payloads[1:] for record in codec.decode(payload, tuple[Record, ...])]
+        records = [
+            record
+            for payload in frames.payloads[1:]
+            for record in codec.decode(payload, tuple[Record, ...])
+        ]
         return first, Durable((*first.records, *records))
     except (CodecError, InvariantError) as error:
         raise JournalDamaged(f"no member of a group wrote this journal: {error}") from error

@@ -91,12 +91,15 @@ class RaftBase:
         self._hard_saved = durable.hard
         self._hard_point = Point.PERSIST_TERM
         self._effects: list[Effect] = []
-        self._require(self.log.last_term <= self.term, "the log ends in a later term than the hard state")
+        self._require(
+            self.log.last_term <= self.term, "the log ends in a later term than the hard state"
+        )
 
     def __repr__(self) -> str:
         return f"<{self.node.peer!r}.{self.node.incarnation} {self.role.value} t{self.term} {self.log.last_index}/{self.commit}>"
 
-    # ---- effects -----------------------------------------------------------------------------------------------------
+    # ---- effects
+    # -----------------------------------------------------------------------------------------------------
 
     def _emit(self, effect: Effect) -> None:
         self._effects.append(effect)
@@ -132,7 +135,8 @@ class RaftBase:
     def _due_s(self) -> float:
         return self.election_due_s if self.may_stand() else math.inf
 
-    # ---- state -------------------------------------------------------------------------------------------------------
+    # ---- state
+    # -------------------------------------------------------------------------------------------------------
 
     def _require(self, holds: bool, what: str) -> None:
         if not holds:
@@ -149,7 +153,9 @@ class RaftBase:
         self._require(term > self.term, f"term {term} is not higher")
         self.term, self.vote, self.leader = term, None, None
 
-    def _become_follower(self, term: int, leader: NodeId | None, why: Why = Why.HIGHER_TERM) -> None:
+    def _become_follower(
+        self, term: int, leader: NodeId | None, why: Why = Why.HIGHER_TERM
+    ) -> None:
         """Follow in `term`, which is this one or a higher one.
 
         leader: its leader, if there is one yet. why: the reason that a member that led gives.
@@ -173,7 +179,9 @@ class RaftBase:
         self.doubts_leader = False
         self._restart_election_timer()
         if self.leader != leader:
-            self._require(self.leader is None, f"two leaders in term {self.term}: {self.leader} and {leader}")
+            self._require(
+                self.leader is None, f"two leaders in term {self.term}: {self.leader} and {leader}"
+            )
             self.leader = leader
             self._emit(LeaderKnown(self.term, leader))
 
@@ -203,7 +211,9 @@ class RaftBase:
         """Entries up to `index` are final."""
         if index <= self.commit:
             return
-        self._require(index <= self.log.last_index, f"entry {index} can't be committed: it is not in the log")
+        self._require(
+            index <= self.log.last_index, f"entry {index} can't be committed: it is not in the log"
+        )
         entries = self.log.slice(self.commit + 1, index)
         self.commit = index
         self._emit(Commit(entries))

@@ -62,7 +62,7 @@ class CandidateRole(LeaderRole):
         self._count()
 
     def _count(self) -> None:
-        """"A candidate wins an election if it receives votes from a majority of the servers in the
+        """ "A candidate wins an election if it receives votes from a majority of the servers in the
         full cluster" (3.4).
         """
         config = self.log.config
@@ -90,16 +90,22 @@ class CandidateRole(LeaderRole):
         """
         if self.role is Role.FOLLOWER and self.leader == node:
             self.doubts_leader = True
-            self.election_due_s = min(self.election_due_s, self._now_s + self._rng.random() * DOUBT_S)
+            self.election_due_s = min(
+                self.election_due_s, self._now_s + self._rng.random() * DOUBT_S
+            )
 
     def _vote_request(self, sender: NodeId, request: RequestVote) -> None:
         """Answer a candidate of this term, or a pre-vote for a later one."""
         if request.pre:
-            granted = request.term > self.term and not self._hears_leader() and self._up_to_date(request)
+            granted = (
+                request.term > self.term and not self._hears_leader() and self._up_to_date(request)
+            )
             reply = VoteReply(request.term if granted else self.term, granted, pre=True)
             self._send(Point.SEND_PRE_VOTE_REPLY, sender, reply)
             return
-        granted = request.term == self.term and self._free_to_vote(sender) and self._up_to_date(request)
+        granted = (
+            request.term == self.term and self._free_to_vote(sender) and self._up_to_date(request)
+        )
         if granted:
             if self.role is Role.PRE_CANDIDATE:
                 self._become_follower(self.term, None)
@@ -110,7 +116,7 @@ class CandidateRole(LeaderRole):
         self._send(Point.SEND_VOTE, sender, VoteReply(self.term, granted))
 
     def _free_to_vote(self, candidate: NodeId) -> bool:
-        """"Each server will vote for at most one candidate in a given term" (3.4)."""
+        """ "Each server will vote for at most one candidate in a given term" (3.4)."""
         return self.vote in (None, candidate)
 
     def _up_to_date(self, request: RequestVote) -> bool:
@@ -118,7 +124,11 @@ class CandidateRole(LeaderRole):
 
     def _vote_reply(self, sender: NodeId, reply: VoteReply) -> None:
         """Count an answer of this term, or a granted pre-vote for the next one."""
-        asked = (Role.PRE_CANDIDATE, self.term + 1) if reply.pre and reply.granted else (Role.CANDIDATE, self.term)
+        asked = (
+            (Role.PRE_CANDIDATE, self.term + 1)
+            if reply.pre and reply.granted
+            else (Role.CANDIDATE, self.term)
+        )
         if reply.pre and not reply.granted:
             asked = (Role.PRE_CANDIDATE, self.term)
         if (self.role, reply.term) == asked:
@@ -126,10 +136,14 @@ class CandidateRole(LeaderRole):
             self._count()
 
     def _timeout_now(self, sender: NodeId) -> None:
-        """"This request has the same effect as the target server's election timer firing" (3.10),
+        """ "This request has the same effect as the target server's election timer firing" (3.10),
         without a pre-vote.
         """
-        if self.role is Role.FOLLOWER and self.leader == sender and self.node in self.log.config.voters:
+        if (
+            self.role is Role.FOLLOWER
+            and self.leader == sender
+            and self.node in self.log.config.voters
+        ):
             self._stand(force=True)
 
 

@@ -59,7 +59,11 @@ class FollowerRole(RaftBase):
             self._persist(Point.PERSIST_FOLLOWER_ENTRIES, (Appended(new),))
         last = entries[-1].index if entries else previous
         self._commit_to(min(message.commit, last))
-        self._send(Point.SEND_APPEND_REPLY, sender, AppendReply(self.term, True, last, sent_us=message.sent_us))
+        self._send(
+            Point.SEND_APPEND_REPLY,
+            sender,
+            AppendReply(self.term, True, last, sent_us=message.sent_us),
+        )
 
     def _new_entries(self, entries: tuple[Entry, ...]) -> tuple[Entry, ...]:
         """Return the entries from the first one on that is not here: "it ignores those entries"
@@ -76,16 +80,26 @@ class FollowerRole(RaftBase):
         """
         hint = self.log.agree_at_most(message.prev_index, message.prev_term)
         reply = AppendReply(
-            self.term, False, message.prev_index, hint, self.log.term_at(hint) or 0, sent_us=message.sent_us
+            self.term,
+            False,
+            message.prev_index,
+            hint,
+            self.log.term_at(hint) or 0,
+            sent_us=message.sent_us,
         )
         self._send(Point.SEND_APPEND_REPLY, sender, reply)
 
     def _install_snapshot(self, sender: NodeId, message: InstallSnapshot) -> None:
         """Take a chunk of the legitimate leader's snapshot."""
         if message.index <= self.commit or self.log.term_at(message.index) == message.last_term:
-            self.incoming = None  # all of it is here: what it covers is final, and what follows it stays
+            # all of it is here: what it covers is final, and what follows it stays
+            self.incoming = None
             self._commit_to(message.index)
-            self._send(Point.SEND_APPEND_REPLY, sender, AppendReply(self.term, True, self.commit, sent_us=message.sent_us))
+            self._send(
+                Point.SEND_APPEND_REPLY,
+                sender,
+                AppendReply(self.term, True, self.commit, sent_us=message.sent_us),
+            )
             return
         key = (message.term, message.index, message.last_term, message.total_bytes)
         if self.incoming is None or self.incoming.key != key:
@@ -104,4 +118,8 @@ class FollowerRole(RaftBase):
         self.commit = snapshot.index
         self._snapshot_asked = False
         self._emit(ApplySnapshot(snapshot))
-        self._send(Point.SEND_APPEND_REPLY, sender, AppendReply(self.term, True, message.index, sent_us=message.sent_us))
+        self._send(
+            Point.SEND_APPEND_REPLY,
+            sender,
+            AppendReply(self.term, True, message.index, sent_us=message.sent_us),
+        )

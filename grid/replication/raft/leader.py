@@ -86,7 +86,8 @@ class LeaderRole(RaftBase):
             if node != self.node
         }
 
-    # ---- quorum ------------------------------------------------------------------------------------------------------
+    # ---- quorum
+    # ------------------------------------------------------------------------------------------------------
 
     def quorum_until_s(self) -> float:
         """Return until when a majority surely follows this leader, by its own clock; -inf if it
@@ -98,7 +99,9 @@ class LeaderRole(RaftBase):
         if self.role is not Role.LEADER:
             return -math.inf
         config, me, progress = self.log.config, self.node, self.progress
-        times = sorted([math.inf if node == me else progress[node].contact_s for node in config.voters])
+        times = sorted(
+            [math.inf if node == me else progress[node].contact_s for node in config.voters]
+        )
         return times[-config.quorum] + ELECTION_S
 
     def _check_quorum(self) -> None:
@@ -115,16 +118,23 @@ class LeaderRole(RaftBase):
         """
         if self.role is not Role.LEADER:
             return
-        voters = [node for node in self.log.config.voters if node in self.progress and (not among or node.peer in among)]
+        voters = [
+            node
+            for node in self.log.config.voters
+            if node in self.progress and (not among or node.peer in among)
+        ]
         if voters:
-            successor = max(voters, key=lambda node: (self.progress[node].match, self.progress[node].contact_s))
+            successor = max(
+                voters, key=lambda node: (self.progress[node].match, self.progress[node].contact_s)
+            )
             self._send(Point.SEND_TIMEOUT_NOW, successor, TimeoutNow(self.term))
         self._become_follower(self.term, None, Why.RESIGNED)
 
     def _heard(self, progress: Progress, sent_us: int) -> None:
         progress.contact_s = max(progress.contact_s, min(sent_us / 1e6, self._now_s))
 
-    # ---- appending ---------------------------------------------------------------------------------------------------
+    # ---- appending
+    # ---------------------------------------------------------------------------------------------------
 
     def _propose(self, payloads: tuple[bytes, ...]) -> None:
         why = None
@@ -137,7 +147,12 @@ class LeaderRole(RaftBase):
             return
         first = self.log.last_index + 1
         self._emit(Proposed(self.term, first, first + len(payloads) - 1))
-        self._append(tuple(Entry(index, self.term, Kind.DATA, data) for index, data in enumerate(payloads, first)))
+        self._append(
+            tuple(
+                Entry(index, self.term, Kind.DATA, data)
+                for index, data in enumerate(payloads, first)
+            )
+        )
 
     def _append(self, entries: tuple[Entry, ...]) -> None:
         """Append entries: send them to the followers, write them to the own disk, and see whether
@@ -163,11 +178,17 @@ class LeaderRole(RaftBase):
             self._send_entries(Point.SEND_APPEND, node, progress, entries)
             progress.sent(entries)
 
-    def _send_entries(self, point: Point, node: NodeId, progress: Progress, entries: tuple[Entry, ...]) -> None:
+    def _send_entries(
+        self, point: Point, node: NodeId, progress: Progress, entries: tuple[Entry, ...]
+    ) -> None:
         previous = progress.next - 1
         previous_term = self.log.term_at(previous)
         assert previous_term is not None  # previous ≥ base_index
-        self._send(point, node, AppendEntries(self.term, previous, previous_term, self.commit, entries, self._now_us()))
+        self._send(
+            point,
+            node,
+            AppendEntries(self.term, previous, previous_term, self.commit, entries, self._now_us()),
+        )
 
     def _now_us(self) -> int:
         """Return the clock as it is sent, rounded down: an echo must not prove a later contact than
@@ -188,7 +209,8 @@ class LeaderRole(RaftBase):
             else:
                 self._send_entries(Point.SEND_HEARTBEAT, node, progress, ())
 
-    # ---- answers -----------------------------------------------------------------------------------------------------
+    # ---- answers
+    # -----------------------------------------------------------------------------------------------------
 
     def _append_reply(self, sender: NodeId, reply: AppendReply) -> None:
         progress = self.progress.get(sender)
@@ -200,10 +222,15 @@ class LeaderRole(RaftBase):
             return
         if reply.index > self.log.last_index:
             return  # no follower of this leader can say so
-        if progress.snapshot is not None and reply.index < min(progress.snapshot.index, self.log.base_index):
+        if progress.snapshot is not None and reply.index < min(
+            progress.snapshot.index, self.log.base_index
+        ):
             return  # still too far behind for the log
         progress.matched(reply.index)
-        self._require(progress.match < progress.next <= self.log.last_index + 1, f"{sender} is followed wrongly: {progress}")
+        self._require(
+            progress.match < progress.next <= self.log.last_index + 1,
+            f"{sender} is followed wrongly: {progress}",
+        )
         self._advance_commit()
         if self.role is Role.LEADER:
             self._replicate(sender, progress)
@@ -214,7 +241,9 @@ class LeaderRole(RaftBase):
         """
         if reply.index <= progress.match or progress.mode is Mode.SNAPSHOT:
             return  # an old answer: by now the logs agree there
-        if reply.index != progress.next - 1 and (progress.mode is Mode.PROBE or reply.index >= progress.next):
+        if reply.index != progress.next - 1 and (
+            progress.mode is Mode.PROBE or reply.index >= progress.next
+        ):
             return  # not an answer to the last probe
         agree = self.log.agree_at_most(min(reply.hint_index, reply.index - 1), reply.hint_term)
         progress.probe(agree + 1)
@@ -223,7 +252,9 @@ class LeaderRole(RaftBase):
     def _advance_commit(self) -> None:
         """Commit what a majority of voters has on disk, if it ends in this term."""
         last, config = self.log.last_index, self.log.config
-        copies = sorted(last if node == self.node else self.progress[node].match for node in config.voters)
+        copies = sorted(
+            last if node == self.node else self.progress[node].match for node in config.voters
+        )
         index = copies[-config.quorum]
         if index > self.commit and self._committable(index):
             self._commit_to(index)
@@ -231,12 +262,13 @@ class LeaderRole(RaftBase):
                 self._become_follower(self.term, None, Why.REMOVED)
 
     def _committable(self, index: int) -> bool:
-        """"Only log entries from the leader's current term are committed by counting replicas"
+        """ "Only log entries from the leader's current term are committed by counting replicas"
         (3.6.2).
         """
         return self.log.term_at(index) == self.term
 
-    # ---- snapshots ---------------------------------------------------------------------------------------------------
+    # ---- snapshots
+    # ---------------------------------------------------------------------------------------------------
 
     def _begin_snapshot(self, node: NodeId, progress: Progress) -> None:
         progress.give_snapshot(self.log.snapshot)
@@ -248,7 +280,14 @@ class LeaderRole(RaftBase):
         data = snapshot.data[progress.offset : progress.offset + self.snapshot_chunk_bytes]
         total = len(snapshot.data)
         chunk = InstallSnapshot(
-            self.term, snapshot.index, snapshot.term, snapshot.config, progress.offset, total, data, self._now_us()
+            self.term,
+            snapshot.index,
+            snapshot.term,
+            snapshot.config,
+            progress.offset,
+            total,
+            data,
+            self._now_us(),
         )
         self._send(Point.SEND_SNAPSHOT_CHUNK, node, chunk)
 
@@ -258,14 +297,20 @@ class LeaderRole(RaftBase):
             return
         self._heard(progress, reply.sent_us)
         snapshot = progress.snapshot
-        if snapshot is None or snapshot.index != reply.index or reply.offset >= max(1, len(snapshot.data)):
+        if (
+            snapshot is None
+            or snapshot.index != reply.index
+            or reply.offset >= max(1, len(snapshot.data))
+        ):
             return
         advanced = reply.offset > progress.offset
-        progress.offset = reply.offset  # an answer that goes back waits for the next heartbeat: no storm of repeats
+        # an answer that goes back waits for the next heartbeat: no storm of repeats
+        progress.offset = reply.offset
         if advanced:
             self._send_chunk(sender, progress)
 
-    # ---- members -----------------------------------------------------------------------------------------------------
+    # ---- members
+    # -----------------------------------------------------------------------------------------------------
 
     def _change(self, config: Config) -> None:
         why = self._change_refusal(config)
@@ -308,4 +353,7 @@ class LeaderRole(RaftBase):
         progress = self.progress.get(node)
         if progress is None or self._now_s - progress.contact_s >= ELECTION_S:
             return False
-        return progress.mode is Mode.REPLICATE and progress.match + CATCH_UP_ENTRIES_MAX >= self.log.last_index
+        return (
+            progress.mode is Mode.REPLICATE
+            and progress.match + CATCH_UP_ENTRIES_MAX >= self.log.last_index
+        )

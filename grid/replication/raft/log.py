@@ -15,7 +15,16 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from grid.replication.raft.limits import LOG_TRAIL_BYTES_MAX
-from grid.replication.raft.messages import Appended, Config, Entry, HardState, Kind, NodeId, Record, Snapshot
+from grid.replication.raft.messages import (
+    Appended,
+    Config,
+    Entry,
+    HardState,
+    Kind,
+    NodeId,
+    Record,
+    Snapshot,
+)
 
 
 class InvariantError(Exception):
@@ -49,20 +58,32 @@ class Durable:
         match record:
             case HardState():
                 if record.term < self.hard.term:
-                    raise InvariantError(f"the journal goes back from term {self.hard.term} to {record.term}")
+                    raise InvariantError(
+                        f"the journal goes back from term {self.hard.term} to {record.term}"
+                    )
                 if record.term == self.hard.term and self.hard.vote not in (None, record.vote):
                     raise InvariantError(f"a second vote in term {record.term}")
                 self.hard = record
             case Appended():
                 position = record.entries[0].index - self.snapshot.index - 1
                 if not 0 <= position <= len(self.entries):
-                    raise InvariantError(f"the journal has a gap before entry {record.entries[0].index}")
+                    raise InvariantError(
+                        f"the journal has a gap before entry {record.entries[0].index}"
+                    )
                 self.entries[position:] = record.entries
             case Snapshot():
                 if record.index < self.snapshot.index:
-                    raise InvariantError(f"the journal goes back to a snapshot of entry {record.index}")
+                    raise InvariantError(
+                        f"the journal goes back to a snapshot of entry {record.index}"
+                    )
                 keep = record.index - self.snapshot.index
-                at_end = self.snapshot.term if keep == 0 else self.entries[keep - 1].term if keep <= len(self.entries) else 0
+                at_end = (
+                    self.snapshot.term
+                    if keep == 0
+                    else self.entries[keep - 1].term
+                    if keep <= len(self.entries)
+                    else 0
+                )
                 held = at_end == record.term
                 self.entries = self.entries[keep:] if held else []
                 self.snapshot = record
@@ -74,13 +95,17 @@ class Durable:
         return (self.hard, *snapshot, *entries)
 
 
-def founding(config: Config, leader: NodeId, data: bytes = b"", payloads: tuple[bytes, ...] = ()) -> tuple[Record, ...]:
+def founding(
+    config: Config, leader: NodeId, data: bytes = b"", payloads: tuple[bytes, ...] = ()
+) -> tuple[Record, ...]:
     """Return the records with which every first member's journal begins.
 
     They are term 1, a vote for the appointed leader, the first configuration and state as a
     snapshot of entry 1, and the entries that follow it.
     """
-    entries = tuple(Entry(index, 1, Kind.DATA, payload) for index, payload in enumerate(payloads, 2))
+    entries = tuple(
+        Entry(index, 1, Kind.DATA, payload) for index, payload in enumerate(payloads, 2)
+    )
     appended: tuple[Record, ...] = (Appended(entries),) if entries else ()
     return HardState(1, leader), Snapshot(1, 1, config, data), *appended
 
@@ -97,7 +122,9 @@ class RaftLog:
         self._base_index = durable.snapshot.index
         self._base_term = durable.snapshot.term
         self._entries: list[Entry] = list(durable.entries)
-        self._configs = [(entry.index, entry.config) for entry in self._entries if entry.kind is Kind.CONFIG]
+        self._configs = [
+            (entry.index, entry.config) for entry in self._entries if entry.kind is Kind.CONFIG
+        ]
         self.bytes_after_snapshot = sum(entry.size_bytes for entry in self._entries)
 
     @property
@@ -134,7 +161,10 @@ class RaftLog:
 
     def configs_from(self, index: int) -> list[Config]:
         """Return all configurations that were in force since the log ended at `index`."""
-        return [self.config_at(index), *(config for position, config in self._configs if position > index)]
+        return [
+            self.config_at(index),
+            *(config for position, config in self._configs if position > index),
+        ]
 
     def term_at(self, index: int) -> int | None:
         """Return the term of an entry, or None if it is not kept."""
@@ -146,7 +176,9 @@ class RaftLog:
     def slice(self, first: int, last: int) -> tuple[Entry, ...]:
         """Return the entries [first, last], all of which must be kept."""
         if not self._base_index < first or last > self.last_index:
-            raise InvariantError(f"entries {first} to {last} are asked for, {self._base_index + 1} to {self.last_index} are kept")
+            raise InvariantError(
+                f"entries {first} to {last} are asked for, {self._base_index + 1} to {self.last_index} are kept"
+            )
         return tuple(self._entries[first - self._base_index - 1 : last - self._base_index])
 
     def batch(self, first: int, entries_max: int, bytes_max: int) -> tuple[Entry, ...]:
@@ -189,7 +221,9 @@ class RaftLog:
         """
         first = entries[0].index
         if first <= commit or not self._base_index < first <= self.last_index + 1:
-            raise InvariantError(f"entries from {first} on would replace committed ones or leave a gap ({commit=})")
+            raise InvariantError(
+                f"entries from {first} on would replace committed ones or leave a gap ({commit=})"
+            )
         position = first - self._base_index - 1
         self.bytes_after_snapshot -= sum(entry.size_bytes for entry in self._entries[position:])
         self._entries[position:] = entries
@@ -218,9 +252,14 @@ class RaftLog:
             keep += 1
         drop = len(self._entries) - keep
         if drop:
-            self._base_index, self._base_term = self._entries[drop - 1].index, self._entries[drop - 1].term
+            self._base_index, self._base_term = (
+                self._entries[drop - 1].index,
+                self._entries[drop - 1].term,
+            )
             del self._entries[:drop]
-        self._configs = [(index, config) for index, config in self._configs if index > snapshot.index]
+        self._configs = [
+            (index, config) for index, config in self._configs if index > snapshot.index
+        ]
         self.snapshot = snapshot
 
     def install(self, snapshot: Snapshot) -> None:

@@ -117,7 +117,8 @@ class Entry(codec.Struct, array_like=True, frozen=True, gc=False):
         return codec.decode(self.data, Config)
 
 
-# ---- what a journal holds --------------------------------------------------------------------------------------------
+# ---- what a journal holds
+# --------------------------------------------------------------------------------------------
 
 
 class HardState(codec.Struct, array_like=True, frozen=True, gc=False, tag=1):
@@ -150,7 +151,8 @@ Record: TypeAlias = HardState | Appended | Snapshot
 to."""
 
 
-# ---- messages --------------------------------------------------------------------------------------------------------
+# ---- messages
+# --------------------------------------------------------------------------------------------------------
 
 
 class RequestVote(codec.Struct, array_like=True, frozen=True, gc=False, tag=1):
@@ -238,7 +240,13 @@ class TimeoutNow(codec.Struct, array_like=True, frozen=True, gc=False, tag=7):
 
 
 RaftMessage: TypeAlias = (
-    RequestVote | VoteReply | AppendEntries | AppendReply | InstallSnapshot | SnapshotReply | TimeoutNow
+    RequestVote
+    | VoteReply
+    | AppendEntries
+    | AppendReply
+    | InstallSnapshot
+    | SnapshotReply
+    | TimeoutNow
 )
 
 _message_decoder: Final[msgpack.Decoder[RaftMessage]] = msgpack.Decoder(RaftMessage)
@@ -291,7 +299,9 @@ def _message_fault(message: RaftMessage) -> str:
     if message.term == 0 and not isinstance(message, VoteReply | AppendReply):
         return "nobody leads or stands in term 0"
     if isinstance(message, AppendEntries):
-        if message.prev_term > message.term or (message.prev_index == 0) != (message.prev_term == 0):
+        if message.prev_term > message.term or (message.prev_index == 0) != (
+            message.prev_term == 0
+        ):
             return "the entry before its entries can't exist"
         size = sum(entry.size_bytes for entry in message.entries)
         if len(message.entries) > 1 and size > APPEND_BYTES_MAX:
@@ -306,7 +316,9 @@ def _message_fault(message: RaftMessage) -> str:
             return "its chunk is empty"
         return message.config.fault()
     if isinstance(message, RequestVote):
-        if message.last_term >= message.term or (message.last_index == 0) != (message.last_term == 0):
+        if message.last_term >= message.term or (message.last_index == 0) != (
+            message.last_term == 0
+        ):
             return "its log can't exist"
         return "a pre-vote can't be forced" if message.pre and message.force else ""
     if isinstance(message, AppendReply) and not message.ok and message.hint_index > message.index:

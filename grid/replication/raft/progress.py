@@ -28,7 +28,17 @@ class Progress:
     In REPLICATE the entries [match + 1, next) are on their way.
     """
 
-    __slots__ = ("_inflight", "_inflight_bytes", "contact_s", "match", "mode", "next", "offset", "paused", "snapshot")
+    __slots__ = (
+        "_inflight",
+        "_inflight_bytes",
+        "contact_s",
+        "match",
+        "mode",
+        "next",
+        "offset",
+        "paused",
+        "snapshot",
+    )
 
     def __init__(self, next_index: int, now_s: float) -> None:
         self.match = 0
@@ -37,17 +47,24 @@ class Progress:
         self.paused = False  # PROBE: an append is on its way
         self.snapshot: Snapshot | None = None
         self.offset = 0  # SNAPSHOT: bytes the follower has
-        self.contact_s = now_s  # when the latest message it answered was sent: it followed this leader then
-        self._inflight: deque[tuple[int, int]] = deque()  # (last index, bytes) of appends, ascending
+        # when the latest message it answered was sent: it followed this leader then
+        self.contact_s = now_s
+        # (last index, bytes) of appends, ascending
+        self._inflight: deque[tuple[int, int]] = deque()
         self._inflight_bytes = 0
 
     def __repr__(self) -> str:
-        return f"{self.mode.value} match={self.match} next={self.next} inflight={len(self._inflight)}"
+        return (
+            f"{self.mode.value} match={self.match} next={self.next} inflight={len(self._inflight)}"
+        )
 
     def blocked(self) -> bool:
         """Return whether no entries may be sent before it answers."""
         if self.mode is Mode.REPLICATE:
-            return len(self._inflight) >= INFLIGHT_APPENDS_MAX or self._inflight_bytes >= INFLIGHT_BYTES_MAX
+            return (
+                len(self._inflight) >= INFLIGHT_APPENDS_MAX
+                or self._inflight_bytes >= INFLIGHT_BYTES_MAX
+            )
         return self.mode is Mode.SNAPSHOT or self.paused
 
     def sent(self, entries: tuple[Entry, ...]) -> None:

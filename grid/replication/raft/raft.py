@@ -85,18 +85,23 @@ class Raft(CandidateRole, FollowerRole):
         configuration.
         """
         if config.fault() or node not in config.members or leader not in config.voters:
-            raise ValueError(f"no group can be founded: {config.fault() or 'its leader or this member is not in it'}")
+            raise ValueError(
+                f"no group can be founded: {config.fault() or 'its leader or this member is not in it'}"
+            )
         records = founding(config, leader, data, payloads)
         raft = cls(node, Durable(records), rng, now_s)
         raft._persist(Point.PERSIST_FOUNDING, records)
         raft._start()
         if leader == node:
-            raft._move(Role.CANDIDATE)  # the founding was the election: everybody's vote is on record
+            # the founding was the election: everybody's vote is on record
+            raft._move(Role.CANDIDATE)
             raft._lead()
         return raft, raft._taken()
 
     @classmethod
-    def restart(cls, node: NodeId, durable: Durable, rng: random.Random, now_s: float) -> tuple[Raft, list[Effect]]:
+    def restart(
+        cls, node: NodeId, durable: Durable, rng: random.Random, now_s: float
+    ) -> tuple[Raft, list[Effect]]:
         """Make a member from its journal.
 
         With an empty one it is a newcomer, which a leader brings up once it is in a configuration.
@@ -168,7 +173,7 @@ class Raft(CandidateRole, FollowerRole):
         self._become_follower(message.term, None)
 
     def _answer_stale(self, sender: NodeId, message: RaftMessage) -> None:
-        """"If a server receives a request with a stale term number, it rejects the request" (3.3).
+        """ "If a server receives a request with a stale term number, it rejects the request" (3.3).
 
         The answer's term tells why.
         """
@@ -177,12 +182,20 @@ class Raft(CandidateRole, FollowerRole):
             self._send(point, sender, VoteReply(self.term, False, message.pre))
         elif isinstance(message, AppendEntries | InstallSnapshot):
             index = message.prev_index if isinstance(message, AppendEntries) else message.index
-            self._send(Point.SEND_APPEND_REPLY, sender, AppendReply(self.term, False, index, sent_us=message.sent_us))
+            self._send(
+                Point.SEND_APPEND_REPLY,
+                sender,
+                AppendReply(self.term, False, index, sent_us=message.sent_us),
+            )
 
     def _compacted(self, index: int, data: bytes) -> None:
         """Write the snapshot of the job's state, then forget the log before it."""
         term = self.log.term_at(index)
-        if not self.log.snapshot.index < index <= self.commit or term is None or len(data) > SNAPSHOT_BYTES_MAX:
+        if (
+            not self.log.snapshot.index < index <= self.commit
+            or term is None
+            or len(data) > SNAPSHOT_BYTES_MAX
+        ):
             self._emit(Refused(Why.BAD_SNAPSHOT))
             return
         snapshot = Snapshot(index, term, self.log.config_at(index), data)

@@ -173,7 +173,8 @@ class Checkpointed(Event, tag=20, frozen=True):
 
 
 class FilesAnswered(Event, tag=26, frozen=True):
-    """The script listed or changed these paths of grid://, after its `loop`-th resume (-1: before any).
+    """The script listed or changed these paths of grid://, after its `loop`-th resume (-1: before
+    any).
 
     request: its digest. answer: compressed with zlib.
     """
@@ -203,7 +204,17 @@ class Needed(Event, tag=31, frozen=True):
 
 
 JobEvent: TypeAlias = (
-    StageOpened | SegmentsCut | StageClosed | RangeDone | TaskFailed | RangeCancelled | Redo | Output | Ended | Told | Confirmed
+    StageOpened
+    | SegmentsCut
+    | StageClosed
+    | RangeDone
+    | TaskFailed
+    | RangeCancelled
+    | Redo
+    | Output
+    | Ended
+    | Told
+    | Confirmed
     | Checkpointed
     | Discarded
     | FilesAnswered

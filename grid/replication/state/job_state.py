@@ -57,8 +57,9 @@ class Provisional(msgspec.Struct, array_like=True, frozen=True):
 
 
 class Dropped(msgspec.Struct, array_like=True):
-    """What is left of the stages that checkpoints have dropped: the index of the first (-1: there is
-    none), how many tasks failed, and how many each peer has done."""
+    """What is left of the stages that checkpoints have dropped: the index of the first (-1: there
+    is none), how many tasks failed, and how many each peer has done.
+    """
 
     first: int = -1
     failed: int = 0
@@ -120,7 +121,9 @@ class JobState:
         self._apply[type(event)](event)
 
     def blobs(self) -> Iterator[Stored]:
-        """Yield each blob that holds results, arguments or a checkpoint, or that tasks stored, as a whole."""
+        """Yield each blob that holds results, arguments or a checkpoint, or that tasks stored, as a
+        whole.
+        """
         for checkpoint in self.checkpoints.values():
             yield from (Stored(blob, size, 0, size, ()) for blob, size in checkpoint.blobs)
         for stage in self.stages.values():
@@ -164,7 +167,11 @@ class JobState:
             self.inline_bytes += stage.weight - before
         if stage.total is not None and end > stage.total:
             stage.total = None
-        given = event.arguments if event.arguments is not None and _length(event.arguments) == total else None
+        given = (
+            event.arguments
+            if event.arguments is not None and _length(event.arguments) == total
+            else None
+        )
         if isinstance(given, bytes):
             self.inline_bytes += total
         at, offset = event.first, 0
@@ -211,7 +218,10 @@ class JobState:
         for a, b in ((first, lo), (hi, last)):
             if a < b:
                 if stage.left_segments is None or stage.left_results is None:
-                    stage.left_segments, stage.left_results = Segments(self.names), Results(self.names)
+                    stage.left_segments, stage.left_results = (
+                        Segments(self.names),
+                        Results(self.names),
+                    )
                 for row in stage.segments.cut(a, b):
                     stage.left_segments.put(*row)
                 for row in stage.results.cut(a, b):
@@ -232,12 +242,22 @@ class JobState:
     def _done(self, event: events.RangeDone) -> None:
         stage = self.stages.get(event.stage)
         lo, hi, result = event.lo, event.hi, event.result
-        if stage is None or not 0 <= lo < hi <= limits.TASKS_MAX or not -NUMBER_MAX < event.first <= lo or not _sane(result):
+        if (
+            stage is None
+            or not 0 <= lo < hi <= limits.TASKS_MAX
+            or not -NUMBER_MAX < event.first <= lo
+            or not _sane(result)
+        ):
             return
         if not 0 <= event.elapsed_us < NUMBER_MAX:
             return
         parts: list[Range] = [(lo, hi)]
-        if stage.failed or stage.cancelled_ranges or not stage.declared.covers(lo, hi) or not stage.results.is_free(lo, hi):
+        if (
+            stage.failed
+            or stage.cancelled_ranges
+            or not stage.declared.covers(lo, hi)
+            or not stage.results.is_free(lo, hi)
+        ):
             parts = self._open_parts(stage, lo, hi, event.turn)
             if not parts:
                 return
@@ -256,7 +276,8 @@ class JobState:
             stage = self.stages.get(index)
             if stage is not None and task in stage.blobs:
                 stage.blobs[task] = tuple(
-                    Stored(blob, each.blob_size, 0, 0) if each.blob == blob else each for each in stage.blobs[task]
+                    Stored(blob, each.blob_size, 0, 0) if each.blob == blob else each
+                    for each in stage.blobs[task]
                 )
 
     def _open_parts(self, stage: StageRecord, lo: int, hi: int, turn: int) -> list[Range]:
@@ -264,7 +285,9 @@ class JobState:
 
         A task that has its turn already was done before it was cancelled.
         """
-        parts = [gap for a, b in stage.declared.intersect(lo, hi) for gap in stage.results.gaps(a, b)]
+        parts = [
+            gap for a, b in stage.declared.intersect(lo, hi) for gap in stage.results.gaps(a, b)
+        ]
         if stage.failed:
             parts = [gap for a, b in parts for gap in stage.failed.gaps(a, b)]
         if stage.cancelled_ranges:
@@ -275,7 +298,9 @@ class JobState:
                 parts = [gap for a, b in parts for gap in stage.cancelled_ranges.gaps(a, b)]
         return parts
 
-    def _turns(self, stage: StageRecord, lo: int, a: int, b: int, turn: int) -> list[tuple[int, int, int]]:
+    def _turns(
+        self, stage: StageRecord, lo: int, a: int, b: int, turn: int
+    ) -> list[tuple[int, int, int]]:
         """Give the tasks [a, b) of [lo, …) their turns. Return (from, to, turn) in order."""
         if stage.ordered or stage.parent is not None:
             return [(a, b, -1)]
@@ -311,11 +336,18 @@ class JobState:
             return
         ((_, _, turn),) = self._turns(stage, event.index, event.index, event.index + 1, event.turn)
         stage.failed.add(event.index, event.index + 1)
-        stage.failures[event.index] = event if event.turn == turn else msgspec.structs.replace(event, turn=turn)
+        stage.failures[event.index] = (
+            event if event.turn == turn else msgspec.structs.replace(event, turn=turn)
+        )
 
     def _cancelled(self, event: events.RangeCancelled) -> None:
         stage = self.stages.get(event.stage)
-        if stage is None or event.lo < 0 or not -1 <= event.hi <= limits.TASKS_MAX or -1 < event.hi <= event.lo:
+        if (
+            stage is None
+            or event.lo < 0
+            or not -1 <= event.hi <= limits.TASKS_MAX
+            or -1 < event.hi <= event.lo
+        ):
             return
         hi = event.hi if event.hi >= 0 else limits.TASKS_MAX
         if event.hi < 0:
@@ -346,7 +378,9 @@ class JobState:
     # ---- the job ----
 
     def _checkpointed(self, event: events.Checkpointed) -> None:
-        if not 0 <= event.loop < limits.LOOPS_MAX or not all(0 <= lo < hi < NUMBER_MAX for lo, hi in event.stages):
+        if not 0 <= event.loop < limits.LOOPS_MAX or not all(
+            0 <= lo < hi < NUMBER_MAX for lo, hi in event.stages
+        ):
             return
         self.checkpoints[event.loop] = event
         kept, dropped, tallies = RangeSet(event.stages), self.dropped, dict(self.dropped.tallies)
@@ -406,7 +440,10 @@ def _sane(where: Where) -> bool:
     """Return whether a blob's numbers are possible."""
     if not isinstance(where, Stored):
         return True
-    return 0 <= where.offset <= where.offset + where.size <= where.blob_size < NUMBER_MAX and where.size >= 0
+    return (
+        0 <= where.offset <= where.offset + where.size <= where.blob_size < NUMBER_MAX
+        and where.size >= 0
+    )
 
 
 def _length(where: Where) -> int:

@@ -63,7 +63,8 @@ class RangeTable:
 
     def is_free(self, lo: int, hi: int) -> bool:
         """Return whether no row holds any of [lo, hi)."""
-        if not self._blocks or self._blocks[-1].rest[-WIDTH] <= lo:  # behind all others, where most tasks come
+        # behind all others, where most tasks come
+        if not self._blocks or self._blocks[-1].rest[-WIDTH] <= lo:
             return True
         at = bisect_right(self._starts, lo) - 1
         if at >= 0:
@@ -86,7 +87,10 @@ class RangeTable:
 
     def between(self, lo: int, hi: int) -> list[Row]:
         """Return what is said of [lo, hi): the parts of the rows that lie in it."""
-        return [Row(max(lo, row.lo), min(hi, row.hi), row.columns, row.thing) for row in self.overlapping(lo, hi)]
+        return [
+            Row(max(lo, row.lo), min(hi, row.hi), row.columns, row.thing)
+            for row in self.overlapping(lo, hi)
+        ]
 
     def gaps(self, lo: int, hi: int) -> list[Range]:
         """Return the parts of [lo, hi) that no row holds."""
@@ -117,7 +121,9 @@ class RangeTable:
         if at < 0:
             if not starts or len(self._blocks[0].lows) >= BLOCK_ROWS_MAX:
                 starts.insert(0, lo)
-                self._blocks.insert(0, _Block(array("q", (lo,)), array("q", (hi, *columns)), [thing]))
+                self._blocks.insert(
+                    0, _Block(array("q", (lo,)), array("q", (hi, *columns)), [thing])
+                )
                 return
             starts[0] = lo
             at = 0
@@ -126,7 +132,9 @@ class RangeTable:
         if lo > lows[-1]:
             if len(lows) >= BLOCK_ROWS_MAX:
                 starts.insert(at + 1, lo)
-                self._blocks.insert(at + 1, _Block(array("q", (lo,)), array("q", (hi, *columns)), [thing]))
+                self._blocks.insert(
+                    at + 1, _Block(array("q", (lo,)), array("q", (hi, *columns)), [thing])
+                )
                 return
             lows.append(lo)
             block.rest.extend((hi, *columns))
@@ -144,13 +152,19 @@ class RangeTable:
         rows = self.overlapping(lo, hi)
         if not rows:
             return rows
-        for at in range(bisect_left(self._starts, hi) - 1, max(0, bisect_right(self._starts, lo) - 1) - 1, -1):
+        for at in range(
+            bisect_left(self._starts, hi) - 1, max(0, bisect_right(self._starts, lo) - 1) - 1, -1
+        ):
             block = self._blocks[at]
             first, last = _span(block, lo, hi)
             if last - first == len(block.lows):
                 del self._blocks[at], self._starts[at]
             elif first < last:
-                del block.lows[first:last], block.rest[WIDTH * first : WIDTH * last], block.things[first:last]
+                del (
+                    block.lows[first:last],
+                    block.rest[WIDTH * first : WIDTH * last],
+                    block.things[first:last],
+                )
                 self._starts[at] = block.lows[0]
         self.rows -= len(rows)
         for row in rows:
@@ -168,7 +182,9 @@ class RangeTable:
 
     def copy_to(self, twin: RangeTable) -> None:
         """Make `twin`, an empty table, equal to this one."""
-        twin._blocks = [_Block(block.lows[:], block.rest[:], block.things.copy()) for block in self._blocks]
+        twin._blocks = [
+            _Block(block.lows[:], block.rest[:], block.things.copy()) for block in self._blocks
+        ]
         twin._starts = self._starts.copy()
         twin.count, twin.rows, twin.weight = self.count, self.rows, self.weight
 

@@ -129,11 +129,26 @@ class Results(_NamedTable):
     __slots__ = ()
     BLOB = 1
 
-    def record(self, lo: int, hi: int, first: int, result: Where, peer: bytes, elapsed_us: int, turn: int) -> None:
+    def record(
+        self, lo: int, hi: int, first: int, result: Where, peer: bytes, elapsed_us: int, turn: int
+    ) -> None:
         """Add a range that overlaps none here; see `Done`."""
         names = self.names
         blob, offset, size, thing = names.place(result)
-        self.put(lo, hi, (first, blob, offset, size, names.peer(peer), elapsed_us, NO_TURN if turn < 0 else turn - lo), thing)
+        self.put(
+            lo,
+            hi,
+            (
+                first,
+                blob,
+                offset,
+                size,
+                names.peer(peer),
+                elapsed_us,
+                NO_TURN if turn < 0 else turn - lo,
+            ),
+            thing,
+        )
 
     def read(self, row: Row) -> Done:
         """Return a row of this table as a Done."""
@@ -157,16 +172,28 @@ class Segments(_NamedTable):
     __slots__ = ()
     BLOB = 3
 
-    def record(self, lo: int, hi: int, first: int, count: int, size: int, digest: bytes, arguments: Where) -> None:
+    def record(
+        self, lo: int, hi: int, first: int, count: int, size: int, digest: bytes, arguments: Where
+    ) -> None:
         """Add a segment that overlaps none here; see `Piece`. The digest has DIGEST_BYTES."""
-        blob, offset, _, thing = self.names.place(arguments) if arguments is not None else (NOWHERE, 0, 0, None)
+        blob, offset, _, thing = (
+            self.names.place(arguments) if arguments is not None else (NOWHERE, 0, 0, None)
+        )
         high, low = _HALVES.unpack(digest)
         self.put(lo, hi, (first, count, size, blob, offset, high, low), thing)
 
     def read(self, row: Row) -> Piece:
         """Return a row of this table as a Piece."""
         first, count, size, blob, offset, high, low = row.columns
-        return Piece(row.lo, row.hi, first, count, size, _HALVES.pack(high, low), self.names.where(blob, offset, size, row.thing))
+        return Piece(
+            row.lo,
+            row.hi,
+            first,
+            count,
+            size,
+            _HALVES.pack(high, low),
+            self.names.where(blob, offset, size, row.thing),
+        )
 
     def all(self) -> Iterator[Piece]:
         """Yield all, in the order of their tasks."""

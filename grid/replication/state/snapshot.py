@@ -17,7 +17,16 @@ from grid.protocol.ranges import RangeSet
 from grid.replication.state.events import Checkpointed, FilesAnswered, StageOpened, TaskFailed
 from grid.replication.state.job_state import Dropped, JobState, Provisional
 from grid.replication.state.range_table import Columns
-from grid.replication.state.records import NO_TURN, NOWHERE, NUMBER_MAX, PEER, Names, Results, Segments, StageRecord
+from grid.replication.state.records import (
+    NO_TURN,
+    NOWHERE,
+    NUMBER_MAX,
+    PEER,
+    Names,
+    Results,
+    Segments,
+    StageRecord,
+)
 
 VERSION: Final = 3
 VERSION_WITH_NEEDS: Final = 4
@@ -86,7 +95,9 @@ class _Renumbering:
 def encode_state(job_state: JobState, provisional: Provisional | None = None) -> bytes:
     """Return the bytes of a whole state. provisional: of a branch that begins with it."""
     renumbering = _Renumbering()
-    stages = tuple(_stage(job_state.stages[index], renumbering) for index in sorted(job_state.stages))
+    stages = tuple(
+        _stage(job_state.stages[index], renumbering) for index in sorted(job_state.stages)
+    )
     names = job_state.names
     del renumbering.blobs[NOWHERE]
     fields = msgspec.structs.astuple(
@@ -128,7 +139,8 @@ def _stage(stage: StageRecord, renumbering: _Renumbering) -> _Stage:
     )
 
 
-# ---- back ------------------------------------------------------------------------------------------------------------
+# ---- back
+# ------------------------------------------------------------------------------------------------------------
 
 
 def decode_state(data: bytes) -> JobState:
@@ -142,17 +154,25 @@ def decode_state(data: bytes) -> JobState:
 
 def _restore(snapshot: _Snapshot, job_state: JobState) -> JobState:
     version = VERSION_WITH_NEEDS if snapshot.needs else VERSION
-    if snapshot.version != version or len(snapshot.lengths) != len(job_state.output_length) or min(snapshot.lengths) < 0:
+    if (
+        snapshot.version != version
+        or len(snapshot.lengths) != len(job_state.output_length)
+        or min(snapshot.lengths) < 0
+    ):
         raise ValueError("of another version")
     names = job_state.names
     names.blobs += snapshot.blobs
     names.peers += snapshot.peers
     names.index()
     job_state.next_stage, job_state.next_turn = snapshot.next_stage, snapshot.next_turn
-    job_state.output_length = dict(zip(sorted(job_state.output_length), snapshot.lengths, strict=True))
+    job_state.output_length = dict(
+        zip(sorted(job_state.output_length), snapshot.lengths, strict=True)
+    )
     job_state.outcome, job_state.provisional = snapshot.outcome, snapshot.provisional
     job_state.told = {key: (lo, hi) for key, lo, hi in snapshot.told}
-    for fd, length, kept in zip(sorted(job_state.output), snapshot.lengths, snapshot.output, strict=False):
+    for fd, length, kept in zip(
+        sorted(job_state.output), snapshot.lengths, snapshot.output, strict=False
+    ):
         if len(kept) > length:
             raise CodecError("more output than was written")
         job_state.output[fd] = bytearray(kept)
@@ -198,7 +218,9 @@ def _restore_stage(job_state: JobState, names: Names, packed: _Stage) -> None:
 def _check(stage: StageRecord) -> None:
     settled = [*stage.cancelled_ranges, *((row.lo, row.hi) for row in stage.results), *stage.failed]
     covered = RangeSet(settled)
-    if covered.count != sum(hi - lo for lo, hi in settled) or not all(stage.declared.covers(lo, hi) for lo, hi in covered):
+    if covered.count != sum(hi - lo for lo, hi in settled) or not all(
+        stage.declared.covers(lo, hi) for lo, hi in covered
+    ):
         raise ValueError("tasks settled twice, or never declared")
     if stage.total is not None and not 0 <= stage.total <= limits.TASKS_MAX:
         raise ValueError("a total out of bounds")
@@ -208,7 +230,9 @@ def _fill(table: Results | Segments, rows: tuple[_Row, ...]) -> None:
     end = 0
     for lo, hi, columns, thing in rows:
         blob = columns[table.BLOB]
-        if not end <= lo < hi <= limits.TASKS_MAX or not all(-NUMBER_MAX <= number <= NUMBER_MAX for number in columns[:5]):
+        if not end <= lo < hi <= limits.TASKS_MAX or not all(
+            -NUMBER_MAX <= number <= NUMBER_MAX for number in columns[:5]
+        ):
             raise ValueError("rows out of order or of bounds")
         if not NOWHERE <= blob < len(table.names.blobs) or (thing is not None and blob != NOWHERE):
             raise ValueError("a row whose bytes are nowhere, or in two places")

@@ -24,7 +24,14 @@ from grid.protocol.errors import FencedError, NotLeadingError, RefusedError
 from grid.protocol.job import Stored
 from grid.protocol.messages import Accepted
 from grid.protocol.ranges import RangeSet, TaskRange
-from grid.protocol.signed import COMPLETION_DOMAIN, Completion, ResultRange, Signed, TaskFailure, open_signed
+from grid.protocol.signed import (
+    COMPLETION_DOMAIN,
+    Completion,
+    ResultRange,
+    Signed,
+    TaskFailure,
+    open_signed,
+)
 from grid.scheduler.tasks.speculation import Arrival
 from grid.storage import payload as payloads
 from grid.storage.blobs.blob import CHUNK_BYTES
@@ -86,7 +93,9 @@ class Completions:
         # This peer's own were finished before it opened a branch, whose epochs begin anew.
         mine = peer == self._scheduler.me
         if completion.epoch > self._epoch and not mine:
-            raise FencedError(f"a completion of epoch {completion.epoch} at a leader of {self._epoch}")
+            raise FencedError(
+                f"a completion of epoch {completion.epoch} at a leader of {self._epoch}"
+            )
         key = (peer, completion.session)
         session = self._sessions.setdefault(key, _Session())
         self._sessions.move_to_end(key)
@@ -99,7 +108,11 @@ class Completions:
             return
         batch = _Batch(key, session, completion.number, signed.key)
         allows = self._scheduler.granted.allows
-        results = [result for result in completion.results if allows(peer, result.stage, result.lo, result.hi)]
+        results = [
+            result
+            for result in completion.results
+            if allows(peer, result.stage, result.lo, result.hi)
+        ]
         for result in results:
             if not result.blob:
                 self._complete(peer, result, result.inline, None, batch)
@@ -148,10 +161,14 @@ class Completions:
 
     # ---- results ----
 
-    def _complete(self, peer: PeerId, result: ResultRange, body: Payload, stored: Stored | None, batch: _Batch) -> None:
+    def _complete(
+        self, peer: PeerId, result: ResultRange, body: Payload, stored: Stored | None, batch: _Batch
+    ) -> None:
         if self._may_be_declared(result):
             batch.parts += 1
-            self._undeclared.setdefault(result.stage, deque()).append(_Undeclared(peer, result, body, stored, batch))
+            self._undeclared.setdefault(result.stage, deque()).append(
+                _Undeclared(peer, result, body, stored, batch)
+            )
             self._undeclared_count += 1
             return
         scheduler = self._scheduler
@@ -161,21 +178,40 @@ class Completions:
             if result.segment:
                 scheduler.check_segment(result.stage, result.lo, result.segment)
             if scheduler.verifier is not None:
-                work, signed = TaskRange(result.stage, result.lo, result.hi), (batch.public_key, result.receipt)
-                scheduler.verifier.result(peer, result.function, work, body, result.elapsed_us, signed)
+                work, signed = (
+                    TaskRange(result.stage, result.lo, result.hi),
+                    (batch.public_key, result.receipt),
+                )
+                scheduler.verifier.result(
+                    peer, result.function, work, body, result.elapsed_us, signed
+                )
                 return
             scheduler.complete(
-                peer, result.stage, result.function, result.lo, result.hi, result.first, body, result.elapsed_us, stored
+                peer,
+                result.stage,
+                result.function,
+                result.lo,
+                result.hi,
+                result.first,
+                body,
+                result.elapsed_us,
+                stored,
             )
         except RefusedError as error:
             log.debug("a result of %s was refused: %s", peer.hex()[:8], error)
             payloads.release(body)
             return
-        scheduler.runner.store.stages[result.stage].pace.hint(result.elapsed_us / 1e6 / (result.hi - result.lo))
+        scheduler.runner.store.stages[result.stage].pace.hint(
+            result.elapsed_us / 1e6 / (result.hi - result.lo)
+        )
 
     def _may_be_declared(self, result: ResultRange) -> bool:
         """Whether a replay may yet declare these tasks, which an earlier leader had given out."""
-        if self._scheduler.replayer is None or not result.segment or self._undeclared_count >= UNDECLARED_MAX:
+        if (
+            self._scheduler.replayer is None
+            or not result.segment
+            or self._undeclared_count >= UNDECLARED_MAX
+        ):
             return False
         try:
             return result.hi > self._scheduler.ledger.stage(result.stage).declared
@@ -197,14 +233,25 @@ class Completions:
 
     def _fail(self, peer: PeerId, failure: TaskFailure, epoch: int) -> None:
         told = wire.Failed(
-            0, failure.index, failure.kind, failure.type_name, failure.message, failure.traceback, failure.elapsed_us, False
+            0,
+            failure.index,
+            failure.kind,
+            failure.type_name,
+            failure.message,
+            failure.traceback,
+            failure.elapsed_us,
+            False,
         )
         try:
             if failure.segment:
                 self._scheduler.check_segment(failure.stage, failure.index, failure.segment)
             elif epoch != self._epoch:
                 raise RefusedError("a failure of an earlier epoch that doesn't name its arguments")
-            fail = self._scheduler.fail if self._scheduler.verifier is None else self._scheduler.verifier.failure
+            fail = (
+                self._scheduler.fail
+                if self._scheduler.verifier is None
+                else self._scheduler.verifier.failure
+            )
             fail(peer, failure.stage, failure.function, told, failure.exception)
         except RefusedError as error:
             log.debug("a failure of %s was refused: %s", peer.hex()[:8], error)
@@ -235,8 +282,11 @@ class Completions:
         """Called once per heartbeat: end the transfers that nobody needs any more, and return when
         the others will be through."""
         rate, size = self._data.bytes_per_s, 0
-        if rate is None and (first := next(iter(self._coming), None)):  # not even a chunk has come since then
-            rate = min(first.result.size, CHUNK_BYTES) / max(trio.current_time() - first.since_s, 1e-6)
+        # not even a chunk has come since then
+        if rate is None and (first := next(iter(self._coming), None)):
+            rate = min(first.result.size, CHUNK_BYTES) / max(
+                trio.current_time() - first.since_s, 1e-6
+            )
         arrivals: list[Arrival] = []
         for coming in self._coming:
             if self._is_awaited(coming.result):
@@ -250,7 +300,9 @@ class Completions:
 
     def _is_awaited(self, result: ResultRange) -> bool:
         try:
-            return not self._scheduler.ledger.stage(result.stage).settled.covers(result.lo, max(result.lo, result.hi))
+            return not self._scheduler.ledger.stage(result.stage).settled.covers(
+                result.lo, max(result.lo, result.hi)
+            )
         except RefusedError:
             return self._may_be_declared(result)
 

@@ -117,8 +117,14 @@ class Helpers:
         scheduler.will_read = self._placement.declare
         self._known: dict[PeerId, tuple[int, int]] = {}  # slots, ms between heartbeats
         self._referrals = Referrals(self._surplus)
-        self._reclaimer = Reclaimer(scheduler, self.hints, epoch, outgoing, request) if request is not None else None
-        self._completions = Completions(scheduler, data, epoch, outgoing, nursery, self.reasons.__setitem__)
+        self._reclaimer = (
+            Reclaimer(scheduler, self.hints, epoch, outgoing, request)
+            if request is not None
+            else None
+        )
+        self._completions = Completions(
+            scheduler, data, epoch, outgoing, nursery, self.reasons.__setitem__
+        )
         self._relays = Relays(data, self._relay, self._close_child)
         scheduler.pending.append(self.granter.held)
         scheduler.retired_listeners.append(self._declarations.clear)
@@ -127,7 +133,9 @@ class Helpers:
     def verify(self, verifier: Verifier, wait_s: float) -> None:
         """Have the job's results checked. Call it before any task is declared."""
         poke = Poke(self.scheduler.job)
-        self.assignment = Assignment(self.scheduler, verifier, lambda peer: self._outgoing.post(peer, poke), wait_s)
+        self.assignment = Assignment(
+            self.scheduler, verifier, lambda peer: self._outgoing.post(peer, poke), wait_s
+        )
         self.scheduler.verifier, self.is_barred = verifier, verifier.is_barred
 
     # ---- stealing ----
@@ -136,8 +144,17 @@ class Helpers:
         signed = self._declarations.get(stage)
         if signed is None:
             known = self.scheduler.ledger.stage(stage)
-            declaration = declaration_of(self.scheduler.runner, self.scheduler.job, self.epoch, stage, known.name, known.function)
-            signed = self._declarations[stage] = sign(declaration, DECLARATION_DOMAIN, self._identity)
+            declaration = declaration_of(
+                self.scheduler.runner,
+                self.scheduler.job,
+                self.epoch,
+                stage,
+                known.name,
+                known.function,
+            )
+            signed = self._declarations[stage] = sign(
+                declaration, DECLARATION_DOMAIN, self._identity
+            )
         return signed
 
     def is_set_up(self, peer: PeerId) -> bool:
@@ -160,10 +177,13 @@ class Helpers:
         found = None
         if self.assignment is not None:
             found = await self.assignment.give(self.granter, thief, steal)
-        elif self._completions.backlog_s * runner.slots.total <= runner.remaining_s():  # else its results would come too late
+        # else its results would come too late
+        elif self._completions.backlog_s * runner.slots.total <= runner.remaining_s():
             found = await self.granter.give(thief, steal, thieves=thieves)
         if found is None and self.assignment is None:
-            copies = self._speculator.copies(thief, frozenset(steal.tags), steal.memory_bytes, steal.slots)
+            copies = self._speculator.copies(
+                thief, frozenset(steal.tags), steal.memory_bytes, steal.slots
+            )
             found = await self.granter.give(thief, steal, copies) if copies else None
         if found is not None:
             give, works = found
@@ -180,16 +200,24 @@ class Helpers:
             self._seeking[thief] = None
         pause_ms = 1000 * len(self._seeking) // limits.THIEVES_PER_S_MAX
         parked = thief in self._thieves
-        return Nothing(self.hints(thief), parked=parked, state="running", fence=self.epoch, pause_ms=pause_ms)
+        return Nothing(
+            self.hints(thief), parked=parked, state="running", fence=self.epoch, pause_ms=pause_ms
+        )
 
     def hints(self, thief: PeerId) -> tuple[PeerId, ...]:
         """Return whom a peer may ask instead: those that hold more than they run."""
         if self.assignment is not None:
             return ()
-        return self._referrals.choose(thief, trio.current_time(), lambda peer: not self._speculator.suspect(peer))
+        return self._referrals.choose(
+            thief, trio.current_time(), lambda peer: not self._speculator.suspect(peer)
+        )
 
     def _slots_of(self, peer: PeerId) -> int:
-        return self.scheduler.runner.slots.total if peer == self.scheduler.me else self._known.get(peer, (1, BEAT_MS))[0]
+        return (
+            self.scheduler.runner.slots.total
+            if peer == self.scheduler.me
+            else self._known.get(peer, (1, BEAT_MS))[0]
+        )
 
     def _surplus(self, peer: PeerId) -> int:
         return self.scheduler.claims.total(peer) - self._slots_of(peer)
@@ -237,7 +265,9 @@ class Helpers:
                     raise FencedError("this peer leads the job no more")
                 self._completions.take(peer, signed)
             case Printed(lines=lines, dropped_bytes=dropped):
-                lines = tuple(line for line in lines if granted.allows(peer, line[0], line[1], line[1] + 1))
+                lines = tuple(
+                    line for line in lines if granted.allows(peer, line[0], line[1], line[1] + 1)
+                )
                 for stage, index, fd, data in lines:
                     self.scheduler.print_from(peer, stage, index, fd, data)
                 if dropped > 0 and lines:
@@ -291,7 +321,9 @@ class Helpers:
             self._outgoing.post(peer, Drop(self.scheduler.job, self.epoch, over))
 
     def take_back(self, peer: PeerId, held: Iterable[tuple[int, Iterable[Range]]]) -> None:
-        """Have a peer drop these tasks, and run all its tasks elsewhere. Its results so far count."""
+        """Have a peer drop these tasks, and run all its tasks elsewhere. Its results so far
+        count.
+        """
         if ranges := tuple((stage, tuple(parts)) for stage, parts in held):
             self._outgoing.post(peer, Drop(self.scheduler.job, self.epoch, ranges))
         self.lost(peer)
@@ -316,7 +348,9 @@ class Helpers:
         """Slots may have become free: run what is late elsewhere."""
         runner, slots = self.scheduler.runner, self.scheduler.runner.slots
         if self._speculator.late and runner.quiet and slots.free > 0 and not slots.draining:
-            for work in self._speculator.copies(self.scheduler.me, slots.tags, slots.memory_bytes, slots.free):
+            for work in self._speculator.copies(
+                self.scheduler.me, slots.tags, slots.memory_bytes, slots.free
+            ):
                 self.scheduler.run_again(work)
 
     def _holds(self, peer: PeerId, blobs: Sequence[bytes]) -> None:
@@ -343,10 +377,16 @@ class Helpers:
 
     def _relay(self, peer: PeerId, message: Relay, path: Path | None) -> None:
         frame = relayed(message, wire.from_child_decoder)
-        if isinstance(frame, wire.Stage) and not self._may_call(peer, frame.parent_stage, frame.parent_index):
+        if isinstance(frame, wire.Stage) and not self._may_call(
+            peer, frame.parent_stage, frame.parent_index
+        ):
             self._close_child(peer, message.token, "given back")
             return
-        body = message.body if path is None else payloads.whole_file(self.scheduler.spool.link(str(path)))
+        body = (
+            message.body
+            if path is None
+            else payloads.whole_file(self.scheduler.spool.link(str(path)))
+        )
         token = message.token
 
         def post(answer: wire.ToChild, data: Payload) -> None:
@@ -359,7 +399,10 @@ class Helpers:
             self._close_child(peer, token, str(error))
 
     def _may_call(self, peer: PeerId, stage: int, task: int) -> bool:
-        granted, verifier = self.scheduler.granted.allows(peer, stage, task, task + 1), self.scheduler.verifier
+        granted, verifier = (
+            self.scheduler.granted.allows(peer, stage, task, task + 1),
+            self.scheduler.verifier,
+        )
         if granted and verifier is not None:
             verifier.nesting.add(stage)
             return verifier.is_own(peer)

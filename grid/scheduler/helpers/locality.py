@@ -1,4 +1,5 @@
-"""Which queued task a peer gets when tasks read large blobs: delay scheduling (Zaharia et al., 2010).
+"""Which queued task a peer gets when tasks read large blobs: delay scheduling (Zaharia et al.,
+2010).
 
 Rules:
 - a peer gets first the tasks of whose data it has as much as anybody, then those that read little;
@@ -62,7 +63,9 @@ class _Stage:
 class Locality:
     """One job's tasks that are better run on some peers than on others. `in`: a stage has some."""
 
-    def __init__(self, holders: Callable[[bytes], Iterable[PeerId]], bytes_per_s: Callable[[], float]) -> None:
+    def __init__(
+        self, holders: Callable[[bytes], Iterable[PeerId]], bytes_per_s: Callable[[], float]
+    ) -> None:
         self.retry_s = math.inf
         """When a peer that was refused will have waited long enough. Its reader resets it."""
         self._holders = holders
@@ -78,7 +81,9 @@ class Locality:
         return list(self._stages)
 
     def declare(self, index: int, reads: Sequence[Read], now_s: float) -> None:
-        """Tasks of a stage will read this. What several read whole is moved once for all of them."""
+        """Tasks of a stage will read this. What several read whole is moved once for all of
+        them.
+        """
         readers = Counter(read.blob for read in reads if read.whole)
         by_task: dict[int, list[tuple[bytes, int]]] = {}
         for task, blob, size, whole in reads:
@@ -101,7 +106,14 @@ class Locality:
         return any(stage.near.get(peer) for stage in self._stages.values())
 
     def choose(
-        self, peer: PeerId, index: int, queued: RangeSet, count: int, able: Container[PeerId], wait_s: float, now_s: float
+        self,
+        peer: PeerId,
+        index: int,
+        queued: RangeSet,
+        count: int,
+        able: Container[PeerId],
+        wait_s: float,
+        now_s: float,
     ) -> Choice | None:
         """Return up to `count` of a stage's queued tasks for a peer, or None if it had better wait.
 
@@ -110,7 +122,11 @@ class Locality:
         stage = self._stages[index]
         near = (part for each in stage.near.get(peer, ()) for part in queued.intersect(*each))
         free = (part for each in queued for part in stage.bound.gaps(*each))
-        found = next(near, None) or next(free, None) or self._far(peer, stage, queued, able, wait_s, now_s)
+        found = (
+            next(near, None)
+            or next(free, None)
+            or self._far(peer, stage, queued, able, wait_s, now_s)
+        )
         if found is None:
             return None
         lo, hi = found[0], min(found[1], found[0] + count)
@@ -120,16 +136,30 @@ class Locality:
         return Choice(lo, hi, move_s)
 
     def _far(
-        self, peer: PeerId, stage: _Stage, queued: RangeSet, able: Container[PeerId], wait_s: float, now_s: float
+        self,
+        peer: PeerId,
+        stage: _Stage,
+        queued: RangeSet,
+        able: Container[PeerId],
+        wait_s: float,
+        now_s: float,
     ) -> Range | None:
         """Return the last task, which would wait longest, or else the first, which has, if it is
         worth moving its data.
         """
-        for number, ahead_s in ((next(reversed(queued))[1] - 1, wait_s), (next(iter(queued))[0], 0.0)):
+        for number, ahead_s in (
+            (next(reversed(queued))[1] - 1, wait_s),
+            (next(iter(queued))[0], 0.0),
+        ):
             task = stage.tasks[number]
             held = self._held(task)
-            lacking = max((size for holder, size in held.items() if holder in able), default=0) - held[peer]
-            due_s = max(stage.refused_s.setdefault(peer, now_s), task.declared_s) + self._move_s(lacking)
+            lacking = (
+                max((size for holder, size in held.items() if holder in able), default=0)
+                - held[peer]
+            )
+            due_s = max(stage.refused_s.setdefault(peer, now_s), task.declared_s) + self._move_s(
+                lacking
+            )
             if lacking < MOVE_BYTES_MIN or self._move_s(lacking) <= ahead_s or due_s <= now_s:
                 return number, number + 1
             self.retry_s = min(self.retry_s, due_s)

@@ -1,5 +1,5 @@
-"""Work goes where its data is: has `locality.py` choose for the leader's own slots and for peers that
-ask, and wakes those whose wait is over. Stages whose tasks read no large blob never come here.
+"""Work goes where its data is: has `locality.py` choose for the leader's own slots and for peers
+that ask, and wakes those whose wait is over. Stages whose tasks read no large blob never come here.
 """
 
 from __future__ import annotations
@@ -132,7 +132,11 @@ class Placement:
     def _choose(self, peer: PeerId, stage: int, queued: RangeSet, count: int) -> Choice | None:
         known, own = self._runner.store.stages[stage], self._runner.slots
         fits = known.options.fits
-        able = {each: steal.slots for each, steal in self.asked.items() if fits(frozenset(steal.tags), steal.memory_bytes)}
+        able = {
+            each: steal.slots
+            for each, steal in self.asked.items()
+            if fits(frozenset(steal.tags), steal.memory_bytes)
+        }
         if own.total and not own.draining and fits(own.tags, own.memory_bytes):
             able[self._scheduler.me] = own.total
         rounds = (queued.count - 1) // max(1, sum(able.values()) - able.get(peer, 0))
@@ -144,7 +148,11 @@ class Placement:
 
     def _task_s(self, stage: int) -> float:
         speculator = self._scheduler.speculator
-        return (speculator and speculator.typical_s(stage)) or self._runner.store.stages[stage].pace.per_task_s or 0.0
+        return (
+            (speculator and speculator.typical_s(stage))
+            or self._runner.store.stages[stage].pace.per_task_s
+            or 0.0
+        )
 
     def _release(self, stage: int) -> None:
         if stage not in self.locality:

@@ -83,11 +83,25 @@ class Reclaimer:
             stages = ((0, self._scheduler.ledger.next_stage),)
             slots = self._scheduler.runner.slots
             tags, memory_bytes = tuple(sorted(slots.tags)), slots.memory_bytes
-            steal = Steal(self._scheduler.job, self._epoch, slots.free, tags, stages, bare=True, memory_bytes=memory_bytes)
+            steal = Steal(
+                self._scheduler.job,
+                self._epoch,
+                slots.free,
+                tags,
+                stages,
+                bare=True,
+                memory_bytes=memory_bytes,
+            )
             try:
                 answer = await self._request(victim, steal, limits.STEAL_TIMEOUT_S)
                 return isinstance(answer, Give) and self._take(victim, answer)
-            except (TransportError, GridError, BadSignature, CodecError, trio.TooSlowError) as error:
+            except (
+                TransportError,
+                GridError,
+                BadSignature,
+                CodecError,
+                trio.TooSlowError,
+            ) as error:
                 log.debug("nothing to take back from %s: %s", victim.hex()[:8], error)
         return False
 

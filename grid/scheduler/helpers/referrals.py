@@ -44,7 +44,9 @@ class Referrals:
         else:
             self._holders.pop(peer, None)
 
-    def choose(self, thief: PeerId, now_s: float, allowed: Callable[[PeerId], bool] = lambda peer: True) -> tuple[PeerId, ...]:
+    def choose(
+        self, thief: PeerId, now_s: float, allowed: Callable[[PeerId], bool] = lambda peer: True
+    ) -> tuple[PeerId, ...]:
         """Return whom to ask. The others are for the case that the first has nothing."""
         own = int.from_bytes(thief[-8:], "big")
         found: list[tuple[float, PeerId]] = []

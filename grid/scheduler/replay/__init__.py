@@ -2,5 +2,6 @@
 place of its task.
 
 `replayer.py` does it for the scheduler; `matching.py` decides, without I/O, which recorded call the
-script's next call is. `output.py` and `files.py` do the like for what it prints and asks of grid://.
+script's next call is. `output.py` and `files.py` do the like for what it prints and asks of
+grid://.
 """

@@ -23,11 +23,17 @@ class Entry(NamedTuple):
     what: tuple[int, Where, bytes, int] | TaskFailed | None
 
     def part(self, lo: int, hi: int) -> Entry:
-        return Entry(self.stage, lo, hi, self.turn if self.turn < 0 else self.turn + lo - self.lo, self.what)
+        return Entry(
+            self.stage, lo, hi, self.turn if self.turn < 0 else self.turn + lo - self.lo, self.what
+        )
 
     def is_followed_by(self, other: Entry) -> bool:
         """Return whether the two are neighbours in one result."""
-        if (self.stage, self.hi) != (other.stage, other.lo) or isinstance(self.what, TaskFailed) or self.what != other.what:
+        if (
+            (self.stage, self.hi) != (other.stage, other.lo)
+            or isinstance(self.what, TaskFailed)
+            or self.what != other.what
+        ):
             return False
         return other.turn == (self.turn if self.turn < 0 else self.turn + self.hi - self.lo)
 
@@ -45,7 +51,10 @@ def known_count(record: StageRecord) -> int:
 
 def pieces(record: StageRecord, lo: int = 0, hi: int = limits.TASKS_MAX) -> list[Piece]:
     """Return the segments that hold any of [lo, hi), with what is left of voided ones."""
-    return [*record.segments.of(lo, hi), *(record.left_segments.of(lo, hi) if record.left_segments is not None else ())]
+    return [
+        *record.segments.of(lo, hi),
+        *(record.left_segments.of(lo, hi) if record.left_segments is not None else ()),
+    ]
 
 
 def entries(record: StageRecord, lo: int = 0, hi: int = limits.TASKS_MAX) -> list[Entry]:
@@ -54,9 +63,14 @@ def entries(record: StageRecord, lo: int = 0, hi: int = limits.TASKS_MAX) -> lis
     if record.left_results is not None:
         dones += record.left_results.of(lo, hi)
     stage = record.index
-    found = [Entry(stage, a, b, turn, (first, result, peer, us)) for a, b, first, result, peer, us, turn in dones]
+    found = [
+        Entry(stage, a, b, turn, (first, result, peer, us))
+        for a, b, first, result, peer, us, turn in dones
+    ]
     if record.lost is not None:
-        found += [Entry(stage, done.lo, done.hi, done.turn, None) for done in record.lost.of(lo, hi)]
+        found += [
+            Entry(stage, done.lo, done.hi, done.turn, None) for done in record.lost.of(lo, hi)
+        ]
     for a, b in record.failed.intersect(lo, hi) if record.failed else ():
         events = map(record.failures.__getitem__, range(a, b))
         found += [Entry(stage, event.index, event.index + 1, event.turn, event) for event in events]

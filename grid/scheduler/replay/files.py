@@ -1,7 +1,7 @@
 """What a script asks of grid:// is recorded, and answered from the record when it runs anew.
 
-Otherwise a replay would see other listings, find its own lock taken, and clear a folder again that its
-finished tasks have filled. Rules:
+Otherwise a replay would see other listings, find its own lock taken, and clear a folder again that
+its finished tasks have filled. Rules:
 - equal requests get their recorded answers in order; a change that is on record is not made again;
 - a change is made only when all that led to it is committed, and answered when it is itself;
 - a change that is not on record voids what the record says of its paths.
@@ -51,9 +51,14 @@ class RecordedFiles:
             self._recorded.setdefault((event.loop, event.request), deque()).append(event)
         self._named = {path for event in job_state.answers for path in event.paths}
         if self._bytes >= LISTINGS_BYTES_MAX:
-            recorder.tell("files", "the script runs again, and not all that it did in grid:// is on record: check its files")
+            recorder.tell(
+                "files",
+                "the script runs again, and not all that it did in grid:// is on record: check its files",
+            )
 
-    async def serve(self, post: Callable[[wire.ToChild], None], message: wire.Files, body: bytes) -> None:
+    async def serve(
+        self, post: Callable[[wire.ToChild], None], message: wire.Files, body: bytes
+    ) -> None:
         """Answer the script, unless another peer leads by then."""
         try:
             with contextlib.suppress(NotLeadingError):
@@ -67,11 +72,18 @@ class RecordedFiles:
             for event in self._recorded.pop(key):
                 if event.change and self._changed.isdisjoint(event.paths):
                     text = f"the script changed grid://{event.paths[0]} before its leader was lost, but not when it ran again"
-                    self._recorder.tell("files left", f"{text}: check that folder, and use the same names in each run")
+                    self._recorder.tell(
+                        "files left",
+                        f"{text}: check that folder, and use the same names in each run",
+                    )
         self._bytes = sum(map(_size, self._job_state.answers))
 
     async def _answer(self, body: bytes) -> str:
-        ask, exchange, request = self._data.files, self._data.exchange, file_requests.decoder.decode(body)
+        ask, exchange, request = (
+            self._data.files,
+            self._data.exchange,
+            file_requests.decoder.decode(body),
+        )
         assert ask is not None
         assert exchange is not None
         if not (paths := _paths(request)):
@@ -80,13 +92,17 @@ class RecordedFiles:
         if isinstance(request, file_requests.Write):
             digest = blake3(repr((paths, request.overwrite)).encode())
             staged = [name for _, name in request.files]
-            for path in staged if request.overwrite else ():  # a lock is the same whichever machine's name is in it
+            # a lock is the same whichever machine's name is in it
+            for path in staged if request.overwrite else ():
                 with exchange.open(path) as file:
-                    await trio.to_thread.run_sync(hash_into, digest, file, os.fstat(file.fileno()).st_size)
+                    await trio.to_thread.run_sync(
+                        hash_into, digest, file, os.fstat(file.fileno()).st_size
+                    )
         key = self.loop, digest.digest(DIGEST_BYTES)
         if self._recorded.get(key) and self._changed.isdisjoint(paths):
             event = self._recorded[key].popleft()
-            for path in staged:  # the script may read what it has written, though grid:// has freed that since
+            # the script may read what it has written, though grid:// has freed that since
+            for path in staged:
                 await self._data.take(path)
             return zlib.decompressobj().decompress(event.answer, frames.HEADER_BYTES_MAX).decode()
         if change := not isinstance(request, file_requests.List):

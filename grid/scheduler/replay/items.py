@@ -82,7 +82,9 @@ def _keys(item: bytes, areas: list[memoryview], flags: int, classes: bytes) -> K
 def _digest_alone(item: bytes, areas: list[memoryview], flags: int, classes: bytes) -> bytes:
     """Return the digest of the segment that `SegmentWriter.finish` would write for this item."""
     end = HEAD.size + CHUNK.size + BUFFER.size * len(areas) + len(classes) + len(item)
-    head = HEAD.pack(MAGIC, CALL, flags, 1, len(areas), len(classes)) + CHUNK.pack(len(item), 0, len(areas))
+    head = HEAD.pack(MAGIC, CALL, flags, 1, len(areas), len(classes)) + CHUNK.pack(
+        len(item), 0, len(areas)
+    )
     if not areas:
         return digest(b"".join((head, classes, item, bytes(-end % ALIGNMENT))))
     table: list[bytes] = []

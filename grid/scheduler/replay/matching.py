@@ -155,7 +155,9 @@ class RecordMatcher:
         piece = record.segments.starting(first) if record is not None else None
         return piece is not None and (piece.count, piece.digest) == (count, digest)
 
-    def segment(self, stage: int, first: int, count: int, digest: bytes, data: bytes | None) -> Verdict:
+    def segment(
+        self, stage: int, first: int, count: int, digest: bytes, data: bytes | None
+    ) -> Verdict:
         """Tasks [first, first + count) are declared. Return what is recorded of them; tasks not in
         `reuse` must run.
 
@@ -171,13 +173,21 @@ class RecordMatcher:
         if is_call:
             self._called.add(stage)
         if alike and not (is_call and self._looks_elsewhere(stage, first, end)):
-            return Verdict(True, self._take(stage, [(entry.lo, entry) for entry in known]), cancelled=cancelled)
+            return Verdict(
+                True, self._take(stage, [(entry.lo, entry) for entry in known]), cancelled=cancelled
+            )
         reuse: list[Reuse] = []
         keys = self._arguments.keys_of(count, digest, data) if is_call else None
         if keys is not None:
             reuse = self._take(stage, self._match(stage, first, keys))
-            own = sum(one.hi - one.lo for one in reuse if (one.result.stage, one.source_first) == (stage, one.lo))
-            if alike and own == sum(one.hi - one.lo for one in reuse) == sum(entry.hi - entry.lo for entry in known):
+            own = sum(
+                one.hi - one.lo
+                for one in reuse
+                if (one.result.stage, one.source_first) == (stage, one.lo)
+            )
+            if alike and own == sum(one.hi - one.lo for one in reuse) == sum(
+                entry.hi - entry.lo for entry in known
+            ):
                 return Verdict(True, reuse, cancelled=cancelled)
             unused = sum(entry.hi - entry.lo for entry in known if not self._is_used(entry))
             function, _, parent = self._kinds[stage]
@@ -194,20 +204,27 @@ class RecordMatcher:
 
     def _is_call(self, stage: int, count: int, data: bytes | None) -> bool:
         """Return whether the segment holds submitted calls, which may match elsewhere."""
-        return stage in self._kinds and not self._kinds[stage][1] and (kind_of(data) == CALL if data else count == 1)
+        return (
+            stage in self._kinds
+            and not self._kinds[stage][1]
+            and (kind_of(data) == CALL if data else count == 1)
+        )
 
     def _looks_elsewhere(self, stage: int, lo: int, hi: int) -> bool:
         """Return whether tasks lack a result of their own that an equal call elsewhere may have."""
         record = self._stages[stage]
         known = entries(record, lo, hi)
-        if any(map(self._is_used, known)) or (stage in self._strayed and self._strayed[stage].touches(lo, hi)):
+        if any(map(self._is_used, known)) or (
+            stage in self._strayed and self._strayed[stage].touches(lo, hi)
+        ):
             return True
         settled = sum(entry.hi - entry.lo for entry in known)
         if settled + sum(b - a for a, b in record.cancelled_ranges.intersect(lo, hi)) == hi - lo:
             return False
         function, _, parent = self._kinds[stage]
         return self._passed.get((function, parent), 0) > 0 or any(
-            known_count(self._stages[index]) > (self._used[index].count if index in self._used else 0)
+            known_count(self._stages[index])
+            > (self._used[index].count if index in self._used else 0)
             for index in self._siblings[function, False, parent]
             if index != stage
         )
@@ -222,8 +239,14 @@ class RecordMatcher:
         record = self._stages.get(stage)
         if record is None:
             return []
-        parts = RangeSet((max(lo, first), min(hi, first + count)) for lo, hi in equal if lo < first + count and first < hi)
-        reuse = self._take(stage, [(entry.lo, entry) for lo, hi in parts for entry in entries(record, lo, hi)])
+        parts = RangeSet(
+            (max(lo, first), min(hi, first + count))
+            for lo, hi in equal
+            if lo < first + count and first < hi
+        )
+        reuse = self._take(
+            stage, [(entry.lo, entry) for lo, hi in parts for entry in entries(record, lo, hi)]
+        )
         self._strike(record, first, first + count)
         return reuse
 
@@ -254,7 +277,11 @@ class RecordMatcher:
                 if piece.count == 1 or not isinstance(where, Stored):
                     continue
                 last = found[-1] if found else None
-                if last is not None and last.blob == where.blob and last.offset + last.size == where.offset:
+                if (
+                    last is not None
+                    and last.blob == where.blob
+                    and last.offset + last.size == where.offset
+                ):
                     found[-1] = msgspec.structs.replace(last, size=last.size + where.size)
                 else:
                     found.append(where)
@@ -277,7 +304,11 @@ class RecordMatcher:
                 if entry is None:
                     continue
             self._note(entry)
-            if run is not None and run[0] + run[1].hi - run[1].lo == task and run[1].is_followed_by(entry):
+            if (
+                run is not None
+                and run[0] + run[1].hi - run[1].lo == task
+                and run[1].is_followed_by(entry)
+            ):
                 run = (run[0], run[1]._replace(hi=entry.hi))
                 continue
             if run is not None:
@@ -304,7 +335,9 @@ class RecordMatcher:
         if pool is None:
             pool = self._pools[function, parent] = Pool(self._calls(function, parent))
         call = pool.take(keys, self._is_call_used)
-        return None if call is None else entries(self._stages[call.stage], call.task, call.task + 1)[0]
+        return (
+            None if call is None else entries(self._stages[call.stage], call.task, call.task + 1)[0]
+        )
 
     def _calls(self, function: bytes, parent: Parent) -> Iterator[tuple[Keys, Call]]:
         for index in self._siblings.get((function, False, parent), ()):
@@ -318,11 +351,15 @@ class RecordMatcher:
                             yield keys[task - piece.first], Call(turn, index, task)
 
     def _is_call_used(self, call: Call) -> bool:
-        return call.turn in self._used_turns or (call.stage in self._used and call.task in self._used[call.stage])
+        return call.turn in self._used_turns or (
+            call.stage in self._used and call.task in self._used[call.stage]
+        )
 
     def _is_used(self, entry: Entry) -> bool:
         """Return whether any of it was used."""
-        if entry.turn >= 0 and self._used_turns.touches(entry.turn, entry.turn + entry.hi - entry.lo):
+        if entry.turn >= 0 and self._used_turns.touches(
+            entry.turn, entry.turn + entry.hi - entry.lo
+        ):
             return True
         return entry.stage in self._used and self._used[entry.stage].touches(entry.lo, entry.hi)
 
@@ -345,9 +382,14 @@ class RecordMatcher:
                 reuse.append(Reuse(lo, hi, entry.what, entry.lo, failed_again))
             elif entry.what is not None and entry.what[1] is not None:
                 stored = self._blobs.get(entry.stage, {})
-                blobs = tuple((task - entry.lo, tuple(stored[task])) for task in among(stored, entry.lo, entry.hi))
+                blobs = tuple(
+                    (task - entry.lo, tuple(stored[task]))
+                    for task in among(stored, entry.lo, entry.hi)
+                )
                 result = RangeDone(entry.stage, entry.lo, entry.hi, *entry.what, entry.turn, blobs)
-                again = msgspec.structs.replace(result, stage=stage, lo=lo, hi=hi, first=result.first + lo - entry.lo)
+                again = msgspec.structs.replace(
+                    result, stage=stage, lo=lo, hi=hi, first=result.first + lo - entry.lo
+                )
                 reuse.append(Reuse(lo, hi, result, entry.lo, again))
         return reuse
 
@@ -355,7 +397,9 @@ class RecordMatcher:
         """Nobody waits any more for what is recorded of these tasks and was not used."""
         for entry in entries(record, lo, hi):
             if entry.turn >= 0:
-                self.order.strike_turns(self._used_turns.gaps(entry.turn, entry.turn + entry.hi - entry.lo))
+                self.order.strike_turns(
+                    self._used_turns.gaps(entry.turn, entry.turn + entry.hi - entry.lo)
+                )
 
 
 def _unmatched(record: StageRecord, lo: int, hi: int, reuse: list[Reuse]) -> Iterator[Piece]:
@@ -365,7 +409,14 @@ def _unmatched(record: StageRecord, lo: int, hi: int, reuse: list[Reuse]) -> Ite
     for one in reuse:
         open_.remove(one.lo, one.hi)
     for piece in pieces(record, lo, hi):
-        left = open_.intersect(max(lo, piece.lo), min(hi, piece.hi)) if piece.arguments is not None else ()
+        left = (
+            open_.intersect(max(lo, piece.lo), min(hi, piece.hi))
+            if piece.arguments is not None
+            else ()
+        )
         whats = [entry.what for a, b in left for entry in entries(record, a, b)]
-        if any(isinstance(what, TaskFailed) or (what is not None and what[1] is not None) for what in whats):
+        if any(
+            isinstance(what, TaskFailed) or (what is not None and what[1] is not None)
+            for what in whats
+        ):
             yield piece

@@ -15,7 +15,9 @@ from grid.protocol.ranges import Range
 class ReplayedOutput:
     """One stream of a restarted script."""
 
-    def __init__(self, length: int, released: Callable[[int, int], bytes], notes: Iterable[Range] = ()) -> None:
+    def __init__(
+        self, length: int, released: Callable[[int, int], bytes], notes: Iterable[Range] = ()
+    ) -> None:
         """length: how many bytes were shown. released(at, size): returns some of them. notes: the
         grid's own lines among them, which no replay writes again.
         """

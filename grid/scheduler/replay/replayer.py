@@ -79,7 +79,9 @@ class Recorded:
         self.cuts: list[cuts.StageCuts] = []
         """The places where the driver cut its maps into segments."""
         for index, stage in sorted(job_state.stages.items()):
-            if bare := RangeSet((done.lo, done.hi) for done in stage.results.all() if done.result is None):
+            if bare := RangeSet(
+                (done.lo, done.hi) for done in stage.results.all() if done.result is None
+            ):
                 self.bare[index] = bare
             counts = tuple(piece.count for piece in stage.segments.all())
             if stage.parent is None and counts and not stage.opened.submitted:
@@ -163,7 +165,9 @@ class Replayer:
         """Return whether the record says that the stage has ended with this total."""
         return self._totals.get(stage) == total
 
-    def declare(self, stage: StageState, lo: int, table: Table, data: bytes | None) -> list[TaskRange]:
+    def declare(
+        self, stage: StageState, lo: int, table: Table, data: bytes | None
+    ) -> list[TaskRange]:
         """A page is declared: settle what is recorded of it, and return what must run now."""
         at, offset = lo, 0
         differing: list[tuple[int, int]] = []  # (first, number in the table)
@@ -171,7 +175,11 @@ class Replayer:
         reuses: list[tuple[Reuse, bool]] = []
         cancelled: list[tuple[int, int]] = []
         for number, (count, size, digest) in enumerate(table):
-            piece = data[offset : offset + size] if data is not None and size <= limits.SEGMENT_INLINE_BYTES else None
+            piece = (
+                data[offset : offset + size]
+                if data is not None and size <= limits.SEGMENT_INLINE_BYTES
+                else None
+            )
             verdict = self._replay.segment(stage.index, at, count, digest[:DIGEST_BYTES], piece)
             if not verdict.same:
                 differing.append((at, number))
@@ -197,7 +205,9 @@ class Replayer:
         parts = [part for gap in stage.settled.gaps(lo, stage.declared) for part in busy.gaps(*gap)]
         works = [TaskRange(stage.index, *part) for part in parts]
         for part in parts:
-            for bare in self._bare[stage.index].intersect(*part) if stage.index in self._bare else ():
+            for bare in (
+                self._bare[stage.index].intersect(*part) if stage.index in self._bare else ()
+            ):
                 self._recorder.again(Redo(stage.index, *bare))
         if self._later is None:
             return [part for work in works for part in self._unclaimed(stage, work)]
@@ -212,7 +222,9 @@ class Replayer:
                 parts.remove(*part)
         return [TaskRange(work.stage, *part) for part in parts]
 
-    def _record(self, stage: int, differing: list[tuple[int, int]], table: Table, data: bytes | None) -> None:
+    def _record(
+        self, stage: int, differing: list[tuple[int, int]], table: Table, data: bytes | None
+    ) -> None:
         """Record the segments that differ from the record, neighbours together."""
         offsets = [0]
         for _, size, _ in table:
@@ -225,7 +237,12 @@ class Replayer:
             first, number = differing[start]
             last = differing[end - 1][1]
             run = table[number : last + 1]
-            self._recorder.segments(stage, first, run, data[offsets[number] : offsets[last + 1]] if data is not None else None)
+            self._recorder.segments(
+                stage,
+                first,
+                run,
+                data[offsets[number] : offsets[last + 1]] if data is not None else None,
+            )
             start = end
 
     # ---- taking from the record ----
@@ -233,7 +250,16 @@ class Replayer:
     def _take(self, stage: StageState, reuse: Reuse) -> None:
         result = reuse.result
         if isinstance(result, TaskFailed):
-            failure = wire.Failed(0, reuse.lo, result.kind, result.type_name, result.message, result.traceback, 0, False)
+            failure = wire.Failed(
+                0,
+                reuse.lo,
+                result.kind,
+                result.type_name,
+                result.message,
+                result.traceback,
+                0,
+                False,
+            )
             self._scheduler.recorded_failure(stage, failure, result.exception)
             return
         skip = reuse.source_first - result.first
@@ -242,23 +268,37 @@ class Replayer:
         elif self._copies is not None:
             self._recall_count += 1
             self._recalling[self._recall_count] = TaskRange(stage.index, reuse.lo, reuse.hi)
-            self._nursery.start_soon(self._recall, self._recall_count, stage, reuse, skip, result, self._copies)
+            self._nursery.start_soon(
+                self._recall, self._recall_count, stage, reuse, skip, result, self._copies
+            )
 
     async def _recall(
-        self, number: int, stage: StageState, reuse: Reuse, skip: int, result: RangeDone, copies: CopyManager
+        self,
+        number: int,
+        stage: StageState,
+        reuse: Reuse,
+        skip: int,
+        result: RangeDone,
+        copies: CopyManager,
     ) -> None:
         """Fetch a recorded result. If nobody holds it any more, or what it may name, the tasks run
         again.
         """
         body: Payload | None = None
         stored = [(at, blob) for at, blobs in result.blobs for blob in blobs]
-        needed = [blob for _, blob in stored if blob.size or (blob.blob_size and self._needs_discarded)]
+        needed = [
+            blob for _, blob in stored if blob.size or (blob.blob_size and self._needs_discarded)
+        ]
         for at, blob in stored:  # before the look at them, so that none is deleted after it
             self._counts.add(blob.blob, (stage.index, reuse.lo + at))
         try:
             async with self._recalls:
                 if all([await copies.has(blob) for blob in needed]):
-                    body = await copies.fetch(result.result) if isinstance(result.result, Stored) else result.result
+                    body = (
+                        await copies.fetch(result.result)
+                        if isinstance(result.result, Stored)
+                        else result.result
+                    )
         except Exception as error:  # the disk is full, say: making it again needs no less
             log.warning("a recorded result can't be had: %s", error)
         work = self._recalling.pop(number)
@@ -299,7 +339,9 @@ class Replayer:
         self._differs(one.stage, one.first, one.count, ranges)
         self._scheduler.run_again(TaskRange(one.stage.index, one.first, one.first + one.count))
 
-    def _differs(self, stage: StageState, first: int, count: int, equal: Sequence[tuple[int, int]]) -> None:
+    def _differs(
+        self, stage: StageState, first: int, count: int, equal: Sequence[tuple[int, int]]
+    ) -> None:
         for reuse in self._replay.compared(stage.index, first, count, equal):
             self._recorder.again(reuse.event)
             self._take(stage, reuse)
@@ -312,7 +354,10 @@ class Replayer:
         unused = self._replay.unused(cancelled)
         if unused:
             what = f"{unused} result{'s' * (unused != 1)} of before were of no use"
-            self._recorder.tell("calls", f"the script made other calls when it was run anew after its leader was lost: {what}")
+            self._recorder.tell(
+                "calls",
+                f"the script made other calls when it was run anew after its leader was lost: {what}",
+            )
 
     def stop(self) -> None:
         """The script makes a checkpoint, which drops the record."""
@@ -323,10 +368,15 @@ class Replayer:
 
     def _busy(self) -> list[TaskRange]:
         """Return the ranges whose results may yet come from the record."""
-        comparing = [TaskRange(one.stage.index, one.first, one.first + one.count) for one in self._comparing.values()]
+        comparing = [
+            TaskRange(one.stage.index, one.first, one.first + one.count)
+            for one in self._comparing.values()
+        ]
         return [*self._recalling.values(), *comparing]
 
-    def in_order(self, stage: int, lo: int, hi: int, item: Item) -> list[tuple[int, int, int, Item]]:
+    def in_order(
+        self, stage: int, lo: int, hi: int, item: Item
+    ) -> list[tuple[int, int, int, Item]]:
         """A result of an unordered stage is there: return what the driver may have now."""
         order = self._replay.order
         if order.over:
@@ -361,10 +411,16 @@ class Replayer:
     def sweep(self) -> None:
         """Called once per heartbeat: give up the recorded order if nothing comes in it."""
         order = self._replay.order
-        done = sum(stage.settled.count for stage in self._scheduler.ledger.stages) if order.held else -1
+        done = (
+            sum(stage.settled.count for stage in self._scheduler.ledger.stages)
+            if order.held
+            else -1
+        )
         seen = (self.frames, done)
         idle = not self._busy() and self._scheduler.unsettled == 0
-        self._quiet_sweeps = self._quiet_sweeps + 1 if seen == self._seen and idle and order.held else 0
+        self._quiet_sweeps = (
+            self._quiet_sweeps + 1 if seen == self._seen and idle and order.held else 0
+        )
         self._seen = seen
         if self._quiet_sweeps >= QUIET_SWEEPS_MAX:
             log.debug("the driver takes another course than before: results go to it as they come")

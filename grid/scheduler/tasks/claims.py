@@ -93,7 +93,10 @@ class ClaimTable:
         self._heard_s.pop(peer, None)
 
     def sweep(
-        self, missing: Mapping[int, Iterable[tuple[int, int]]], own: Mapping[int, RangeSet], now_s: float
+        self,
+        missing: Mapping[int, Iterable[tuple[int, int]]],
+        own: Mapping[int, RangeSet],
+        now_s: float,
     ) -> list[tuple[int, int, int]]:
         """Called once per heartbeat: return which missing tasks to queue again. own: the
         leader's."""

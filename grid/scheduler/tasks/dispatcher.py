@@ -81,7 +81,9 @@ class StageOwner(Protocol):
     def deliver(self, index: int, lo: int, hi: int, item: Item) -> None:
         """Tasks [lo, hi) are settled, and it is their turn."""
 
-    def compare(self, number: int, index: int, first: int, count: int, old: bytes, new: bytes) -> bool:
+    def compare(
+        self, number: int, index: int, first: int, count: int, old: bytes, new: bytes
+    ) -> bool:
         """Have it compare two segments. Return whether it can."""
 
     def relax(self) -> None:
@@ -129,7 +131,9 @@ class Dispatcher:
         self.will_read: Callable[[int, tuple[wire.Read, ...]], None] = lambda stage, reads: None
         self.need: Callable[[wire.Need, Callable[[wire.ToChild, Payload], None], bool], None]
         self.need = lambda request, post, nested: post(wire.Reply(request.id), b"")
-        """Answers a process that needs a feature. Without other peers there is nothing to wait for."""
+        """Answers a process that needs a feature. Without other peers there is nothing to wait
+        for.
+        """
         self.declared_listeners: list[Callable[[int], None]] = []
 
     def changed(self) -> None:
@@ -150,13 +154,17 @@ class Dispatcher:
         index: int | None = None,
         submitted: bool = False,
     ) -> StageState:
-        """Return a new stage, or the recorded one of this index, which goes on. submitted: it is no map."""
+        """Return a new stage, or the recorded one of this index, which goes on. submitted: it is no
+        map.
+        """
         size = payloads.size_of(function.body)
         stage = self.ledger.open_stage(name, ordered, options, function.same, size, parent, index)
         if index is None:
             self.recorder.stage(stage, submitted)
         self._owners[stage.index] = owner
-        self.runner.store.add_stage(stage.index, options, self.runner.store.add_function(function.digest, function.body))
+        self.runner.store.add_stage(
+            stage.index, options, self.runner.store.add_function(function.digest, function.body)
+        )
         self.changed()
         return stage
 
@@ -186,7 +194,10 @@ class Dispatcher:
             return
         total = payloads.size_of(body)
         data = body if isinstance(body, bytes) else None
-        if isinstance(body, bytes) and self._argument_memory + total > limits.ARGUMENT_MEMORY_BYTES_MAX:
+        if (
+            isinstance(body, bytes)
+            and self._argument_memory + total > limits.ARGUMENT_MEMORY_BYTES_MAX
+        ):
             body = FileSlice(self.spool.write("page", body), 0, total)
         offset = 0
         if isinstance(body, FileSlice):
@@ -202,22 +213,31 @@ class Dispatcher:
             self.argument_bytes += length
             digest = digests[number] if digests else b""
             blob = digest if length <= limits.SEGMENT_INLINE_BYTES else b""
-            self.runner.store.hold(stage.index, Segment(at, count, length, refs), piece, blob, digest=digest)
+            self.runner.store.hold(
+                stage.index, Segment(at, count, length, refs), piece, blob, digest=digest
+            )
             at += count
             offset += length
         if digests and declare is not None:
             works = declare(stage, lo, _table(pieces, digests), data)
             for listener in self.declared_listeners:
                 listener(stage.index)  # results that came too soon settle some of them
-            parts = [TaskRange(stage.index, *part) for work in works for part in stage.settled.gaps(work.lo, work.hi)]
+            parts = [
+                TaskRange(stage.index, *part)
+                for work in works
+                for part in stage.settled.gaps(work.lo, work.hi)
+            ]
             self.runner.push(parts, head=stage.parent is not None)
         else:
             self.runner.push([TaskRange(stage.index, lo, hi)], head=stage.parent is not None)
             if digests:  # a worker has begun meanwhile; what it says is heard after this call
                 self.recorder.segments(stage.index, lo, _table(pieces, digests), data)
             elif self.recorder.keeps and isinstance(body, FileSlice):
-                self.recorder.large_segment(stage.index, self.runner.store.stages[stage.index].held[lo])
-        if self.runner.queue or self.runner.fetches:  # Else this peer's workers have taken all, and helpers would ask in vain.
+                self.recorder.large_segment(
+                    stage.index, self.runner.store.stages[stage.index].held[lo]
+                )
+        # Else this peer's workers have taken all, and helpers would ask in vain.
+        if self.runner.queue or self.runner.fetches:
             self._worked()
         self.changed()
 
@@ -233,7 +253,9 @@ class Dispatcher:
         """A helper hands queued tasks back. Return how many of them are still to be done."""
         stage = self.ledger.stage(work.stage)
         if not 0 <= work.lo < work.hi <= stage.declared:
-            raise RefusedError(f"stage {work.stage} has {stage.declared} tasks, not [{work.lo}, {work.hi})")
+            raise RefusedError(
+                f"stage {work.stage} has {stage.declared} tasks, not [{work.lo}, {work.hi})"
+            )
         parts = [TaskRange(work.stage, *part) for part in stage.settled.gaps(work.lo, work.hi)]
         self.runner.push(parts, head=True)
         return sum(part.size for part in parts)
@@ -291,12 +313,16 @@ class Dispatcher:
         self.changed()
         return count
 
-    def _deliver(self, stage: StageState, new: list[tuple[int, int]], first: int, body: Payload) -> None:
+    def _deliver(
+        self, stage: StageState, new: list[tuple[int, int]], first: int, body: Payload
+    ) -> None:
         """Give results to the owner. What it does next enters the log after them."""
         for a, b in new:
             self._owners[stage.index].settle(stage, a, b, Item(body, a - first))
 
-    def recorded(self, stage: StageState, lo: int, hi: int, skip: int, body: Payload, peer: bytes) -> None:
+    def recorded(
+        self, stage: StageState, lo: int, hi: int, skip: int, body: Payload, peer: bytes
+    ) -> None:
         """Tasks [lo, hi) were done in an earlier epoch. Their results follow the first `skip`."""
         new = self.ledger.complete(stage.index, stage.function, lo, hi)
         if not new:
@@ -321,7 +347,9 @@ class Dispatcher:
         self._settled(stage, index, index + 1)
         self.changed()
 
-    def compare(self, number: int, stage: StageState, first: int, count: int, old: bytes, new: bytes) -> bool:
+    def compare(
+        self, number: int, stage: StageState, first: int, count: int, old: bytes, new: bytes
+    ) -> bool:
         """Have the stage's owner compare two segments. Return whether it can."""
         return self._owners[stage.index].compare(number, stage.index, first, count, old, new)
 
@@ -335,7 +363,9 @@ class Dispatcher:
         self.runner.push([TaskRange(work.stage, *part) for part in parts], head=first)
         self._worked()
 
-    def fail(self, peer: PeerId, index: int, function: bytes, failure: wire.Failed, exception: bytes) -> None:
+    def fail(
+        self, peer: PeerId, index: int, function: bytes, failure: wire.Failed, exception: bytes
+    ) -> None:
         """A task failed on a peer: run it again, or tell the stage's owner. Raises RefusedError."""
         stage = self.ledger.stage(index)
         self.tallies[peer].executed += 1
@@ -343,11 +373,15 @@ class Dispatcher:
         if again is None:
             return
         if again:
-            self.runner.store.stages[index].attempts[failure.index] = self.ledger.attempt(index, failure.index)
+            self.runner.store.stages[index].attempts[failure.index] = self.ledger.attempt(
+                index, failure.index
+            )
             self.runner.push([TaskRange(index, failure.index, failure.index + 1)], head=True)
             return
         self.recorder.failed(index, failure, exception, peer)
-        self._owners[index].settle(stage, failure.index, failure.index + 1, Item(None, 0, failure, exception))
+        self._owners[index].settle(
+            stage, failure.index, failure.index + 1, Item(None, 0, failure, exception)
+        )
         self._settled(stage, failure.index, failure.index + 1, peer)
         self.changed()
 
@@ -395,6 +429,8 @@ class Dispatcher:
         return self.ledger.unsettled
 
 
-def _table(pieces: list[tuple[int, int, tuple[bytes, ...]]], digests: list[bytes]) -> list[tuple[int, int, bytes]]:
+def _table(
+    pieces: list[tuple[int, int, tuple[bytes, ...]]], digests: list[bytes]
+) -> list[tuple[int, int, bytes]]:
     """Return (count, size, BLAKE3) for each segment."""
     return [(count, size, digest) for (count, size, _), digest in zip(pieces, digests, strict=True)]

@@ -1,8 +1,9 @@
 """What a leader lets a helper speak of: the tasks that it was granted, in any epoch.
 
 The leader knows its own grants. Those of other helpers and of earlier leaders are shown to it as
-chains (`grid.protocol.grant_chain`). Who has led is in the job's log. An earlier leader's word counts
-only for stages that the log had when this one took over: it can't grant itself later ones. No I/O.
+chains (`grid.protocol.grant_chain`). Who has led is in the job's log. An earlier leader's word
+counts only for stages that the log had when this one took over: it can't grant itself later ones.
+No I/O.
 """
 
 from __future__ import annotations
@@ -19,7 +20,9 @@ from grid.protocol.ranges import RangeSet
 from grid.protocol.signed import Signed
 
 UNPROVEN_HEARTBEATS_MAX: Final = 3
-"""Then a helper is told to drop what it has no grant for. Its chains may come late after a reconnection."""
+"""Then a helper is told to drop what it has no grant for. Its chains may come late after a
+reconnection.
+"""
 
 Held = Sequence[tuple[int, Ranges]]
 
@@ -43,11 +46,15 @@ class Granted(GrantTable):
         return 0 <= stage < self.recorded_stages and (link.signer, link.grant.epoch) in self.leaders
 
     def allows(self, peer: PeerId, stage: int, lo: int, hi: int) -> bool:
-        """Return whether the peer may speak of tasks [lo, hi). This one checked its grants as a helper."""
+        """Return whether the peer may speak of tasks [lo, hi). This one checked its grants as a
+        helper.
+        """
         return peer == self._me or self.covers(peer, stage, lo, hi)
 
     def sift(self, peer: PeerId, held: Held) -> tuple[Held, Held]:
-        """Return the claims of a heartbeat that count, and those to be dropped. Raises RefusedError."""
+        """Return the claims of a heartbeat that count, and those to be dropped. Raises
+        RefusedError.
+        """
         good: list[tuple[int, Ranges]] = []
         bad: list[tuple[int, Ranges]] = []
         for stage, ranges in dict(held).items():

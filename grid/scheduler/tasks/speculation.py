@@ -8,8 +8,8 @@ Rules, after MapReduce's backup tasks:
   may take longer than running them once more: the leader's own idle slots do so with those that
   would come last;
 - a task runs at two peers at most, and at the leader: two helpers may both still wait for the
-  arguments, which the leader has. One that waits for tasks of its own is never copied, nor one of an
-  impure stage;
+  arguments, which the leader has. One that waits for tasks of its own is never copied, nor one of
+  an impure stage;
 - the first result counts. The other peer hears so at its next heartbeat.
 """
 
@@ -54,7 +54,12 @@ class Speculator:
     """One job's. slots_of: how many tasks a peer runs at a time."""
 
     def __init__(
-        self, me: PeerId, ledger: Ledger, claims: ClaimTable, runner: TaskRunner, slots_of: Callable[[PeerId], int]
+        self,
+        me: PeerId,
+        ledger: Ledger,
+        claims: ClaimTable,
+        runner: TaskRunner,
+        slots_of: Callable[[PeerId], int],
     ) -> None:
         self._me = me
         self._ledger = ledger
@@ -83,7 +88,9 @@ class Speculator:
         stages = {stage.index: stage for stage in self._ledger.live if stage.options.pure}
         for index in [index for index in self._durations if index not in stages]:
             del self._durations[index]
-        late_s = {index: max(LATE_S, SLOWNESS * self._duration_s(index)) for index in self._durations}
+        late_s = {
+            index: max(LATE_S, SLOWNESS * self._duration_s(index)) for index in self._durations
+        }
         holdings = [(peer, self._claims.table(peer)) for peer in self._claims.peers()]
         holdings.append((self._me, self._runner.held()))
         since_s: dict[tuple[PeerId, int, int], float] = {}
@@ -94,7 +101,9 @@ class Speculator:
                 if index not in stages:
                     continue
                 running = ranges.count <= self._slots_of(peer)
-                for lo, hi in [(task, task + 1) for task in ranges.indexes()] if running else ranges:
+                for lo, hi in (
+                    [(task, task + 1) for task in ranges.indexes()] if running else ranges
+                ):
                     key = (peer, index, lo) if running else (peer, ALL, ALL)
                     since_s[key] = self._since_s.get(key, now_s)
                     if index in late_s and now_s - since_s[key] > late_s[index]:
@@ -103,8 +112,11 @@ class Speculator:
                             self._stalled.add(peer)
         self._since_s = since_s
         late = [each for each in sorted(late) if not self._runner.queue.count(each[2].stage)]
-        late = [each for each in late if each[2].lo < stages[each[2].stage].declared]  # a replay may not be so far yet
-        self._slow = self._slower_than_here([each for each in arrivals if each.work.stage in late_s])
+        # a replay may not be so far yet
+        late = [each for each in late if each[2].lo < stages[each[2].stage].declared]
+        self._slow = self._slower_than_here(
+            [each for each in arrivals if each.work.stage in late_s]
+        )
         never = self._never([table for _, table in holdings]) if late else {}
         for index, lo, hi in (each.work for each in arrivals if late):
             never[index].add(lo, hi)
@@ -123,9 +135,12 @@ class Speculator:
         """Whether there is anything to run a second time."""
         return bool(self._late or self._slow)
 
-    def _slower_than_here(self, arrivals: Sequence[Arrival]) -> list[tuple[float, PeerId, TaskRange]]:
+    def _slower_than_here(
+        self, arrivals: Sequence[Arrival]
+    ) -> list[tuple[float, PeerId, TaskRange]]:
         """Return results that take longer to get here than to make here, the last ones first."""
-        first = {each.work: each for each in reversed(arrivals)}  # two peers may be sending the same
+        # two peers may be sending the same
+        first = {each.work: each for each in reversed(arrivals)}
         slow = [each for each in first.values() if each.after_s > self._duration_s(each.work.stage)]
         mine, nothing = self._runner.held() if slow else {}, RangeSet()
         return [
@@ -136,7 +151,10 @@ class Speculator:
         ]
 
     def _held_twice(
-        self, late: Sequence[tuple[float, PeerId, TaskRange]], never: Mapping[int, RangeSet], arrivals: Sequence[Arrival]
+        self,
+        late: Sequence[tuple[float, PeerId, TaskRange]],
+        never: Mapping[int, RangeSet],
+        arrivals: Sequence[Arrival],
     ) -> Iterator[tuple[float, PeerId, TaskRange]]:
         """Yield late tasks that are not to be copied only because two helpers have them."""
         barred = self._never([])  # those that wait for tasks of their own
@@ -152,7 +170,9 @@ class Speculator:
                     yield since, peer, TaskRange(index, *rest)
 
     def _never(self, tables: Iterable[Mapping[int, RangeSet]]) -> defaultdict[int, RangeSet]:
-        """Return what is not to be copied: tasks that two peers have, or that wait for their own."""
+        """Return what is not to be copied: tasks that two peers have, or that wait for their
+        own.
+        """
         never: defaultdict[int, RangeSet] = defaultdict(RangeSet)
         seen: defaultdict[int, RangeSet] = defaultdict(RangeSet)
         for stage in self._ledger.live:
@@ -165,7 +185,9 @@ class Speculator:
                     seen[index].add(*part)
         return never
 
-    def copies(self, peer: PeerId, tags: frozenset[str], memory_bytes: int, slots: int) -> list[TaskRange]:
+    def copies(
+        self, peer: PeerId, tags: frozenset[str], memory_bytes: int, slots: int
+    ) -> list[TaskRange]:
         """Return late tasks for a peer with idle slots: one for each, or what it does in two
         heartbeats."""
         free = float(slots)
@@ -174,7 +196,11 @@ class Speculator:
             rest: list[tuple[float, PeerId, TaskRange]] = []
             for since_s, holder, (index, lo, hi) in waiting:
                 cut = lo
-                if free > 0 and holder != peer and self._ledger.stage(index).options.fits(tags, memory_bytes):
+                if (
+                    free > 0
+                    and holder != peer
+                    and self._ledger.stage(index).options.fits(tags, memory_bytes)
+                ):
                     per_slot = max(1.0, 2 * limits.HEARTBEAT_S / self._duration_s(index))
                     cut = min(hi, lo + max(1, int(free * per_slot)))
                     free -= (cut - lo) / per_slot

@@ -25,13 +25,17 @@ if TYPE_CHECKING:
 COUNTS, TRUST, RELIED = "verify counts", "verify trust", "verify relied "
 """Keys of notes in the log."""
 GROUPS_MAX: Final = 4096
-"""Groups of peers on whose agreement results were used. Beyond that, one peer of each stands for it."""
+"""Groups of peers on whose agreement results were used. Beyond that, one peer of each stands for
+it.
+"""
 TOLD_MAX: Final = 20
 """Lines about functions that one leader writes: a script may have thousands."""
 
 
 class Account:
-    """One job's. notes: of earlier leaders. names: what people call machines. fail: ends the job."""
+    """One job's. notes: of earlier leaders. names: what people call machines. fail: ends the
+    job.
+    """
 
     def __init__(
         self,
@@ -41,9 +45,15 @@ class Account:
         fail: Callable[[str], None],
     ) -> None:
         self.trust = codec.decode(notes[TRUST], Trust) if TRUST in notes else Trust()
-        self.counts = Counter(codec.decode(notes[COUNTS], dict[str, int]) if COUNTS in notes else {})
+        self.counts = Counter(
+            codec.decode(notes[COUNTS], dict[str, int]) if COUNTS in notes else {}
+        )
         self.failed = False
-        self._relied = {codec.decode(data, tuple[PeerId, ...]): None for key, data in notes.items() if key.startswith(RELIED)}
+        self._relied = {
+            codec.decode(data, tuple[PeerId, ...]): None
+            for key, data in notes.items()
+            if key.startswith(RELIED)
+        }
         self._saved = notes.get(TRUST, b"")
         self._told: set[str] = set()
         self._recorder = recorder
@@ -57,12 +67,16 @@ class Account:
             if ruling.basis is Basis.CONTRADICTED:
                 others = self._names(dict.fromkeys(vote.peer for vote, _ in ruling.dissent))
                 leader = f"{self._names(witnesses)}, which runs the script,"
-                self.fail(f"{leader} has another result for task {task} of {function} than {others}: check these machines")
+                self.fail(
+                    f"{leader} has another result for task {task} of {function} than {others}: check these machines"
+                )
                 return False
             self._rely(witnesses)
             if not ruling.witnesses[0].failed:
                 self.counts[ruling.basis.value] += 1
-                self.counts["outvoted"] += ruling.basis is Basis.AGREED and any(not vote.failed for vote, _ in ruling.dissent)
+                self.counts["outvoted"] += ruling.basis is Basis.AGREED and any(
+                    not vote.failed for vote, _ in ruling.dissent
+                )
             for vote, cause in ruling.dissent:
                 if vote.peer in liars:
                     what = f"{self._names([vote.peer])} returned a wrong result for task {task} of {function}"
@@ -82,22 +96,37 @@ class Account:
             self._relied[group] = None
             self._recorder.again(Noted(f"{RELIED}{len(self._relied)}", codec.encode(group)))
 
-    def _differs(self, function: str, task: int, peer: PeerId, cause: str, used: Sequence[PeerId], basis: Basis) -> None:
+    def _differs(
+        self,
+        function: str,
+        task: int,
+        peer: PeerId,
+        cause: str,
+        used: Sequence[PeerId],
+        basis: Basis,
+    ) -> None:
         if basis is Basis.VARIES and cause not in DOUBTS:
-            self.tell(f"varies {function}", f"results of {function} differ between machines and can't be verified: {cause}")
+            self.tell(
+                f"varies {function}",
+                f"results of {function} differ between machines and can't be verified: {cause}",
+            )
             return
         what = f"{self._names([peer])} has another result for task {task} of {function} than {self._names(used)}"
         why = f"which may be honest: {cause}" if cause else "for no reason that can be seen"
         if cause in DOUBTS and (peer,) in self._relied:
             again = "To check all, submit it again with --verify spot:100%"
-            self.fail(f"the job's output may be wrong: {what}, {why}. Earlier ones were used unchecked. {again}")
+            self.fail(
+                f"the job's output may be wrong: {what}, {why}. Earlier ones were used unchecked. {again}"
+            )
             return
         before = "; some earlier ones were used unchecked" * ((peer,) in self._relied)
         text = f"{what}, {why}. It isn't used, and the next ones are all checked{before}"
         self._recorder.tell(f"verify differs {peer.hex()} {cause} {bool(before)}", text)
 
     def tell(self, key: str, text: str, always: bool = False) -> None:
-        """Write a line to the script's stderr, once for each key. always: even after many other lines."""
+        """Write a line to the script's stderr, once for each key. always: even after many other
+        lines.
+        """
         if always or len(self._told) < TOLD_MAX:
             self._told.add(key)
             self._recorder.tell(f"verify {key}", text)
@@ -119,5 +148,8 @@ class Account:
 
     def describe(self) -> dict[str, Any]:
         """Return what `grid show --json` has under "verify", but for the mode."""
-        counts = {key: self.counts[key] for key in ("checked", "trusted", "own", "varying", "outvoted", "runs")}
+        counts = {
+            key: self.counts[key]
+            for key in ("checked", "trusted", "own", "varying", "outvoted", "runs")
+        }
         return {**counts, "quarantined": [peer.hex() for peer in self.trust.quarantined]}

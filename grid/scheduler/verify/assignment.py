@@ -1,7 +1,7 @@
 """Hands out the tasks of a job with `--verify`, and says so when there is nobody to check them.
 
-The leader gives out all work itself, a little at a time, and a peer's checks before new tasks: results
-wait for those. Helpers pass nothing on.
+The leader gives out all work itself, a little at a time, and a peer's checks before new tasks:
+results wait for those. Helpers pass nothing on.
 """
 
 from __future__ import annotations
@@ -26,15 +26,25 @@ if TYPE_CHECKING:
 GRANT_S: Final = 0.5
 """Work for each slot in one grant."""
 AHEAD_TASKS_MAX: Final = 2048
-"""With one helper. It makes tiny results faster than the leader hashes them, and its heartbeats queue behind them."""
+"""With one helper. It makes tiny results faster than the leader hashes them, and its heartbeats
+queue behind them.
+"""
 UNANSWERED_MAX: Final = 3
 """Requests for one check after which the user is told that it waits."""
 
 
 class Assignment:
-    """One job's. poke: has a helper ask for work. wait_s: how long the job may lack the machines."""
+    """One job's. poke: has a helper ask for work. wait_s: how long the job may lack the
+    machines.
+    """
 
-    def __init__(self, scheduler: Dispatcher, verifier: Verifier, poke: Callable[[PeerId], None], wait_s: float) -> None:
+    def __init__(
+        self,
+        scheduler: Dispatcher,
+        verifier: Verifier,
+        poke: Callable[[PeerId], None],
+        wait_s: float,
+    ) -> None:
         self.verifier = verifier
         self.lack = ""
         """Why tasks can't go on, if some can't."""
@@ -50,7 +60,11 @@ class Assignment:
 
     def waiting(self) -> list[TaskRange]:
         """Return the tasks whose results wait for a check."""
-        return [TaskRange(stage, *part) for stage, tasks in self._validator.open.items() for part in tasks]
+        return [
+            TaskRange(stage, *part)
+            for stage, tasks in self._validator.open.items()
+            for part in tasks
+        ]
 
     def _room(self, peer: PeerId, stage: int, slots: int) -> int:
         if not self.verifier.counts(peer):
@@ -61,14 +75,23 @@ class Assignment:
 
     def _choose_here(self, stage: int, count: int) -> Range | None:
         queued = self._queue.of(stage)
-        lo, hi = next((part for each in self._validator.open[stage] for part in queued.intersect(*each)), (0, 0))
+        lo, hi = next(
+            (part for each in self._validator.open[stage] for part in queued.intersect(*each)),
+            (0, 0),
+        )
         if lo == hi:
             lo, hi = next(iter(queued))
-            count = min(count, self._room(self._scheduler.me, stage, self._scheduler.runner.slots.total))
+            count = min(
+                count, self._room(self._scheduler.me, stage, self._scheduler.runner.slots.total)
+            )
         return (lo, min(hi, lo + count)) if count else None
 
-    async def give(self, granter: Granter, peer: PeerId, steal: Steal) -> tuple[Give, list[TaskRange]] | None:
-        """Return a grant for a helper that asks, and its ranges; None if there is nothing for it."""
+    async def give(
+        self, granter: Granter, peer: PeerId, steal: Steal
+    ) -> tuple[Give, list[TaskRange]] | None:
+        """Return a grant for a helper that asks, and its ranges; None if there is nothing for
+        it.
+        """
         works = self._take(peer, steal)
         found = await granter.give(peer, steal, works)
         for given in found[1] if found else ():
@@ -81,7 +104,10 @@ class Assignment:
         assert speculator is not None
         works: list[TaskRange] = []
         free = float(max(1, steal.slots))
-        for source, (stage, lo, hi) in [*((due, each) for each in due.ranges()), *self._new(peer, steal)][:STEAL_RANGES_MAX]:
+        for source, (stage, lo, hi) in [
+            *((due, each) for each in due.ranges()),
+            *self._new(peer, steal),
+        ][:STEAL_RANGES_MAX]:
             per_slot = max(1.0, GRANT_S / (speculator.typical_s(stage) or GRANT_S))
             if free > 0:
                 works.append(TaskRange(stage, lo, min(hi, lo + max(1, int(free * per_slot)))))
@@ -90,7 +116,11 @@ class Assignment:
         if not works:
             late = speculator.copies(peer, frozenset(steal.tags), steal.memory_bytes, steal.slots)
             late = [work for work in late if self._room(peer, work.stage, steal.slots)]
-            works = [TaskRange(stage, *part) for stage, lo, hi in late for part in self._validator.open[stage].gaps(lo, hi)]
+            works = [
+                TaskRange(stage, *part)
+                for stage, lo, hi in late
+                for part in self._validator.open[stage].gaps(lo, hi)
+            ]
         self._idle.pop(peer, None)
         if not works and len(self._idle) < limits.SEEKING_MAX:
             self._idle[peer] = steal
@@ -109,10 +139,18 @@ class Assignment:
 
     def _new(self, peer: PeerId, steal: Steal) -> Iterator[tuple[TaskQueue, TaskRange]]:
         for stage in self._queue.stages():
-            if self._scheduler.ledger.stage(stage).options.fits(frozenset(steal.tags), steal.memory_bytes):
+            if self._scheduler.ledger.stage(stage).options.fits(
+                frozenset(steal.tags), steal.memory_bytes
+            ):
                 ahead = AHEAD_TASKS_MAX - self._scheduler.claims.total(peer)
-                count = min(self._room(peer, stage, steal.slots), ahead, (self._queue.count(stage) + 1) // 2)
-                for lo, hi in (part for each in self._queue.of(stage) for part in self._validator.open[stage].gaps(*each)):
+                count = min(
+                    self._room(peer, stage, steal.slots), ahead, (self._queue.count(stage) + 1) // 2
+                )
+                for lo, hi in (
+                    part
+                    for each in self._queue.of(stage)
+                    for part in self._validator.open[stage].gaps(*each)
+                ):
                     if count <= 0:
                         break
                     yield self._queue, TaskRange(stage, lo, min(hi, lo + count))
@@ -139,7 +177,9 @@ class Assignment:
         elif now_s - self._lack_since_s > self._wait_s:
             self.verifier.account.fail(f"{self.lack}. Have one join, or submit with --verify none")
         elif now_s - self._lack_since_s > PATIENCE_S:
-            self.verifier.account.tell(self.lack, f"{self.lack}; waiting up to {self._wait_s:g} s for one")
+            self.verifier.account.tell(
+                self.lack, f"{self.lack}; waiting up to {self._wait_s:g} s for one"
+            )
 
     def _lacks(self) -> Iterator[str]:
         for stage in list(self._scheduler.ledger.live):
@@ -153,7 +193,10 @@ class Assignment:
             elif able == {} and self.verifier.account.trust.quarantined:
                 yield f"tasks of {stage.name} need a machine that isn't quarantined"
             elif any(len(each.asked) > UNANSWERED_MAX for each in ballots):
-                self.verifier.account.tell(f"late {stage.name}", f"some results of {stage.name} are still waiting for a check")
+                self.verifier.account.tell(
+                    f"late {stage.name}",
+                    f"some results of {stage.name} are still waiting for a check",
+                )
 
 
 class _OwnQueue(TaskQueue):

@@ -47,7 +47,9 @@ Atom = tuple[int, bytes]
 
 
 def explain(right: bytes, other: bytes) -> str:
-    """Return how an honest machine may have made `other` instead of `right`; "" if there is no way."""
+    """Return how an honest machine may have made `other` instead of `right`; "" if there is no
+    way.
+    """
     if right[FLAGS_AT] & HAS_REFS:
         return FILES  # only their hashes are here
     try:
@@ -73,8 +75,14 @@ def explain(right: bytes, other: bytes) -> str:
     pairs = [(a, b) for a, b in zip(ours, theirs, strict=True) if a != b]
     if all(_is_close(a, b) for a, b in pairs):
         return ROUNDING
-    floats = (_FLOAT, *_BYTES) if any(code in _TEXT and text in _FLOAT_TYPES for code, text in ours) else (_FLOAT,)
-    alike = all(code == other and code in floats and len(a) == len(b) for (code, a), (other, b) in pairs)
+    floats = (
+        (_FLOAT, *_BYTES)
+        if any(code in _TEXT and text in _FLOAT_TYPES for code, text in ours)
+        else (_FLOAT,)
+    )
+    alike = all(
+        code == other and code in floats and len(a) == len(b) for (code, a), (other, b) in pairs
+    )
     return DRIFT if alike and right[FLAGS_AT] & NUMERIC else ""
 
 
@@ -94,7 +102,12 @@ def _atoms(segment: bytes) -> tuple[list[Atom], list[bytes]]:
             return atoms, gets
         code = segment[at]
         start = at + 1 + _COUNTED.get(code, 0)
-        at = start + int.from_bytes(segment[at + 1 : start], "little") + _FIXED.get(code, 0) + _SKIPPED.get(code, 0)
+        at = (
+            start
+            + int.from_bytes(segment[at + 1 : start], "little")
+            + _FIXED.get(code, 0)
+            + _SKIPPED.get(code, 0)
+        )
         if code in _GETS:
             gets.append(segment[start:at])
         elif code in _FIXED or code in _COUNTED:
@@ -107,7 +120,11 @@ def _is_close(ours: Atom, theirs: Atom) -> bool:
     if code in _TEXT and other in _TEXT:
         x, y = _DECIMAL.split(a, SAMPLES_MAX), _DECIMAL.split(b, SAMPLES_MAX)
         words = slice(0, 2 * SAMPLES_MAX, 2)
-        return len(x) == len(y) and x[words] == y[words] and _are_close([*map(float, x[1::2])], [*map(float, y[1::2])])
+        return (
+            len(x) == len(y)
+            and x[words] == y[words]
+            and _are_close([*map(float, x[1::2])], [*map(float, y[1::2])])
+        )
     if code != other or len(a) != len(b):
         return False
     if code == _FLOAT and len(a) == _FIXED[_FLOAT]:
@@ -117,11 +134,15 @@ def _is_close(ours: Atom, theirs: Atom) -> bool:
         if len(a) % size == 0:
             places = range(0, len(a), size * (1 + len(a) // size // SAMPLES_MAX))
             u, v = ([struct.unpack_from(kind, data, at)[0] for at in places] for data in (a, b))
-            if any(abs(number) > 1e-30 for number in u + v) and _are_close(u, v):  # integers read as next to nothing
+            # integers read as next to nothing
+            if any(abs(number) > 1e-30 for number in u + v) and _are_close(u, v):
                 return True
     return False
 
 
 def _are_close(ours: Sequence[float], theirs: Sequence[float]) -> bool:
     margin = ABSOLUTE + RELATIVE * max(filter(math.isfinite, map(abs, ours)), default=0.0)
-    return all(a == b or abs(a - b) <= margin or (math.isnan(a) and math.isnan(b)) for a, b in zip(ours, theirs, strict=True))
+    return all(
+        a == b or abs(a - b) <= margin or (math.isnan(a) and math.isnan(b))
+        for a, b in zip(ours, theirs, strict=True)
+    )

@@ -1,8 +1,8 @@
 """Holds a peer's results back until the checks around them have passed.
 
 A liar is caught some results after it has begun to lie. What is still held then can be done again;
-what the script has seen can't. So a result waits for the checks of all that came before it or with it,
-and for a short while also for those of the next ones. No I/O.
+what the script has seen can't. So a result waits for the checks of all that came before it or with
+it, and for a short while also for those of the next ones. No I/O.
 """
 
 from __future__ import annotations
@@ -41,12 +41,15 @@ class Ballot:
 
 
 class Escrow:
-    """One peer's results in one stage, in the order in which they came. `count`: how many have come."""
+    """One peer's results in one stage, in the order in which they came. `count`: how many have
+    come.
+    """
 
     def __init__(self) -> None:
         self.count = 0
         self._unchecked: deque[Ballot] = deque()
-        self._held: deque[tuple[Ballot, int, float]] = deque()  # each with the end of its batch, and of its wait
+        # each with the end of its batch, and of its wait
+        self._held: deque[tuple[Ballot, int, float]] = deque()
 
     def add(self, batch: Sequence[Ballot], now_s: float) -> None:
         """Take results that have come together."""
@@ -57,8 +60,9 @@ class Escrow:
             self._held.append((ballot, self.count, now_s + LAG_S))
 
     def release(self, lag: int, now_s: float, disputed: bool) -> Iterator[Ballot]:
-        """Yield those that have waited enough. lag: for so many later results; 0 if no more are to be
-        expected. disputed: the peer may be about to be caught."""
+        """Yield those that have waited enough. lag: for so many later results; 0 if no more are to
+        be expected. disputed: the peer may be about to be caught.
+        """
         while self._unchecked and (self._unchecked[0].ruling or not self._unchecked[0].held):
             self._unchecked.popleft()
         checked = self.count - len(self._unchecked)

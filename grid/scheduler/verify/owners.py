@@ -16,7 +16,8 @@ class Owners:
 
     def __init__(self, trusted: Container[bytes]) -> None:
         self._trusted = trusted
-        self._counted: dict[bytes, bytes] = {}  # so that one owner's machines are one, whoever let them in
+        # so that one owner's machines are one, whoever let them in
+        self._counted: dict[bytes, bytes] = {}
 
     def of(self, chain: Chain) -> bytes:
         """Return the owner that the machine with this verified chain counts as."""
@@ -26,4 +27,6 @@ class Owners:
                 if certificate.roles & Role.ADMIN or certificate.owner in self._trusted:
                     break
                 first = certificate
-        return self._counted.setdefault(chain[-1].owner, self._counted.setdefault(first.owner, first.owner))
+        return self._counted.setdefault(
+            chain[-1].owner, self._counted.setdefault(first.owner, first.owner)
+        )

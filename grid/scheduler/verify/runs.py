@@ -1,5 +1,5 @@
-"""Turns what a peer reports into votes, and the votes that have won back into results. No I/O but to
-read results.
+"""Turns what a peer reports into votes, and the votes that have won back into results. No I/O but
+to read results.
 
 The leader hashes the very bytes that it will deliver; a helper's signature has to fit those hashes.
 """
@@ -37,12 +37,22 @@ class Run(NamedTuple):
 def vote_of(peer: PeerId, owner: bytes, hash_: bytes, run: Run) -> Vote:
     """Return the vote for a result."""
     flags = result_hashes.flags_of(run.body)
-    return Vote(peer, owner, hash_, run, probed=bool(flags & PROBED), reads=flags & sum(READS), local=bool(flags & LOCAL))
+    return Vote(
+        peer,
+        owner,
+        hash_,
+        run,
+        probed=bool(flags & PROBED),
+        reads=flags & sum(READS),
+        local=bool(flags & LOCAL),
+    )
 
 
 def vote_of_failure(peer: PeerId, owner: bytes, failure: wire.Failed, exception: bytes) -> Vote:
     """Return the vote for a failure. Its traceback names paths of its machine, and is only text."""
-    hash_ = blake3(codec.encode((failure.kind, failure.type_name, failure.message, exception))).digest()
+    hash_ = blake3(
+        codec.encode((failure.kind, failure.type_name, failure.message, exception))
+    ).digest()
     return Vote(peer, owner, hash_, Run(exception, failure.elapsed_us, None, failure), failed=True)
 
 
@@ -68,7 +78,9 @@ class Batch(msgspec.Struct):
 
 
 def batches(decisions: Sequence[Decision]) -> Iterator[Batch]:
-    """Yield the results that count, those together that came so: the log has an event for each batch."""
+    """Yield the results that count, those together that came so: the log has an event for each
+    batch.
+    """
     receipt = None
     groups: list[tuple[Batch, list[bytes]]] = []
     for task, ruling, _, _ in decisions:
@@ -76,12 +88,20 @@ def batches(decisions: Sequence[Decision]) -> Iterator[Batch]:
         if vote.failed:
             continue
         pickles = result_hashes.plain(vote.item.body)[:1]
-        if pickles and groups and groups[-1][1] and groups[-1][0].hi == task and vote.item.receipt is receipt:
+        if (
+            pickles
+            and groups
+            and groups[-1][1]
+            and groups[-1][0].hi == task
+            and vote.item.receipt is receipt
+        ):
             batch, earlier = groups[-1]
             batch.hi, batch.elapsed_us = task + 1, batch.elapsed_us + vote.item.elapsed_us
             earlier += pickles
         else:
-            groups.append((Batch(vote.peer, task, task + 1, vote.item.body, vote.item.elapsed_us), pickles))
+            groups.append(
+                (Batch(vote.peer, task, task + 1, vote.item.body, vote.item.elapsed_us), pickles)
+            )
         receipt = vote.item.receipt
     for batch, pickles in groups:
         if pickles:

@@ -18,12 +18,16 @@ class Trust(msgspec.Struct, array_like=True):
     streaks: dict[PeerId, int] = {}
     """Valid results in a row, up to the mode's probation."""
     watched: dict[int, list[PeerId]] = {}
-    """By stage: peers whose results have differed honestly. All of theirs in that stage are checked."""
+    """By stage: peers whose results have differed honestly. All of theirs in that stage are
+    checked.
+    """
     quarantined: list[PeerId] = []
 
     def trusts(self, peer: PeerId, stage: int, mode: Mode) -> bool:
         """Return whether a sample of the peer's results is enough."""
-        return self.streaks.get(peer, 0) >= mode.probation and peer not in self.watched.get(stage, ())
+        return self.streaks.get(peer, 0) >= mode.probation and peer not in self.watched.get(
+            stage, ()
+        )
 
     def learn(self, stage: int, ruling: Ruling, mode: Mode) -> list[PeerId]:
         """Take a ruling into account. Return who is quarantined for it."""
@@ -36,6 +40,8 @@ class Trust(msgspec.Struct, array_like=True):
                 self.streaks[vote.peer] = mode.probation - TRUST_RESULTS
                 if ruling.proven and not cause and vote.peer not in self.quarantined:
                     self.quarantined.append(vote.peer)
-            elif not (cause == FAILS and vote.failed) and vote.peer not in self.watched.setdefault(stage, []):
+            elif not (cause == FAILS and vote.failed) and vote.peer not in self.watched.setdefault(
+                stage, []
+            ):
                 self.watched[stage].append(vote.peer)
         return self.quarantined[known:]

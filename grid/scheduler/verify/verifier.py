@@ -56,7 +56,12 @@ class Verifier:
     """One job's. helpers: the last request of each peer that can run it."""
 
     def __init__(
-        self, mode: Mode, scheduler: Dispatcher, members: Members, account: Account, helpers: Mapping[PeerId, Steal]
+        self,
+        mode: Mode,
+        scheduler: Dispatcher,
+        members: Members,
+        account: Account,
+        helpers: Mapping[PeerId, Steal],
     ) -> None:
         self.account = account
         self.nesting: set[int] = set()
@@ -65,7 +70,9 @@ class Verifier:
         self.on_change: Callable[[], None] = lambda: None
         self._began_s = trio.current_time()
         rng = random.Random(secrets.randbits(128))
-        self.validator = Validator(mode, scheduler.me, account.trust, rng, runs.explain, self._began_s)
+        self.validator = Validator(
+            mode, scheduler.me, account.trust, rng, runs.explain, self._began_s
+        )
         self._scheduler = scheduler
         self._members = members
         self._helpers = helpers
@@ -99,39 +106,68 @@ class Verifier:
         if stage.index in self.nesting:
             return "make calls of their own"
         varies = self.validator.varies(stage.index) and not self.validator.mode.is_spot
-        return "have results that vary" if varies and any(map(self.is_own, self.conditions(stage).able)) else ""
+        return (
+            "have results that vary"
+            if varies and any(map(self.is_own, self.conditions(stage).able))
+            else ""
+        )
 
     def conditions(self, stage: StageState) -> Conditions:
         """Return who can run the stage now, and how long its tasks take."""
         scheduler, fits, now_s = self._scheduler, stage.options.fits, trio.current_time()
-        peers = [peer for peer, steal in self._helpers.items() if fits(frozenset(steal.tags), steal.memory_bytes)]
+        peers = [
+            peer
+            for peer, steal in self._helpers.items()
+            if fits(frozenset(steal.tags), steal.memory_bytes)
+        ]
         slots = scheduler.runner.slots
         if slots.total and not slots.draining and fits(slots.tags, slots.memory_bytes):
             peers.append(scheduler.me)
         task_s = scheduler.speculator.typical_s(stage.index) if scheduler.speculator else 0.0
         able = {peer: owner for peer in peers if (owner := self._owner_of(peer))}
         queued = scheduler.runner.queue.count(stage.index) > 0
-        return Conditions(able, min(task_s, now_s - self._began_s), now_s, queued)  # a liar names any duration
+        # a liar names any duration
+        return Conditions(able, min(task_s, now_s - self._began_s), now_s, queued)
 
     # ---- runs ----
 
     def result(
-        self, peer: PeerId, function: bytes, work: TaskRange, body: Payload, elapsed_us: int, signed: Sequence[bytes] = ()
+        self,
+        peer: PeerId,
+        function: bytes,
+        work: TaskRange,
+        body: Payload,
+        elapsed_us: int,
+        signed: Sequence[bytes] = (),
     ) -> None:
-        """A peer has run these tasks. signed: a helper's key and signature. Raises RefusedError, OSError."""
+        """A peer has run these tasks. signed: a helper's key and signature. Raises RefusedError,
+        OSError.
+        """
         stage = self._stage(function, work)
         bodies = result_hashes.split(body, work.size)
         if not (gaps := stage.settled.gaps(work.lo, work.hi)):
             payloads.release(body)
             return
         hashes = [result_hashes.hash_of(each) for each in bodies]
-        receipt = Receipt(self._scheduler.job, work.stage, function, self._segment(work, gaps[0][0]), work.lo, b"".join(hashes))
+        receipt = Receipt(
+            self._scheduler.job,
+            work.stage,
+            function,
+            self._segment(work, gaps[0][0]),
+            work.lo,
+            b"".join(hashes),
+        )
         proof = self._signed(peer, receipt, signed)
         owner, each_us = self._owner_of(peer), max(0, elapsed_us) // work.size
         if self._scheduler.speculator is not None:
             self._scheduler.speculator.finished(peer, work.stage, work.size, elapsed_us)
         votes = {
-            task: runs.vote_of(peer, owner, hashes[task - work.lo], runs.Run(bodies[task - work.lo], each_us, proof))
+            task: runs.vote_of(
+                peer,
+                owner,
+                hashes[task - work.lo],
+                runs.Run(bodies[task - work.lo], each_us, proof),
+            )
             for gap in gaps
             for task in range(*gap)
         }
@@ -140,15 +176,31 @@ class Verifier:
     def own_result(self, work: TaskRange, body: Payload, elapsed_us: int) -> None:
         """A worker of this peer has run these tasks."""
         try:
-            self.result(self._scheduler.me, self._scheduler.ledger.stage(work.stage).function, work, body, elapsed_us)
+            self.result(
+                self._scheduler.me,
+                self._scheduler.ledger.stage(work.stage).function,
+                work,
+                body,
+                elapsed_us,
+            )
         except RefusedError as error:
             self.account.fail(f"a worker broke the protocol: {error}")
 
-    def failure(self, peer: PeerId, index: int, function: bytes, failure: wire.Failed, exception: bytes) -> None:
+    def failure(
+        self, peer: PeerId, index: int, function: bytes, failure: wire.Failed, exception: bytes
+    ) -> None:
         """A task has failed on a peer. Raises RefusedError."""
         stage = self._stage(function, TaskRange(index, failure.index, failure.index + 1))
         if failure.index not in stage.settled:
-            self._take(peer, stage, {failure.index: runs.vote_of_failure(peer, self._owner_of(peer), failure, exception)})
+            self._take(
+                peer,
+                stage,
+                {
+                    failure.index: runs.vote_of_failure(
+                        peer, self._owner_of(peer), failure, exception
+                    )
+                },
+            )
 
     def _stage(self, function: bytes, work: TaskRange) -> StageState:
         stage = self._scheduler.ledger.stage(work.stage)
@@ -187,9 +239,15 @@ class Verifier:
             where = "they run unchecked, only on your machines and on the one that runs the script"
             self.account.tell(f"own {stage.name}", f"tasks of {stage.name} {why}: {where}")
             self._close(stage.index, [task for task in votes if task in ballots])
-            decisions = [Decision(task, Ruling(Basis.OWN, [vote]), [vote]) for task, vote in votes.items()]
-        kept = {decision.task for decision in decisions if votes.get(decision.task) in decision.votes}
-        kept.update(task for task, vote in votes.items() if task in ballots and vote in ballots[task].votes)
+            decisions = [
+                Decision(task, Ruling(Basis.OWN, [vote]), [vote]) for task, vote in votes.items()
+            ]
+        kept = {
+            decision.task for decision in decisions if votes.get(decision.task) in decision.votes
+        }
+        kept.update(
+            task for task, vote in votes.items() if task in ballots and vote in ballots[task].votes
+        )
         _release(vote for task, vote in votes.items() if task not in kept)
         self._settle(stage, decisions)
         self.on_change()
@@ -207,31 +265,53 @@ class Verifier:
             return
         for batch in runs.batches(decisions):
             scheduler.runner.queue.remove(stage.index, batch.lo, batch.hi)
-            scheduler.tallies[batch.peer].executed -= batch.hi - batch.lo  # they were counted when they came
+            # they were counted when they came
+            scheduler.tallies[batch.peer].executed -= batch.hi - batch.lo
             place = stage.index, stage.function, batch.lo, batch.hi, batch.lo
             scheduler.complete(batch.peer, *place, batch.body, batch.elapsed_us)
         for task, ruling, _, _ in decisions:
             if (vote := ruling.witnesses[0]).failed:
                 scheduler.runner.queue.remove(stage.index, task, task + 1)
                 scheduler.tallies[vote.peer].executed -= 1
-                believed = ruling.basis is Basis.AGREED or self.is_own(vote.peer)  # else its text will do
-                scheduler.fail(vote.peer, stage.index, stage.function, vote.item.failure, vote.item.body if believed else b"")
+                # else its text will do
+                believed = ruling.basis is Basis.AGREED or self.is_own(vote.peer)
+                scheduler.fail(
+                    vote.peer,
+                    stage.index,
+                    stage.function,
+                    vote.item.failure,
+                    vote.item.body if believed else b"",
+                )
 
     def _accuse(self, decision: Decision) -> None:
-        """Tell the grid of liars, if this peer has seen for itself, and with its owner's own script."""
+        """Tell the grid of liars, if this peer has seen for itself, and with its owner's own
+        script.
+        """
         me, witnesses = self._scheduler.me, decision.ruling.witnesses
         for vote, cause in decision.ruling.dissent:
-            if vote.peer in decision.liars and not cause and witnesses[0].peer == me and self._known[me] == self._members.owner:
-                self._members.accuse(decision.task, (vote.item.receipt, witnesses[0].item.receipt, witnesses[1].item.receipt))
+            if (
+                vote.peer in decision.liars
+                and not cause
+                and witnesses[0].peer == me
+                and self._known[me] == self._members.owner
+            ):
+                self._members.accuse(
+                    decision.task,
+                    (vote.item.receipt, witnesses[0].item.receipt, witnesses[1].item.receipt),
+                )
 
     def _close(self, stage: int, tasks: Iterable[int]) -> None:
         for task in list(tasks):
             _release(self.validator.close(stage, task))
 
     def sweep(self) -> None:
-        """Called once per heartbeat: see to ballots that are cancelled, late or without a checker."""
+        """Called once per heartbeat: see to ballots that are cancelled, late or without a
+        checker.
+        """
         ledger, trust = self._scheduler.ledger, self.account.trust
-        trust.quarantined += [peer for peer in trust.streaks if peer not in trust.quarantined and self.is_barred(peer)]
+        trust.quarantined += [
+            peer for peer in trust.streaks if peer not in trust.quarantined and self.is_barred(peer)
+        ]
         for index, ballots in list(self.validator.ballots.items()):
             if index not in ledger or (stage := ledger.stage(index)).complete:
                 self._close(index, ballots)

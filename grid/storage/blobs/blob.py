@@ -22,7 +22,9 @@ SMALL_BYTES_MAX = 64 << 10
 HASH_LIST_SUFFIX = b"#"
 """Reading a blob's id with this suffix returns the BLAKE3 of its chunks, 32 bytes each."""
 CHECKED_SUFFIX = b"!"
-"""Reading a blob's id with this suffix returns its bytes, which the holder checks (`checked.py`)."""
+"""Reading a blob's id with this suffix returns its bytes, which the holder checks
+(`checked.py`).
+"""
 HASH_LIST_CHUNKS_MAX = 8192
 """Chunk hashes in one such read: 256 KiB."""
 PARALLEL_HASH_BYTES_MIN = 1 << 20
@@ -51,12 +53,16 @@ class BlobUnavailable(Exception):
         self.blob = blob
         self.tried = dict(tried)
         reasons = "; ".join(f"{peer.hex()[:12]}: {why}" for peer, why in self.tried.items())
-        super().__init__(f"blob {blob.hex()[:12]} is nowhere to be had ({reasons or 'no holder is known'})")
+        super().__init__(
+            f"blob {blob.hex()[:12]} is nowhere to be had ({reasons or 'no holder is known'})"
+        )
 
 
 def blob_id(*buffers: Buffer) -> BlobId:
     """Name of the concatenation of `buffers`."""
-    hasher = blake3(max_threads=blake3.AUTO if total_bytes(buffers) >= PARALLEL_HASH_BYTES_MIN else 1)
+    hasher = blake3(
+        max_threads=blake3.AUTO if total_bytes(buffers) >= PARALLEL_HASH_BYTES_MIN else 1
+    )
     for buffer in buffers:
         hasher.update(buffer)
     return BlobId(hasher.digest())

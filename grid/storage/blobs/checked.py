@@ -48,13 +48,17 @@ class CheckedReads:
         if size <= SMALL_BYTES_MAX and (data := self._store.read_now(blob)) is not None:
             return data[offset : offset + length]
         checksums = await self._checksums_of(blob, size)
-        return await self._store.from_file(blob, partial(_read_checked, checksums), size, offset, length)
+        return await self._store.from_file(
+            blob, partial(_read_checked, checksums), size, offset, length
+        )
 
     async def _checksums_of(self, blob: BlobId, size: int) -> bytes:
         async with self._locks.setdefault(blob, trio.Lock()):
             checksums = self._checksums.get(blob)
             if checksums is None:
-                checksums = self._checksums[blob] = await self._store.from_file(blob, partial(_scan, blob), size)
+                checksums = self._checksums[blob] = await self._store.from_file(
+                    blob, partial(_scan, blob), size
+                )
                 self._kept_bytes += len(checksums)
             self._checksums.move_to_end(blob)
             while self._kept_bytes > KEPT_BYTES_MAX or len(self._checksums) > KEPT_BLOBS_MAX:
@@ -64,7 +68,10 @@ class CheckedReads:
 
 def _sum_blocks(data: bytes) -> bytes:
     view = memoryview(data)
-    return b"".join(blake3(view[at : at + BLOCK_BYTES]).digest(CHECKSUM_BYTES) for at in range(0, len(view), BLOCK_BYTES))
+    return b"".join(
+        blake3(view[at : at + BLOCK_BYTES]).digest(CHECKSUM_BYTES)
+        for at in range(0, len(view), BLOCK_BYTES)
+    )
 
 
 def _scan(blob: BlobId, disk: Disk, path: Path, size: int) -> bytes:
@@ -78,7 +85,9 @@ def _scan(blob: BlobId, disk: Disk, path: Path, size: int) -> bytes:
     return bytes(checksums)
 
 
-def _read_checked(checksums: bytes, disk: Disk, path: Path, size: int, offset: int, length: int) -> bytes:
+def _read_checked(
+    checksums: bytes, disk: Disk, path: Path, size: int, offset: int, length: int
+) -> bytes:
     first, end = offset // BLOCK_BYTES, -(-(offset + length) // BLOCK_BYTES)
     start = first * BLOCK_BYTES
     data = read_range(disk, path, start, min(size, end * BLOCK_BYTES) - start)

@@ -215,7 +215,9 @@ def _copy_hashed(disk: Disk, path: Path, temp: Path, size: int) -> BlobId:
         target = disk.open(temp, os.O_WRONLY | os.O_CREAT | os.O_EXCL)
         try:
             offset = 0
-            while offset < size and (data := disk.pread(source, min(READ_BYTES, size - offset), offset)):
+            while offset < size and (
+                data := disk.pread(source, min(READ_BYTES, size - offset), offset)
+            ):
                 hasher.update(data)
                 offset = write_all(disk, target, data, offset)
         finally:

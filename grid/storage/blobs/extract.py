@@ -87,6 +87,8 @@ def _step(folder: int, part: str) -> int:
     """Go one folder down, made if need be; the old descriptor is closed on success."""
     with suppress(FileExistsError):
         os.mkdir(part, 0o755, dir_fd=folder)
-    inner = os.open(part, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=folder)
+    inner = os.open(
+        part, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=folder
+    )
     os.close(folder)
     return inner

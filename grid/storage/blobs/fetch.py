@@ -59,8 +59,8 @@ class Fetcher:
         request: Request | None = None,
         me: bytes = b"",
     ) -> None:
-        """request: for short questions, which must not wait behind chunks. me: this peer, so that each
-        begins a large blob at another chunk.
+        """request: for short questions, which must not wait behind chunks. me: this peer, so that
+        each begins a large blob at another chunk.
         """
         self.store = store
         self.meter = Meter()
@@ -71,7 +71,9 @@ class Fetcher:
         self._first = int.from_bytes(me[:4])
 
     async def look(self, peer: PeerId, blob: BlobId) -> Chunks:
-        """Return what a peer has of a blob, and who else fetches it; nothing if it gives no answer."""
+        """Return what a peer has of a blob, and who else fetches it; nothing if it gives no
+        answer.
+        """
         if self._request is not None:
             with trio.move_on_after(LOOK_S):
                 try:
@@ -83,7 +85,9 @@ class Fetcher:
         return Chunks()
 
     async def _read(self, peer: PeerId, name: bytes, offset: int, length: int) -> bytes:
-        return await self.meter.measure(partial(self._read_unmeasured, peer, name, offset, length), length)
+        return await self.meter.measure(
+            partial(self._read_unmeasured, peer, name, offset, length), length
+        )
 
     async def fetch(
         self,
@@ -141,11 +145,15 @@ class Fetcher:
         write: Write,
         more_holders: MoreHolders | None = None,
     ) -> None:
-        """Hand a range of other peers' blob to `write`. Raises BlobUnavailable, OSError, ValueError."""
+        """Hand a range of other peers' blob to `write`. Raises BlobUnavailable, OSError,
+        ValueError.
+        """
         if not 0 <= offset <= offset + length <= size <= BLOB_BYTES_MAX:
             raise ValueError(f"[{offset}, {offset + length}) is no range of a blob of {size} bytes")
         look = partial(self.look, blob=blob)
-        transfer = Transfer(self.store, self._read, self._places, blob, size, holders, more_holders, "", look)
+        transfer = Transfer(
+            self.store, self._read, self._places, blob, size, holders, more_holders, "", look
+        )
         await transfer.read_part(offset, length, write)
 
     async def _transfer(
@@ -158,10 +166,26 @@ class Fetcher:
         owner: str,
     ) -> None:
         failure = shared.failure
-        if failure and failure.tried.keys() >= set(holders) and (shared.asked_for_more or more_holders is None):
-            raise BlobUnavailable(blob, failure.tried)  # whoever had the lock before asked the same peers just now
+        if (
+            failure
+            and failure.tried.keys() >= set(holders)
+            and (shared.asked_for_more or more_holders is None)
+        ):
+            # whoever had the lock before asked the same peers just now
+            raise BlobUnavailable(blob, failure.tried)
         look = partial(self.look, blob=blob)
-        transfer = Transfer(self.store, self._read, self._places, blob, size, holders, more_holders, owner, look, self._first)
+        transfer = Transfer(
+            self.store,
+            self._read,
+            self._places,
+            blob,
+            size,
+            holders,
+            more_holders,
+            owner,
+            look,
+            self._first,
+        )
         try:
             await transfer.run()
         except BlobUnavailable as error:

@@ -39,18 +39,23 @@ class BlobPaths(Protocol):
 class InputTree:
     """Made by `open`."""
 
-    def __init__(self, store: BlobStore, blobs: BlobPaths, manifest: Manifest, folder: Path) -> None:
+    def __init__(
+        self, store: BlobStore, blobs: BlobPaths, manifest: Manifest, folder: Path
+    ) -> None:
         self.manifest = manifest
         self.folder = folder
         self.room_bytes = math.inf
         """For more files. A manifest can cut any number out of the same few bytes."""
         self._store = store
         self._blobs = blobs
-        self._done: set[BlobId] = set()  # packs extracted by this process: what stood there before is not trusted
+        # packs extracted by this process: what stood there before is not trusted
+        self._done: set[BlobId] = set()
         self._locks: dict[BlobId, trio.Lock] = {}
 
     @classmethod
-    async def open(cls, store: BlobStore, blobs: BlobPaths, manifest: Path, folder: Path) -> InputTree:
+    async def open(
+        cls, store: BlobStore, blobs: BlobPaths, manifest: Path, folder: Path
+    ) -> InputTree:
         """Read the manifest, make the folder. Raises ValueError for a bad manifest, OSError."""
         checked = await store.disk.run(Manifest.read, manifest)
         await store.disk.run(lambda: folder.mkdir(parents=True, exist_ok=True))
@@ -64,7 +69,9 @@ class InputTree:
         """
         file = self.manifest.files.get(name)
         if file is None:
-            raise FileNotFoundError(f"{name!r} is not among the job's input files: add it with --file")
+            raise FileNotFoundError(
+                f"{name!r} is not among the job's input files: add it with --file"
+            )
         await self._extracted(self.manifest.packs[file.pack], file)
         return self.folder / name
 
@@ -103,14 +110,20 @@ class InputTree:
                 return
             size = 0 if pack.blob in self._done else sum(each.size for each in pack.files)
             if size > self.room_bytes:
-                raise StoreFull(self.folder, size, "the job's input files take more than it may: see grid join --scratch")
+                raise StoreFull(
+                    self.folder,
+                    size,
+                    "the job's input files take more than it may: see grid join --scratch",
+                )
             path = await self._blobs.path(pack.blob, pack.size)
             self.room_bytes -= size
             try:
                 await self._store.disk.run(_extract, self.folder, path, pack.files)
             except OSError as error:
                 if is_full(error):
-                    raise StoreFull(self.folder, pack.size, "the disk is full; free some space") from None
+                    raise StoreFull(
+                        self.folder, pack.size, "the disk is full; free some space"
+                    ) from None
                 raise
             self._done.add(pack.blob)
 
@@ -120,7 +133,11 @@ class InputTree:
             status = os.lstat(self.folder / file.name)
         except OSError:
             return False
-        return stat.S_ISREG(status.st_mode) and status.st_size == file.size and not status.st_mode & 0o222
+        return (
+            stat.S_ISREG(status.st_mode)
+            and status.st_size == file.size
+            and not status.st_mode & 0o222
+        )
 
 
 def _extract(folder: Path, path: Path, wanted: Sequence[InputFile]) -> None:

@@ -50,7 +50,8 @@ class Layout:
     def move_in(self, disk: Disk, temp: Path, blob: BlobId) -> None:
         """Give a file its blob's name. Raises OSError."""
         path = self.path(blob)
-        if not os.path.isdir(os.path.dirname(path)):  # mkdir would wait for the root's lock each time
+        # mkdir would wait for the root's lock each time
+        if not os.path.isdir(os.path.dirname(path)):
             path.parent.mkdir(mode=0o700)
         disk.replace(temp, path)
 
@@ -66,7 +67,12 @@ class Layout:
     def blobs(self) -> list[tuple[BlobId, os.stat_result]]:
         """Every blob's file, oldest first."""
         there = set(os.listdir(self.root))
-        found = [each for shard in SHARDS if shard in there for each in _named_files(self.root / shard, shard)]
+        found = [
+            each
+            for shard in SHARDS
+            if shard in there
+            for each in _named_files(self.root / shard, shard)
+        ]
         return sorted(found, key=lambda each: each[1].st_mtime_ns)
 
     def partials(self) -> list[tuple[BlobId, os.stat_result]]:

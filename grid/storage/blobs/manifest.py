@@ -113,4 +113,6 @@ def _checked(row: _Row) -> InputFile:
         case [int(mode), int() | float() as changed_s]:
             if not 0 <= changed_s < TIME_MAX:
                 raise ValueError(f"input file {row.name!r} has an absurd time")
-    return InputFile(row.name, row.size, blob_id_from_hex(row.pack), row.offset, mode & 0o777, changed_s)
+    return InputFile(
+        row.name, row.size, blob_id_from_hex(row.pack), row.offset, mode & 0o777, changed_s
+    )

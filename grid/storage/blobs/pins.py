@@ -28,7 +28,9 @@ class Pins:
         return list(self._owners.get(owner, ()))
 
     def doom(self, owner: str) -> None:
-        """Have all that `owner` pins deleted when its last pin goes, and not kept in case it is wanted again."""
+        """Have all that `owner` pins deleted when its last pin goes, and not kept in case it is
+        wanted again.
+        """
         self.doomed.update(self._owners.get(owner, ()))
 
     def room_bytes(self, owner: str, quota_bytes: int) -> int:

@@ -20,7 +20,9 @@ T = TypeVar("T")
 class Room:
     """Sizes are whole blocks. `sources` delete things, cheapest loss first."""
 
-    def __init__(self, folder: Path, quota_bytes: int, sources: Sequence[Callable[[int], int]]) -> None:
+    def __init__(
+        self, folder: Path, quota_bytes: int, sources: Sequence[Callable[[int], int]]
+    ) -> None:
         self.folder = folder
         self.quota_bytes = quota_bytes
         self.used_bytes = 0

@@ -1,5 +1,5 @@
-"""Answers to other peers' reads: of blobs held here, of chunks of those that are being fetched, of the
-lists of their chunks' hashes, and of who fetches a blob, too.
+"""Answers to other peers' reads: of blobs held here, of chunks of those that are being fetched, of
+the lists of their chunks' hashes, and of who fetches a blob, too.
 
 Who asks that last question is named to the next ones that ask. So a blob that many need is taken
 from its first holder about once: those that fetch it exchange what they have.
@@ -53,10 +53,18 @@ class BlobServer:
         """Return bytes of a blob or of its `hash_list_name`; None if they aren't here."""
         try:
             if len(name) == BLOB_ID_BYTES:
-                return await self._read(BlobId(name), offset, length) if length <= CHUNK_BYTES else None
+                return (
+                    await self._read(BlobId(name), offset, length)
+                    if length <= CHUNK_BYTES
+                    else None
+                )
             if name[BLOB_ID_BYTES:] == CHECKED_SUFFIX:
                 return await self._checked.read(BlobId(name[:BLOB_ID_BYTES]), offset, length)
-            if name[BLOB_ID_BYTES:] != HASH_LIST_SUFFIX or offset % BLOB_ID_BYTES or length % BLOB_ID_BYTES:
+            if (
+                name[BLOB_ID_BYTES:] != HASH_LIST_SUFFIX
+                or offset % BLOB_ID_BYTES
+                or length % BLOB_ID_BYTES
+            ):
                 return None
             blob = BlobId(name[:BLOB_ID_BYTES])
             hashes = await self.chunk_hashes(blob, offset // BLOB_ID_BYTES, length // BLOB_ID_BYTES)
@@ -94,7 +102,9 @@ class BlobServer:
         coming_bits = sum(1 << index for index in coming).to_bytes(bytes_, "little")
         return Chunks(size, here_bits, coming_bits, tuple(others[-PEERS_NAMED:]))
 
-    async def chunk_hashes(self, blob: BlobId, first: int = 0, count: int = HASH_LIST_CHUNKS_MAX) -> bytes:
+    async def chunk_hashes(
+        self, blob: BlobId, first: int = 0, count: int = HASH_LIST_CHUNKS_MAX
+    ) -> bytes:
         """Return the BLAKE3 of up to `count` chunks. Raises BlobMissing, ValueError."""
         if first < 0 or not 0 < count <= HASH_LIST_CHUNKS_MAX:
             raise ValueError(f"{count} chunks from {first} on are no part of a list")
@@ -107,7 +117,9 @@ class BlobServer:
         key = (blob, first, last)
         hashes = self._hash_lists.get(key)
         if hashes is None:
-            hashes = self._hash_lists[key] = await self._store.from_file(blob, hash_chunks, size, first, last)
+            hashes = self._hash_lists[key] = await self._store.from_file(
+                blob, hash_chunks, size, first, last
+            )
             if len(self._hash_lists) > HASH_LISTS_MAX:
                 self._hash_lists.popitem(last=False)
         return hashes

@@ -109,11 +109,18 @@ class SmallBlobs:
 
     def compact(self) -> int:
         """Rewrite packs that are mostly dead; return the disk bytes freed. Raises OSError."""
-        sparse = [p for p in self._packs.values() if p.live_bytes <= p.size * COMPACT_LIVE_FRACTION_MAX]
+        sparse = [
+            p for p in self._packs.values() if p.live_bytes <= p.size * COMPACT_LIVE_FRACTION_MAX
+        ]
         sparse = sparse[:COMPACT_PACKS_MAX]
         if len(sparse) < 2:
             return 0
-        batch = [(blob, data) for p in sparse for blob in p.live if (data := self._read(p, blob)) is not None]
+        batch = [
+            (blob, data)
+            for p in sparse
+            for blob in p.live
+            if (data := self._read(p, blob)) is not None
+        ]
         taken = allocated(self._write(batch).size) if batch else 0
         for pack in sparse:
             for blob in pack.live:

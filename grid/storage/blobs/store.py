@@ -76,7 +76,8 @@ class BlobStore:
         self.root = root
         self.disk: Disk = disk or RealDisk()
         self._entries: dict[BlobId, _Entry] = {}
-        self._idle: OrderedDict[BlobId, None] = OrderedDict()  # on disk and unpinned; least recently used first
+        # on disk and unpinned; least recently used first
+        self._idle: OrderedDict[BlobId, None] = OrderedDict()
         self.pins = Pins()
         self.writing: dict[BlobId, Writer] = {}
         """What is being fetched."""
@@ -84,7 +85,9 @@ class BlobStore:
         self._unwanted: list[BlobId] = []
         self._layout = Layout(root)
         self._partials = Partials(self._layout, self.disk, clock())
-        self._room = Room(root, quota_bytes, (self._partials.free, self._free_idle, self._free_packs))
+        self._room = Room(
+            root, quota_bytes, (self._partials.free, self._free_idle, self._free_packs)
+        )
         self._room.used_bytes = self._partials.used_bytes
         self._small = SmallBlobs(self._layout.packs, self.disk, memory_bytes_max)
         for blob, status in self._layout.blobs():
@@ -94,20 +97,29 @@ class BlobStore:
 
     # ---- in ----
 
-    async def put(self, *buffers: Buffer, durable: bool = False, owner: str = "", blob: BlobId | None = None) -> BlobId:
+    async def put(
+        self, *buffers: Buffer, durable: bool = False, owner: str = "", blob: BlobId | None = None
+    ) -> BlobId:
         """Store the concatenation of `buffers`, pinned for `owner` if given; return its name.
 
-        durable: it survives a power cut once this returns. blob: its hash, if known. Raises StoreFull, OSError.
+        durable: it survives a power cut once this returns. blob: its hash, if known. Raises
+        StoreFull, OSError.
         """
         size = total_bytes(buffers)
         if size <= SMALL_BYTES_MAX and not durable:
             return self.put_now(buffers, owner)
         if blob is None:
-            blob = BlobId(await self.disk.run(blob_id, *buffers)) if size > CHUNK_BYTES else blob_id(*buffers)
+            blob = (
+                BlobId(await self.disk.run(blob_id, *buffers))
+                if size > CHUNK_BYTES
+                else blob_id(*buffers)
+            )
         synced = False
         if not await self.intact(blob):
             temp = self._layout.temp()
-            await self._room.write(self.disk, size, lambda: files.write_file(self.disk, temp, buffers, sync=durable))
+            await self._room.write(
+                self.disk, size, lambda: files.write_file(self.disk, temp, buffers, sync=durable)
+            )
             synced = self._publish(temp, blob, size) and durable
         return await self._keep(blob, durable=durable, synced=synced, owner=owner)
 
@@ -134,7 +146,12 @@ class BlobStore:
         return blob
 
     async def adopt(
-        self, path: Path, durable: bool = False, owner: str = "", guard: bool = False, shared: bool = False
+        self,
+        path: Path,
+        durable: bool = False,
+        owner: str = "",
+        guard: bool = False,
+        shared: bool = False,
     ) -> BlobId:
         """Move a file into the store, or copy it if it has other names or is on another disk.
 
@@ -151,9 +168,13 @@ class BlobStore:
             self.disk.unlink(path)
             return blob
         temp = self._layout.temp()
-        move = not guard and (shared or status.st_nlink == 1) and status.st_dev == self._layout.device
+        move = (
+            not guard and (shared or status.st_nlink == 1) and status.st_dev == self._layout.device
+        )
         blob = await self._room.write(
-            self.disk, size, lambda: files.take_file(self.disk, path, temp, size, move=move, sync=durable)
+            self.disk,
+            size,
+            lambda: files.take_file(self.disk, path, temp, size, move=move, sync=durable),
         )
         synced = self._publish(temp, blob, size) and durable
         return await self._keep(blob, durable=durable, synced=synced, owner=owner)
@@ -199,7 +220,9 @@ class BlobStore:
         return entry.size if entry else None
 
     async def intact(self, blob: BlobId, again: bool = False) -> bool:
-        """Whether the blob is held and its file is what it should be; a damaged one is dropped. again: hash it anyway."""
+        """Whether the blob is held and its file is what it should be; a damaged one is dropped.
+        again: hash it anyway.
+        """
         entry = self._entries.get(blob)
         if entry is None or entry.small or (not again and self._unchanged(blob, entry)):
             return entry is not None
@@ -382,7 +405,9 @@ class BlobStore:
         if data is None:
             return False
         temp = self._layout.temp()
-        await self._room.write(self.disk, len(data), lambda: files.write_file(self.disk, temp, (data,), sync=False))
+        await self._room.write(
+            self.disk, len(data), lambda: files.write_file(self.disk, temp, (data,), sync=False)
+        )
         self._publish(temp, blob, len(data))
         return True
 

@@ -42,7 +42,9 @@ SCOUT_S_PER_CHUNK = 1e-5
 CANDIDATES = 16
 """Chunks of a peer among which the rarest is taken."""
 PASSED_OVER_MAX = 1024
-"""Chunks that are not asked of a holder because others have them, for each that is: a millisecond."""
+"""Chunks that are not asked of a holder because others have them, for each that is: a
+millisecond.
+"""
 FAILURES_MAX = 3
 """In a row; then a source is dropped for this transfer."""
 PAUSE_S = 0.2
@@ -91,7 +93,11 @@ class Source:
     def learn(self, found: Chunks) -> bool:
         """Take its word of what it has; return whether that is more than before."""
         assert self.chunks is not None
-        before, self._here, self._coming = self._here.ljust(len(found.here), b"\0"), found.here, found.coming
+        before, self._here, self._coming = (
+            self._here.ljust(len(found.here), b"\0"),
+            found.here,
+            found.coming,
+        )
         for byte, (old, new) in enumerate(zip(before, found.here, strict=False)):
             if new != old:
                 for index in range(8 * byte, 8 * byte + 8):
@@ -132,8 +138,8 @@ class Swarm:
         first: int,
     ) -> None:
         """ask: one read; None if it failed. look: what a peer has of the blob, by its own word.
-        places: chunks that this peer may have in memory. holders: who has the whole blob, best first.
-        first: decides at which chunk this peer begins.
+        places: chunks that this peer may have in memory. holders: who has the whole blob, best
+        first. first: decides at which chunk this peer begins.
         """
         self._blob = blob
         self._ask = ask
@@ -152,7 +158,9 @@ class Swarm:
         self._complete = trio.Event()
         self._broken: Exception | None = None
         start = first % writer.chunks
-        missing = [index for lo, hi in writer.have.gaps(0, writer.chunks) for index in range(lo, hi)]
+        missing = [
+            index for lo, hi in writer.have.gaps(0, writer.chunks) for index in range(lo, hi)
+        ]
         missing.sort(key=lambda index: (index < start, index))
         self._missing: OrderedDict[int, None] = OrderedDict.fromkeys(missing)
         """Chunks that are to be asked for."""
@@ -206,7 +214,11 @@ class Swarm:
     async def _look_at(self, source: Source) -> None:
         found = await self._look(source.peer)
         if source.chunks is not None:
-            if found.size == self._writer.size and len(found.here) == -(-self._writer.chunks // 8) and source.learn(found):
+            if (
+                found.size == self._writer.size
+                and len(found.here) == -(-self._writer.chunks // 8)
+                and source.learn(found)
+            ):
                 self._news_s = trio.current_time()
             return
         for peer in map(PeerId, found.peers):
@@ -221,7 +233,10 @@ class Swarm:
             changed = self._changed
             index = self._next(source) if place < source.at_once else None
             if index is None:
-                if not any(holder.usable for holder in self._holders) and self._news_s <= self._overdue_s():
+                if (
+                    not any(holder.usable for holder in self._holders)
+                    and self._news_s <= self._overdue_s()
+                ):
                     return  # what is missing has to be found elsewhere
                 with trio.move_on_after(OVERDUE_S):
                     await changed.wait()
@@ -249,7 +264,11 @@ class Swarm:
         if index is not None:
             return index
         for index, asks in self._asks.items():
-            if asks[-1].since_s <= overdue_s and source.has(index) and all(ask.source is not source for ask in asks):
+            if (
+                asks[-1].since_s <= overdue_s
+                and source.has(index)
+                and all(ask.source is not source for ask in asks)
+            ):
                 return index
         return None
 
@@ -258,22 +277,32 @@ class Swarm:
         return trio.current_time() - max(OVERDUE_S, OVERDUE_CHUNKS * self._chunk_s)
 
     def _rare(self, now_s: float, overdue_s: float) -> int | None:
-        """One that only holders have, and nobody else expects; or any when there was none for long."""
+        """One that only holders have, and nobody else expects; or any when there was none for
+        long.
+        """
         for _ in range(PASSED_OVER_MAX):
             if not self._missing:
                 break
             index = self._missing.popitem(last=False)[0]
-            if not self._owners(index) and not any(source.expects(index) for source in self._sources.values()):
+            if not self._owners(index) and not any(
+                source.expects(index) for source in self._sources.values()
+            ):
                 self._rare_s = now_s
                 return index
             self._shared[index] = None
-        return self._shared.popitem(last=False)[0] if self._shared and self._rare_s <= overdue_s else None
+        return (
+            self._shared.popitem(last=False)[0]
+            if self._shared and self._rare_s <= overdue_s
+            else None
+        )
 
     def _offered(self, source: Source) -> int | None:
         """One of those that this peer has, the rarest of some."""
         while source.offers:
             lo, hi = source.offers.take_first(CANDIDATES)
-            wanted = [index for index in range(lo, hi) if index in self._missing or index in self._shared]
+            wanted = [
+                index for index in range(lo, hi) if index in self._missing or index in self._shared
+            ]
             if wanted:
                 best = min(wanted, key=self._owners)
                 source.offers.update((index, index + 1) for index in wanted if index != best)
@@ -283,7 +312,11 @@ class Swarm:
 
     def _owners(self, index: int) -> int:
         """Return how many of the others that fetch the blob have this chunk."""
-        return sum(source.chunks is not None and index in source.chunks for source in self._sources.values() if source.usable)
+        return sum(
+            source.chunks is not None and index in source.chunks
+            for source in self._sources.values()
+            if source.usable
+        )
 
     async def _chunk(self, source: Source, index: int) -> None:
         offset, length = chunk_span(self._writer.size, index)

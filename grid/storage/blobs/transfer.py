@@ -72,7 +72,9 @@ class Transfer:
         look: Look,
         first: int = 0,
     ) -> None:
-        """look: see `Swarm`. first: decides at which chunk this peer begins, if it isn't the only one."""
+        """look: see `Swarm`. first: decides at which chunk this peer begins, if it isn't the only
+        one.
+        """
         self._store = store
         self._read = read
         self._places = places
@@ -106,7 +108,9 @@ class Transfer:
             if usable:
                 return sorted(usable, key=lambda holder: holder.failures)
             if self._more_holders is None or self._more_rounds >= MORE_HOLDERS_ROUNDS_MAX:
-                raise BlobUnavailable(self.blob, {h.peer: h.gone or h.doubt for h in self._holders.values()})
+                raise BlobUnavailable(
+                    self.blob, {h.peer: h.gone or h.doubt for h in self._holders.values()}
+                )
             self._more_rounds += 1
             for peer in await self._more_holders(self.blob):
                 self._holders.setdefault(peer, Source(peer))
@@ -117,7 +121,9 @@ class Transfer:
         await trio.sleep(best.pause_s)
         return best
 
-    async def ask(self, holder: Source, name: bytes, offset: int, length: int, extra_s: float = 0.0) -> bytes | None:
+    async def ask(
+        self, holder: Source, name: bytes, offset: int, length: int, extra_s: float = 0.0
+    ) -> bytes | None:
         """One read; None if it failed, which the holder's account shows then."""
         asked_s = trio.current_time()
         error = ""
@@ -133,7 +139,8 @@ class Transfer:
         except NOT_HELD:
             holder.gone = "does not hold it"
             return None
-        except Exception as failure:  # whatever the network may raise: this holder's, and nobody else's, failure
+        # whatever the network may raise: this holder's, and nobody else's, failure
+        except Exception as failure:
             error = f"{type(failure).__name__}: {failure}".splitlines()[0]
         holder.fail(asked_s, error)
         return None
@@ -141,7 +148,9 @@ class Transfer:
     # ---- a part ----
 
     async def read_part(self, offset: int, length: int, write: Write) -> None:
-        """Read a range instead of the whole; nothing enters the store. Raises BlobUnavailable, OSError."""
+        """Read a range instead of the whole; nothing enters the store. Raises BlobUnavailable,
+        OSError.
+        """
         starts = iter(range(0, length, CHUNK_BYTES))
         errors: list[Exception] = []
         choosing = trio.Lock()  # so that one at a time looks for more holders
@@ -149,7 +158,12 @@ class Transfer:
         async def read_chunks() -> None:
             try:
                 for at in starts:
-                    await write(await self._read_checked(choosing, offset + at, min(CHUNK_BYTES, length - at)), at)
+                    await write(
+                        await self._read_checked(
+                            choosing, offset + at, min(CHUNK_BYTES, length - at)
+                        ),
+                        at,
+                    )
             except (BlobUnavailable, OSError) as error:
                 errors.append(error)
                 nursery.cancel_scope.cancel()
@@ -165,7 +179,9 @@ class Transfer:
             async with choosing:
                 holder = await self._best()
             async with self._places:
-                data = await self.ask(holder, self.blob + CHECKED_SUFFIX, offset, length, self.size * SCAN_S_PER_BYTE)
+                data = await self.ask(
+                    holder, self.blob + CHECKED_SUFFIX, offset, length, self.size * SCAN_S_PER_BYTE
+                )
             if data is not None:
                 return data
 
@@ -196,7 +212,9 @@ class Transfer:
                     raise
                 self._retract(giver, "gave a list of chunk hashes nobody's chunks match")
                 return False
-            await Swarm(self.blob, self.ask, self._look, self._places, writer, hashes, holders, self._first).run()
+            await Swarm(
+                self.blob, self.ask, self._look, self._places, writer, hashes, holders, self._first
+            ).run()
         try:
             await writer.publish(owner=self._owner)
         except BadBlob:
@@ -212,7 +230,9 @@ class Transfer:
             giver = await self._best()
             hashes = bytearray()
             while len(hashes) < total:
-                part = await self.ask(giver, hash_list_name(self.blob), len(hashes), min(page, total - len(hashes)))
+                part = await self.ask(
+                    giver, hash_list_name(self.blob), len(hashes), min(page, total - len(hashes))
+                )
                 if part is None:
                     break
                 hashes += part

@@ -19,8 +19,22 @@ from pathlib import Path
 from blake3 import blake3
 
 from grid.protocol.ranges import RangeSet
-from grid.storage.blobs.blob import BLOB_ID_BYTES, CHUNK_BYTES, BadBlob, BlobId, chunk_count, chunk_span
-from grid.storage.blobs.disk import FILE_MODE, Disk, hash_file, read_range, unlink_quietly, write_all
+from grid.storage.blobs.blob import (
+    BLOB_ID_BYTES,
+    CHUNK_BYTES,
+    BadBlob,
+    BlobId,
+    chunk_count,
+    chunk_span,
+)
+from grid.storage.blobs.disk import (
+    FILE_MODE,
+    Disk,
+    hash_file,
+    read_range,
+    unlink_quietly,
+    write_all,
+)
 from grid.storage.blobs.room import Room
 
 
@@ -78,7 +92,9 @@ class Writer:
         return good
 
     async def read(self, offset: int, length: int) -> bytes | None:
-        """Return bytes of chunks that are there; None if they aren't, or the blob is whole by now."""
+        """Return bytes of chunks that are there; None if they aren't, or the blob is whole by
+        now.
+        """
         if not self.have.covers(offset // CHUNK_BYTES, -(-(offset + length) // CHUNK_BYTES)):
             return None
         try:

@@ -5,7 +5,8 @@ It decides what the job's processes can import, before anything else is imported
 - the standard library, and the job's environment (`site=`, `prefix=`) or the caller's path
   (`path=`);
 - `grid`, always from the peer's own installation (`grid=` names the folder that holds the package);
-- `cloudpickle`, `msgspec` and `fsspec`, from the peer if the environment has none (`fallback=NAME=FOLDER`).
+- `cloudpickle`, `msgspec` and `fsspec`, from the peer if the environment has none
+  (`fallback=NAME=FOLDER`).
 
 New interpreters that these processes start with multiprocessing find the same (`Spawning`). With
 -S, Python does not run `site`, so what that does for a program is done here.
@@ -26,7 +27,9 @@ class FolderFinder:
     def __init__(self, folders: dict[str, str]) -> None:
         self._folders = folders
 
-    def find_spec(self, name: str, path: Sequence[str] | None = None, target: ModuleType | None = None) -> ModuleSpec | None:
+    def find_spec(
+        self, name: str, path: Sequence[str] | None = None, target: ModuleType | None = None
+    ) -> ModuleSpec | None:
         """Part of the import protocol."""
         folder = self._folders.get(name)
         return None if folder is None else PathFinder.find_spec(name, [folder], target)
@@ -42,9 +45,15 @@ class Spawning:
     def __init__(self, own: dict[str, str], fallback: dict[str, str]) -> None:
         self._told = own, fallback
 
-    def find_spec(self, name: str, path: Sequence[str] | None = None, target: ModuleType | None = None) -> ModuleSpec | None:
+    def find_spec(
+        self, name: str, path: Sequence[str] | None = None, target: ModuleType | None = None
+    ) -> ModuleSpec | None:
         """Part of the import protocol."""
-        change = {"multiprocessing.spawn": self._tell, "subprocess": _drop_options, "fsspec.registry": _register}.get(name)
+        change = {
+            "multiprocessing.spawn": self._tell,
+            "subprocess": _drop_options,
+            "fsspec.registry": _register,
+        }.get(name)
         spec = PathFinder.find_spec(name, path, target) if change is not None else None
         if change is None or spec is None or spec.loader is None:
             return None
@@ -63,10 +72,13 @@ class Spawning:
 
         def add(call: patches.Call) -> None:
             if call.error is None:
-                if call.argument(0, "name") == "ignore":  # the fork server would run the script before it could import this
+                # the fork server would run the script before it could import this
+                if call.argument(0, "name") == "ignore":
                     call.result.pop("init_main_from_path", None)
                     call.result.pop("init_main_from_name", None)
-                call.result["grid"] = _Told(*self._told, type(sys.modules["__main__"]).__name__ == "TaskMain")
+                call.result["grid"] = _Told(
+                    *self._told, type(sys.modules["__main__"]).__name__ == "TaskMain"
+                )
 
         patches.observe("multiprocessing.spawn.get_preparation_data", after=add)
 

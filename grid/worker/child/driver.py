@@ -1,8 +1,8 @@
 """The driver process: runs the job's script as Python would, with a session on the job's channel.
 
 The script is the real `__main__`, its folder comes first in sys.path, its exit status is Python's.
-The process ends as any Python program does, and `grid.api.session.shutdown` waits for the stages that are not
-done by then.
+The process ends as any Python program does, and `grid.api.session.shutdown` waits for the stages
+that are not done by then.
 """
 
 from __future__ import annotations
@@ -85,7 +85,8 @@ def report(error: BaseException, setup: wire.Setup) -> int:
         trace = trace.tb_next
     sys.last_type, sys.last_value, sys.last_traceback = type(error), error, trace
     sys.excepthook(type(error), error.with_traceback(trace), trace)
-    if isinstance(error, KeyboardInterrupt):  # Python sends itself the signal, too, once all else is done
+    # Python sends itself the signal, too, once all else is done
+    if isinstance(error, KeyboardInterrupt):
         threading._shutdown()  # type: ignore[attr-defined]
         atexit._run_exitfuncs()
         sys.stdout.flush()

@@ -34,7 +34,11 @@ class LoadedFunction:
     def __init__(self, function: Callable[..., Any], states: States) -> None:
         self.function = function
         self.states = states
-        self.guard = lost_updates.Guard(function, *states[lost_updates.NAME]) if lost_updates.NAME in states else None
+        self.guard = (
+            lost_updates.Guard(function, *states[lost_updates.NAME])
+            if lost_updates.NAME in states
+            else None
+        )
 
 
 class Loader:
@@ -83,7 +87,9 @@ class Loader:
                 threads.limit(count)
             self._entered, self._threads = states, count
 
-    def arguments(self, run: wire.Run, body: Any, function: Callable[..., Any]) -> tuple[Callable[[Any], Any], Sequence[Any]]:
+    def arguments(
+        self, run: wire.Run, body: Any, function: Callable[..., Any]
+    ) -> tuple[Callable[[Any], Any], Sequence[Any]]:
         """Return the call to make and its items. Raises what loading them raised."""
         lo, hi = run.lo - run.first, run.hi - run.first
         segment = self._known(run, body, lo, hi)
@@ -94,7 +100,8 @@ class Loader:
         items = segment.items
         if len(items) > hi - lo:
             part = items[lo:hi]
-            if isinstance(items, list):  # each is used once: tasks may change their arguments, and memory comes back
+            # each is used once: tasks may change their arguments, and memory comes back
+            if isinstance(items, list):
                 items[lo:hi] = [_USED] * (hi - lo)
             items = part
         if len(items) != hi - lo:
@@ -107,7 +114,10 @@ class Loader:
             if (
                 (other.stage, other.first, other.path) == (run.stage, run.first, run.path)
                 and data == body
-                and not (isinstance(segment.items, list) and any(map(is_, segment.items[lo:hi], repeat(_USED))))
+                and not (
+                    isinstance(segment.items, list)
+                    and any(map(is_, segment.items[lo:hi], repeat(_USED)))
+                )
             ):
                 return segment
         return None
@@ -117,7 +127,9 @@ class Loader:
         try:
             view = serialize.map_file(run.path)
         except (FileNotFoundError, PermissionError, ProcessLookupError):
-            if run.shared:  # its driver was killed. The task is not to blame, and a worker's death doesn't count against it
+            # its driver was killed. The task is not to blame, and a worker's death doesn't count
+            # against it
+            if run.shared:
                 os._exit(1)
             raise
         if run.shared and isinstance(view.obj, mmap.mmap):

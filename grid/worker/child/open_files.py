@@ -33,7 +33,9 @@ class OpenFiles:
             outside_writes.current.note(call.path("file"))
 
     def flush(self) -> None:
-        """Write out what is buffered. What a file can't take is its task's to find out, at close."""
+        """Write out what is buffered. What a file can't take is its task's to find out, at
+        close.
+        """
         for stream in list(self.files):
             if stream.closed:
                 self.files.discard(stream)

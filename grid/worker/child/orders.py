@@ -71,7 +71,9 @@ class OrderReader:
 
     def read(self) -> list[tuple[Any, list[int]]] | None:
         """Receive once and return the orders that are now whole; None at the end of the stream."""
-        data, ancillary, _, _ = self._control.recvmsg(64 << 10, socket.CMSG_SPACE(FDS_MAX * array.array("i").itemsize))
+        data, ancillary, _, _ = self._control.recvmsg(
+            64 << 10, socket.CMSG_SPACE(FDS_MAX * array.array("i").itemsize)
+        )
         for level, kind, content in ancillary:
             if level == socket.SOL_SOCKET and kind == socket.SCM_RIGHTS:
                 fds = array.array("i")

@@ -26,7 +26,9 @@ PRINT_FLUSH_BYTES: Final = 8 << 10
 TASK_PRINT_BYTES_MAX: Final = 1 << 20
 """Of one task; more would drown everyone else's prints."""
 
-TOO_MUCH: Final = b"\n[this task printed more than 1 MiB: the rest is dropped here, stdout has it]\n"
+TOO_MUCH: Final = (
+    b"\n[this task printed more than 1 MiB: the rest is dropped here, stdout has it]\n"
+)
 
 _BYTES_PASS: Final = ("C", "POSIX", "C.UTF-8", "C.utf8", "UTF-8")
 """Locales in which Python's stdin and stdout pass bytes that are not valid UTF-8."""
@@ -39,7 +41,11 @@ class Prints:
     """One worker's output. `running` tells which task runs, `wrote` is called when one prints."""
 
     def __init__(
-        self, send: Callable[[wire.Print, bytes], None], running: Callable[[], Tag], wrote: Callable[[], None], setup: wire.Setup
+        self,
+        send: Callable[[wire.Print, bytes], None],
+        running: Callable[[], Tag],
+        wrote: Callable[[], None],
+        setup: wire.Setup,
     ) -> None:
         self._send = send
         self._running = running
@@ -67,7 +73,9 @@ class Prints:
         self.touched: Callable[[], None] = lambda: None
         """Called when a task closes one of the streams."""
         path = os.path.join(setup.spool, f"stdout-{os.getpid()}-{time.monotonic_ns()}")
-        self._file = os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_APPEND | os.O_CLOEXEC, 0o600)
+        self._file = os.open(
+            path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_APPEND | os.O_CLOEXEC, 0o600
+        )
         os.unlink(path)
         os.dup2(self._file, 1)
         processes.unbuffer_c_stdout()  # C's own stream must not keep what belongs to a task
@@ -93,9 +101,12 @@ class Prints:
 
     def _stream(self, fd: int) -> io.TextIOWrapper:
         encoding = os.environ.get("PYTHONIOENCODING", "").partition(":")[0] or "utf-8"
-        return io.TextIOWrapper(_Raw(self, fd), encoding, errors_of(fd), newline="\n", write_through=True)
+        return io.TextIOWrapper(
+            _Raw(self, fd), encoding, errors_of(fd), newline="\n", write_through=True
+        )
 
-    # ---- stdout ------------------------------------------------------------------------------------------------------
+    # ---- stdout
+    # ------------------------------------------------------------------------------------------------------
 
     def write_out(self, data: bytes) -> None:
         """Write what a task printed, behind what its subprocesses have written. Raises OSError."""
@@ -173,7 +184,8 @@ class Prints:
                 self._copy(self._read(self._copied, end))
             self.flush()
 
-    # ---- stderr ------------------------------------------------------------------------------------------------------
+    # ---- stderr
+    # ------------------------------------------------------------------------------------------------------
 
     def write_err(self, data: bytes) -> None:
         """Take what a task wrote to stderr."""
@@ -192,7 +204,8 @@ class Prints:
                 data, self._pending = bytes(self._pending), bytearray()
                 self._tell(2, data)
 
-    # ---- both --------------------------------------------------------------------------------------------------------
+    # ---- both
+    # --------------------------------------------------------------------------------------------------------
 
     def _turn(self) -> None:
         """What comes next is the running task's."""
@@ -250,7 +263,11 @@ def errors_of(fd: int) -> str:
     locale = os.environ.get("LC_ALL") or os.environ.get("LC_CTYPE") or os.environ.get("LANG") or "C"
     if fd == 2:
         return "backslashreplace"
-    return chosen or ("surrogateescape" if locale in _BYTES_PASS or os.environ.get("PYTHONUTF8") == "1" else "strict")
+    return chosen or (
+        "surrogateescape"
+        if locale in _BYTES_PASS or os.environ.get("PYTHONUTF8") == "1"
+        else "strict"
+    )
 
 
 def _restore() -> None:

@@ -115,10 +115,13 @@ class Reporter:
         with self._lock:
             now_ns = time.monotonic_ns()
             if self._run.lo < self._begun < self._hi and now_ns - self._began_ns > GIVE_BACK_NS:
-                if cache.is_warming_up or cache.overhead_s:  # the delay says nothing about the tasks
+                # the delay says nothing about the tasks
+                if cache.is_warming_up or cache.overhead_s:
                     return
                 self._hi = self._begun
-                returned = wire.Returned(self._run.bundle, self._hi, (now_ns - self._since_ns) // 1000)
+                returned = wire.Returned(
+                    self._run.bundle, self._hi, (now_ns - self._since_ns) // 1000
+                )
                 self._session.channel.send(returned)
 
     def keep(self, index: int, value: Any) -> None:
@@ -138,7 +141,9 @@ class Reporter:
                 elif isinstance(error, MemoryError):
                     self.fail(index, error, None)
                 else:
-                    self._fail(index, "unpicklable", type(error).__name__, unpicklable(value, error), "")
+                    self._fail(
+                        index, "unpicklable", type(error).__name__, unpicklable(value, error), ""
+                    )
                 return
             if self._writer.size >= FLUSH_BYTES:
                 self.flush()
@@ -148,7 +153,8 @@ class Reporter:
         along what has changed in the job's folder since the last look. Returns whether anything
         had."""
         assert self._folder is not None
-        with self._lock:  # else the clock might see an unchanged folder, and report the result without its files
+        # else the clock might see an unchanged folder, and report the result without its files
+        with self._lock:
             files = [*self._folder.take(), *self._take_outside(index)]
             self._attach(index, files)
         return bool(files)
@@ -224,10 +230,14 @@ class Reporter:
                 path, parts = self._session.requests.spool(parts), []
             except GridError as error:
                 for index in range(lo, lo + count):
-                    self._send_failure(index, "failed", "GridError", str(error), "", b"", elapsed_us // count)
+                    self._send_failure(
+                        index, "failed", "GridError", str(error), "", b"", elapsed_us // count
+                    )
                 return
         final = lo + count == self._hi
-        self._session.channel.send(wire.Done(self._run.bundle, lo, lo + count, elapsed_us, final, path), *parts)
+        self._session.channel.send(
+            wire.Done(self._run.bundle, lo, lo + count, elapsed_us, final, path), *parts
+        )
 
     def flush_stale(self) -> None:
         """Called by the clock: report what is due, unless files may have to go with it."""
@@ -242,45 +252,86 @@ class Reporter:
     def fail(self, index: int, error: BaseException, trace: TracebackType | None) -> None:
         """Report that task `index` raised."""
         unsent_messages.explain(error, self._session.setup)
-        self._fail(index, "raised", type(error).__qualname__, _message(error), _format(error, trace), error)
+        self._fail(
+            index, "raised", type(error).__qualname__, _message(error), _format(error, trace), error
+        )
 
     def fail_all(self, kind: str, error: BaseException, message: str) -> None:
         """Report that no task of the Run can be run."""
         text = _format(error, error.__traceback__)
         for index in range(self._run.lo, self._run.hi):
-            self._fail(index, kind, type(error).__qualname__, message, text, error if kind == "raised" else None)
+            self._fail(
+                index,
+                kind,
+                type(error).__qualname__,
+                message,
+                text,
+                error if kind == "raised" else None,
+            )
 
     def _fail(
-        self, index: int, kind: str, type_name: str, message: str, trace: str, error: BaseException | None = None
+        self,
+        index: int,
+        kind: str,
+        type_name: str,
+        message: str,
+        trace: str,
+        error: BaseException | None = None,
     ) -> None:
         with self._lock:
             self.flush()
-            files = [change for found in self._attached(index + 1).values() for change in found] if self._files else []
+            files = (
+                [change for found in self._attached(index + 1).values() for change in found]
+                if self._files
+                else []
+            )
             if changes.size_of(files) > FAILED_BYTES_MAX:
-                files = [self._stored(change) if change.kind == changes.PRINTED else change for change in files]
+                files = [
+                    self._stored(change) if change.kind == changes.PRINTED else change
+                    for change in files
+                ]
             if changes.size_of(files) > FAILED_BYTES_MAX:
                 text = f"grid: the task failed, and {len(files)} files that it left are too large to come with its error\n"
                 self._session.channel.send(wire.Print(self._run.stage, index, 2), text.encode())
-                named = [change._replace(data=b"") for change in files if change.kind == changes.LEFT]
+                named = [
+                    change._replace(data=b"") for change in files if change.kind == changes.LEFT
+                ]
                 files = [change for change in files if not change.name] + named
             body = serialize.dump_exception(error, files)
             now_ns = time.monotonic_ns()
             elapsed_us = (now_ns - self._since_ns) // 1000
             self._since_ns = now_ns
             self._lo = index + 1
-            self._send_failure(index, kind, type_name[:NAME_CHARS_MAX], message[:TEXT_MAX], trace, body, elapsed_us)
+            self._send_failure(
+                index, kind, type_name[:NAME_CHARS_MAX], message[:TEXT_MAX], trace, body, elapsed_us
+            )
 
     def _stored(self, printed: Change) -> Change:
         """What a failed task printed, as a blob: an error travels in a frame."""
-        data = printed.data.encode("utf-8", "surrogateescape") if isinstance(printed.data, str) else printed.data
+        data = (
+            printed.data.encode("utf-8", "surrogateescape")
+            if isinstance(printed.data, str)
+            else printed.data
+        )
         size = memoryview(data).nbytes
-        return printed._replace(kind=changes.AWAY, data=(self._session.requests.put([memoryview(data)], size), size))
+        return printed._replace(
+            kind=changes.AWAY, data=(self._session.requests.put([memoryview(data)], size), size)
+        )
 
     def _send_failure(
-        self, index: int, kind: str, type_name: str, message: str, trace: str, body: bytes, elapsed_us: int
+        self,
+        index: int,
+        kind: str,
+        type_name: str,
+        message: str,
+        trace: str,
+        body: bytes,
+        elapsed_us: int,
     ) -> None:
         final = index + 1 == self._hi
-        failed = wire.Failed(self._run.bundle, index, kind, type_name, message, trace, elapsed_us, final)
+        failed = wire.Failed(
+            self._run.bundle, index, kind, type_name, message, trace, elapsed_us, final
+        )
         self._session.channel.send(failed, body)
 
     def _gather(self) -> None:

@@ -55,5 +55,6 @@ class Seeder:
             return
         self._loaded[name] = seed
         self.active = True
-        if self._seed_of is not None:  # this one alone: the other may have been drawn from, or seeded, since
+        # this one alone: the other may have been drawn from, or seeded, since
+        if self._seed_of is not None:
             seed(self._seed_of() & MASKS[name])

@@ -1,4 +1,5 @@
-"""The reporter of a job with `--verify`: a task's bytes don't depend on its bundle or its neighbours.
+"""The reporter of a job with `--verify`: a task's bytes don't depend on its bundle or its
+neighbours.
 
 Each result is a pickle of its own. One that is large, or comes with classes, buffers, files or
 prints, has a segment to itself (`grid.worker.result_hashes` reads both kinds). Files in the
@@ -36,7 +37,9 @@ class SeparateReporter(Reporter):
 
     def probing(self, call: Callable[[Any], Any]) -> Callable[[Any], Any]:
         setup = self._session.setup
-        self._probe = Probe(call, (setup.code, setup.workdir, setup.inputs, setup.lent, setup.spool))
+        self._probe = Probe(
+            call, (setup.code, setup.workdir, setup.inputs, setup.lent, setup.spool)
+        )
         return self._probe
 
     def keep(self, index: int, value: Any) -> None:
@@ -46,7 +49,11 @@ class SeparateReporter(Reporter):
             item, table = None, ClassTable()
             with contextlib.suppress(BaseException):  # `Reporter.keep` reports it
                 item = None if is_large(value) else pickle_value(value, table)
-            alone = type(item) is not bytes or len(item) > PLAIN_BYTES_MAX or bool(self._files or self._probe)
+            alone = (
+                type(item) is not bytes
+                or len(item) > PLAIN_BYTES_MAX
+                or bool(self._files or self._probe)
+            )
             if alone:
                 self.flush()
                 self._writer = ResultWriter(table=table)
@@ -63,11 +70,16 @@ class SeparateReporter(Reporter):
 
     def _take_outside(self, index: int) -> list[Change]:
         found = super()._take_outside(index)
-        if any(change.kind == LEFT and change.before for change in found):  # each time, as prints may be dropped
+        # each time, as prints may be dropped
+        if any(change.kind == LEFT and change.before for change in found):
             self._session.channel.send(wire.Print(self._run.stage, index, 2), LEFT_BEHIND)
         for change in found:
-            if change.kind == OUTSIDE:  # it names the machine, and only a worker's first task has it
-                self._session.channel.send(wire.Print(self._run.stage, index, 2), os.fsencode(f"{outside_writes.line(change)}\n"))
+            # it names the machine, and only a worker's first task has it
+            if change.kind == OUTSIDE:
+                self._session.channel.send(
+                    wire.Print(self._run.stage, index, 2),
+                    os.fsencode(f"{outside_writes.line(change)}\n"),
+                )
         return [change for change in found if change.kind not in (LEFT, OUTSIDE)]
 
     def _attach(self, index: int, files: list[Change]) -> None:

@@ -41,14 +41,19 @@ def start_child(channel: Channel) -> wire.Setup:
     beside = os.path.dirname(setup.script)
     if setup.script and beside not in sys.path[:1]:
         sys.path.insert(0, beside)
-    sys.argv[:] = [os.path.relpath(setup.script) if setup.code else setup.script, *setup.argv]  # as it is called at home
+    # as it is called at home
+    sys.argv[:] = [os.path.relpath(setup.script) if setup.code else setup.script, *setup.argv]
     sys.modules["__main__"] = types.ModuleType("__main__")
     if setup.code:
         exceptions.name_files_as_at_home(setup.code)
     process.PROCESS.begin(setup.inherited)
     unsent_hooks.guard(setup)
     private = None if setup.walls is None else Private(setup, setup.walls)
-    journal = Journal(private, folder.current.copy.watch) if private and folder.current and setup.role == "worker" else None
+    journal = (
+        Journal(private, folder.current.copy.watch)
+        if private and folder.current and setup.role == "worker"
+        else None
+    )
     outside_writes.current.begin(setup, private, journal)
     channel.send(wire.Ready(os.getpid(), platform.python_version()))
     return setup

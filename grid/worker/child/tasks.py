@@ -42,7 +42,13 @@ LOOK_TASKS_MAX: Final = 1024
 class TaskLoop:
     """What a worker's tasks share: session, results, and the state of the process."""
 
-    def __init__(self, channel: Channel, setup: wire.Setup, cell: memoryview, take: Callable[[Any, Any], None]) -> None:
+    def __init__(
+        self,
+        channel: Channel,
+        setup: wire.Setup,
+        cell: memoryview,
+        take: Callable[[Any, Any], None],
+    ) -> None:
         """cell: shows the peer which task runs. take: gets frames that aren't the session's."""
         self.loader = Loader()
         self._cell = cell
@@ -57,7 +63,9 @@ class TaskLoop:
         self._open.watch()
         self._files = folder.current
         self.session = current.attach(channel, setup, take, partial(_TaskSession, cell, self._left))
-        self.prints = Prints(channel.send, lambda: self.session.task, lambda: self._left.append("its prints"), setup)
+        self.prints = Prints(
+            channel.send, lambda: self.session.task, lambda: self._left.append("its prints"), setup
+        )
         self.prints.install()
         self.reporter = _reporter_for(setup)(self.session, self.prints, self._files)
         self._tidy = Tidy(self.prints, lambda: self._left.append("its process"))
@@ -69,7 +77,8 @@ class TaskLoop:
         reporter = self.reporter
         reporter.begin(run)
         reporter.take_prints(run.lo)  # by what earlier tasks have left running
-        self.session.task = (run.stage, run.lo, run.attempt)  # of what its function and arguments run as they are loaded
+        # of what its function and arguments run as they are loaded
+        self.session.task = (run.stage, run.lo, run.attempt)
         self._cell[2] = run.bundle
         cache.checks_late = run.checks_late
         try:
@@ -109,14 +118,30 @@ class TaskLoop:
             self._end()
 
     def _run_all(self, run: wire.Run, call: Callable[[Any], Any], items: Sequence[Any]) -> None:
-        cell, reporter, tiny, clock = self._cell, self.reporter, self.reporter.tiny, time.monotonic_ns
+        cell, reporter, tiny, clock = (
+            self._cell,
+            self.reporter,
+            self.reporter.tiny,
+            time.monotonic_ns,
+        )
         tasks = enumerate(items, run.lo)
-        step, looked_ns, count, careful = 1, 0, 0, run.timed or (self._files is not None and self._files.lacks_files)
+        step, looked_ns, count, careful = (
+            1,
+            0,
+            0,
+            run.timed or (self._files is not None and self._files.lacks_files),
+        )
         while True:
             if count and self._open.files:
                 self._open.flush()
-            if count and self._files is not None and self._files.touched() and reporter.take_files(reporter.last - count + 1):
-                step, careful = 1, True  # most likely the next tasks leave files, too: each one's go with its own result
+            if (
+                count
+                and self._files is not None
+                and self._files.touched()
+                and reporter.take_files(reporter.last - count + 1)
+            ):
+                # most likely the next tasks leave files, too: each one's go with its own result
+                step, careful = 1, True
             if count and reporter.take_prints(reporter.last - count + 1):
                 step, careful = 1, True
             if reporter.last + 1 == run.hi:  # the last result goes before the process is put right
@@ -135,12 +160,20 @@ class TaskLoop:
             count = reporter.take(min(step, TINY_MAX - len(tiny)))
             if not count:
                 return
-            cell[1] = now_ns  # before the index: whoever reads between the two sees too young a task, never too old a one
+            # before the index: whoever reads between the two sees too young a task, never too old a
+            # one
+            cell[1] = now_ns
             self._run_some(islice(tasks, count), call)
 
     def _run_some(self, tasks: Iterable[tuple[int, Any]], call: Callable[[Any], Any]) -> None:
         """All that is done for each task."""
-        cell, seeder, reporter, left, tiny_types = self._cell, self._seeder, self.reporter, self._left, self.reporter.tiny_types
+        cell, seeder, reporter, left, tiny_types = (
+            self._cell,
+            self._seeder,
+            self.reporter,
+            self._left,
+            self.reporter.tiny_types,
+        )
         append, files, opened = reporter.tiny.append, self._files, self._open
         for index, item in tasks:
             cell[0] = index

@@ -16,14 +16,28 @@ from typing import Any, Final
 from grid.platform.processes import loaded_libraries
 
 OMP: Final = "OMP_NUM_THREADS"
-FOLLOWERS: Final = ("OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS", "BLIS_NUM_THREADS", "NUMEXPR_NUM_THREADS")
+FOLLOWERS: Final = (
+    "OPENBLAS_NUM_THREADS",
+    "MKL_NUM_THREADS",
+    "BLIS_NUM_THREADS",
+    "NUMEXPR_NUM_THREADS",
+)
 """Their libraries go by OMP_NUM_THREADS where these are not set."""
-OTHERS: Final = ("VECLIB_MAXIMUM_THREADS", "NUMBA_NUM_THREADS", "RAYON_NUM_THREADS", "POLARS_MAX_THREADS")
+OTHERS: Final = (
+    "VECLIB_MAXIMUM_THREADS",
+    "NUMBA_NUM_THREADS",
+    "RAYON_NUM_THREADS",
+    "POLARS_MAX_THREADS",
+)
 
 LOADED: Final = {
     "openblas": (
         "OPENBLAS_NUM_THREADS",
-        [f"{prefix}openblas_set_num_threads{suffix}" for prefix in ("scipy_", "") for suffix in ("64_", "")],
+        [
+            f"{prefix}openblas_set_num_threads{suffix}"
+            for prefix in ("scipy_", "")
+            for suffix in ("64_", "")
+        ],
     ),
     "mkl_rt": ("MKL_NUM_THREADS", ["MKL_Set_Num_Threads"]),
     "libblis": ("BLIS_NUM_THREADS", ["bli_thread_set_num_threads"]),

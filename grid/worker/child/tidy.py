@@ -3,7 +3,8 @@
 Reading all settings takes microseconds, and a trivial task takes a tenth of one. So a worker looks
 about every half millisecond, which means after every task unless its tasks are very short. It also
 looks right after a task that has called a patched setter. Setters are patched if a leaked change
-could alter the next task's result. What can't be undone, such as a closed descriptor, ends the worker.
+could alter the next task's result. What can't be undone, such as a closed descriptor, ends the
+worker.
 """
 
 from __future__ import annotations
@@ -49,9 +50,15 @@ class Tidy:
         """`touched` is called whenever a task may have left something to put right."""
         self._prints = prints
         prints.touched = touched
-        PROCESS.add("timers", Setting(_timers, _set_timers, ("signal.alarm", "signal.setitimer"), pack=_nothing))
+        PROCESS.add(
+            "timers",
+            Setting(_timers, _set_timers, ("signal.alarm", "signal.setitimer"), pack=_nothing),
+        )
         PROCESS.add("tracing", Setting(_tracing, _set_tracing, pack=_nothing, sampled=True))
-        PROCESS.add("descriptors", Setting(_descriptors, _refuse, ("os.close", "os.dup2", "os.closerange"), pack=_nothing))
+        PROCESS.add(
+            "descriptors",
+            Setting(_descriptors, _refuse, ("os.close", "os.dup2", "os.closerange"), pack=_nothing),
+        )
         for name in (*POLLED_SETTERS, *STARTERS):
             patches.notify(name, touched)
         PROCESS.touched = touched
@@ -75,23 +82,38 @@ def finish(alone: bool) -> None:
     end: it is told.
     """
     for thread in threading.enumerate():
-        if not thread.daemon and thread not in (threading.main_thread(), threading.current_thread()) and not _is_kept(thread):
+        if (
+            not thread.daemon
+            and thread not in (threading.main_thread(), threading.current_thread())
+            and not _is_kept(thread)
+        ):
             thread.join()
     for program in list(getattr(subprocess, "_active", None) or ()) if alone else ():
         if program.poll() is None:
-            text = shlex.join(map(os.fsdecode, program.args)) if isinstance(program.args, list | tuple) else program.args
-            print(f"grid: a task ended before what it started, whose files are lost from now on: {text}", file=sys.stderr)
+            text = (
+                shlex.join(map(os.fsdecode, program.args))
+                if isinstance(program.args, list | tuple)
+                else program.args
+            )
+            print(
+                f"grid: a task ended before what it started, whose files are lost from now on: {text}",
+                file=sys.stderr,
+            )
 
 
 def _is_kept(thread: threading.Thread) -> bool:
     """Whether the thread belongs to a pool that is still there: it waits for more work."""
-    if type(thread).__name__ == "_ExecutorManagerThread":  # of a pool of processes: Python's own, or joblib's
+    # of a pool of processes: Python's own, or joblib's
+    if type(thread).__name__ == "_ExecutorManagerThread":
         return True
     module: Any = sys.modules.get("concurrent.futures.thread")
     if thread not in getattr(module, "_threads_queues", ()):
         return False
     gc.collect()  # else a pool that nobody has any more may seem to be there
-    return any(type(pool) is module.ThreadPoolExecutor and thread in pool._threads for pool in gc.get_objects())
+    return any(
+        type(pool) is module.ThreadPoolExecutor and thread in pool._threads
+        for pool in gc.get_objects()
+    )
 
 
 def _timers() -> tuple[tuple[float, float], ...]:

@@ -34,7 +34,8 @@ IDLE_S: Final = 1.0
 def main(sock: socket.socket, progress_fd: int) -> NoReturn:
     """Serve until the peer is gone."""
     channel = Channel(sock, wire.to_child_decoder)
-    os.register_at_fork(after_in_child=lambda: os.close(channel.fileno()))  # what a task forks is no worker
+    # what a task forks is no worker
+    os.register_at_fork(after_in_child=lambda: os.close(channel.fileno()))
     try:
         setup = start_child(channel)
         faulthandler.enable(2)
@@ -132,7 +133,8 @@ class Worker:
                     continue
                 reporter.flush_stale()
                 reporter.give_back()
-                reading.pump(_never, 0.0)  # This does nothing while the task reads the channel itself.
+                # This does nothing while the task reads the channel itself.
+                reading.pump(_never, 0.0)
                 if self._session.nested:
                     slot.look()
 

@@ -105,7 +105,8 @@ class Zygote:
                     return None
                 for order, fds in orders:
                     become = self._obey(order, fds)
-                    if become is not None:  # we are a child: these numbers are other descriptors by now
+                    # we are a child: these numbers are other descriptors by now
+                    if become is not None:
                         for own in (self._control, wake_read, wake_write, self._appends.socket):
                             own.detach()
                         return become
@@ -197,7 +198,12 @@ def _arrange_descriptors(fds: dict[str, int]) -> dict[str, int]:
     null = os.open(os.devnull, os.O_RDWR)
     floor = 16 + max([null, *fds.values()])  # first out of each other's way
     kept = [name for name in ("channel", "progress", "appends") if name in fds]
-    places = [fds.get("stdin", null), fds.get("stdout", null), fds.get("stderr", null), *(fds[name] for name in kept)]
+    places = [
+        fds.get("stdin", null),
+        fds.get("stdout", null),
+        fds.get("stderr", null),
+        *(fds[name] for name in kept),
+    ]
     for place, fd in enumerate(places):
         os.dup2(fd, floor + place, inheritable=False)
     for place in range(len(places)):

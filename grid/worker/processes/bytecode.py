@@ -27,7 +27,16 @@ for path in sys.stdin.buffer.read().split(b"\\0"):
     if os.getppid() == peer:
         compileall.compile_file(os.fsdecode(path), quiet=2)
 """
-UNUSED: Final = "site-packages", "dist-packages", "test", "tests", "idlelib", "lib2to3", "turtledemo", "__pycache__"
+UNUSED: Final = (
+    "site-packages",
+    "dist-packages",
+    "test",
+    "tests",
+    "idlelib",
+    "lib2to3",
+    "turtledemo",
+    "__pycache__",
+)
 
 
 async def compile_missing() -> None:
@@ -36,7 +45,13 @@ async def compile_missing() -> None:
         command = [sys.executable, "-I", "-S", "-c", COMPILE]
         with contextlib.suppress(OSError):
             names = os.fsencode("\0".join(sources))
-            await trio.run_process(command, stdin=names, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL, check=False)
+            await trio.run_process(
+                command,
+                stdin=names,
+                stdout=subprocess.DEVNULL,
+                stderr=subprocess.DEVNULL,
+                check=False,
+            )
 
 
 def _stale() -> list[str]:

@@ -48,7 +48,9 @@ class ChildChannel:
         """The last read took all there was."""
         self._ended = False
         self._silent = trio.Event()
-        """Set when nothing more can come through the pipe of its stderr, which only workers have."""
+        """Set when nothing more can come through the pipe of its stderr, which only workers
+        have.
+        """
         if cell is None:
             self._silent.set()
         self.printed: Callable[[wire.Print, bytes], None] = lambda message, data: None
@@ -103,7 +105,8 @@ class ChildChannel:
                     self._out.popleft()
                 else:
                     self._out[0] = self._out[0][sent:]
-            self._out.clear()  # if it is broken: the end of the child is told by `frames` and `exited`
+            # if it is broken: the end of the child is told by `frames` and `exited`
+            self._out.clear()
             if self._socket.fileno() >= 0:
                 self._out_waiting = trio.Event()
 

@@ -22,7 +22,9 @@ WRITABLE: Final = "spool", "work"
 
 @functools.cache
 def libraries() -> dict[str, Path]:
-    """Return the folders of our own package, and of the libraries that a job's processes fall back on."""
+    """Return the folders of our own package, and of the libraries that a job's processes fall back
+    on.
+    """
     found = {"grid": Path(__file__).parents[2]}
     for name in ("cloudpickle", "msgspec", "fsspec"):
         spec = importlib.util.find_spec(name)
@@ -39,7 +41,9 @@ def _linked_libraries() -> list[Path]:
 
 @dataclass(frozen=True)
 class Enclosure:
-    """folder: the workspace's. readable: what else the job may see. Equal ones can stand in for each other."""
+    """folder: the workspace's. readable: what else the job may see. Equal ones can stand in for
+    each other.
+    """
 
     sandbox: Sandbox
     folder: Path = field(compare=False)
@@ -50,20 +54,32 @@ class Enclosure:
     inodes: tuple[tuple[int, int], ...] = ()
     """See `Sandbox.inodes`."""
 
-    def command(self, argv: Sequence[str], environment: Environment) -> contextlib.AbstractContextManager[Command]:
+    def command(
+        self, argv: Sequence[str], environment: Environment
+    ) -> contextlib.AbstractContextManager[Command]:
         """See `Sandbox.command`."""
         writable = [self.folder / name for name in WRITABLE]
         for folder in writable:
             folder.mkdir(parents=True, exist_ok=True)
-        temporary = self.folder / "work" / ".tmp"  # scripts rename temporary files into place, which works within one mount
+        # scripts rename temporary files into place, which works within one mount
+        temporary = self.folder / "work" / ".tmp"
         with contextlib.suppress(FileExistsError):
             os.mkdir(temporary)
         if environment.path:  # of this user's own process
             programs = [environment.python]
-            imported = [*environment.path, *visible.editable(environment.sites), *visible.libraries(environment.library_path)]
-        else:  # the job's packages have filled it, so no link in it is followed but the interpreter's
+            imported = [
+                *environment.path,
+                *visible.editable(environment.sites),
+                *visible.libraries(environment.library_path),
+            ]
+        # the job's packages have filled it, so no link in it is followed but the interpreter's
+        else:
             python = environment.python
-            programs = [os.path.join(os.path.dirname(python), os.readlink(python)) if environment.prefix else python]
+            programs = [
+                os.path.join(os.path.dirname(python), os.readlink(python))
+                if environment.prefix
+                else python
+            ]
             imported = [environment.prefix] if environment.prefix else []
         readable = [path for path in (*imported, *self.readable) if not visible.is_personal(path)]
         return self.sandbox.command(

@@ -2,9 +2,9 @@
 same.
 
 It is built under a temporary name and renamed when it is whole. One build runs at a time for each
-cache folder, across processes. A build that has begun goes on when its job is over, for the next job
-with the same packages. Whoever uses an environment holds a lock on its marker, so that it is not
-removed under a job.
+cache folder, across processes. A build that has begun goes on when its job is over, for the next
+job with the same packages. Whoever uses an environment holds a lock on its marker, so that it is
+not removed under a job.
 """
 
 from __future__ import annotations
@@ -81,7 +81,9 @@ class Environment:
     flags: tuple[str, ...] = ()
     """Options of the interpreter, such as -O."""
     library_path: tuple[str, ...] = field(default_factory=loader.library_path)
-    """The folders in which the loader looks first. The interpreter itself may need them to start."""
+    """The folders in which the loader looks first. The interpreter itself may need them to
+    start.
+    """
     script_variables: Mapping[str, str] | None = field(default=None, compare=False, repr=False)
     """Under `python job.py`, the environment variables that the script was started with."""
 
@@ -106,19 +108,28 @@ class Environment:
     ) -> Environment:
         """The environment of the program that asks, such as `python job.py`."""
         entries = tuple(entry or os.getcwd() for entry in path)
-        sites = tuple(entry for entry in entries if Path(entry).name in ("site-packages", "dist-packages"))
-        return cls(python, entries, sites, prefix, flags=tuple(flags), script_variables=script_variables)
+        sites = tuple(
+            entry for entry in entries if Path(entry).name in ("site-packages", "dist-packages")
+        )
+        return cls(
+            python, entries, sites, prefix, flags=tuple(flags), script_variables=script_variables
+        )
 
     def start_variables(self) -> dict[str, str]:
         """Return the environment variables with which the interpreter is started.
 
-        On a peer these are as few as possible, since a job can read them. Under `python job.py` they
-        are all of the script's, because a preloaded library may read any variable as it starts.
+        On a peer these are as few as possible, since a job can read them. Under `python job.py`
+        they are all of the script's, because a preloaded library may read any variable as it
+        starts.
         """
         if self.script_variables is None:
             found = loader.variables(self.library_path)
         else:
-            found = {name: value for name, value in self.script_variables.items() if name not in NOT_FOR_WORKERS}
+            found = {
+                name: value
+                for name, value in self.script_variables.items()
+                if name not in NOT_FOR_WORKERS
+            }
         if not found.get("PYTHONHASHSEED", "").isdigit():  # sets must have one order in all workers
             found["PYTHONHASHSEED"] = "0"
         return found | features.variables()
@@ -126,7 +137,8 @@ class Environment:
     def variables(self) -> dict[str, str]:
         """Return what programs need to know of this machine, as environment variables."""
         found = {"HOME": os.path.expanduser("~"), "PATH": os.environ.get("PATH") or os.defpath}
-        with contextlib.suppress(KeyError, OSError):  # a user without a name, as containers have them
+        # a user without a name, as containers have them
+        with contextlib.suppress(KeyError, OSError):
             found["USER"] = found["LOGNAME"] = getpass.getuser()
         if self.prefix:
             found["PATH"] = os.path.join(self.prefix, "bin") + os.pathsep + found["PATH"]
@@ -148,12 +160,22 @@ def python_minor() -> str:
 def environment_key(lock_text: str, python: str = "") -> str:
     """Name the environment. python: the minor version, if it isn't ours."""
     system = (sysconfig.get_platform(), *platform.libc_ver())
-    parts = (lock_text, python or sys.implementation.cache_tag, platform.python_version(), *system, base_python())
+    parts = (
+        lock_text,
+        python or sys.implementation.cache_tag,
+        platform.python_version(),
+        *system,
+        base_python(),
+    )
     return blake3(os.fsencode("\0".join(map(str, parts)))).hexdigest()[:32]
 
 
 async def ensure(
-    lock_text: str, python: str, cache_dir: Path, nursery: Nursery | None = None, installer: Installer | None = None
+    lock_text: str,
+    python: str,
+    cache_dir: Path,
+    nursery: Nursery | None = None,
+    installer: Installer | None = None,
 ) -> Environment:
     """Return the environment of a lock (pip's requirements format, pinned, with hashes), built if
     it is not there.
@@ -193,7 +215,9 @@ async def ensure(
     return found[0]
 
 
-async def _install(lock_text: str, python: str, cache_dir: Path, key: str, installer: Installer | None) -> Environment:
+async def _install(
+    lock_text: str, python: str, cache_dir: Path, key: str, installer: Installer | None
+) -> Environment:
     """Return the environment, built if it is not there by now. Called with the build lock held."""
     environment = _open(cache_dir, key, python)
     if environment is None:
@@ -209,7 +233,9 @@ def _folder(path: Path) -> Path:
     try:
         path.mkdir(parents=True, exist_ok=True)
     except OSError as error:
-        raise EnvironmentFailed(f"no environments can be kept in {path}: {error.strerror}") from error
+        raise EnvironmentFailed(
+            f"no environments can be kept in {path}: {error.strerror}"
+        ) from error
     return Path(os.path.abspath(path))
 
 
@@ -243,7 +269,9 @@ async def _locked(path: Path) -> IO[bytes]:
         raise
 
 
-async def _build(lock_text: str, python: str, cache_dir: Path, key: str, installer: Installer | None) -> None:
+async def _build(
+    lock_text: str, python: str, cache_dir: Path, key: str, installer: Installer | None
+) -> None:
     """Build under a temporary name and publish. Called with the build lock held."""
     await trio.to_thread.run_sync(_remove_stale, cache_dir)
     work = cache_dir / f"{key}-{secrets.token_hex(4)}.tmp"
@@ -253,29 +281,43 @@ async def _build(lock_text: str, python: str, cache_dir: Path, key: str, install
         lock = work / "requirements.txt"
         lock.write_text(lock_text, encoding="utf-8")
         with trio.move_on_after(BUILD_S_MAX) as scope:
-            interpreter = base_python() if python == python_minor() else await _interpreter(work, python)
-            await run_uv(work, "venv", "--relocatable", "--no-project", "--python", interpreter, str(venv))
+            interpreter = (
+                base_python() if python == python_minor() else await _interpreter(work, python)
+            )
+            await run_uv(
+                work, "venv", "--relocatable", "--no-project", "--python", interpreter, str(venv)
+            )
             install = ("pip", "install", "--no-deps", "--python", str(venv / "bin" / "python"))
-            if python != python_minor():  # first: uv starts that Python, which will run what the lock's packages say
-                from importlib import metadata  # it would take each start of a peer ten milliseconds
+            # first: uv starts that Python, which will run what the lock's packages say
+            if python != python_minor():
+                # it would take each start of a peer ten milliseconds
+                from importlib import metadata
 
                 own = [f"{name}=={metadata.version(name)}" for name in OWN_PACKAGES]
                 await run_uv(work, *install, "--link-mode", "copy", *own)
             if lock_text.strip() and installer is not None:
                 await installer.install(lock_text, venv)
             elif lock_text.strip():
-                # Everything is in the lock: nothing is resolved, and nothing comes whose hash is not there.
-                # Compiled now, since nobody can write to it later: each process would compile all that it imports.
-                await run_uv(work, *install, "--require-hashes", "--compile-bytecode", "-r", str(lock))
+                # Everything is in the lock: nothing is resolved, and nothing comes whose hash is
+                # not there. Compiled now, since nobody can write to it later: each process would
+                # compile all that it imports.
+                await run_uv(
+                    work, *install, "--require-hashes", "--compile-bytecode", "-r", str(lock)
+                )
         if scope.cancelled_caught:
-            raise EnvironmentFailed(f"building the job's environment took longer than {BUILD_S_MAX:.0f} s")
+            raise EnvironmentFailed(
+                f"building the job's environment took longer than {BUILD_S_MAX:.0f} s"
+            )
         await trio.to_thread.run_sync(_freeze, venv)
         venv.chmod(0o755)  # a folder can be renamed into another only if it can be written to
-        await trio.to_thread.run_sync(trees.remove, cache_dir / key)  # one that broke, since its interpreter went, say
+        # one that broke, since its interpreter went, say
+        await trio.to_thread.run_sync(trees.remove, cache_dir / key)
         os.rename(venv, cache_dir / key)
         (cache_dir / key).chmod(0o555)
     except OSError as error:
-        raise EnvironmentFailed(f"the job's environment can't be built here: {error.strerror or error}") from error
+        raise EnvironmentFailed(
+            f"the job's environment can't be built here: {error.strerror or error}"
+        ) from error
     finally:
         with trio.CancelScope(shield=True):
             await trio.to_thread.run_sync(trees.remove, work)

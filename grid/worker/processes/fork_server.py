@@ -31,8 +31,9 @@ START_S_MAX = 60.0
 END_S_MAX = 2.0
 """For a zygote that was told to end, before it is killed."""
 KILL_S_MAX = 30.0
-"""From the order to kill a child to the report of its end. Then the whole sandbox is ended: a job can
-stop its zygote. The kernel takes seconds to free a large process."""
+"""From the order to kill a child to the report of its end. Then the whole sandbox is ended: a job
+can stop its zygote. The kernel takes seconds to free a large process.
+"""
 STDERR_BYTES_MAX = 1 << 20
 """Of what a zygote wrote: far more than the reason why it could not start."""
 CHANNEL_BUFFER_BYTES = 1 << 20
@@ -52,7 +53,10 @@ def command(environment: Environment, control_fd: int) -> list[str]:
         *("-S", "-s", "-P", "-X", "utf8"),
         str(BOOTSTRAP),
         f"control={control_fd}",
-        *(("" if name == "grid" else "fallback=") + f"{name}={folder.parent}" for name, folder in libraries().items()),
+        *(
+            ("" if name == "grid" else "fallback=") + f"{name}={folder.parent}"
+            for name, folder in libraries().items()
+        ),
         *(f"path={entry}" for entry in environment.path),
         *(f"site={folder}" for folder in environment.sites),
         f"prefix={environment.prefix}",
@@ -62,7 +66,9 @@ def command(environment: Environment, control_fd: int) -> list[str]:
 class ForkServer:
     """One running zygote: `start`, then `run` in a nursery. `close` ends it and its children."""
 
-    def __init__(self, process: subprocess.Popen[bytes], connection: socket.socket, stderr: int) -> None:
+    def __init__(
+        self, process: subprocess.Popen[bytes], connection: socket.socket, stderr: int
+    ) -> None:
         connection.setblocking(False)
         self._process = process
         self._socket = connection
@@ -81,7 +87,9 @@ class ForkServer:
         self.gone = trio.Event()
         """Set when the zygote and all its children are gone."""
         self.pid = process.pid
-        """Of the outermost process. In a sandbox, bubblewrap starts process 1, and that the zygote."""
+        """Of the outermost process. In a sandbox, bubblewrap starts process 1, and that the
+        zygote.
+        """
         self.enclosure: Enclosure | None = None
         self.walls: wire.Walls | None = None
 
@@ -98,7 +106,8 @@ class ForkServer:
             process = subprocess.Popen(
                 argv,
                 env=environment.start_variables(),
-                cwd="/" if environment.script_variables is None else None,  # the script's LD_PRELOAD may be relative
+                # the script's LD_PRELOAD may be relative
+                cwd="/" if environment.script_variables is None else None,
                 pass_fds=[theirs.fileno(), *fds],
                 stdin=subprocess.DEVNULL,
                 stdout=stderr,
@@ -108,7 +117,9 @@ class ForkServer:
         except OSError as error:
             ours.close()
             os.close(stderr)
-            raise WorkerStartError(f"can't start {environment.python}: {error.strerror or error}") from error
+            raise WorkerStartError(
+                f"can't start {environment.python}: {error.strerror or error}"
+            ) from error
         finally:
             starting.close()
             theirs.close()
@@ -139,7 +150,9 @@ class ForkServer:
             self.close()
             raise WorkerStartError(f"the job's Python did not start within {START_S_MAX:.0f} s")
         if self.gone.is_set() or self._closed:
-            raise WorkerStartError(f"the job's Python could not start: {self.last_words()}{replaced_note()}")
+            raise WorkerStartError(
+                f"the job's Python could not start: {self.last_words()}{replaced_note()}"
+            )
 
     def last_words(self) -> str:
         """The last line that the zygote wrote to its stderr."""
@@ -149,7 +162,11 @@ class ForkServer:
         return lines[-1] if lines else f"it ended with status {self._process.poll()}"
 
     async def fork(
-        self, role: str, fds: dict[str, int], memory_bytes_max: int, on_exit: Callable[[int | None], None]
+        self,
+        role: str,
+        fds: dict[str, int],
+        memory_bytes_max: int,
+        on_exit: Callable[[int | None], None],
     ) -> tuple[int, int]:
         """Fork a child and return (its number, its pid); `fds` stay the caller's.
 
@@ -162,7 +179,11 @@ class ForkServer:
         self._forks[number] = forked, answer
         self._on_exit[number] = on_exit
         try:
-            orders.send_order(self._socket, orders.Fork(number, role, tuple(fds), memory_bytes_max), list(fds.values()))
+            orders.send_order(
+                self._socket,
+                orders.Fork(number, role, tuple(fds), memory_bytes_max),
+                list(fds.values()),
+            )
         except OSError as error:
             self._on_exit.pop(number, None)
             self._forks.pop(number, None)
@@ -176,11 +197,15 @@ class ForkServer:
                 self.kill(number)
         if not answer or answer[0].error:
             self._on_exit.pop(number, None)
-            raise WorkerStartError(answer[0].error if answer else f"the job's fork server ended: {self.last_words()}")
+            raise WorkerStartError(
+                answer[0].error if answer else f"the job's fork server ended: {self.last_words()}"
+            )
         return number, answer[0].pid if self.enclosure is None else self._outer_pid(answer[0].pid)
 
     def _outer_pid(self, inner: int) -> int:
-        """Return our number for a child of the zygote in a sandbox; 0 if it has ended, or never was."""
+        """Return our number for a child of the zygote in a sandbox; 0 if it has ended, or never
+        was.
+        """
         for init in processes.children(self.pid):
             for zygote in processes.children(init)[:1]:
                 for pid in processes.children(zygote)[: -resources.PROCESSES_MAX : -1]:
@@ -205,7 +230,8 @@ class ForkServer:
         if not self._closed:
             self._closed = True
             if self.enclosure is not None and self._process.poll() is None:
-                for init in processes.children(self.pid):  # bubblewrap then ends only after all that is inside
+                # bubblewrap then ends only after all that is inside
+                for init in processes.children(self.pid):
                     with contextlib.suppress(OSError):
                         os.kill(init, signal.SIGKILL)
             with contextlib.suppress(OSError):
@@ -237,7 +263,9 @@ class ForkServer:
 
     def _due_s(self) -> float:
         """Return by when the zygote must have reported the next end of a child."""
-        self._kills_due_s = {number: due_s for number, due_s in self._kills_due_s.items() if number in self._on_exit}
+        self._kills_due_s = {
+            number: due_s for number, due_s in self._kills_due_s.items() if number in self._on_exit
+        }
         return min(self._kills_due_s.values(), default=math.inf)
 
     def _handle(self, report: orders.Report) -> None:

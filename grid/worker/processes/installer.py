@@ -44,25 +44,33 @@ _FOR_BUILDS: Final = re.compile(
 
 
 def requirements(lock_text: str) -> list[str]:
-    """Return a lock's requirements, each in one line. Raises EnvironmentFailed if it says anything else."""
+    """Return a lock's requirements, each in one line. Raises EnvironmentFailed if it says anything
+    else.
+    """
     lines = [" ".join(line.split()) for line in lock_text.replace("\\\n", " ").splitlines()]
     lines = [line for line in lines if line and not line.startswith("#")]
     for line in lines:
         if not _LINE.fullmatch(line):
-            raise EnvironmentFailed(f"{CANT_BUILD}{line[:80]!r} is no package with a version or http(s) URL, and a hash")
+            raise EnvironmentFailed(
+                f"{CANT_BUILD}{line[:80]!r} is no package with a version or http(s) URL, and a hash"
+            )
     return lines
 
 
 @dataclass(frozen=True)
 class Installer:
-    """builds: the code of this job's packages may run here with the network, which building takes."""
+    """builds: the code of this job's packages may run here with the network, which building
+    takes.
+    """
 
     sandbox: Sandbox
     limits: Limits
     builds: bool
 
     async def install(self, lock_text: str, venv: Path) -> None:
-        """Fill a new environment, whose parent folder is for this alone. Raises EnvironmentFailed, OSError."""
+        """Fill a new environment, whose parent folder is for this alone. Raises EnvironmentFailed,
+        OSError.
+        """
         lines, python = requirements(lock_text), os.readlink(venv / "bin/python")
         frame = await trio.to_thread.run_sync(_frame, venv)
         sources = await self._install_wheels(lines, venv)
@@ -70,9 +78,15 @@ class Installer:
             await self._in_sandbox(_install(sources, venv), venv, python, network=True)
         # Nobody can write to it later, so each process would compile all that it imports.
         with suppress(EnvironmentFailed):  # packages bring files that aren't meant to be compiled
-            await self._in_sandbox([python, "-I", "-S", "-m", "compileall", "-qq", "-j0", str(venv / "lib")], venv, python)
+            await self._in_sandbox(
+                [python, "-I", "-S", "-m", "compileall", "-qq", "-j0", str(venv / "lib")],
+                venv,
+                python,
+            )
         if await trio.to_thread.run_sync(_frame, venv) != frame:
-            raise EnvironmentFailed(f"{CANT_BUILD}a package has replaced its Python, or left links or special files")
+            raise EnvironmentFailed(
+                f"{CANT_BUILD}a package has replaced its Python, or left links or special files"
+            )
 
     async def _install_wheels(self, lines: list[str], venv: Path) -> list[str]:
         """Return the requirements that are left."""
@@ -92,21 +106,41 @@ class Installer:
             wheels = [line for line in lines if line not in sources]
             try:
                 if wheels:
-                    await tools.run([*confined, *_install(wheels, venv), "--no-build"], work, env, limits=self._limits)
+                    await tools.run(
+                        [*confined, *_install(wheels, venv), "--no-build"],
+                        work,
+                        env,
+                        limits=self._limits,
+                    )
             except EnvironmentFailed as error:
                 names = _NO_WHEEL.findall(str(error))
                 more = [line for line in wheels if _name(line) in names]
-                # A wheel can make uv say anything, and what it has left would run in the next attempt.
-                if not more or len(sources) >= SOURCES_MAX or await trio.to_thread.run_sync(_listing, venv) != empty:
+                # A wheel can make uv say anything, and what it has left would run in the next
+                # attempt.
+                if (
+                    not more
+                    or len(sources) >= SOURCES_MAX
+                    or await trio.to_thread.run_sync(_listing, venv) != empty
+                ):
                     raise
                 sources += more
             else:
                 return sources
 
-    async def _in_sandbox(self, argv: list[str], venv: Path, python: str, network: bool = False) -> None:
-        env = {name: value for name, value in tools.uv_variables().items() if _FOR_BUILDS.fullmatch(name) and "@" not in value}
+    async def _in_sandbox(
+        self, argv: list[str], venv: Path, python: str, network: bool = False
+    ) -> None:
+        env = {
+            name: value
+            for name, value in tools.uv_variables().items()
+            if _FOR_BUILDS.fullmatch(name) and "@" not in value
+        }
         env |= {"HOME": TMPDIR, "TMPDIR": TMPDIR} | loader.variables(loader.library_path())
-        paths = [env.get("SSL_CERT_FILE", ""), env.get("SSL_CERT_DIR", ""), *env.get("UV_FIND_LINKS", "").split(",")]
+        paths = [
+            env.get("SSL_CERT_FILE", ""),
+            env.get("SSL_CERT_DIR", ""),
+            *env.get("UV_FIND_LINKS", "").split(","),
+        ]
         readable = [tools.uv_program(), *filter(os.path.isabs, paths)]
         # bubblewrap waits for the sandbox's first process, which is gone only when all others are.
         first = ["/bin/sh", "-c", '"$@"; exit $?', "sh", *argv]
@@ -131,7 +165,15 @@ def _install(lines: list[str], venv: Path) -> list[str]:
     """Return the command that installs these requirements, and nothing whose hash is not there."""
     lock = venv.with_name("requirements.txt")
     lock.write_text("\n".join(lines), encoding="utf-8")
-    options = ["--no-deps", "--require-hashes", "--no-compile-bytecode", "--link-mode", "copy", "-r", str(lock)]
+    options = [
+        "--no-deps",
+        "--require-hashes",
+        "--no-compile-bytecode",
+        "--link-mode",
+        "copy",
+        "-r",
+        str(lock),
+    ]
     return [tools.uv_program(), "pip", "install", "--python", str(venv / "bin/python"), *options]
 
 
@@ -143,7 +185,11 @@ def _listing(venv: Path) -> dict[str, tuple[int, int]]:
     """Return the mode of all that is in an environment, and when it was changed last."""
     try:
         with trees.opened(venv, "") as top:
-            return {name: (status.st_mode, status.st_ctime_ns) for name, status in trees.walk(top) if name != ".lock"}
+            return {
+                name: (status.st_mode, status.st_ctime_ns)
+                for name, status in trees.walk(top)
+                if name != ".lock"
+            }
     except trees.TooDeepError as error:
         raise EnvironmentFailed(f"{CANT_BUILD}its {error}") from None
 

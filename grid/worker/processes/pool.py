@@ -1,9 +1,9 @@
 """All child processes of a peer: zygotes kept warm, the processes of each job, a watch over memory.
 
 `WorkerPool.run` holds the nursery in which everything here runs; leaving it kills every child. The
-processes of a job are forked by a zygote of its own. A sandbox's devices are fixed when it starts, so
-a job whose calls ask for a GPU later gets a second zygote, in a second sandbox on the same workspace.
-Both count against one set of limits.
+processes of a job are forked by a zygote of its own. A sandbox's devices are fixed when it starts,
+so a job whose calls ask for a GPU later gets a second zygote, in a second sandbox on the same
+workspace. Both count against one set of limits.
 """
 
 from __future__ import annotations
@@ -96,13 +96,18 @@ class WorkerPool:
         environment = environment or Environment.bare()
         if enclosure is None:
             spare = self.spares.take(None) if environment == Environment.bare() else None
-        elif spare is not None and spare.enclosure is not None and spare.enclosure.gpu != enclosure.gpu:
+        elif (
+            spare is not None
+            and spare.enclosure is not None
+            and spare.enclosure.gpu != enclosure.gpu
+        ):
             spare.close()
             await spare.gone.wait()
             spare = None
         job = JobProcesses(self, setup, environment, memory_bytes_max or 0, enclosure, spare)
         self._jobs.add(job)
-        self._parts.start_soon(job.watch)  # at once: the job's packages run while its fork server starts
+        # at once: the job's packages run while its fork server starts
+        self._parts.start_soon(job.watch)
         try:
             await self._nursery.start(job.run)
         except BaseException:
@@ -114,7 +119,9 @@ class WorkerPool:
         """All that live."""
         return [child for job in self._jobs for child in job.children]
 
-    def start_server(self, environment: Environment, enclosure: Enclosure | None = None) -> ForkServer:
+    def start_server(
+        self, environment: Environment, enclosure: Enclosure | None = None
+    ) -> ForkServer:
         """Start a fork server, which runs in the pool's nursery. Raises WorkerStartError."""
         server = ForkServer.start(environment, enclosure)
         self._parts.start_soon(server.run)
@@ -133,12 +140,14 @@ class WorkerPool:
         relieved_at = -RELIEF_S
         spent_s = 0.0
         while True:
-            await trio.sleep(max(MEMORY_POLL_S, 20 * spent_s))  # a twentieth of a core is enough, however many there are
+            # a twentieth of a core is enough, however many there are
+            await trio.sleep(max(MEMORY_POLL_S, 20 * spent_s))
             began_s = trio.current_time()
             children = self.children()
             sizes = {child: child.rss_bytes() for child in children}
             for child, size in sizes.items():
-                if not child.why:  # of one that is being killed, the user is told what it had before
+                # of one that is being killed, the user is told what it had before
+                if not child.why:
                     child.used_bytes = size
                 if not child.exceeds(size):
                     continue
@@ -156,14 +165,22 @@ class WorkerPool:
                 max(sizes, key=lambda child: (child.role == "worker", sizes[child])).kill("memory")
 
     async def _recount(self, child: Child) -> None:
-        """Kill a worker if it is over its limit even when the pages that its subprocesses share count once."""
+        """Kill a worker if it is over its limit even when the pages that its subprocesses share
+        count once.
+        """
 
-        def exceeds() -> bool:  # twice: for a moment, a program that is being started has all of its parent's pages
-            return all(child.exceeds(sum(resources.proportional_bytes(list(resources.tree(child.pid))))) for _ in range(2))
+        # twice: for a moment, a program that is being started has all of its parent's pages
+        def exceeds() -> bool:
+            return all(
+                child.exceeds(sum(resources.proportional_bytes(list(resources.tree(child.pid)))))
+                for _ in range(2)
+            )
 
         began_s = trio.current_time()
         try:
-            if await trio.to_thread.run_sync(exceeds, limiter=self._recounts, abandon_on_cancel=True):
+            if await trio.to_thread.run_sync(
+                exceeds, limiter=self._recounts, abandon_on_cancel=True
+            ):
                 child.kill("memory")
             await trio.sleep(min(RECOUNT_S_MAX, 50 * (trio.current_time() - began_s)))
         finally:
@@ -194,13 +211,19 @@ class JobProcesses:
         self.on_exceeded: Callable[[LimitError], None] = lambda error: None
         """Told when they have been killed for taking too much. None starts after that."""
         self._exceeded = ""
-        self._watch = Watch(enclosure.limits, self, enclosure.folder) if enclosure and enclosure.limits else None
+        self._watch = (
+            Watch(enclosure.limits, self, enclosure.folder)
+            if enclosure and enclosure.limits
+            else None
+        )
         self._watching = trio.CancelScope()
         self._roots = 0
         self._removals = trio.CapacityLimiter(1)
         self._memory_bytes_max = memory_bytes_max
         self._servers: dict[bool, ForkServer] = {}
-        """The usual fork server (False), and the one in the GPU sandbox (True) once a task needs it."""
+        """The usual fork server (False), and the one in the GPU sandbox (True) once a task needs
+        it.
+        """
         self._server_lock = trio.Lock()
         self._closing = trio.Event()
         self._closed = trio.Event()
@@ -210,13 +233,16 @@ class JobProcesses:
         """Started by the pool: lives until `aclose`."""
         try:
             await self._ready_server()
-            with contained("what connects a job's processes"):  # they end, and the job hears that they did
+            # they end, and the job hears that they did
+            with contained("what connects a job's processes"):
                 async with trio.open_nursery() as self._nursery:
                     task_status.started()
                     try:
                         await self._closing.wait()
                     finally:
-                        self._closing.set()  # before the nursery closes: a child's end may start something in it until then
+                        # before the nursery closes: a child's end may start something in it until
+                        # then
+                        self._closing.set()
                     self._nursery.cancel_scope.cancel()
         finally:
             self._closing.set()
@@ -227,7 +253,8 @@ class JobProcesses:
             for child in self._opened:
                 child.close()
                 child.printed = lambda message, data: None
-            self.on_exceeded = lambda error: None  # these two would keep all of the job's tables alive
+            # these two would keep all of the job's tables alive
+            self.on_exceeded = lambda error: None
             self._watching.cancel()
             self._pool.forget(self)
             self._closed.set()
@@ -258,10 +285,14 @@ class JobProcesses:
         return await self._start("worker", self._setup, {}, self._memory_bytes_max)
 
     async def start_gpu_worker(self) -> Child:
-        """Like `start_worker`, in a sandbox that has the GPUs. The first call starts that sandbox."""
+        """Like `start_worker`, in a sandbox that has the GPUs. The first call starts that
+        sandbox.
+        """
         return await self._start("worker", self._setup, {}, self._memory_bytes_max, gpu=True)
 
-    async def start_driver(self, setup: wire.Setup, *, stdin: int | None, stdout: int, stderr: int) -> Child:
+    async def start_driver(
+        self, setup: wire.Setup, *, stdin: int | None, stdout: int, stderr: int
+    ) -> Child:
         """Fork the driver. The descriptors stay the caller's. Raises WorkerStartError."""
         fds = {"stdout": stdout, "stderr": stderr} | ({} if stdin is None else {"stdin": stdin})
         return await self._start("driver", setup, fds, 0)
@@ -280,11 +311,15 @@ class JobProcesses:
                 return self._servers[gpu]
             if self._closing.is_set():
                 raise WorkerStartError("the job's processes are closed")
-            if self._spare is not None:  # only the first call finds one, and that is not for the GPUs
+            # only the first call finds one, and that is not for the GPUs
+            if self._spare is not None:
                 self._servers[gpu], self._spare = self._spare, None
-                with contextlib.suppress(WorkerStartError):  # a spare that died unseen: start another
+                # a spare that died unseen: start another
+                with contextlib.suppress(WorkerStartError):
                     return await self._confined(self._servers[gpu])
-            enclosure = replace(self._enclosure, gpu=True) if gpu and self._enclosure else self._enclosure
+            enclosure = (
+                replace(self._enclosure, gpu=True) if gpu and self._enclosure else self._enclosure
+            )
             self._servers[gpu] = self._pool.start_server(self.environment, enclosure)
             return await self._confined(self._servers[gpu])
 
@@ -295,14 +330,21 @@ class JobProcesses:
         return server
 
     async def _start(
-        self, role: str, setup: wire.Setup, fds: Mapping[str, int], memory_bytes_max: int, gpu: bool = False
+        self,
+        role: str,
+        setup: wire.Setup,
+        fds: Mapping[str, int],
+        memory_bytes_max: int,
+        gpu: bool = False,
     ) -> Child:
         server = await self._ready_server(gpu)
         assert self._nursery is not None
         self._roots += 1
         setup = with_root(setup, f"{role}-{self._roots}")
         async with _open_child(role, fds) as (child, handed, pipes):
-            number, pid = await server.fork(role, handed, memory_bytes_max, functools.partial(self._on_exit, child))
+            number, pid = await server.fork(
+                role, handed, memory_bytes_max, functools.partial(self._on_exit, child)
+            )
             if self._closing.is_set():  # meanwhile; the fork server takes the child along
                 raise WorkerStartError("the job's processes are closed")
             child.root = setup.code
@@ -334,10 +376,14 @@ class JobProcesses:
                     child.python = message.python
                     return
         if scope.cancelled_caught:
-            raise WorkerStartError(f"a {child.role} of the job was not ready within {READY_S_MAX:.0f} s")
+            raise WorkerStartError(
+                f"a {child.role} of the job was not ready within {READY_S_MAX:.0f} s"
+            )
         lines = said.decode(errors="replace").strip().splitlines()
         last = f": {lines[-1]}" if lines else ""
-        raise WorkerStartError(f"a {child.role} of the job ended as it started{last}{replaced_note()}")
+        raise WorkerStartError(
+            f"a {child.role} of the job ended as it started{last}{replaced_note()}"
+        )
 
     def _on_exit(self, child: Child, status: int | None) -> None:
         with contextlib.suppress(ValueError):
@@ -346,9 +392,16 @@ class JobProcesses:
         if is_unexplained and self._watch is not None and self._watch.take_oom_kill():
             child.why = "memory"
         child.on_exit(status)
-        if child.role == "worker" and child.root and self._nursery is not None and not self._closing.is_set():
+        if (
+            child.role == "worker"
+            and child.root
+            and self._nursery is not None
+            and not self._closing.is_set()
+        ):
             # The job may add to it for as long as it runs, so its end doesn't wait for this.
-            in_thread = functools.partial(trio.to_thread.run_sync, abandon_on_cancel=True, limiter=self._removals)
+            in_thread = functools.partial(
+                trio.to_thread.run_sync, abandon_on_cancel=True, limiter=self._removals
+            )
             self._nursery.start_soon(in_thread, trees.remove, Path(child.root))
 
 
@@ -359,13 +412,18 @@ def with_root(setup: wire.Setup, name: str) -> wire.Setup:
         return setup
     code = os.path.join(os.path.dirname(picture), "work", name)
     script, workdir = (
-        code + path.removeprefix(picture) if path.startswith(picture) else path for path in (setup.script, setup.workdir)
+        code + path.removeprefix(picture) if path.startswith(picture) else path
+        for path in (setup.script, setup.workdir)
     )
-    return msgspec.structs.replace(setup, code=code, picture=picture, script=script, workdir=workdir)
+    return msgspec.structs.replace(
+        setup, code=code, picture=picture, script=script, workdir=workdir
+    )
 
 
 @contextlib.asynccontextmanager
-async def _open_child(role: str, fds: Mapping[str, int]) -> AsyncIterator[tuple[Child, dict[str, int], list[int]]]:
+async def _open_child(
+    role: str, fds: Mapping[str, int]
+) -> AsyncIterator[tuple[Child, dict[str, int], list[int]]]:
     """Make a channel, cell and pipe. Yield (child, its descriptors, our end of the pipe if any)."""
     ours, theirs = socket.socketpair()
     for end in (ours, theirs):

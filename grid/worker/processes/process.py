@@ -44,8 +44,8 @@ class Child(ChildChannel):
     def limit_memory(self, size: int) -> None:
         """Hold its next tasks to so much memory, in bytes; 0: to what it was started with.
 
-        The pool's watch counts what it and its subprocesses use. The kernel also refuses allocations
-        beyond a size that the tasks have named themselves.
+        The pool's watch counts what it and its subprocesses use. The kernel also refuses
+        allocations beyond a size that the tasks have named themselves.
         """
         self.memory_bytes_max = size or self.memory_bytes_default
         default = self.memory_bytes_default + RESERVED_BYTES if self.memory_bytes_default else 0

@@ -1,7 +1,8 @@
-"""Fork servers that are started before the jobs that need no packages, one for each kind of sandbox.
+"""Fork servers that are started before the jobs that need no packages, one for each kind of
+sandbox.
 
-A sandbox's mounts are fixed when it starts. So a spare has the folder of a future workspace, and a job
-gets only one whose sandbox equals the one that would be made for it now.
+A sandbox's mounts are fixed when it starts. So a spare has the folder of a future workspace, and a
+job gets only one whose sandbox equals the one that would be made for it now.
 """
 
 from __future__ import annotations
@@ -39,7 +40,9 @@ class Spares:
         self._asked = trio.Event()
 
     def take(self, enclosure: Enclosure | None) -> ForkServer | None:
-        """Return the spare in such a sandbox, if there is one. It may not be ready yet, or have died."""
+        """Return the spare in such a sandbox, if there is one. It may not be ready yet, or have
+        died.
+        """
         self.job_ended = trio.Event()
         self._asked.set()
         return self._servers.pop(enclosure, None)
@@ -53,7 +56,8 @@ class Spares:
                 await _discard(self._servers.pop(outdated[0]))
             for kind in wanted:
                 if kind not in self._servers and not self._asked.is_set():
-                    with contextlib.suppress(WorkerStartError):  # the next job tries for itself, and is told why not
+                    # the next job tries for itself, and is told why not
+                    with contextlib.suppress(WorkerStartError):
                         self._servers[kind] = self._start(Environment.bare(), kind)
                         await self._servers[kind].wait_ready()
             await self._asked.wait()

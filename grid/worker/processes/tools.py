@@ -36,25 +36,44 @@ def uv_program() -> str:
     try:
         return uv.find_uv_bin()
     except FileNotFoundError as error:
-        raise EnvironmentFailed("this peer's uv is not installed properly: its program is missing") from error
+        raise EnvironmentFailed(
+            "this peer's uv is not installed properly: its program is missing"
+        ) from error
 
 
 def uv_variables(downloads: bool = False) -> dict[str, str]:
     """Return the environment variables for uv. downloads: it may fetch a Python."""
-    env = {name: value for name, value in os.environ.items() if name not in ("VIRTUAL_ENV", "CONDA_PREFIX")}
-    env["UV_PROJECT"] = "/"  # else it obeys a uv.toml in any folder above its own, such as another user's in /tmp
-    return env | {"UV_PYTHON_DOWNLOADS": "manual" if downloads else "never", "UV_NO_PROGRESS": "1", "NO_COLOR": "1"}
+    env = {
+        name: value
+        for name, value in os.environ.items()
+        if name not in ("VIRTUAL_ENV", "CONDA_PREFIX")
+    }
+    # else it obeys a uv.toml in any folder above its own, such as another user's in /tmp
+    env["UV_PROJECT"] = "/"
+    return env | {
+        "UV_PYTHON_DOWNLOADS": "manual" if downloads else "never",
+        "UV_NO_PROGRESS": "1",
+        "NO_COLOR": "1",
+    }
 
 
 async def run_uv(folder: Path, *arguments: str, downloads: bool = False) -> str:
-    """Run uv with all of the user's rights and return its stdout. Raises EnvironmentFailed, OSError."""
+    """Run uv with all of the user's rights and return its stdout. Raises EnvironmentFailed,
+    OSError.
+    """
     return await run([uv_program(), *arguments], folder, uv_variables(downloads))
 
 
 async def run(
-    argv: Sequence[str], folder: Path, env: Mapping[str, str], fds: Sequence[int] = (), limits: Limits | None = None
+    argv: Sequence[str],
+    folder: Path,
+    env: Mapping[str, str],
+    fds: Sequence[int] = (),
+    limits: Limits | None = None,
 ) -> str:
-    """Run a program in a folder and return its stdout. Raises EnvironmentFailed with what it said, OSError."""
+    """Run a program in a folder and return its stdout. Raises EnvironmentFailed with what it said,
+    OSError.
+    """
     exceeded: list[LimitError] = []
     with FileIO(anonymous_file("stdout")) as out, FileIO(anonymous_file("stderr")) as err:
         # Not trio's, which starts it in a thread: a sandbox dies with the thread that started it.
@@ -69,12 +88,15 @@ async def run(
                 nursery.cancel_scope.cancel()
         finally:
             if process.returncode is None:
-                with contextlib.suppress(ProcessLookupError, PermissionError):  # macOS refuses a group that has just ended
+                # macOS refuses a group that has just ended
+                with contextlib.suppress(ProcessLookupError, PermissionError):
                     os.killpg(process.pid, signal.SIGKILL)
                 process.wait()
         stdout, stderr = _tail(out.fileno()), _tail(err.fileno())
     if exceeded or process.returncode:
-        raise EnvironmentFailed(CANT_BUILD + (str(exceeded[0]) if exceeded else telling_lines(stderr or stdout)))
+        raise EnvironmentFailed(
+            CANT_BUILD + (str(exceeded[0]) if exceeded else telling_lines(stderr or stdout))
+        )
     return stdout
 
 
@@ -85,13 +107,17 @@ class _Running:
 
 
 def _tail(fd: int) -> str:
-    return os.pread(fd, OUTPUT_BYTES_KEPT, max(0, os.fstat(fd).st_size - OUTPUT_BYTES_KEPT)).decode(errors="replace")
+    return os.pread(fd, OUTPUT_BYTES_KEPT, max(0, os.fstat(fd).st_size - OUTPUT_BYTES_KEPT)).decode(
+        errors="replace"
+    )
 
 
 def telling_lines(text: str) -> str:
     """Reduce uv's stderr to what it complains of."""
     raw = text.splitlines()
-    start = next((i for i, line in enumerate(raw) if line.lstrip().startswith(("error", _CROSS))), 0)
+    start = next(
+        (i for i, line in enumerate(raw) if line.lstrip().startswith(("error", _CROSS))), 0
+    )
     lines = [line.strip(_ORNAMENT) for line in raw[start:]]
     kept = [line.removeprefix("error: ") for line in lines if line and not line.startswith(_NOISE)]
     if not kept:
@@ -103,4 +129,12 @@ def telling_lines(text: str) -> str:
 _CROSS: Final = "\u00d7"
 _ORNAMENT: Final = f" \t\u2502\u2570\u2500\u25b6\u251c{_CROSS}"
 """The frame that uv draws around its explanations."""
-_NOISE = ("Using ", "Resolved ", "Prepared ", "Downloading ", "Downloaded ", "Creating ", "Activate with")
+_NOISE = (
+    "Using ",
+    "Resolved ",
+    "Prepared ",
+    "Downloading ",
+    "Downloaded ",
+    "Creating ",
+    "Activate with",
+)

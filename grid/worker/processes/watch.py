@@ -34,7 +34,9 @@ LOOK_S: Final = 0.25
 LOOK_S_MAX: Final = 1.0
 """Between two looks; in that range a hundredth of a core is spent on them."""
 RECOUNT_S: Final = 10.0
-"""Between two costly counts of a job's memory at most, while the machine has lost too little for it to be over."""
+"""Between two costly counts of a job's memory at most, while the machine has lost too little for it
+to be over.
+"""
 WALK_S: Final = 30.0
 """Between two counts of a job's files at most: others may free as much as it takes."""
 DENIALS_MAX: Final = 8
@@ -47,7 +49,9 @@ MEMORY_SHARE: Final = 0.9
 DISK_SHARE: Final = 0.9
 """Of the machine's memory, and of the disk's free space as the job begins, unless the user says."""
 AVAILABLE_SHARE_LOW: Final = 0.06
-"""Of the machine's memory. Below it, a job that may hide much is ended, before the pool ends others' large workers."""
+"""Of the machine's memory. Below it, a job that may hide much is ended, before the pool ends
+others' large workers.
+"""
 AVAILABLE_SHARE_MIN: Final = 0.03
 """If it stays below this, the pool has ended workers in vain, and every sandbox goes."""
 OVERHEAD_BYTES: Final = 256 << 20
@@ -88,12 +92,20 @@ class Limits:
 
     @property
     def pid_max(self) -> int:
-        """How many process ids a sandbox gets: ample, so that they seldom repeat. 0: all, as that is needless or impossible."""
-        return 0 if os.getuid() or self.cgroup or kernel.LINUX < (6, 14) else min(1024 + 3 * self.threads_max, 1 << 22)
+        """How many process ids a sandbox gets: ample, so that they seldom repeat. 0: all, as that
+        is needless or impossible.
+        """
+        return (
+            0
+            if os.getuid() or self.cgroup or kernel.LINUX < (6, 14)
+            else min(1024 + 3 * self.threads_max, 1 << 22)
+        )
 
 
 def take_limits(limits: Limits) -> Limits:
-    """Keep this process, and all that it starts, to its cores. Return the limits with its cgroup, if it has one."""
+    """Keep this process, and all that it starts, to its cores. Return the limits with its cgroup,
+    if it has one.
+    """
     if limits.cores:
         capacity.pin_to_cores(limits.cores)
     return replace(limits, cgroup=kernel.take_cgroup(kernel.own_cgroup()))
@@ -120,11 +132,16 @@ class Watch:
         self._folder = folder
         self._free = usage.free_bytes(folder)
         self._free_min = min(FREE_BYTES_MIN, self._free[0] // 20)
-        self._disk_max = limits.scratch_bytes or max(WRITTEN_BYTES_MAX, int(DISK_SHARE * self._free[0]))
+        self._disk_max = limits.scratch_bytes or max(
+            WRITTEN_BYTES_MAX, int(DISK_SHARE * self._free[0])
+        )
         given = limits.memory_bytes
-        self._memory_max = given + OVERHEAD_BYTES if given else int(MEMORY_SHARE * resources.machine_bytes()[0])
+        self._memory_max = (
+            given + OVERHEAD_BYTES if given else int(MEMORY_SHARE * resources.machine_bytes()[0])
+        )
         self._threads_max = limits.threads_max
-        # The kernel's limits are a little higher, so that the watch can tell the user what happened.
+        # The kernel's limits are a little higher, so that the watch can tell the user what
+        # happened.
         higher = self._memory_max * 17 // 16, self._threads_max + 16
         self._cgroup = kernel.Cgroup(limits.cgroup, *higher) if limits.cgroup else None
         self._threads: usage.Threads = {}
@@ -146,7 +163,9 @@ class Watch:
                         await trio.sleep(LOOK_S / 10)
 
     async def confine(self) -> None:
-        """Put the kernel's limits on a sandbox that has just started, before the job's code runs in it."""
+        """Put the kernel's limits on a sandbox that has just started, before the job's code runs in
+        it.
+        """
         roots = self._watched.pids
         await self._in_thread(lambda: self._restrict(roots, list(self._threads_below(roots))))
 
@@ -158,7 +177,11 @@ class Watch:
         return self._cgroup is not None and self._cgroup.acknowledge_oom()
 
     def _threads_below(self, roots: Sequence[int]) -> usage.Threads:
-        return {pid: own for root in roots for pid, own in usage.threads_below(root, self._threads_max).items()}
+        return {
+            pid: own
+            for root in roots
+            for pid, own in usage.threads_below(root, self._threads_max).items()
+        }
 
     async def _run(self, exceeded: Callable[[LimitError], None]) -> None:
         async with trio.open_nursery() as nursery:
@@ -170,26 +193,43 @@ class Watch:
                     if not nursery.cancel_scope.cancel_called:
                         nursery.cancel_scope.cancel()
                         self._kill()
-                        exceeded(error if isinstance(error, LimitError) else LimitError(f"the job can't be watched: {error}"))
+                        exceeded(
+                            error
+                            if isinstance(error, LimitError)
+                            else LimitError(f"the job can't be watched: {error}")
+                        )
 
-            for loop in (self._watch_processes, self._watch_memory, self._watch_machine, self._watch_disk, self._watch_peer):
+            for loop in (
+                self._watch_processes,
+                self._watch_memory,
+                self._watch_machine,
+                self._watch_disk,
+                self._watch_peer,
+            ):
                 nursery.start_soon(until, loop)
 
     def _kill(self) -> None:
         for root in self._watched.pids:
-            for pid in usage.threads_below(root, 1):  # with the sandbox's first process, the kernel ends all
+            # with the sandbox's first process, the kernel ends all
+            for pid in usage.threads_below(root, 1):
                 with suppress(OSError):
                     os.kill(pid, signal.SIGKILL)
 
     def _error(self, what: str, option: str) -> LimitError:
-        return LimitError(f"the job {what} on {self._limits.name}: to allow more there, use grid leave; grid join -d {option}")
+        return LimitError(
+            f"the job {what} on {self._limits.name}: to allow more there, use grid leave; grid join -d {option}"
+        )
 
-    async def _in_thread(self, look: Callable[..., T], *arguments: object, pause_s_max: float = LOOK_S_MAX) -> tuple[T, float]:
+    async def _in_thread(
+        self, look: Callable[..., T], *arguments: object, pause_s_max: float = LOOK_S_MAX
+    ) -> tuple[T, float]:
         """Return what a look finds, and the pause that it has earned."""
 
         def timed() -> tuple[T, float]:
             began_s = time.thread_time()
-            return look(*arguments), min(max(LOOK_S, 200 * (time.thread_time() - began_s)), pause_s_max)
+            return look(*arguments), min(
+                max(LOOK_S, 200 * (time.thread_time() - began_s)), pause_s_max
+            )
 
         return await trio.to_thread.run_sync(timed, limiter=self._limiter, abandon_on_cancel=True)
 
@@ -209,11 +249,17 @@ class Watch:
             at_most += max(0, before - available)
             if at_most <= self._memory_max and not short and trio.current_time() < due_s:
                 continue
-            used, pause_s = await self._in_thread(self._memory, 0 if short else self._memory_max, pause_s_max=RECOUNT_S)
+            used, pause_s = await self._in_thread(
+                self._memory, 0 if short else self._memory_max, pause_s_max=RECOUNT_S
+            )
             at_most, due_s = used.size, trio.current_time() + pause_s - LOOK_S_MAX
             if used.size <= self._memory_max:
                 relieved_s = math.inf
-                if short and not used.exact and sum(usage.ownerless_bytes()) > resources.machine_bytes()[0] // 4:
+                if (
+                    short
+                    and not used.exact
+                    and sum(usage.ownerless_bytes()) > resources.machine_bytes()[0] // 4
+                ):
                     self._make_room()
             elif relieved_s == math.inf and self._relieve(used.size - self._memory_max):
                 relieved_s = trio.current_time()
@@ -223,7 +269,11 @@ class Watch:
     def _memory(self, exact_above: int) -> usage.Used:
         if self._cgroup is not None:
             # If the kernel has killed a worker, the report of its end acknowledges the event soon.
-            self._oom_since_s = min(self._oom_since_s, time.monotonic()) if self._cgroup.ran_out_of_memory() else math.inf
+            self._oom_since_s = (
+                min(self._oom_since_s, time.monotonic())
+                if self._cgroup.ran_out_of_memory()
+                else math.inf
+            )
             if time.monotonic() - self._oom_since_s >= RELIEF_S:
                 raise self._memory_error()
             if size := self._cgroup.memory_bytes():
@@ -237,8 +287,14 @@ class Watch:
 
     def _memory_error(self) -> LimitError:
         given = self._limits.memory_bytes
-        parts = f" (the limit of {_size(given)}, and {_size(OVERHEAD_BYTES)} for Python itself)" if given else ""
-        return self._error(f"used more than {_size(self._memory_max)} of memory{parts}", "--memory SIZE")
+        parts = (
+            f" (the limit of {_size(given)}, and {_size(OVERHEAD_BYTES)} for Python itself)"
+            if given
+            else ""
+        )
+        return self._error(
+            f"used more than {_size(self._memory_max)} of memory{parts}", "--memory SIZE"
+        )
 
     async def _watch_machine(self) -> None:
         enough_s = trio.current_time()
@@ -253,14 +309,17 @@ class Watch:
     def _make_room(self) -> None:
         """End the sandbox, which frees whatever it has hidden. The job may start another."""
         for child in self._watched.children:
-            child.kill("memory" if child.role == "driver" else f"{self._limits.name} ran out of memory")
+            child.kill(
+                "memory" if child.role == "driver" else f"{self._limits.name} ran out of memory"
+            )
         self._kill()
 
     def _relieve(self, excess_bytes: int) -> bool:
         """End workers if that frees enough for the job to go on, and return True if it does.
 
-        One large worker is preferred. Without one, many workers may each have leaked a little. Those
-        that have run earlier tasks go, largest first, and their tasks run again in fresh workers.
+        One large worker is preferred. Without one, many workers may each have leaked a little.
+        Those that have run earlier tasks go, largest first, and their tasks run again in fresh
+        workers.
         """
         least = max(excess_bytes, self._memory_max // 4)
         workers = [child for child in self._watched.children if child.role == "worker"]
@@ -277,7 +336,9 @@ class Watch:
     def _look(self, roots: Sequence[int]) -> None:
         threads = self._threads_below(roots)
         if sum(map(len, threads.values())) > self._threads_max:
-            raise self._error(f"had more than {self._threads_max} processes and threads", "--processes N")
+            raise self._error(
+                f"had more than {self._threads_max} processes and threads", "--processes N"
+            )
         self._restrict(roots, [pid for pid in threads if pid not in self._threads])
         self._threads = threads
         self._check_cores(threads)
@@ -286,12 +347,16 @@ class Watch:
     def _restrict(self, roots: Sequence[int], pids: list[int]) -> None:
         for pid in pids:
             if pid not in roots:  # it is outside, where all of the user's processes would count
-                kernel.restrict(pid, max(self._disk_max, self._memory_max), self._threads_max + 16)  # a memfd is a file, too
+                # a memfd is a file, too
+                kernel.restrict(pid, max(self._disk_max, self._memory_max), self._threads_max + 16)
         if self._cgroup is not None:
             self._cgroup.add(pids)
 
     def _check_cores(self, threads: usage.Threads) -> None:
-        every, cores = [thread for own in threads.values() for thread in own], capacity.allowed_cores()
+        every, cores = (
+            [thread for own in threads.values() for thread in own],
+            capacity.allowed_cores(),
+        )
         running_max = RUNNING_PER_CORE_MAX * len(cores)
         crowds = len(every) > running_max and usage.running(threads) > running_max
         for thread in every:
@@ -299,7 +364,9 @@ class Watch:
                 if crowds:
                     os.setpriority(os.PRIO_PROCESS, thread, 19)
                 if self._limits.cores and not capacity.allowed_cores(thread) <= cores:
-                    raise self._error(f"took other cores than the {len(cores)} that it may use", "--cores N")
+                    raise self._error(
+                        f"took other cores than the {len(cores)} that it may use", "--cores N"
+                    )
 
     def _check_free_disk(self, threads: usage.Threads) -> None:
         if usage.free_bytes(self._folder)[0] >= self._free_min:
@@ -310,7 +377,9 @@ class Watch:
             raise self._full_error("went on writing")
 
     def _full_error(self, what: str) -> LimitError:
-        return LimitError(f"the job {what} when the disk of {self._limits.name} was nearly full: free some space")
+        return LimitError(
+            f"the job {what} when the disk of {self._limits.name} was nearly full: free some space"
+        )
 
     async def _watch_disk(self) -> None:
         at_most, due_s = 0, trio.current_time() + LOOK_S_MAX
@@ -332,7 +401,9 @@ class Watch:
         except OSError as error:
             self._denials += isinstance(error, PermissionError)
             if self._denials >= DENIALS_MAX:
-                raise LimitError(f"the job kept its files on {self._limits.name} from being counted by locking folders") from None
+                raise LimitError(
+                    f"the job kept its files on {self._limits.name} from being counted by locking folders"
+                ) from None
             return self._disk_max + 1  # count again at once
         self._denials = 0
         if used > self._disk_max:
@@ -342,9 +413,11 @@ class Watch:
         return used
 
     async def _watch_peer(self) -> None:
-        """Charge the job with the peer's own growth, as far as what it has sent lately can explain that.
+        """Charge the job with the peer's own growth, as far as what it has sent lately can explain
+        that.
 
-        This bounds every table that its frames can fill: functions, stages, pages, answers that it doesn't read.
+        This bounds every table that its frames can fill: functions, stages, pages, answers that it
+        doesn't read.
         """
         charged, credit, size = 0, 0, resources.own_bytes(os.getpid())
         allowed = PEER_BYTES + self._memory_max // 2
@@ -356,11 +429,16 @@ class Watch:
             grown = resources.own_bytes(os.getpid()) - size
             size, credit = size + grown, credit // 2 + GROWTH_PER_BYTE_MAX * sent
             charged = max(0, charged + min(grown, credit))
-        raise self._error(f"sent calls and requests that took more than {_size(allowed)} of memory", "--memory SIZE")
+        raise self._error(
+            f"sent calls and requests that took more than {_size(allowed)} of memory",
+            "--memory SIZE",
+        )
 
 
 async def shrink() -> None:
-    """Give back the memory that a job made this process take, as its tables go. The next job could add to it."""
+    """Give back the memory that a job made this process take, as its tables go. The next job could
+    add to it.
+    """
     for pause_s in (1, 4, 16):
         await trio.sleep(pause_s)
         gc.collect()

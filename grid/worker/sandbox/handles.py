@@ -1,8 +1,11 @@
-"""What processes keep alive without a name: memfds, shared mappings, removed files, buffers of pipes and sockets.
+"""What processes keep alive without a name: memfds, shared mappings, removed files, buffers of
+pipes and sockets.
 
-They are found by their handles: descriptors, mappings, and descriptors that wait in a Unix socket. Rules:
+They are found by their handles: descriptors, mappings, and descriptors that wait in a Unix socket.
+Rules:
 - nothing is taken out of a pipe or socket, and no call waits for the job;
-- only root may ask for the size of a file that is merely mapped. For others, the mapping's end stands in.
+- only root may ask for the size of a file that is merely mapped. For others, the mapping's end
+  stands in.
 """
 
 from __future__ import annotations
@@ -32,7 +35,9 @@ MESSAGES_MAX: Final = 1024
 NESTING_MAX: Final = 2
 """Of sockets that wait in sockets. Each level takes up to 253 of the peer's descriptors."""
 _PIDFD_OPEN, _PIDFD_GETFD, _SO_PEEK_OFF, _SO_MEMINFO, _SCM_PIDFD = 434, 438, 42, 55, 4
-_REMOVED: Final = re.compile(rb"^(\w+)-(\w+) \S+ (\w+) (\w+):(\w+) (\d+) +(.*) \(deleted\)$", re.MULTILINE)
+_REMOVED: Final = re.compile(
+    rb"^(\w+)-(\w+) \S+ (\w+) (\w+):(\w+) (\d+) +(.*) \(deleted\)$", re.MULTILINE
+)
 
 
 class _OverdueError(Exception):
@@ -43,7 +48,9 @@ class Handles:
     """One count of the files without a name on one device, and of all buffers. All of it blocks."""
 
     def __init__(self, device: int, spent_s_max: float = math.inf) -> None:
-        """spent_s_max: of this thread's processor time, so that a busy machine makes no difference."""
+        """spent_s_max: of this thread's processor time, so that a busy machine makes no
+        difference.
+        """
         self._due_s = time.thread_time() + spent_s_max
         self._device = device
         self._seen: set[tuple[int, int]] = set()
@@ -68,7 +75,9 @@ class Handles:
 
     @property
     def buffer_bytes(self) -> int:
-        """Of pipes and sockets. What waits in a Unix socket is charged to its sender, which may be closed."""
+        """Of pipes and sockets. What waits in a Unix socket is charged to its sender, which may be
+        closed.
+        """
         return self._kernel_bytes + max(self._charged_bytes, self._unread_bytes)
 
     @property
@@ -95,7 +104,8 @@ class Handles:
 
     def _descriptor(self, pid: int, thread: int, number: int) -> None:
         self._check_time()
-        with suppress(PermissionError):  # it runs a program that it can't read, which closes this folder
+        # it runs a program that it can't read, which closes this folder
+        with suppress(PermissionError):
             status = os.stat(f"/proc/{thread}/fd/{number}")
             if not _has_buffer(status) or (status.st_dev, status.st_ino) in self._seen:
                 self._note(status)
@@ -124,11 +134,17 @@ class Handles:
             self._kernel_bytes += unread[0]
             return
         with socket.fromfd(fd, socket.AF_UNIX, socket.SOCK_STREAM) as end:
-            received, _, sent, _, _, queued, options = array.array("I", end.getsockopt(socket.SOL_SOCKET, _SO_MEMINFO, 28))
+            received, _, sent, _, _, queued, options = array.array(
+                "I", end.getsockopt(socket.SOL_SOCKET, _SO_MEMINFO, 28)
+            )
             self._charged_bytes += received + max(sent, queued) + options
             self._unread_bytes += unread[0]
-            self.unix_sockets += end.getsockopt(socket.SOL_SOCKET, socket.SO_DOMAIN) == socket.AF_UNIX
-            if found := re.search(rb"scm_fds: ([1-9]\d*)", Path(f"/proc/self/fdinfo/{fd}").read_bytes()):
+            self.unix_sockets += (
+                end.getsockopt(socket.SOL_SOCKET, socket.SO_DOMAIN) == socket.AF_UNIX
+            )
+            if found := re.search(
+                rb"scm_fds: ([1-9]\d*)", Path(f"/proc/self/fdinfo/{fd}").read_bytes()
+            ):
                 left = int(found[1])
                 for waiting in _waiting(end) if levels else ():
                     with suppress(OSError):
@@ -141,7 +157,9 @@ class Handles:
             while lines := maps.readlines(64 << 10):
                 self._check_time()
                 self._kernel_bytes += MAPPING_BYTES * len(lines)
-                yield from _REMOVED.findall(b"".join(line for line in lines if line.endswith(b")\n")))
+                yield from _REMOVED.findall(
+                    b"".join(line for line in lines if line.endswith(b")\n"))
+                )
 
     def _mappings(self, process: Path) -> None:
         mounts: list[list[bytes]] = []
@@ -150,7 +168,9 @@ class Handles:
             if os.makedev(major, minor) != self._device or int(inode) in self._sizes:
                 continue
             if path != b"/dev/zero" and not path.startswith(b"/memfd:"):
-                mounts = mounts or [line.split()[4:6] for line in (process / "mountinfo").read_bytes().splitlines()]
+                mounts = mounts or [
+                    line.split()[4:6] for line in (process / "mountinfo").read_bytes().splitlines()
+                ]
                 if _is_read_only(path, mounts):  # a library that was upgraded meanwhile
                     continue
             try:
@@ -164,7 +184,9 @@ def _has_buffer(status: os.stat_result) -> bool:
 
 
 def _is_read_only(path: bytes, mounts: list[list[bytes]]) -> bool:
-    """mounts: the place and options of each. "/" matches nothing: files that were moved out of sight seem to be there."""
+    """mounts: the place and options of each. "/" matches nothing: files that were moved out of
+    sight seem to be there.
+    """
     above = [mount for mount in mounts if path.replace(b" ", rb"\040").startswith(mount[0] + b"/")]
     return bool(above) and max(above)[1].startswith(b"ro")
 
@@ -173,7 +195,8 @@ def _is_read_only(path: bytes, mounts: list[list[bytes]]) -> bool:
 def _borrowed(pid: int, number: int) -> Iterator[int]:
     """Yield a copy of another process's descriptor. Raises OSError, as always before Linux 5.6."""
     with ExitStack() as stack:
-        if (process := libc().syscall(_PIDFD_OPEN, pid, 0)) < 0:  # not every Python has os.pidfd_open
+        # not every Python has os.pidfd_open
+        if (process := libc().syscall(_PIDFD_OPEN, pid, 0)) < 0:
             raise ProcessLookupError
         stack.callback(os.close, process)
         if (fd := libc().syscall(_PIDFD_GETFD, process, number, 0)) < 0:
@@ -186,13 +209,21 @@ def _waiting(end: socket.socket) -> Iterator[int]:
     """Yield copies of the descriptors that were sent to a socket and not yet received."""
     flags = socket.MSG_PEEK | socket.MSG_DONTWAIT | socket.MSG_CMSG_CLOEXEC
     with suppress(OSError), ExitStack() as restoring:
-        restoring.callback(end.setsockopt, socket.SOL_SOCKET, _SO_PEEK_OFF, end.getsockopt(socket.SOL_SOCKET, _SO_PEEK_OFF))
-        end.setsockopt(socket.SOL_SOCKET, _SO_PEEK_OFF, 0)  # each peek goes on where the last one ended
+        restoring.callback(
+            end.setsockopt,
+            socket.SOL_SOCKET,
+            _SO_PEEK_OFF,
+            end.getsockopt(socket.SOL_SOCKET, _SO_PEEK_OFF),
+        )
+        # each peek goes on where the last one ended
+        end.setsockopt(socket.SOL_SOCKET, _SO_PEEK_OFF, 0)
         for _ in range(MESSAGES_MAX):
             data, extras, _, _ = end.recvmsg(64 << 10, 2 << 10, flags)
             if not data and not extras:
                 return
-            packed = b"".join(extra for _, kind, extra in extras if kind in (socket.SCM_RIGHTS, _SCM_PIDFD))
+            packed = b"".join(
+                extra for _, kind, extra in extras if kind in (socket.SCM_RIGHTS, _SCM_PIDFD)
+            )
             fds = [fd for fd in array.array("i", packed) if fd >= 0]
             try:
                 yield from fds

@@ -33,11 +33,17 @@ def take_cgroup(folder: Path | None) -> Path | None:
     """Make this process's cgroup ready to have one below it for each job. None: it isn't ours."""
     if folder is None or read(folder / "cgroup.procs").split() != [b"%d" % os.getpid()]:
         return None
-    wanted = [f"+{name}" for name in read(folder / "cgroup.controllers").decode().split() if name in CONTROLLERS]
+    wanted = [
+        f"+{name}"
+        for name in read(folder / "cgroup.controllers").decode().split()
+        if name in CONTROLLERS
+    ]
     with suppress(OSError):
-        marked = not {"trusted.delegate", "user.delegate"}.isdisjoint(os.listxattr(folder))  # root can write to any
+        # root can write to any
+        marked = not {"trusted.delegate", "user.delegate"}.isdisjoint(os.listxattr(folder))
         if wanted and (marked or folder.stat().st_uid == os.getuid() != 0):
-            (folder / "peer").mkdir(exist_ok=True)  # a cgroup has either processes or others below it
+            # a cgroup has either processes or others below it
+            (folder / "peer").mkdir(exist_ok=True)
             (folder / "peer/cgroup.procs").write_text(str(os.getpid()))
             (folder / "cgroup.subtree_control").write_text(" ".join(wanted))
             return folder
@@ -45,14 +51,21 @@ def take_cgroup(folder: Path | None) -> Path | None:
 
 
 class Cgroup:
-    """One job's. Above `memory_bytes` its processes all but stand still, so the watch can choose which to end."""
+    """One job's. Above `memory_bytes` its processes all but stand still, so the watch can choose
+    which to end.
+    """
 
     def __init__(self, parent: Path, memory_bytes: int, threads: int) -> None:
         self.folder = parent / f"job-{os.urandom(4).hex()}"
         self._acknowledged = 0
         with suppress(OSError):
             self.folder.mkdir()
-        limits = {"memory.high": memory_bytes, "memory.max": memory_bytes * 5 // 4, "memory.swap.max": 0, "pids.max": threads}
+        limits = {
+            "memory.high": memory_bytes,
+            "memory.max": memory_bytes * 5 // 4,
+            "memory.swap.max": 0,
+            "pids.max": threads,
+        }
         for name, limit in limits.items():
             _write(self.folder / name, limit)
 
@@ -65,8 +78,14 @@ class Cgroup:
 
     def memory_bytes(self) -> int:
         """Return all of their memory that can't be dropped; 0 if the kernel doesn't count it."""
-        size = Counter({key: int(number) for key, number in map(bytes.split, read(self.folder / "memory.stat").splitlines())})
-        kernel = size[b"kernel"] or size[b"slab"] + size[b"pagetables"] + size[b"kernel_stack"]  # before Linux 5.18
+        size = Counter(
+            {
+                key: int(number)
+                for key, number in map(bytes.split, read(self.folder / "memory.stat").splitlines())
+            }
+        )
+        # before Linux 5.18
+        kernel = size[b"kernel"] or size[b"slab"] + size[b"pagetables"] + size[b"kernel_stack"]
         return size[b"anon"] + size[b"shmem"] + size[b"sock"] + kernel - size[b"slab_reclaimable"]
 
     def ran_out_of_memory(self) -> bool:
@@ -75,7 +94,10 @@ class Cgroup:
 
     def acknowledge_oom(self) -> bool:
         """Return what `ran_out_of_memory` would, and count from now on."""
-        before, self._acknowledged = self._acknowledged, total(self.folder / "memory.events", b"oom")
+        before, self._acknowledged = (
+            self._acknowledged,
+            total(self.folder / "memory.events", b"oom"),
+        )
         return self._acknowledged > before
 
     def remove(self) -> bool:
@@ -86,13 +108,17 @@ class Cgroup:
 
 
 def restrict(pid: int, file_bytes: int, threads: int) -> None:
-    """Limit a process in a sandbox and what it starts, for good. If memory runs out, these go first."""
+    """Limit a process in a sandbox and what it starts, for good. If memory runs out, these go
+    first.
+    """
     limits = {resource.RLIMIT_FSIZE: file_bytes}
     if LINUX >= (5, 14):  # before, it counted all of the user's processes
         limits[resource.RLIMIT_NPROC] = threads
     for kind, limit in limits.items():
         with suppress(OSError, ValueError):
-            soft, hard = (limit if old < 0 else min(old, limit) for old in resource.prlimit(pid, kind))
+            soft, hard = (
+                limit if old < 0 else min(old, limit) for old in resource.prlimit(pid, kind)
+            )
             resource.prlimit(pid, kind, (soft, hard))
     _write(Path(f"/proc/{pid}/oom_score_adj"), 1000)
 

@@ -1,4 +1,5 @@
-"""What bubblewrap can't do, done before it starts: `python -I -S launcher.py PARENT PID_MAX [DEVICE...] -- BWRAP...`.
+"""What bubblewrap can't do, done before it starts: `python -I -S launcher.py PARENT PID_MAX
+[DEVICE...] -- BWRAP...`.
 
 - The devices are mounted read-only. Root owns them, so its jobs could `chmod 0 /dev/null` for the
   whole machine, and bubblewrap's own read-only mounts make a device unusable.
@@ -6,9 +7,10 @@
   shares. Landlock keeps it from them, from Linux 6.12 on.
 - Process ids begin at a random number. Scripts name files and seed generators by them, and each
   sandbox would count from 1.
-- There are only PID_MAX of them, unless that is 0. Nothing else bounds root's forks without a cgroup.
-- A sandbox that is starting ends with bubblewrap, and with the process PARENT. `--die-with-parent` takes
-  effect late, and until then bubblewrap's child would wait for a dead parent for ever.
+- There are only PID_MAX of them, unless that is 0. Nothing else bounds root's forks without a
+  cgroup.
+- A sandbox that is starting ends with bubblewrap, and with the process PARENT. `--die-with-parent`
+  takes effect late, and until then bubblewrap's child would wait for a dead parent for ever.
 """
 
 import ctypes
@@ -17,7 +19,15 @@ import select
 import sys
 
 CLONE_NEWNS, CLONE_NEWUSER = 0x20000, 0x10000000
-MS_RDONLY, MS_NOSUID, MS_NOEXEC, MS_REMOUNT, MS_BIND, MS_REC, MS_SLAVE = 1, 2, 8, 32, 1 << 12, 1 << 14, 1 << 19
+MS_RDONLY, MS_NOSUID, MS_NOEXEC, MS_REMOUNT, MS_BIND, MS_REC, MS_SLAVE = (
+    1,
+    2,
+    8,
+    32,
+    1 << 12,
+    1 << 14,
+    1 << 19,
+)
 LANDLOCK_CREATE_RULESET, LANDLOCK_RESTRICT_SELF, LANDLOCK_SCOPE_ABSTRACT_UNIX_SOCKET = 444, 446, 1
 PR_SET_NO_NEW_PRIVS = 38
 PID_MAX = "/proc/sys/kernel/pid_max"
@@ -39,14 +49,23 @@ def protect(devices: list[str]) -> None:
     if libc.unshare(CLONE_NEWNS) < 0:  # the root of a container
         group = os.getegid()
         check(libc.unshare(CLONE_NEWUSER | CLONE_NEWNS), "create a user namespace")
-        for name, text in (("setgroups", "deny"), ("uid_map", "0 0 1"), ("gid_map", f"{group} {group} 1")):
+        for name, text in (
+            ("setgroups", "deny"),
+            ("uid_map", "0 0 1"),
+            ("gid_map", f"{group} {group} 1"),
+        ):
             with open(f"/proc/self/{name}", "wb") as file:
                 file.write(text.encode())
-    check(libc.mount(None, b"/", None, ctypes.c_ulong(MS_REC | MS_SLAVE), None), "mount in a namespace")
+    check(
+        libc.mount(None, b"/", None, ctypes.c_ulong(MS_REC | MS_SLAVE), None),
+        "mount in a namespace",
+    )
     read_only = ctypes.c_ulong(MS_REMOUNT | MS_BIND | MS_RDONLY | MS_NOSUID | MS_NOEXEC)
     for device in devices:
         path = os.fsencode(device)
-        check(libc.mount(path, path, None, ctypes.c_ulong(MS_BIND | MS_REC), None), f"mount {device}")
+        check(
+            libc.mount(path, path, None, ctypes.c_ulong(MS_BIND | MS_REC), None), f"mount {device}"
+        )
         check(libc.mount(None, path, None, read_only, None), f"mount {device} read-only")
     null = os.open(os.devnull, os.O_RDWR)
     for fd in range(3):  # what is open already leads to the old mount
@@ -55,16 +74,25 @@ def protect(devices: list[str]) -> None:
 
 
 def scope_sockets() -> None:
-    """Be unable to reach abstract sockets of other processes than our descendants, if the kernel can do that."""
+    """Be unable to reach abstract sockets of other processes than our descendants, if the kernel
+    can do that.
+    """
     attributes = (ctypes.c_uint64 * 3)(0, 0, LANDLOCK_SCOPE_ABSTRACT_UNIX_SOCKET)
-    ruleset = libc.syscall(LANDLOCK_CREATE_RULESET, attributes, ctypes.c_size_t(ctypes.sizeof(attributes)), 0)
+    ruleset = libc.syscall(
+        LANDLOCK_CREATE_RULESET, attributes, ctypes.c_size_t(ctypes.sizeof(attributes)), 0
+    )
     if ruleset >= 0:
-        check(libc.prctl(PR_SET_NO_NEW_PRIVS, *map(ctypes.c_ulong, (1, 0, 0, 0))), "give up privileges")
+        check(
+            libc.prctl(PR_SET_NO_NEW_PRIVS, *map(ctypes.c_ulong, (1, 0, 0, 0))),
+            "give up privileges",
+        )
         check(libc.syscall(LANDLOCK_RESTRICT_SELF, ruleset, 0), "use Landlock")
 
 
 def start_helper(parent: int, pid_max: int) -> list[str]:
-    """Start a process that attends the start from outside. Return the options that make the sandbox wait for it."""
+    """Start a process that attends the start from outside. Return the options that make the sandbox
+    wait for it.
+    """
     (info, tell), (wait, hold) = os.pipe(), os.pipe()
     bwrap = os.getpid()
     if os.fork() == 0:
@@ -78,18 +106,24 @@ def start_helper(parent: int, pid_max: int) -> list[str]:
             os._exit(0)
     os.wait()
     os.close(hold)
-    tell = os.open(f"/proc/self/fd/{tell}", os.O_RDWR)  # its own reader: a broken pipe would end bubblewrap half way
+    # its own reader: a broken pipe would end bubblewrap half way
+    tell = os.open(f"/proc/self/fd/{tell}", os.O_RDWR)
     os.set_inheritable(tell, True)
     os.set_inheritable(wait, True)
     return ["--info-fd", str(tell), "--block-fd", str(wait)]
 
 
 def attend(info: int, hold: int, pid_max: int, parents: tuple[int, int]) -> bool:
-    """Set the sandbox's process ids and let it go on. Return whether its parents lived until it did."""
+    """Set the sandbox's process ids and let it go on. Return whether its parents lived until it
+    did.
+    """
     if not wait_closed(info, parents):
         return False
     try:  # noqa: SIM105 - contextlib is slow to import
-        set_last_pid(int(os.read(info, 4096).split(b'"child-pid":')[1].split(b",")[0].strip(b"}\n ")), pid_max)
+        set_last_pid(
+            int(os.read(info, 4096).split(b'"child-pid":')[1].split(b",")[0].strip(b"}\n ")),
+            pid_max,
+        )
     except (OSError, IndexError, ValueError):
         pass  # where the kernel refuses, ids count from 1
     libc.write(hold, b"1", 1)
@@ -97,7 +131,9 @@ def attend(info: int, hold: int, pid_max: int, parents: tuple[int, int]) -> bool
 
 
 def wait_closed(pipe: int, parents: tuple[int, int]) -> bool:
-    """Wait until a pipe's other end is closed. Return False as soon as one of the processes has ended."""
+    """Wait until a pipe's other end is closed. Return False as soon as one of the processes has
+    ended.
+    """
     poll = select.poll()
     poll.register(pipe, 0)
     while True:
@@ -118,7 +154,9 @@ def lives(pid: int) -> bool:
 
 
 def set_last_pid(init: int, pid_max: int) -> None:
-    """Only a process in that PID namespace can, with the capabilities of its owner. It is gone when this returns."""
+    """Only a process in that PID namespace can, with the capabilities of its owner. It is gone when
+    this returns.
+    """
     machines = os.open(PID_MAX, os.O_RDONLY)
     pids = os.open(f"/proc/{init}/ns/pid", os.O_RDONLY)
     if libc.setns(libc.ioctl(pids, NS_GET_USERNS), CLONE_NEWUSER) < 0 or libc.setns(pids, 0) < 0:
@@ -128,7 +166,8 @@ def set_last_pid(init: int, pid_max: int) -> None:
         return
     try:
         if os.getppid() == 0:  # its parent is outside, so these are not the machine's own numbers
-            is_own = not os.path.samestat(os.fstat(machines), os.stat(PID_MAX))  # from Linux 6.14 on
+            # from Linux 6.14 on
+            is_own = not os.path.samestat(os.fstat(machines), os.stat(PID_MAX))
             if pid_max and is_own:
                 with open(PID_MAX, "wb") as limit:
                     limit.write(b"%d" % pid_max)

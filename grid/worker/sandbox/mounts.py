@@ -3,7 +3,8 @@
 Rules:
 - whatever is shown has the path that it has outside, and the links that lead to it;
 - the innermost mount counts, so a hidden folder stays hidden below a shown one;
-- a folder that exists only on the way to something else is read-only: what a script wrote there would be lost.
+- a folder that exists only on the way to something else is read-only: what a script wrote there
+  would be lost.
 """
 
 from __future__ import annotations
@@ -34,7 +35,9 @@ SHOWN: Final = Kind.WRITABLE, Kind.READ_ONLY, Kind.READABLE
 
 
 class Mount(NamedTuple):
-    """path: absolute, without links. source: what is put there, if not the machine's own; of a link, its target."""
+    """path: absolute, without links. source: what is put there, if not the machine's own; of a
+    link, its target.
+    """
 
     path: str
     kind: Kind
@@ -92,14 +95,23 @@ def lay_out(mounts: Iterable[Mount]) -> Layout:
         outer = made[above].kind
         if not _is_needed(mount.kind, outer):
             continue
-        if outer is Kind.WRITABLE:  # a mount point can't be renamed, which would uncover this for the next sandbox
+        # a mount point can't be renamed, which would uncover this for the next sandbox
+        if outer is Kind.WRITABLE:
             made.update((path, Mount(path, Kind.WRITABLE)) for path in between)
         elif outer not in SHOWN:
             facades.update(dict.fromkeys(between))
-            if outer is Kind.PRIVATE and between and not os.path.basename(between[0]).startswith("."):  # ~/.cache
+            # ~/.cache
+            if (
+                outer is Kind.PRIVATE
+                and between
+                and not os.path.basename(between[0]).startswith(".")
+            ):
                 made[between[0]] = Mount(between[0], Kind.HIDDEN)
         made[mount.path] = mount
-    hidden, private = ([mount.path for mount in made.values() if mount.kind is kind] for kind in (Kind.HIDDEN, Kind.PRIVATE))
+    hidden, private = (
+        [mount.path for mount in made.values() if mount.kind is kind]
+        for kind in (Kind.HIDDEN, Kind.PRIVATE)
+    )
     options = [word for mount in made.values() if mount.path != "/" for word in _options(mount)]
     options += [word for path in hidden for word in ("--remount-ro", path)]
     inside = tuple(f"{folder}/" for folder in private)

@@ -32,11 +32,20 @@ TMPDIR: Final = "/grid-tmp"
 """Not /tmp, where a script may mean a file to stay, so that it is brought home."""
 SHARED_MEMORY_SHARE: Final = 0.25
 """Of the machine's memory, for /dev/shm."""
-ISOLATION: Final = "--unshare-all", "--unshare-user", "--cap-drop", "ALL", "--new-session", "--die-with-parent"
+ISOLATION: Final = (
+    "--unshare-all",
+    "--unshare-user",
+    "--cap-drop",
+    "ALL",
+    "--new-session",
+    "--die-with-parent",
+)
 
 
 class Command(NamedTuple):
-    """Run `argv` in a new process group, with `fds` passed on. It gets all environment variables that it is started with."""
+    """Run `argv` in a new process group, with `fds` passed on. It gets all environment variables
+    that it is started with.
+    """
 
     argv: list[str]
     fds: tuple[int, ...]
@@ -46,20 +55,39 @@ class Command(NamedTuple):
 class Sandbox:
     """How this peer makes sandboxes."""
 
-    def __init__(self, bwrap: str, *, hidden: Paths = (), shares: Iterable[str] = (), gpus: bool = False) -> None:
-        """hidden: folders that stay so below what is shown. shares: as `--share` takes them, absolute."""
+    def __init__(
+        self, bwrap: str, *, hidden: Paths = (), shares: Iterable[str] = (), gpus: bool = False
+    ) -> None:
+        """hidden: folders that stay so below what is shown. shares: as `--share` takes them,
+        absolute.
+        """
         self._bwrap = bwrap
         self.has_gpus = gpus
         """The machine's owner offers its GPUs to jobs that ask."""
         self._accounts = visible.accounts()
         # Links are followed once, before any job can have changed one.
-        self._mounts = [*show(dict.fromkeys([*visible.system(), *visible.on_path(), *visible.libraries(loader.library_path())]))]
+        self._mounts = [
+            *show(
+                dict.fromkeys(
+                    [
+                        *visible.system(),
+                        *visible.on_path(),
+                        *visible.libraries(loader.library_path()),
+                    ]
+                )
+            )
+        ]
         self._mounts += show([*hidden, *visible.HIDDEN], Kind.HIDDEN)
         for share in shares:
-            self._mounts += resolve(share.removesuffix(":rw"), Kind.WRITABLE if share.endswith(":rw") else Kind.READ_ONLY)
+            self._mounts += resolve(
+                share.removesuffix(":rw"),
+                Kind.WRITABLE if share.endswith(":rw") else Kind.READ_ONLY,
+            )
 
     def inodes(self) -> tuple[tuple[int, int], ...]:
-        """Return what the machine's paths lead to now. A sandbox goes on showing a file or folder that was replaced."""
+        """Return what the machine's paths lead to now. A sandbox goes on showing a file or folder
+        that was replaced.
+        """
         found = []
         for path in (*visible.NETWORK, *(mount.path for mount in self._mounts)):
             with contextlib.suppress(OSError):
@@ -69,10 +97,15 @@ class Sandbox:
 
     def variables(self, outside: dict[str, str], python: str) -> dict[str, str]:
         """Return a job's environment variables as they must be inside. python: its interpreter."""
-        path = [os.path.dirname(python) if visible.is_shims(each) else each for each in outside["PATH"].split(os.pathsep)]
+        path = [
+            os.path.dirname(python) if visible.is_shims(each) else each
+            for each in outside["PATH"].split(os.pathsep)
+        ]
         found = outside | {"TMPDIR": TMPDIR, "PATH": os.pathsep.join(path)}
         home = os.path.realpath(os.path.expanduser("~"))
-        if home == "/" or any(mount.kind is Kind.READ_ONLY and is_within(home, mount.path) for mount in self._mounts):
+        if home == "/" or any(
+            mount.kind is Kind.READ_ONLY and is_within(home, mount.path) for mount in self._mounts
+        ):
             found |= {"XDG_CACHE_HOME": f"{TMPDIR}/cache", "MPLCONFIGDIR": f"{TMPDIR}/matplotlib"}
         if os.geteuid() == 0:  # tar would give files to their owners, who don't exist inside
             found["TAR_OPTIONS"] = "--no-same-owner"
@@ -93,16 +126,25 @@ class Sandbox:
         temporary: Path | None = None,
         pid_max: int = 0,
     ) -> Iterator[Command]:
-        """Yield the command that runs `argv` in a new sandbox; start it within the block. Raises OSError.
+        """Yield the command that runs `argv` in a new sandbox; start it within the block. Raises
+        OSError.
 
         `folder` is shown read-only, and what is written to /tmp and the home lands in its subfolder
-        `private`. `programs` are shown with their libraries. They and `protected` are read-only even
-        in a writable share. TMPDIR leads to `temporary`, if that is given. `pid_max`: see launcher.py.
+        `private`. `programs` are shown with their libraries. They and `protected` are read-only
+        even in a writable share. TMPDIR leads to `temporary`, if that is given. `pid_max`: see
+        launcher.py.
         """
         settings = self._accounts | ({} if network else visible.hosts())
-        mounts = [mount for mount in self._mounts if mount.path != "/etc/hosts" or "hosts" not in settings]
-        mounts += [*self._private(folder, settings), *show([folder, *protected, *(visible.NETWORK if network else ())])]
-        mounts += show(dict.fromkeys(path for program in programs for path in visible.program(program)))
+        mounts = [
+            mount for mount in self._mounts if mount.path != "/etc/hosts" or "hosts" not in settings
+        ]
+        mounts += [
+            *self._private(folder, settings),
+            *show([folder, *protected, *(visible.NETWORK if network else ())]),
+        ]
+        mounts += show(
+            dict.fromkeys(path for program in programs for path in visible.program(program))
+        )
         gpus = visible.matching(visible.GPU_DEVICES) if gpu and self.has_gpus else []
         mounts += show(visible.matching(visible.GPU_FILES) if gpus else ())
         mounts += [] if temporary is None else [Mount(TMPDIR, Kind.LINK, str(temporary))]
@@ -112,18 +154,33 @@ class Sandbox:
         try:
             shares = any(mount.kind is Kind.WRITABLE for mount in self._mounts)
             os.pwrite(fd, seccomp.program(os.uname().machine, shares), 0)
-            options = [*ISOLATION, *(["--share-net"] if network else []), "--seccomp", str(fd), "--chdir", "/"]
+            options = [
+                *ISOLATION,
+                *(["--share-net"] if network else []),
+                "--seccomp",
+                str(fd),
+                "--chdir",
+                "/",
+            ]
             options += [*_dev(gpus), *_proc(bool(gpus)), *layout.options, "--remount-ro", "/dev"]
             private = tuple(path for path in layout.private if path != TMPDIR)
-            facades = tuple(path for path in layout.facades if not path.startswith(("/dev", "/sys")))
+            facades = tuple(
+                path for path in layout.facades if not path.startswith(("/dev", "/sys"))
+            )
             walls = wire.Walls(facades, private, network, layout.mounted, os.urandom(8).hex())
-            yield Command([*_launcher(pid_max, devices), self._bwrap, *options, "--", *argv], (fd,), walls)
+            yield Command(
+                [*_launcher(pid_max, devices), self._bwrap, *options, "--", *argv], (fd,), walls
+            )
         finally:
             os.close(fd)
 
     def read_only(self, writable: Paths) -> list[str]:
-        """Return the words before a trusted program that reads hostile data: it sees all, and can write only there."""
-        binds = [word for path in map(os.path.realpath, writable) for word in ("--bind", path, path)]
+        """Return the words before a trusted program that reads hostile data: it sees all, and can
+        write only there.
+        """
+        binds = [
+            word for path in map(os.path.realpath, writable) for word in ("--bind", path, path)
+        ]
         system = "--ro-bind", "/", "/", "--dev", "/dev", "--proc", "/proc", "--remount-ro", "/proc"
         return [*_launcher(0, []), self._bwrap, *ISOLATION, "--share-net", *system, *binds, "--"]
 
@@ -139,7 +196,16 @@ class Sandbox:
 
 
 def _launcher(pid_max: int, devices: list[str]) -> list[str]:
-    return [sys.executable, "-I", "-S", str(LAUNCHER), str(os.getpid()), str(pid_max), *devices, "--"]
+    return [
+        sys.executable,
+        "-I",
+        "-S",
+        str(LAUNCHER),
+        str(os.getpid()),
+        str(pid_max),
+        *devices,
+        "--",
+    ]
 
 
 def _dev(gpus: list[str]) -> Iterator[str]:
@@ -155,7 +221,9 @@ def _proc(gpus: bool) -> Iterator[str]:
     yield from ("--proc", "/proc", "--tmpfs", "/proc/1", "--remount-ro", "/proc/1")
     for path in (f"/proc/{name}" for name in os.listdir("/proc") if not name.isdigit()):
         mode = os.lstat(path).st_mode
-        if path == "/proc/keys" or (os.geteuid() == 0 and stat.S_ISREG(mode) and not mode & stat.S_IROTH):
+        if path == "/proc/keys" or (
+            os.geteuid() == 0 and stat.S_ISREG(mode) and not mode & stat.S_IROTH
+        ):
             yield from ("--ro-bind", os.devnull, path)
         elif gpus and not stat.S_ISLNK(mode):
             yield from ("--ro-bind", path, path)

@@ -1,8 +1,9 @@
 """The seccomp filter: system calls that fail in the sandbox, as a classic BPF program.
 
-Namespaces do the isolating. This closes what they leave shared (keyrings, vsock, the terminal), what
-would hide a job's use of memory or disk, and parts of the kernel where most exploits begin. A refused
-call returns an error, so that libraries fall back. A call of a foreign ABI ends its process.
+Namespaces do the isolating. This closes what they leave shared (keyrings, vsock, the terminal),
+what would hide a job's use of memory or disk, and parts of the kernel where most exploits begin. A
+refused call returns an error, so that libraries fall back. A call of a foreign ABI ends its
+process.
 """
 
 from __future__ import annotations
@@ -29,8 +30,10 @@ FORBIDDEN: Final = {
     "quotactl_fd": (443, 443), "modify_ldt": (154, None), "uselib": (134, None),
 }
 ABSENT: Final = {
-    "clone3": (435, 435), "openat2": (437, 437), "io_uring_setup": (425, 425),  # a filter can't read their arguments
-    "shmget": (29, 194), "semget": (64, 190), "msgget": (68, 186), "memfd_secret": (447, 447),  # memory that nobody counts
+    # a filter can't read their arguments
+    "clone3": (435, 435), "openat2": (437, 437), "io_uring_setup": (425, 425),
+    # memory that nobody counts
+    "shmget": (29, 194), "semget": (64, 190), "msgget": (68, 186), "memfd_secret": (447, 447),
     "vmsplice": (278, 75),  # one byte in a pipe would hold a huge page
 }
 NUMBERS: Final[dict[str, tuple[int, int | None]]] = {
@@ -75,29 +78,46 @@ def _none_of(argument: int, *values: int) -> list[_If]:
 
 
 def _rules(shares: bool) -> Iterator[tuple[str, int, list[_If]]]:
-    """Yield a call, its error, and the conditions that must all hold for that. The first that fits counts."""
+    """Yield a call, its error, and the conditions that must all hold for that. The first that fits
+    counts.
+    """
     # A setuid or setgid program in a shared folder would give the peer's rights to whoever runs it.
     bits = _SETUID | (_SETGID if shares else 0)
     for name, flags in (("openat", 2), ("open", 1)):
         yield name, errno.EPERM, [_If(flags, _ANY_BIT, _CREATES), _If(flags + 1, _ANY_BIT, bits)]
-    for name, mode in {"chmod": 1, "fchmod": 1, "fchmodat": 2, "fchmodat2": 2, "creat": 1, "mknod": 1, "mknodat": 2}.items():
-        if shares and "chmod" in name:  # copying a group's folder sets that bit, and a filter can't tell folders from files
+    for name, mode in {
+        "chmod": 1,
+        "fchmod": 1,
+        "fchmodat": 2,
+        "fchmodat2": 2,
+        "creat": 1,
+        "mknod": 1,
+        "mknodat": 2,
+    }.items():
+        # copying a group's folder sets that bit, and a filter can't tell folders from files
+        if shares and "chmod" in name:
             wanted = {_SETUID: False, _SETGID: True, _GROUP_ENTERS: True}
             yield name, _IGNORED, [_If(mode, _ANY_BIT, bit, holds) for bit, holds in wanted.items()]
         yield name, errno.EPERM, [_If(mode, _ANY_BIT, bits)]
     for request in (*_TERMINAL_INPUT, *_PREALLOCATE):
         yield "ioctl", errno.EPERM, [_If(1, _EQUAL, request)]
-    yield "fcntl", errno.EINVAL, [_If(1, _EQUAL, _SET_LEASE)]  # it makes the peer wait when it opens that file
+    # it makes the peer wait when it opens that file
+    yield "fcntl", errno.EINVAL, [_If(1, _EQUAL, _SET_LEASE)]
     yield "fallocate", errno.EOPNOTSUPP, []  # it fills a disk between two looks at it
     yield "clone", errno.EPERM, [_If(0, _ANY_BIT, _NEW_NAMESPACES)]
     # The watch looks at the descriptors of one thread in each process.
-    yield "clone", errno.EPERM, [_If(0, _ANY_BIT, _CLONE_THREAD), _If(0, _ANY_BIT, _CLONE_FILES, holds=False)]
+    yield (
+        "clone",
+        errno.EPERM,
+        [_If(0, _ANY_BIT, _CLONE_THREAD), _If(0, _ANY_BIT, _CLONE_FILES, holds=False)],
+    )
     yield "close_range", errno.EINVAL, [_If(2, _ANY_BIT, _CLOSE_RANGE_UNSHARE)]
     # Whoever closes such a socket last has to wait, and a job can send one to the peer.
     yield "setsockopt", _IGNORED, [_If(1, _EQUAL, _SOL_SOCKET), _If(2, _EQUAL, _SO_LINGER)]
     # A socket that the watch can't look into counts with the default size.
     yield "setsockopt", _IGNORED, [_If(1, _EQUAL, _SOL_SOCKET), _If(2, _EQUAL, _SO_SNDBUF)]
-    yield "prctl", errno.EPERM, [_If(0, _EQUAL, _SET_DUMPABLE), _If(1, _EQUAL, 0)]  # it hides a process's open files
+    # it hides a process's open files
+    yield "prctl", errno.EPERM, [_If(0, _EQUAL, _SET_DUMPABLE), _If(1, _EQUAL, 0)]
     yield "socket", errno.EAFNOSUPPORT, _none_of(0, _UNIX, _INET, _INET6, _NETLINK)
     yield "socket", errno.EPROTONOSUPPORT, _none_of(2, *_PROTOCOLS)
     yield "socket", errno.EPROTONOSUPPORT, [_If(0, _EQUAL, _NETLINK), *_none_of(2, 0)]
@@ -108,7 +128,9 @@ def _rules(shares: bool) -> Iterator[tuple[str, int, list[_If]]]:
 
 @functools.cache
 def program(machine: str, shares: bool = False) -> bytes:
-    """Return the filter for one of ARCHITECTURES. shares: the sandbox can write where other users read."""
+    """Return the filter for one of ARCHITECTURES. shares: the sandbox can write where other users
+    read.
+    """
     code = [
         (_LOAD, 0, 0, _ARCHITECTURE_AT),
         (_EQUAL, 1, 0, ARCHITECTURES[machine]),
@@ -122,7 +144,8 @@ def program(machine: str, shares: bool = False) -> bytes:
         if number is None:
             continue
         rule = [(_RETURN, 0, 0, _ERRNO | error)]
-        for argument, test, value, holds in conditions:  # built backwards: each may skip all that follows it
+        # built backwards: each may skip all that follows it
+        for argument, test, value, holds in conditions:
             skips = (0, len(rule)) if holds else (len(rule), 0)
             rule = [(_LOAD, 0, 0, _ARGUMENTS_AT + 8 * argument), (test, *skips, value), *rule]
         if conditions:

@@ -70,28 +70,44 @@ def _handles(threads: Threads, device: int, spent_s_max: float = math.inf) -> Ha
 
 
 def ownerless_bytes() -> tuple[int, int]:
-    """Return the machine's memory that is no process's own, at most: what is shared, and the kernel's."""
-    size = {key.decode(): int(number) << 10 for key, number in _NUMBER.findall(read("/proc/meminfo"))}
-    known = sum(size.get(key, 0) for key in ("MemFree", "Active", "Inactive", "Unevictable", "Hugetlb"))
-    return size["Shmem"] + size["SwapTotal"] - size["SwapFree"], max(0, size["MemTotal"] - known - size.get("SReclaimable", 0))
+    """Return the machine's memory that is no process's own, at most: what is shared, and the
+    kernel's.
+    """
+    size = {
+        key.decode(): int(number) << 10 for key, number in _NUMBER.findall(read("/proc/meminfo"))
+    }
+    known = sum(
+        size.get(key, 0) for key in ("MemFree", "Active", "Inactive", "Unevictable", "Hugetlb")
+    )
+    return size["Shmem"] + size["SwapTotal"] - size["SwapFree"], max(
+        0, size["MemTotal"] - known - size.get("SReclaimable", 0)
+    )
 
 
 class Memory:
     """Counts of one sandbox's memory.
 
-    Where handles are too many or out of reach, they count as all that the machine's ownerless memory
-    has grown by since the last count that could follow them all.
+    Where handles are too many or out of reach, they count as all that the machine's ownerless
+    memory has grown by since the last count that could follow them all.
     """
 
     def __init__(self) -> None:
         self._others_shared, self._others_kernel = ownerless_bytes()
 
     def count(self, threads: Threads, exact_above: int) -> Used:
-        """Return the memory that can't be dropped, or a larger size up to `exact_above` if it is no more."""
+        """Return the memory that can't be dropped, or a larger size up to `exact_above` if it is no
+        more.
+        """
         folders = [f"/proc/{thread}" for _, thread in living(threads)]
-        own = sum(total(f"{folder}/status", b"RssAnon", b"VmSwap", b"VmPTE") for folder in folders) << 10
+        own = (
+            sum(total(f"{folder}/status", b"RssAnon", b"VmSwap", b"VmPTE") for folder in folders)
+            << 10
+        )
         shared, kernel = ownerless_bytes()
-        self._others_shared, self._others_kernel = min(self._others_shared, shared), min(self._others_kernel, kernel)
+        self._others_shared, self._others_kernel = (
+            min(self._others_shared, shared),
+            min(self._others_kernel, kernel),
+        )
         if own + shared + kernel <= exact_above:
             return Used(own + shared + kernel)
         network = _own_network(folders)
@@ -101,13 +117,20 @@ class Memory:
         files = _dev_shm_bytes(folders) + min(shared, handles.file_bytes + handles.mapped_bytes)
         buffers = handles.buffer_bytes
         if network and not handles.overdue:
-            unseen = max(0, min(sockets, _unix_sockets(network)) - handles.unix_sockets)  # others came or went meanwhile
-            buffers = max(buffers, min(kernel, buffers + unseen * _socket_bytes_max() + _unowned_tcp_bytes(network)))
+            # others came or went meanwhile
+            unseen = max(0, min(sockets, _unix_sockets(network)) - handles.unix_sockets)
+            buffers = max(
+                buffers,
+                min(kernel, buffers + unseen * _socket_bytes_max() + _unowned_tcp_bytes(network)),
+            )
         if not handles.missed:
             self._others_shared = shared - files
         if not handles.overdue:
             self._others_kernel = kernel - buffers
-        files, buffers = max(files, shared - self._others_shared), max(buffers, kernel - self._others_kernel)
+        files, buffers = (
+            max(files, shared - self._others_shared),
+            max(buffers, kernel - self._others_kernel),
+        )
         own, mapped = proportional_bytes(threads)
         return Used(own + max(mapped, files) + buffers, handles.exact)
 
@@ -122,21 +145,33 @@ def _own_network(folders: list[str]) -> str:
 
 
 def _unix_sockets(network: str) -> int:
-    """Return how many there are, with those not yet accepted, and closed ones whose data still waits."""
-    return sum(int(line.split()[2]) for line in read(f"{network}/protocols").splitlines() if line.startswith(b"UNIX"))
+    """Return how many there are, with those not yet accepted, and closed ones whose data still
+    waits.
+    """
+    return sum(
+        int(line.split()[2])
+        for line in read(f"{network}/protocols").splitlines()
+        if line.startswith(b"UNIX")
+    )
 
 
 def _socket_bytes_max() -> int:
-    """Return what a Unix socket can have sent: a buffer that is all but full takes one more message."""
+    """Return what a Unix socket can have sent: a buffer that is all but full takes one more
+    message.
+    """
     with socket.socket(socket.AF_UNIX) as probe:
         return 2 * probe.getsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF)
 
 
 def _unowned_tcp_bytes(network: str) -> int:
     """Return what waits in connections that are not yet accepted, or closed."""
-    if not re.search(rb"TCP6?: inuse [1-9]", read(f"{network}/sockstat") + read(f"{network}/sockstat6")):
+    if not re.search(
+        rb"TCP6?: inuse [1-9]", read(f"{network}/sockstat") + read(f"{network}/sockstat6")
+    ):
         return 0  # even empty lists take milliseconds
-    rows = (line.split() for name in ("tcp", "tcp6") for line in read(f"{network}/{name}").splitlines())
+    rows = (
+        line.split() for name in ("tcp", "tcp6") for line in read(f"{network}/{name}").splitlines()
+    )
     return sum(int(queue, 16) for row in rows if row[9] == b"0" for queue in row[4].split(b":"))
 
 
@@ -145,13 +180,15 @@ def _dev_shm_bytes(folders: list[str]) -> int:
         with suppress(OSError):
             if not os.path.samefile(f"{folder}/root/dev/shm", "/dev/shm"):
                 shm = os.statvfs(f"{folder}/root/dev/shm")
-                return (shm.f_blocks - shm.f_bfree) * shm.f_frsize + ((shm.f_files - shm.f_ffree) << 10)
+                return (shm.f_blocks - shm.f_bfree) * shm.f_frsize + (
+                    (shm.f_files - shm.f_ffree) << 10
+                )
     return 0
 
 
 def disk(folder: Path, threads: Threads, bytes_max: int, skipped: tuple[str, ...]) -> Used:
-    """Return what a folder takes, but for names that begin as in `skipped`, with the files that were
-    removed and are still in use. Raises TooDeepError, OSError.
+    """Return what a folder takes, but for names that begin as in `skipped`, with the files that
+    were removed and are still in use. Raises TooDeepError, OSError.
     """
     with trees.opened(folder, "") as top:
         handles = _handles(threads, os.fstat(top).st_dev)
@@ -178,5 +215,9 @@ def free_bytes(folder: Path) -> tuple[int, int]:
 
 def running(threads: Threads) -> int:
     """Return how many of the threads want a core now."""
-    states = (read(f"/proc/{pid}/task/{thread}/stat").rpartition(b") ")[2] for pid, own in threads.items() for thread in own)
+    states = (
+        read(f"/proc/{pid}/task/{thread}/stat").rpartition(b") ")[2]
+        for pid, own in threads.items()
+        for thread in own
+    )
     return sum(state.startswith(b"R") for state in states)

@@ -1,6 +1,8 @@
-"""What of this machine a job needs to see: installed software, and the settings that it can't run without.
+"""What of this machine a job needs to see: installed software, and the settings that it can't run
+without.
 
-All of it is listed, since a job has the peer's user id, which may be root's: permissions protect nothing.
+All of it is listed, since a job has the peer's user id, which may be root's: permissions protect
+nothing.
 """
 
 from __future__ import annotations
@@ -44,9 +46,27 @@ DEVICES: Final = "/dev/null", "/dev/zero", "/dev/full", "/dev/random", "/dev/ura
 GPU_TAG: Final = "gpu"
 """What tags begin with by which GPUs are offered and asked for."""
 GPU_DEVICES: Final = "/dev/nvidia*", "/dev/dri/renderD*", "/dev/kfd", "/dev/dxg"
-GPU_FILES: Final = "/sys/bus", "/sys/class", "/sys/dev", "/sys/devices", "/sys/module", "/opt/rocm*", "/opt/cuda*", "/opt/amdgpu"
+GPU_FILES: Final = (
+    "/sys/bus",
+    "/sys/class",
+    "/sys/dev",
+    "/sys/devices",
+    "/sys/module",
+    "/opt/rocm*",
+    "/opt/cuda*",
+    "/opt/amdgpu",
+)
 TEMPORARY: Final = "/tmp", "/var/tmp"
-INSTALLED: Final = "lib", "lib64", "libexec", "include", "share", "ssl/cacert.pem", "ssl/cert.pem", "pyvenv.cfg"
+INSTALLED: Final = (
+    "lib",
+    "lib64",
+    "libexec",
+    "include",
+    "share",
+    "ssl/cacert.pem",
+    "ssl/cert.pem",
+    "pyvenv.cfg",
+)
 """Beside a folder named bin. Credentials lie there, too, as in ~/.cargo."""
 PREFIXES_MAX: Final = 32
 """That links on PATH lead to; each adds a few milliseconds to the start of a sandbox."""
@@ -60,7 +80,11 @@ def asks_for_gpu(tags: Iterable[str]) -> bool:
 def system() -> list[str]:
     """Return the paths of the operating system; not all exist."""
     names = os.listdir("/etc")
-    return [*SYSTEM, *CERTIFICATES, *(f"/etc/{name}" for pattern in SETTINGS for name in fnmatch.filter(names, pattern))]
+    return [
+        *SYSTEM,
+        *CERTIFICATES,
+        *(f"/etc/{name}" for pattern in SETTINGS for name in fnmatch.filter(names, pattern)),
+    ]
 
 
 def matching(patterns: Iterable[str]) -> list[str]:
@@ -69,7 +93,9 @@ def matching(patterns: Iterable[str]) -> list[str]:
 
 
 def is_personal(folder: str) -> bool:
-    """Return whether a folder holds all kinds of things, as a home does, so that only `--share` may show it."""
+    """Return whether a folder holds all kinds of things, as a home does, so that only `--share` may
+    show it.
+    """
     real = os.path.realpath(folder)
     kept = "~", "~/.local/share", "~/.config", "/etc", "/run", *TEMPORARY
     return any(is_within(os.path.realpath(os.path.expanduser(each)), real) for each in kept)
@@ -81,11 +107,14 @@ def program(path: str) -> Iterator[str]:
     for each in (path, os.path.realpath(path)):
         yield from _installation(os.path.dirname(each))
     prefix = os.path.dirname(os.path.dirname(os.path.realpath(path)))
-    yield from matching([f"{glob.escape(prefix)}/lib/python3*"])  # the standard library may be a link to another place
+    # the standard library may be a link to another place
+    yield from matching([f"{glob.escape(prefix)}/lib/python3*"])
 
 
 def is_shims(folder: str) -> bool:
-    """Return whether a folder on PATH is of pyenv or the like, whose programs would need all of their manager."""
+    """Return whether a folder on PATH is of pyenv or the like, whose programs would need all of
+    their manager.
+    """
     return os.path.basename(folder) == "shims"
 
 
@@ -97,9 +126,19 @@ def on_path() -> Iterator[str]:
     for folder in folders:
         if os.path.dirname(folder) not in ("/", "/usr"):
             with contextlib.suppress(OSError), os.scandir(folder) as entries:
-                targets = (os.path.join(folder, os.readlink(entry)) for entry in entries if entry.is_symlink())
-                linked.update((os.path.dirname(os.path.normpath(target)), None) for target in targets)
-    installed = [each for each in linked if each not in folders and (each.endswith("/bin") or each.startswith("/opt/"))]
+                targets = (
+                    os.path.join(folder, os.readlink(entry))
+                    for entry in entries
+                    if entry.is_symlink()
+                )
+                linked.update(
+                    (os.path.dirname(os.path.normpath(target)), None) for target in targets
+                )
+    installed = [
+        each
+        for each in linked
+        if each not in folders and (each.endswith("/bin") or each.startswith("/opt/"))
+    ]
     for folder in (*folders, *installed[:PREFIXES_MAX]):
         yield from _installation(folder)
 
@@ -117,7 +156,9 @@ def libraries(folders: Iterable[str]) -> Iterator[str]:
         else:
             loaded = set(loaded_libraries())
             yield folder
-            yield from (path for path in found if os.path.islink(path) and os.path.realpath(path) in loaded)
+            yield from (
+                path for path in found if os.path.islink(path) and os.path.realpath(path) in loaded
+            )
 
 
 def _installation(folder: str) -> Iterator[str]:
@@ -132,7 +173,9 @@ def _installation(folder: str) -> Iterator[str]:
 
 
 def editable(sites: Iterable[str]) -> Iterator[str]:
-    """Yield the folders of the projects that are installed in these site-packages with `pip install -e`."""
+    """Yield the folders of the projects that are installed in these site-packages with `pip install
+    -e`.
+    """
     for record in matching(f"{glob.escape(site)}/*.dist-info/direct_url.json" for site in sites):
         with contextlib.suppress(OSError, ValueError, LookupError), open(record, "rb") as file:
             origin = json.load(file)
@@ -141,15 +184,21 @@ def editable(sites: Iterable[str]) -> Iterator[str]:
 
 
 def hosts() -> dict[str, str]:
-    """Return /etc/hosts with this machine's own name, if only a name server knows that; else nothing."""
+    """Return /etc/hosts with this machine's own name, if only a name server knows that; else
+    nothing.
+    """
     name, text = os.uname().nodename, ""
     with contextlib.suppress(OSError), open("/etc/hosts", "rb") as file:
         text = os.fsdecode(file.read())
-    return {} if name in re.sub("#.*", "", text).split() else {"hosts": f"{text}\n127.0.1.1 {name}\n"}
+    return (
+        {} if name in re.sub("#.*", "", text).split() else {"hosts": f"{text}\n127.0.1.1 {name}\n"}
+    )
 
 
 def accounts() -> dict[str, str]:
-    """Return /etc/passwd and /etc/group with this user alone, whom the real ones lack where there is LDAP."""
+    """Return /etc/passwd and /etc/group with this user alone, whom the real ones lack where there
+    is LDAP.
+    """
     uid, gid = os.geteuid(), os.getegid()
     user = group = "grid"
     with contextlib.suppress(KeyError):

@@ -80,7 +80,10 @@ def test_method_and_partial_see_their_objects() -> None:
 
     counter = Counter()
     partial = functools.partial(max, [1])
-    for thing, change in ((counter.next, lambda: vars(counter).update(count=1)), (partial, lambda: partial.args[0].append(2))):
+    for thing, change in (
+        (counter.next, lambda: vars(counter).update(count=1)),
+        (partial, lambda: partial.args[0].append(2)),
+    ):
         seen = Captures(thing)
         assert not seen.changed(thing)
         change()

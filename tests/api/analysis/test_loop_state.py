@@ -1,4 +1,6 @@
-"""Which loops are found to keep something outside of their checkpoints' state, and which are left in peace."""
+"""Which loops are found to keep something outside of their checkpoints' state, and which are left
+in peace.
+"""
 
 from __future__ import annotations
 
@@ -17,22 +19,39 @@ SCRIPTS = [
     ("total", f"total = 0\n{LOOP}total += 1; checkpoint(i + 1)"),
     ("total", f"total = 0\n{LOOP}total = total + 1; checkpoint(i + 1)"),
     ("rng", f"import random; rng = random.Random(0)\n{LOOP}rng.random(); checkpoint(i + 1)"),
-    ("seen", "first = resume(0)\nseen = []\nfor i in range(first, 3):\n seen.append(i); checkpoint(i + 1)"),
-    ("state", "state = {'i': 0}\nresume(state)\nwhile state['i'] < 3:\n state['i'] += 1; checkpoint(state)"),
+    (
+        "seen",
+        "first = resume(0)\nseen = []\nfor i in range(first, 3):\n seen.append(i); checkpoint(i + 1)",
+    ),
+    (
+        "state",
+        "state = {'i': 0}\nresume(state)\nwhile state['i'] < 3:\n state['i'] += 1; checkpoint(state)",
+    ),
     ("for", "total = resume(0)\nfor i in range(3):\n total += i; checkpoint(total)"),
     ("seen", "seen = []\nfor i in windows(\n{'seen': seen}):\n seen.append(i)"),
     ("", "seen = {}\nfor i in windows(seen):\n seen[i] = 1"),
-    ("", "total = 0\nfirst, total = resume((0, total))\nfor i in range(first, 3):\n total += 1; checkpoint((i + 1, total))"),
-    ("", f"i = x = 9; nan = float('nan')\n{LOOP}y = [x for x in (1, nan)]; x = i; checkpoint(x + 1)"),
+    (
+        "",
+        "total = 0\nfirst, total = resume((0, total))\nfor i in range(first, 3):\n total += 1; checkpoint((i + 1, total))",
+    ),
+    (
+        "",
+        f"i = x = 9; nan = float('nan')\n{LOOP}y = [x for x in (1, nan)]; x = i; checkpoint(x + 1)",
+    ),
     ("", f"last = -1\n{LOOP}if i > last:\n  last = i; checkpoint(i + 1)"),
-    ("", "done = set()\nold = resume([])\ndone.update(old)\nfor i in [1]:\n if i not in done: done.add(i)\n checkpoint(done)"),
+    (
+        "",
+        "done = set()\nold = resume([])\ndone.update(old)\nfor i in [1]:\n if i not in done: done.add(i)\n checkpoint(done)",
+    ),
     ("", "n = 1\ni = resume(0)\nn = abs(3)\nwhile i < n:\n i += 1; checkpoint(i)"),
 ]
 
 
 @pytest.mark.parametrize("in_function", [False, True])
 @pytest.mark.parametrize(("wanted", "script"), SCRIPTS)
-def test_what_would_not_be_restored_is_named(tmp_path: Path, wanted: str, script: str, in_function: bool) -> None:
+def test_what_would_not_be_restored_is_named(
+    tmp_path: Path, wanted: str, script: str, in_function: bool
+) -> None:
     loops, found = [], set()
 
     def resume(state: object) -> object:
@@ -47,6 +66,10 @@ def test_what_would_not_be_restored_is_named(tmp_path: Path, wanted: str, script
         yield 0
         checkpoint(state)
 
-    (tmp_path / "job.py").write_text(f"def main():\n{textwrap.indent(script, ' ')}\nmain()" if in_function else script)
-    runpy.run_path(str(tmp_path / "job.py"), {"resume": resume, "checkpoint": checkpoint, "windows": windows})
+    (tmp_path / "job.py").write_text(
+        f"def main():\n{textwrap.indent(script, ' ')}\nmain()" if in_function else script
+    )
+    runpy.run_path(
+        str(tmp_path / "job.py"), {"resume": resume, "checkpoint": checkpoint, "windows": windows}
+    )
     assert found == {wanted}

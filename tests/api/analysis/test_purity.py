@@ -1,4 +1,6 @@
-"""Which functions may look up what they don't name or open files, so that their tasks need both as they are at each call."""
+"""Which functions may look up what they don't name or open files, so that their tasks need both as
+they are at each call.
+"""
 
 from __future__ import annotations
 

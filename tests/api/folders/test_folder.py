@@ -1,4 +1,6 @@
-"""What tasks leave in their folder: how it is taken out, and what several tasks' changes make together."""
+"""What tasks leave in their folder: how it is taken out, and what several tasks' changes make
+together.
+"""
 
 from __future__ import annotations
 
@@ -54,12 +56,24 @@ def replace(root: Path) -> None:
         (lambda root: (root / "data/table.csv").read_text(), []),
         (lambda root: (root / "new").write_text("x"), [("new", WHOLE)]),
         (lambda root: (root / "data/table.csv").write_text("c\n"), [("data/table.csv", WHOLE)]),
-        pytest.param(shorten, [("data/table.csv", EDIT)], marks=pytest.mark.skipif(not HAS_PROC, reason="needs inotify")),
+        pytest.param(
+            shorten,
+            [("data/table.csv", EDIT)],
+            marks=pytest.mark.skipif(not HAS_PROC, reason="needs inotify"),
+        ),
         (lambda root: os.system(f"echo 1,2 >> {root}/data/table.csv"), [("data/table.csv", PART)]),
         (lambda root: (root / "run.sh").unlink(), [("run.sh", GONE)]),
         (lambda root: (root / "base").write_bytes(b"SQLite format 3\0..."), [("base", EDIT)]),
         (replace, [("data/table.csv", GONE), ("data", GONE), ("data", WHOLE)]),
-        (rename, [("data/table.csv", GONE), ("data", GONE), ("moved", changes.FOLDER), ("moved/table.csv", WHOLE)]),
+        (
+            rename,
+            [
+                ("data/table.csv", GONE),
+                ("data", GONE),
+                ("moved", changes.FOLDER),
+                ("moved/table.csv", WHOLE),
+            ],
+        ),
     ],
 )
 def test_changes_are_taken_out_and_the_next_task_finds_the_folder_as_it_was(
@@ -71,7 +85,11 @@ def test_changes_are_taken_out_and_the_next_task_finds_the_folder_as_it_was(
     assert folder.touched()
     assert [(change.name, change.kind) for change in folder.take()] == left
     assert folder.touched() != HAS_PROC
-    assert {path.relative_to(root).as_posix() for path in root.rglob("*")} == {"data", "data/table.csv", "run.sh"}
+    assert {path.relative_to(root).as_posix() for path in root.rglob("*")} == {
+        "data",
+        "data/table.csv",
+        "run.sh",
+    }
     assert (root / "data/table.csv").read_text() == "a,b\n"
     assert (root / "run.sh").stat().st_mode & 0o777 == 0o755
 
@@ -86,7 +104,9 @@ def test_what_goes_to_a_file_that_stays_open_is_taken_piece_by_piece(folder: Fol
     assert pieces == [[(PART, b"one\n")], [(PART, b"two\n")]]
 
 
-def test_no_result_is_reported_while_its_files_are_being_taken(folder: Folder, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_no_result_is_reported_while_its_files_are_being_taken(
+    folder: Folder, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """The worker's clock reports what is due; it may look at any time."""
     sent: list[bytes] = []
     channel = SimpleNamespace(send=lambda message, *parts: sent.append(b"".join(parts)))
@@ -116,7 +136,9 @@ def test_no_result_is_reported_while_its_files_are_being_taken(folder: Folder, m
 def test_calls_are_known_by_what_their_caller_wrote_not_by_results_that_came_before(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Threads get their results in another order each time; a successor finds their calls all the same."""
+    """Threads get their results in another order each time; a successor finds their calls all the
+    same.
+    """
     monkeypatch.setattr("grid.api.folders.layers._store", lambda layer: (repr(layer), 1))
     (tmp_path / "picture").mkdir()
 
@@ -144,15 +166,24 @@ def test_without_a_watch_of_the_kernel_everything_is_looked_at(folder: Folder) -
     assert folder.take() == []
 
 
-def test_results_that_arrive_in_any_order_leave_what_the_order_of_the_calls_does(tmp_path: Path) -> None:
+def test_results_that_arrive_in_any_order_leave_what_the_order_of_the_calls_does(
+    tmp_path: Path,
+) -> None:
     arrivals = Arrivals(str(tmp_path))
     for index in (2, 0, 3, 1):
-        arrivals.make([Change("log", PART, 0o100644, b"%d" % index), Change("last", WHOLE, 0o100600, b"%d" % index)], (0, index))
+        arrivals.make(
+            [
+                Change("log", PART, 0o100644, b"%d" % index),
+                Change("last", WHOLE, 0o100600, b"%d" % index),
+            ],
+            (0, index),
+        )
     arrivals.make([Change("log", PART, 0o100644, b"next")], (1, 0))
     assert (tmp_path / "log").read_text() == "0123next"
     assert (tmp_path / "last").read_text() == "3"
     assert (tmp_path / "last").stat().st_mode & 0o777 == 0o600
-    arrivals.make([Change("log", WHOLE, 0o100644, b"anew,")], (0, 4))  # late: what the next call added stays behind it
+    # late: what the next call added stays behind it
+    arrivals.make([Change("log", WHOLE, 0o100644, b"anew,")], (0, 4))
     assert (tmp_path / "log").read_text() == "anew,next"
 
 
@@ -183,7 +214,9 @@ def test_two_threads_may_ask_whether_files_changed(tmp_path: Path) -> None:
     sys.setswitchinterval(1e-6)
     try:
         with ThreadPoolExecutor(4) as threads:
-            for asked in [threads.submit(lambda: [watched.quiet() for _ in range(5000)]) for _ in range(4)]:
+            for asked in [
+                threads.submit(lambda: [watched.quiet() for _ in range(5000)]) for _ in range(4)
+            ]:
                 asked.result()
     finally:
         sys.setswitchinterval(before)

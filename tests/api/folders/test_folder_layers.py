@@ -1,4 +1,6 @@
-"""A worker's folder follows its caller's through any changes, at a cost that depends on the changes alone."""
+"""A worker's folder follows its caller's through any changes, at a cost that depends on the changes
+alone.
+"""
 
 from __future__ import annotations
 
@@ -27,20 +29,26 @@ def pair(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> tuple[Folder, Folde
         def __class_getitem__(cls, _: object) -> object:
             return lambda blob, size: SimpleNamespace(get=lambda: layers[int(blob)])
 
-    monkeypatch.setattr(sent, "_store", lambda layer: layers.append(layer) or (str(len(layers) - 1), 1))
+    monkeypatch.setattr(
+        sent, "_store", lambda layer: layers.append(layer) or (str(len(layers) - 1), 1)
+    )
     monkeypatch.setattr(folder, "Ref", Stored)
     (tmp_path / "picture/a/b").mkdir(parents=True)
     for name in ("a/b/c", "a/c", "c"):
         (tmp_path / "picture" / name).write_text("as sent")
     picture = str(tmp_path / "picture")
-    return Folder(str(tmp_path / "caller"), picture, worker=False), Folder(str(tmp_path / "worker"), picture, worker=True)
+    return Folder(str(tmp_path / "caller"), picture, worker=False), Folder(
+        str(tmp_path / "worker"), picture, worker=True
+    )
 
 
 def contents(root: str) -> dict[str, tuple[int, str]]:
     def held(path: Path) -> str:
         return os.readlink(path) if path.is_symlink() else "" if path.is_dir() else path.read_text()
 
-    return {name: (state.mode, held(Path(root, name))) for name, state in changes.scan(root).items()}
+    return {
+        name: (state.mode, held(Path(root, name))) for name, state in changes.scan(root).items()
+    }
 
 
 def change_something(root: str, rng: random.Random) -> None:

@@ -49,7 +49,9 @@ def workers(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[list[Wo
 
 
 def close(made: Iterable[Worker]) -> None:
-    for fd in (fd for worker in made for fd in (worker.watch._events._fd, worker.journal._fd) if fd >= 0):
+    for fd in (
+        fd for worker in made for fd in (worker.watch._events._fd, worker.journal._fd) if fd >= 0
+    ):
         os.close(fd)
 
 
@@ -58,18 +60,28 @@ def delivered(found: Iterable[Change], folder: Path) -> dict[str, bytes]:
     for change in found:
         leftovers.arrive(change, "")
     leftovers.deliver({}, str(folder))
-    return {path.name: path.read_bytes() for path in folder.glob("grid-outside/home/**/*") if path.is_file()}
+    return {
+        path.name: path.read_bytes()
+        for path in folder.glob("grid-outside/home/**/*")
+        if path.is_file()
+    }
 
 
-def test_each_machines_log_is_kept_and_repeats_are_bounded(workers: list[Worker], tmp_path: Path) -> None:
+def test_each_machines_log_is_kept_and_repeats_are_bounded(
+    workers: list[Worker], tmp_path: Path
+) -> None:
     workers[2].journal.hold(str(workers[2].home / "logs/a"))
     found = [change for worker in workers * 2 for change in worker.task("logs/a")]
     assert sum(len(change.data) for change in found) == 7 * len(LINE)
     assert delivered(reversed(found), tmp_path) == {"a": LINE * 4, "a.~1~": LINE * 2}
 
 
-def test_log_comes_home_without_what_a_lost_result_appended(workers: list[Worker], tmp_path: Path) -> None:
-    first, _lost, last = (workers[0].task("log", data=letter * 6000) for letter in (b"a", b"b", b"c"))
+def test_log_comes_home_without_what_a_lost_result_appended(
+    workers: list[Worker], tmp_path: Path
+) -> None:
+    first, _lost, last = (
+        workers[0].task("log", data=letter * 6000) for letter in (b"a", b"b", b"c")
+    )
     assert delivered(last + first, tmp_path) == {"log": b"a" * 6000 + b"c" * 6000}
 
 
@@ -79,8 +91,12 @@ def test_result_does_not_name_what_another_task_has_opened(workers: list[Worker]
     assert workers[1].task() == []
 
 
-def test_beginning_of_a_file_whose_task_ran_again_stays_away(workers: list[Worker], tmp_path: Path) -> None:
-    assert delivered(workers[0].task("a") + workers[2].task("a", data=LINE * 2), tmp_path) == {"a": LINE * 2}
+def test_beginning_of_a_file_whose_task_ran_again_stays_away(
+    workers: list[Worker], tmp_path: Path
+) -> None:
+    assert delivered(workers[0].task("a") + workers[2].task("a", data=LINE * 2), tmp_path) == {
+        "a": LINE * 2
+    }
 
 
 def test_names_that_clash_are_all_kept(workers: list[Worker], tmp_path: Path) -> None:
@@ -88,7 +104,9 @@ def test_names_that_clash_are_all_kept(workers: list[Worker], tmp_path: Path) ->
     assert delivered(found, tmp_path).keys() == {"_.mine", "a", "b.~1~", "b.~2~", "c"}
 
 
-def test_what_a_neighbour_saw_and_its_task_then_removed_stays_away(workers: list[Worker], tmp_path: Path) -> None:
+def test_what_a_neighbour_saw_and_its_task_then_removed_stays_away(
+    workers: list[Worker], tmp_path: Path
+) -> None:
     neighbour, owner, _ = workers
     found = neighbour.task("work/a", "b", "c")
     shutil.rmtree(owner.home / "work")
@@ -98,11 +116,15 @@ def test_what_a_neighbour_saw_and_its_task_then_removed_stays_away(workers: list
 
 
 def test_caches_and_shared_folders_stay(workers: list[Worker], tmp_path: Path) -> None:
-    found = workers[0].task(".cache/a", ".keras/b", "nltk_data/c", "repo/.git/d", "shared/e", ".mine")
+    found = workers[0].task(
+        ".cache/a", ".keras/b", "nltk_data/c", "repo/.git/d", "shared/e", ".mine"
+    )
     assert delivered(found, tmp_path) == {"_.mine": LINE}
 
 
-def test_file_that_went_with_a_lost_result_is_repeated_or_missed(workers: list[Worker], tmp_path: Path) -> None:
+def test_file_that_went_with_a_lost_result_is_repeated_or_missed(
+    workers: list[Worker], tmp_path: Path
+) -> None:
     workers[0].task("first")
     assert delivered(workers[1].task(), tmp_path / "once") == {"first": LINE}
     workers[0].task("a")
@@ -128,18 +150,25 @@ def removal(worker: Worker, name: str) -> list[Change]:
 
 
 @pytest.mark.parametrize("order", [1, -1])
-def test_dead_machines_scratch_stays_away_once_its_task_has_run_again(workers: list[Worker], tmp_path: Path, order: int) -> None:
+def test_dead_machines_scratch_stays_away_once_its_task_has_run_again(
+    workers: list[Worker], tmp_path: Path, order: int
+) -> None:
     workers[0].journal.hold(str(workers[0].home / "work/kept"))
     found = workers[0].task("work/a", "work/kept", "worker") + removal(workers[2], "work")
     assert delivered(found[::order], tmp_path) == {"kept": LINE, "worker": LINE}
 
 
-def test_removal_spares_what_is_written_later(workers: list[Worker], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_removal_spares_what_is_written_later(
+    workers: list[Worker], monkeypatch: pytest.MonkeyPatch
+) -> None:
     leftovers, path = Leftovers(), workers[0].home / "work/a"
     (written,), (removed,) = workers[0].task("work/a"), removal(workers[2], "work")
     leftovers.arrive(written, "", 2)
     for delay_ns in (0, 1):
-        monkeypatch.setattr("grid.api.folders.changes.now_ns", lambda delay_ns=delay_ns: path.stat().st_ctime_ns + delay_ns)
+        monkeypatch.setattr(
+            "grid.api.folders.changes.now_ns",
+            lambda delay_ns=delay_ns: path.stat().st_ctime_ns + delay_ns,
+        )
         leftovers.arrive(removed, "", 1)
         assert leftovers.is_scratch("home/work/a", str(path)) == bool(delay_ns)
     assert leftovers.names() == ["home/work/a"]

@@ -14,7 +14,9 @@ from grid.api.folders import unsent_messages
 from grid.ipc import wire
 
 DESK = "/jobs/code/desk"
-SETUP = wire.Setup("worker", "ab", "job", "cd", 7, f"{DESK}/job.py", (), DESK, "", name="red", code="/jobs/code")
+SETUP = wire.Setup(
+    "worker", "ab", "job", "cd", 7, f"{DESK}/job.py", (), DESK, "", name="red", code="/jobs/code"
+)
 
 
 def chained() -> None:
@@ -22,6 +24,7 @@ def chained() -> None:
         os.stat("my data.csv")
     except OSError as error:
         raise RuntimeError("no table") from error
+
 
 UNSENT = "was not sent with the job; if you have it: grid submit --file"
 OPEN = "; if the script writes it: close it before the call"
@@ -33,14 +36,20 @@ OPEN = "; if the script writes it: close it before the call"
         (lambda: os.stat("a.csv"), f"a.csv {UNSENT} a.csv job.py{OPEN}"),
         (lambda: os.stat(b"/jobs/code/desk/x/a.csv"), f"x/a.csv {UNSENT} x/a.csv job.py{OPEN}"),
         (lambda: os.stat("/jobs/code/a.csv"), f"../a.csv {UNSENT} ../a.csv job.py{OPEN}"),
-        (lambda: os.stat(".env"), ".env was not sent with the job: files whose names begin with a dot never are"),
+        (
+            lambda: os.stat(".env"),
+            ".env was not sent with the job: files whose names begin with a dot never are",
+        ),
         (chained, f"my data.csv {UNSENT} 'my data.csv' job.py{OPEN}"),
         (
             lambda: os.stat("/nowhere/a.csv"),
             "/nowhere/a.csv is not on peer red: use a relative path: what lies beside the script is sent, and what is written"
             " there comes home",
         ),
-        (lambda: subprocess.run(["nosuchprogram"]), "there is no program nosuchprogram on peer red"),
+        (
+            lambda: subprocess.run(["nosuchprogram"]),
+            "there is no program nosuchprogram on peer red",
+        ),
         (
             lambda: importlib.import_module("nosuch.part"),
             "nosuch was not sent with the job: a module beside the script goes along with --file nosuch.py, a package with"
@@ -54,20 +63,30 @@ def test_error_says_how_to_send_the_file(look: Callable[[], object], note: str) 
         look()
     for _ in range(2):
         unsent_messages.explain(caught.value, SETUP)
-    told = [*getattr(caught.value, "__notes__", ()), *getattr(caught.value.__cause__, "__notes__", ())]
+    told = [
+        *getattr(caught.value, "__notes__", ()),
+        *getattr(caught.value.__cause__, "__notes__", ()),
+    ]
     assert told == ([note] if note else [])
 
 
 def test_session_has_no_command_to_type() -> None:
     error = FileNotFoundError(2, "No such file or directory", "a.csv")
     unsent_messages.explain(error, msgspec.structs.replace(SETUP, script=f"{DESK}/session"))
-    assert error.__notes__ == ["a.csv is not on peer red: files stay with the session, so give tasks what is in them"]
+    assert error.__notes__ == [
+        "a.csv is not on peer red: files stay with the session, so give tasks what is in them"
+    ]
 
 
 def test_hidden_file_is_not_said_to_be_absent() -> None:
-    missing, nameless = FileNotFoundError(2, "No such file", "/nowhere/a.csv"), Exception("unable to open database file")
+    missing, nameless = (
+        FileNotFoundError(2, "No such file", "/nowhere/a.csv"),
+        Exception("unable to open database file"),
+    )
     for error in (missing, nameless):
-        unsent_messages.explain(error, msgspec.structs.replace(SETUP, walls=wire.Walls(("/",), (), False)))
+        unsent_messages.explain(
+            error, msgspec.structs.replace(SETUP, walls=wire.Walls(("/",), (), False))
+        )
         assert "grid leave; grid join -d --share" in error.__notes__[-1]
     assert missing.__notes__[0].startswith("/nowhere/a.csv is out of reach on peer red")
 
@@ -77,12 +96,19 @@ def test_hidden_file_is_not_said_to_be_absent() -> None:
     [
         (FileNotFoundError("/nowhere/a.parquet"), "--share /nowhere "),
         (Exception('No files found that match the pattern "~/a.csv"'), "--share /nowhere/home "),
-        (Exception('expanded paths were empty (paths: [{ inner: "/nowhere/*.csv" }])'), "--share /nowhere/ "),
+        (
+            Exception('expanded paths were empty (paths: [{ inner: "/nowhere/*.csv" }])'),
+            "--share /nowhere/ ",
+        ),
         (Exception("/bin/sh: cannot open /nowhere/a.txt"), "--share /nowhere "),
         (Exception('Failed to download extension "httpfs"'), "--network"),
     ],
 )
-def test_error_of_a_library_gets_advice(error: Exception, advice: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_error_of_a_library_gets_advice(
+    error: Exception, advice: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("HOME", "/nowhere/home")
-    unsent_messages.explain(error, msgspec.structs.replace(SETUP, walls=wire.Walls(("/",), (), False)))
+    unsent_messages.explain(
+        error, msgspec.structs.replace(SETUP, walls=wire.Walls(("/",), (), False))
+    )
     assert advice in error.__notes__[-1]

@@ -65,7 +65,9 @@ def segment(items: list[Any], kind: int = segment_format.ONE) -> bytes:
     return b"".join(bytes(part) for part in serialize.dump_segment(items, kind)[0])
 
 
-def same(old: list[Any], new: list[Any], first: int = 0, kind: int = segment_format.ONE) -> tuple[tuple[int, int], ...]:
+def same(
+    old: list[Any], new: list[Any], first: int = 0, kind: int = segment_format.ONE
+) -> tuple[tuple[int, int], ...]:
     one, other = segment(old, kind), segment(new, kind)
     return compare.same_items(wire.Compare(1, 0, first, len(new), len(one)), one + other)
 
@@ -133,7 +135,11 @@ def test_different(old: Any, new: Any) -> None:
 
 def test_arrays() -> None:
     numpy = pytest.importorskip("numpy")
-    for make in (lambda n: numpy.arange(n), lambda n: numpy.arange(2 * n)[::2], lambda n: numpy.float64(n)):
+    for make in (
+        lambda n: numpy.arange(n),
+        lambda n: numpy.arange(2 * n)[::2],
+        lambda n: numpy.float64(n),
+    ):
         assert same([make(50), make(50)], [make(50), make(51)]) == ((0, 1),)
     array = numpy.arange(5)
     assert same([array], [array.astype("int32")]) == ()
@@ -210,7 +216,9 @@ def test_state_of_a_class_counts(script: Callable[[str], types.ModuleType]) -> N
     assert kind.limit == 5
 
 
-def test_what_only_other_functions_use_may_tell_the_time(script: Callable[[str], types.ModuleType]) -> None:
+def test_what_only_other_functions_use_may_tell_the_time(
+    script: Callable[[str], types.ModuleType],
+) -> None:
     """A script that runs anew has started later: calls that can't see that are the same."""
     text = "f = lambda x: x\ndef looks(x):\n    return eval('started')\ndef elapsed():\n    return started\nstarted = {}\n"
 

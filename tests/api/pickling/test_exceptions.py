@@ -107,7 +107,10 @@ def test_exception_is_the_same_as_a_value_and_raised(make: Callable[[], BaseExce
     if not isinstance(error, Frozen):
         error.add_note("noted")
     data = serialize.dump_exception(error)
-    copies = [serialize.load_exception(data), serialize.load_results(b"".join(serialize.dump_results([[error]])))[0][0]]
+    copies = [
+        serialize.load_exception(data),
+        serialize.load_results(b"".join(serialize.dump_results([[error]])))[0][0],
+    ]
     for copy in copies:
         assert type(copy) is type(error)
         assert text(copy) == text(error)

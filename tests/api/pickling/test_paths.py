@@ -58,8 +58,12 @@ def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Home]:
     set_namespace("")
 
 
-@pytest.mark.parametrize("make", [lambda m: m.f, lambda m: m.captures(), lambda m: m.managed, lambda m: m.f.__code__])
-def test_function_has_the_same_bytes_in_every_home(home: Home, make: Callable[[types.ModuleType], Any]) -> None:
+@pytest.mark.parametrize(
+    "make", [lambda m: m.f, lambda m: m.captures(), lambda m: m.managed, lambda m: m.f.__code__]
+)
+def test_function_has_the_same_bytes_in_every_home(
+    home: Home, make: Callable[[types.ModuleType], Any]
+) -> None:
     one = dump_function(make(home("one")))
     assert dump_function(make(home("another/longer"))) == one
     assert b"one" not in one.replace(b"None", b"")
@@ -73,7 +77,15 @@ def test_paths_lead_to_the_home_that_loads_them(home: Home, tmp_path: Path) -> N
     folder = str(tmp_path / "two" / "code")
     work = str(tmp_path / "two" / "work")
     found = load_function(data)()
-    assert found == (f"{folder}/job.py", f"{folder}/job.py", f"{folder}/x", folder, work, f"{folder}/a", f"{folder}/")
+    assert found == (
+        f"{folder}/job.py",
+        f"{folder}/job.py",
+        f"{folder}/x",
+        folder,
+        work,
+        f"{folder}/a",
+        f"{folder}/",
+    )
 
 
 def test_code_of_the_standard_library_is_found_again(home: Home) -> None:
@@ -101,7 +113,11 @@ def test_folder_behind_a_link_is_the_same_folder(home: Home, tmp_path: Path) -> 
     real.mkdir()
     (tmp_path / "link").symlink_to(real)
     paths.set_folders(str(tmp_path / "link"), "")
-    assert paths.portable(str(real / "x")).text == paths.portable(str(tmp_path / "link" / "x")).text == "{script}/x"
+    assert (
+        paths.portable(str(real / "x")).text
+        == paths.portable(str(tmp_path / "link" / "x")).text
+        == "{script}/x"
+    )
     assert paths.resolve("{script}/x") == str(tmp_path / "link" / "x")
 
 
@@ -119,8 +135,12 @@ def test_source_of_a_notebooks_cell_goes_along(home: Home) -> None:
     assert inspect.getsource(load_function(data)) == text
 
 
-def test_only_the_grids_own_pickles_hold_a_path_as_one_string(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Users' cache keys must stay, and so must the bytes by which replay and `--verify` know a call."""
+def test_only_the_grids_own_pickles_hold_a_path_as_one_string(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Users' cache keys must stay, and so must the bytes by which replay and `--verify` know a
+    call.
+    """
     path = Path("/data/a.csv")
     plain = pickle.dumps(path, 5)
     monkeypatch.setattr(paths, "_code", "")

@@ -27,8 +27,17 @@ from grid.ipc import segment_format
 from grid.ipc.wire import Buffer
 
 VALUES = st.recursive(
-    st.none() | st.booleans() | st.integers() | st.floats(allow_nan=False) | st.text(max_size=20) | st.binary(max_size=20),
-    lambda inner: st.lists(inner, max_size=4) | st.dictionaries(st.text(max_size=5), inner, max_size=4) | st.tuples(inner),
+    st.none()
+    | st.booleans()
+    | st.integers()
+    | st.floats(allow_nan=False)
+    | st.text(max_size=20)
+    | st.binary(max_size=20),
+    lambda inner: (
+        st.lists(inner, max_size=4)
+        | st.dictionaries(st.text(max_size=5), inner, max_size=4)
+        | st.tuples(inner)
+    ),
     max_leaves=10,
 )
 
@@ -102,7 +111,9 @@ def test_large_buffers_lie_outside_aligned_and_are_used_in_place(tmp_path: Path)
     fixed = array.copy()
     fixed.flags.writeable = False
     parts, _ = serialize.dump_segment(["a", array, fixed, array[:5]])
-    assert any(type(part) is memoryview and part.nbytes == array.nbytes for part in parts), "the array was copied"
+    assert any(type(part) is memoryview and part.nbytes == array.nbytes for part in parts), (
+        "the array was copied"
+    )
     path = tmp_path / "segment"
     path.write_bytes(joined(parts))
     items = serialize.load_segment(serialize.map_file(str(path))).items
@@ -143,7 +154,9 @@ def test_script_classes_travel_by_value_once_a_segment(script: types.ModuleType)
 def test_script_classes_are_found_inside_large_values(script: types.ModuleType) -> None:
     text = "x" * 200_000
     item = (text, script.Point(3), [script.make])
-    (loaded,) = serialize.load_segment(joined(serialize.dump_segment([item], segment_format.MANY)[0])).items
+    (loaded,) = serialize.load_segment(
+        joined(serialize.dump_segment([item], segment_format.MANY)[0])
+    ).items
     assert loaded[0] == text
     assert isinstance(loaded[1], script.Point)
     assert isinstance(loaded[2][0](1), script.Point)
@@ -183,7 +196,9 @@ def test_function_of_the_script_and_its_captures(script: types.ModuleType) -> No
 
 
 def test_class_of_the_script_stays_as_its_process_made_it(script: types.ModuleType) -> None:
-    """Its objects come back with the state that the class had when it was sent: that is not applied to the one there is."""
+    """Its objects come back with the state that the class had when it was sent: that is not applied
+    to the one there is.
+    """
     point = script.Point
     data = joined(serialize.dump_segment([point(1)])[0])
     function = dump_function(script.make)
@@ -197,7 +212,9 @@ def test_class_of_the_script_stays_as_its_process_made_it(script: types.ModuleTy
 
 
 def test_class_state_that_was_loaded_follows_what_is_loaded(script: types.ModuleType) -> None:
-    """In a worker: each segment's tasks see the class as it was when their arguments were pickled."""
+    """In a worker: each segment's tasks see the class as it was when their arguments were
+    pickled.
+    """
     from grid.api.pickling import classes
 
     class_ = script.Point
@@ -213,7 +230,14 @@ def test_class_state_that_was_loaded_follows_what_is_loaded(script: types.Module
 
 def test_item_bytes_do_not_depend_on_what_was_pickled_before(script: types.ModuleType) -> None:
     point, colour = script.Point(1), script.Colour.RED
-    items: list[Any] = [point, ("plain", sys.stdout.write.__name__), colour, [point, colour], "text".upper, script.make]
+    items: list[Any] = [
+        point,
+        ("plain", sys.stdout.write.__name__),
+        colour,
+        [point, colour],
+        "text".upper,
+        script.make,
+    ]
     table = ClassTable()
     one = [pickle_value(item, table) for item in items]
     table = ClassTable()
@@ -225,7 +249,9 @@ def test_item_bytes_do_not_depend_on_what_was_pickled_before(script: types.Modul
     assert list(map(content, one)) == list(map(content, other))
 
 
-def test_segment_bytes_do_not_depend_on_the_order_of_first_use_of_its_classes(script: types.ModuleType) -> None:
+def test_segment_bytes_do_not_depend_on_the_order_of_first_use_of_its_classes(
+    script: types.ModuleType,
+) -> None:
     table = ClassTable()
     pickle_value(script.Colour.RED, table)
     writer = serialize.SegmentWriter(segment_format.ONE, table)

@@ -1,4 +1,6 @@
-"""Our futures set themselves up without `Future.__init__`, and must be what that would have made."""
+"""Our futures set themselves up without `Future.__init__`, and must be what that would have
+made.
+"""
 
 from __future__ import annotations
 

@@ -28,7 +28,9 @@ def futures(peer: FakePeer) -> list[GridFuture]:
 ORDER = [7, 3, 39, 0, 21, 20, 8]
 
 
-def test_as_completed_begins_with_those_done_first(futures: list[GridFuture], peer: FakePeer) -> None:
+def test_as_completed_begins_with_those_done_first(
+    futures: list[GridFuture], peer: FakePeer
+) -> None:
     for index in ORDER:
         futures[index].settle(Outcome(index))
     found = ordered_wait.as_completed(futures, 20)
@@ -36,7 +38,9 @@ def test_as_completed_begins_with_those_done_first(futures: list[GridFuture], pe
     futures[30].settle(Outcome(30))
     assert next(found) is futures[30]
     peer.release.set()
-    assert {future.result(PATIENCE_S) for future in found} == {x * x for x in range(40)} - {x * x for x in [*ORDER, 30]}
+    assert {future.result(PATIENCE_S) for future in found} == {x * x for x in range(40)} - {
+        x * x for x in [*ORDER, 30]
+    }
 
 
 def test_as_completed_may_be_given_up(futures: list[GridFuture]) -> None:
@@ -81,4 +85,6 @@ def test_other_futures_are_left_to_the_standard_library(futures: list[GridFuture
 
 
 def test_sets_of_futures_have_one_order(futures: list[GridFuture]) -> None:
-    assert [hash(future) for future in futures] == [hash((futures[0].stage.number, index)) for index in range(40)]
+    assert [hash(future) for future in futures] == [
+        hash((futures[0].stage.number, index)) for index in range(40)
+    ]

@@ -31,7 +31,9 @@ class Submission(msgspec.Struct):
     env: dict[str, str] = {}
 
 
-def pack(script: Path, args: Sequence[str], options: Mapping[str, Any], staging: Path, **_: Any) -> Submission:
+def pack(
+    script: Path, args: Sequence[str], options: Mapping[str, Any], staging: Path, **_: Any
+) -> Submission:
     if not script.is_file():
         raise PackError(f"no such script: {script}")
     assert staging.is_dir()

@@ -1,8 +1,9 @@
-"""A peer that only pretends: the real home, lock and control socket, with jobs that follow the plan in their script.
+"""A peer that only pretends: the real home, lock and control socket, with jobs that follow the plan
+in their script.
 
-A plan is a JSON list of steps: ["stdout", text], ["stderr", text], ["print", stage, index, text], ["progress", stages],
-["note", text], ["argv"], ["options"], ["stdin"], ["hang"], ["drop"] (the connection), ["files", {name: text}],
-["final", {outcome}].
+A plan is a JSON list of steps: ["stdout", text], ["stderr", text], ["print", stage, index, text],
+["progress", stages], ["note", text], ["argv"], ["options"], ["stdin"], ["hang"], ["drop"] (the
+connection), ["files", {name: text}], ["final", {outcome}].
 """
 
 from __future__ import annotations
@@ -46,7 +47,9 @@ class Job:
 class FakePeer:
     """The handlers."""
 
-    def __init__(self, options: JoinOptions, report: Callable[[dict[str, Any]], None], stop: trio.CancelScope) -> None:
+    def __init__(
+        self, options: JoinOptions, report: Callable[[dict[str, Any]], None], stop: trio.CancelScope
+    ) -> None:
         self.options = options
         self.report = report
         self.stop = stop
@@ -54,7 +57,18 @@ class FakePeer:
         self.calls: list[tuple[str, dict[str, Any]]] = []
 
     def handlers(self) -> dict[str, Handler]:
-        names = ["status", "invite", "leave", "submit", "follow", "jobs", "show", "logs", "wait", "cancel"]
+        names = [
+            "status",
+            "invite",
+            "leave",
+            "submit",
+            "follow",
+            "jobs",
+            "show",
+            "logs",
+            "wait",
+            "cancel",
+        ]
         names += ["result", "result_file", "explain", "resolve", "doctor", "attach", "fault"]
         return {name: self._recorded(name) for name in names}
 
@@ -80,12 +94,21 @@ class FakePeer:
              "slots": {"total": 4, "busy": 1}, "leads": list(self.table)[:2]}
             for id_, name in ((PEER, "ours"), (OTHER, "evil\x1b]0;title\x07name"))
         ]  # fmt: skip
-        return {"grid": GRID, "self": PEER, "peers": peers, "jobs": [self.summary(job) for job in self.table.values()]}
+        return {
+            "grid": GRID,
+            "self": PEER,
+            "peers": peers,
+            "jobs": [self.summary(job) for job in self.table.values()],
+        }
 
     async def invite(self, call: Call) -> Any:
         if call.params["uses"] == 77:
             self.report({"event": "invite", "invite": "grid1fresh"})
-        return {"invite": Invite(b"g" * 32, b"s" * 32, int(time.time()) + 3600, ("127.0.0.1:4743",)).encode()}
+        return {
+            "invite": Invite(
+                b"g" * 32, b"s" * 32, int(time.time()) + 3600, ("127.0.0.1:4743",)
+            ).encode()
+        }
 
     async def leave(self, call: Call) -> Any:
         await call.event("note", {"text": "handing over 2 blobs"})
@@ -103,14 +126,20 @@ class FakePeer:
     def find(self, call: Call) -> Job:
         job = self.table.get(call.params["job"])
         if job is None:
-            raise ControlError("unknown-job", f"no job {call.params['job'][:8]}", "list jobs with: grid jobs")
+            raise ControlError(
+                "unknown-job", f"no job {call.params['job'][:8]}", "list jobs with: grid jobs"
+            )
         return job
 
     async def resolve(self, call: Call) -> Any:
         prefix = call.params["prefix"]
         found = [id_ for id_ in self.table if id_.startswith(prefix.lower())]
         if len(found) > 1:
-            raise ControlError("ambiguous-job", f"{prefix!r} may be {' or '.join(id_[:8] for id_ in found)}", "type more of it")
+            raise ControlError(
+                "ambiguous-job",
+                f"{prefix!r} may be {' or '.join(id_[:8] for id_ in found)}",
+                "type more of it",
+            )
         if not found:
             raise ControlError("unknown-job", f"no job {prefix!r}", "list jobs with: grid jobs")
         return {"id": found[0]}
@@ -118,7 +147,9 @@ class FakePeer:
     async def submit(self, call: Call) -> Any:
         submission = call.params["submission"]
         plan = json.loads(submission["plan"].removeprefix("#"))
-        job = Job(f"{len(self.table):02x}{'e' * 62}", plan, submission["argv"], submission["options"])
+        job = Job(
+            f"{len(self.table):02x}{'e' * 62}", plan, submission["argv"], submission["options"]
+        )
         if stdin := job.options.get("stdin"):
             job.options["stdin"] = await trio.Path(stdin).read_text()
         self.table[job.id] = job
@@ -142,7 +173,11 @@ class FakePeer:
                 case ["stderr", text]:
                     await call.event("stderr", {}, text.encode())
                 case ["print", stage, index, text]:
-                    await call.event("print", {"stage": stage, "index": index, "fd": 1, "peer": PEER}, text.encode())
+                    await call.event(
+                        "print",
+                        {"stage": stage, "index": index, "fd": 1, "peer": PEER},
+                        text.encode(),
+                    )
                 case ["progress", stages]:
                     await call.event("progress", {"stages": stages, "peers": 2})
                 case ["note", text]:
@@ -181,7 +216,11 @@ class FakePeer:
             await call.event("stderr", {"offset": 0}, b"ValueError: 2\n")
             return {}
         if call.params["stage"] is not None:
-            await call.event("stdout", {"offset": 0}, f"task {call.params['stage']}:{call.params['index']}\n".encode())
+            await call.event(
+                "stdout",
+                {"offset": 0},
+                f"task {call.params['stage']}:{call.params['index']}\n".encode(),
+            )
             return {}
         await call.event("stdout", {"offset": 0}, job.output())
         if call.params["follow"]:
@@ -197,7 +236,9 @@ class FakePeer:
     async def cancel(self, call: Call) -> Any:
         job = self.find(call)
         if job.options.get("name") == "not ours" and not call.params["force"]:
-            raise ControlError("not-owner", "the job is another owner's", "an admin may: grid cancel --force")
+            raise ControlError(
+                "not-owner", "the job is another owner's", "an admin may: grid cancel --force"
+            )
         job.outcome = {"state": "cancelled", "exit_code": None, "signal": None}
         job.over.set()
         return {"state": "cancelled"}
@@ -217,7 +258,15 @@ class FakePeer:
 
     async def explain(self, call: Call) -> Any:
         self.find(call)
-        return {"reasons": [{"code": "no-tag", "text": "5 tasks need a machine that joined with --tag gpu", "tasks": 5}]}
+        return {
+            "reasons": [
+                {
+                    "code": "no-tag",
+                    "text": "5 tasks need a machine that joined with --tag gpu",
+                    "tasks": 5,
+                }
+            ]
+        }
 
     async def attach(self, call: Call) -> Any:
         stream = await call.takeover({})
@@ -234,10 +283,20 @@ async def serve(options: JoinOptions, report: Callable[[dict[str, Any]], None]) 
         raise ExceptionGroup("nursery", [OSError(errno.EADDRINUSE, "Address already in use")])
     with home.lock():
         home.membership.touch()
-        (home.path / "settled").write_text(json.dumps([options.listen, options.slots, options.name]))
+        (home.path / "settled").write_text(
+            json.dumps([options.listen, options.slots, options.name])
+        )
         async with trio.open_nursery() as nursery:
             peer = FakePeer(options, report, nursery.cancel_scope)
             await nursery.start(Control(home).serve, peer.handlers())
-            report({"event": "ready", "grid": GRID, "peer": PEER, "address": "127.0.0.1:4743", "invite": "grid1fakeinvite"})
+            report(
+                {
+                    "event": "ready",
+                    "grid": GRID,
+                    "peer": PEER,
+                    "address": "127.0.0.1:4743",
+                    "invite": "grid1fakeinvite",
+                }
+            )
             report({"event": "note", "text": f"joined with {options.invite}"})
             await trio.sleep_forever()

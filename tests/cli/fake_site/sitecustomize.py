@@ -1,4 +1,6 @@
-"""On the path of the commands under test: `grid.peer.peer` and `grid.packing.pack` are the fakes beside this file."""
+"""On the path of the commands under test: `grid.peer.peer` and `grid.packing.pack` are the fakes
+beside this file.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +18,11 @@ class Finder:
 
     def find_spec(self, name: str, path: Any = None, target: Any = None) -> ModuleSpec | None:
         file = FAKES.get(name)
-        return importlib.util.spec_from_file_location(name, Path(__file__).with_name(file)) if file else None
+        return (
+            importlib.util.spec_from_file_location(name, Path(__file__).with_name(file))
+            if file
+            else None
+        )
 
 
 sys.meta_path.insert(0, Finder())

@@ -39,9 +39,13 @@ class Server:
 
 @pytest.fixture(scope="session")
 def postgres() -> Iterator[Server]:
-    initdb = shutil.which("initdb") or max(glob.glob("/usr/lib/postgresql/*/bin/initdb"), default=None)
+    initdb = shutil.which("initdb") or max(
+        glob.glob("/usr/lib/postgresql/*/bin/initdb"), default=None
+    )
     if initdb is None:
-        pytest.skip("PostgreSQL's server is not installed: no initdb on PATH or in /usr/lib/postgresql")
+        pytest.skip(
+            "PostgreSQL's server is not installed: no initdb on PATH or in /usr/lib/postgresql"
+        )
     user = "nobody" if os.geteuid() == 0 else None  # it refuses to run as root
     with tempfile.TemporaryDirectory() as folder, socket.socket() as reserved:
         reserved.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
@@ -52,12 +56,28 @@ def postgres() -> Iterator[Server]:
             shutil.chown(path, "nobody")
         how: dict[str, Any] = {"user": user, "cwd": folder, "stdout": subprocess.DEVNULL}
         subprocess.run(
-            [initdb, "-Uada", "-Apassword", "--pwfile=password", "-EUTF8", "--no-locale", "-N", "db"], check=True, **how
+            [
+                initdb,
+                "-Uada",
+                "-Apassword",
+                "--pwfile=password",
+                "-EUTF8",
+                "--no-locale",
+                "-N",
+                "db",
+            ],
+            check=True,
+            **how,
         )
         address = ["-h", "127.0.0.1", "-p", str(server.port)]
-        with subprocess.Popen([server.programs / "postgres", "-Ddb", "-F", "-k", "", *address], **how) as process:
+        with subprocess.Popen(
+            [server.programs / "postgres", "-Ddb", "-F", "-k", "", *address], **how
+        ) as process:
             try:
-                until(lambda: not subprocess.call([server.programs / "pg_isready", "-q", *address]), "PostgreSQL answers")
+                until(
+                    lambda: not subprocess.call([server.programs / "pg_isready", "-q", *address]),
+                    "PostgreSQL answers",
+                )
                 yield server
             finally:
                 process.send_signal(signal.SIGINT)
@@ -66,7 +86,11 @@ def postgres() -> Iterator[Server]:
 @pytest.fixture
 def here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
     """The working folder, empty, on a machine that is on no grid."""
-    for name, value in {"GRID_IN_PROCESS": "1", "GRID_HOME": str(tmp_path / "home"), "SHOP": PASSWORD}.items():
+    for name, value in {
+        "GRID_IN_PROCESS": "1",
+        "GRID_HOME": str(tmp_path / "home"),
+        "SHOP": PASSWORD,
+    }.items():
         monkeypatch.setenv(name, value)
     monkeypatch.chdir(tmp_path)
     yield tmp_path

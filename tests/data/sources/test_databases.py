@@ -1,4 +1,6 @@
-"""A query over a database's table gives the rows that it gives over a copy of the whole table, and asks for less."""
+"""A query over a database's table gives the rows that it gives over a copy of the whole table, and
+asks for less.
+"""
 
 from __future__ import annotations
 
@@ -40,7 +42,9 @@ def sqlite(statements: str) -> None:
         connection.executescript(statements)
 
 
-@pytest.fixture(params=["sqlite", pytest.param("postgres", marks=[pytest.mark.real, pytest.mark.long])])
+@pytest.fixture(
+    params=["sqlite", pytest.param("postgres", marks=[pytest.mark.real, pytest.mark.long])]
+)
 def table(request: pytest.FixtureRequest, here: Path) -> str:
     create = 'CREATE TABLE "Items" (id int, "Name" text COLLATE {}, weight float, day date, price decimal(9,2));'
     create += f'INSERT INTO "Items" VALUES {VALUES}'
@@ -65,13 +69,21 @@ def test_filters_mean_the_same_as_on_files(table: str) -> None:
 
 def test_only_needed_columns_and_rows_are_asked_for(table: str) -> None:
     def asked(query: str) -> str:
-        return explain(query, t=table, other={"id": [1]}).splitlines()[0].partition(": ")[2].replace('"', "").lower()
+        return (
+            explain(query, t=table, other={"id": [1]})
+            .splitlines()[0]
+            .partition(": ")[2]
+            .replace('"', "")
+            .lower()
+        )
 
     assert (
         asked("SELECT name FROM t JOIN other USING (id) WHERE t.id > 4 AND t.id % 2 = 0")
         == "select id, name from items where id > 4"
     )
-    assert asked("SELECT id FROM t WHERE name = 'a'") == "select id, name from items where name = 'a'"
+    assert (
+        asked("SELECT id FROM t WHERE name = 'a'") == "select id, name from items where name = 'a'"
+    )
     assert asked("SELECT id FROM t LIMIT 3") == "select id from items limit 3"
 
 
@@ -97,12 +109,16 @@ def test_postgres_types_and_errors(postgres: Server, monkeypatch: pytest.MonkeyP
         "'[1]'::jsonb": "[1]",
         "ARRAY[1, NULL]": [1, None],
         "'infinity'::date": datetime.date.max,
-        "'2024-01-01 12:00+02'::timestamptz(3)": datetime.datetime(2024, 1, 1, 10, tzinfo=datetime.UTC),
+        "'2024-01-01 12:00+02'::timestamptz(3)": datetime.datetime(
+            2024, 1, 1, 10, tzinfo=datetime.UTC
+        ),
         "'12:30'::time": datetime.time(12, 30),
         "'1 day'::interval": "1 day",
         "true": True,
     }
-    postgres.run(f"CREATE VIEW kinds AS SELECT {', '.join(f'{value} AS c{at}' for at, value in enumerate(values))}")
+    postgres.run(
+        f"CREATE VIEW kinds AS SELECT {', '.join(f'{value} AS c{at}' for at, value in enumerate(values))}"
+    )
     query = "SELECT * FROM t WHERE c3 = 'ab' AND c7 = '2024-01-01T10:00:00Z' AND c10"
     assert rows(query, t=postgres.url("kinds?secret=SHOP")) == [tuple(values.values())]
     monkeypatch.setenv("WRONG", PASSWORD + "!")
@@ -122,7 +138,13 @@ def test_postgres_types_and_errors(postgres: Server, monkeypatch: pytest.MonkeyP
 
 
 @pytest.mark.parametrize(
-    "url", ["ada:sesame@db/a/t", "ada:ses/ame#?@db/a/t", "db/a/t?password=sesame", "db/a/t?%70assword=sesame"]
+    "url",
+    [
+        "ada:sesame@db/a/t",
+        "ada:ses/ame#?@db/a/t",
+        "db/a/t?password=sesame",
+        "db/a/t?%70assword=sesame",
+    ],
 )
 def test_password_in_a_url_is_refused_and_not_repeated(url: str) -> None:
     with pytest.raises(grid.SqlError, match="Type: grid secret NAME") as caught:

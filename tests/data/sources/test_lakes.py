@@ -1,4 +1,6 @@
-"""Delta and Iceberg tables, written by their own libraries, are read as of any snapshot, or refused."""
+"""Delta and Iceberg tables, written by their own libraries, are read as of any snapshot, or
+refused.
+"""
 
 from __future__ import annotations
 
@@ -38,7 +40,10 @@ def commit(version: int, *actions: Any) -> None:
 def test_delta_partitions_new_columns_deletes_and_versions() -> None:
     from deltalake import DeltaTable
 
-    write_delta({"City": ["a b/%é", None, "007"], "day": [DAY] * 3, "id": [1, 2, 3]}, partition_by=["City", "day"])
+    write_delta(
+        {"City": ["a b/%é", None, "007"], "day": [DAY] * 3, "id": [1, 2, 3]},
+        partition_by=["City", "day"],
+    )
     write_delta({"City": ["007"], "day": [DAY], "id": [4], "new": [0.5]}, schema_mode="merge")
     DeltaTable("lake").delete("id = 1")
     DeltaTable("lake").create_checkpoint()
@@ -57,7 +62,9 @@ def test_delta_partitions_new_columns_deletes_and_versions() -> None:
 
 def test_delta_columns_under_other_names() -> None:
     write_delta(
-        {"id": [1], "open": [True], "a b": ["x"]}, partition_by=["open"], configuration={"delta.columnMapping.mode": "name"}
+        {"id": [1], "open": [True], "a b": ["x"]},
+        partition_by=["open"],
+        configuration={"delta.columnMapping.mode": "name"},
     )
     assert everything("lake") == [(1, True, "x")]
 
@@ -65,18 +72,43 @@ def test_delta_columns_under_other_names() -> None:
 def test_delta_deletion_vector_and_unknown_feature() -> None:
     from pyroaring import BitMap64
 
-    write_delta({"id": range(5), "k": ["a b"] * 5}, partition_by=["k"], configuration={"delta.enableDeletionVectors": "true"})
+    write_delta(
+        {"id": range(5), "k": ["a b"] * 5},
+        partition_by=["k"],
+        configuration={"delta.enableDeletionVectors": "true"},
+    )
     actions = map(json.loads, Path(f"lake/_delta_log/{0:020}.json").read_text().splitlines())
     added = next(action["add"] for action in actions if "add" in action)
     data = struct.pack("<I", 1681511377) + BitMap64([0, 2]).serialize()
     file = Path("lake/deletion_vector_00000000-0000-0000-0000-000000000000.bin")
     file.write_bytes(struct.pack(">BI", 1, len(data)) + data + struct.pack(">I", zlib.crc32(data)))
-    vector = {"storageType": "u", "pathOrInlineDv": "0" * 20, "offset": 1, "sizeInBytes": len(data), "cardinality": 2}
+    vector = {
+        "storageType": "u",
+        "pathOrInlineDv": "0" * 20,
+        "offset": 1,
+        "sizeInBytes": len(data),
+        "cardinality": 2,
+    }
     when = {"commitInfo": {"timestamp": 32503680000000}}  # the year 3000
-    commit(1, when, {"remove": {"path": added["path"], "dataChange": True}}, {"add": added | {"deletionVector": vector}})
+    commit(
+        1,
+        when,
+        {"remove": {"path": added["path"], "dataChange": True}},
+        {"add": added | {"deletionVector": vector}},
+    )
     assert [row[0] for row in everything("lake")] == [1, 3, 4]
     assert len(everything("lake?as_of=2999-01-01")) == 5
-    commit(2, {"protocol": {"minReaderVersion": 3, "minWriterVersion": 7, "readerFeatures": ["odd"], "writerFeatures": ["odd"]}})
+    commit(
+        2,
+        {
+            "protocol": {
+                "minReaderVersion": 3,
+                "minWriterVersion": 7,
+                "readerFeatures": ["odd"],
+                "writerFeatures": ["odd"],
+            }
+        },
+    )
     with pytest.raises(grid.SqlError, match="odd"):
         everything("lake")
 
@@ -88,14 +120,18 @@ def iceberg(here: Path) -> Iterator[Any]:
 
     catalog = SqlCatalog("test", uri="sqlite:///:memory:", warehouse=here.as_uri())
     catalog.create_namespace("db")
-    yield catalog.create_table("db.t", pa.schema({"id": pa.int64(), "city": pa.string(), "note": pa.string()}))
+    yield catalog.create_table(
+        "db.t", pa.schema({"id": pa.int64(), "city": pa.string(), "note": pa.string()})
+    )
     catalog.close()
 
 
 def append(table: Any, *values: tuple[Any, ...]) -> None:
     import pyarrow as pa
 
-    table.append(pa.table(list(map(list, zip(*values, strict=True))), schema=table.schema().as_arrow()))
+    table.append(
+        pa.table(list(map(list, zip(*values, strict=True))), schema=table.schema().as_arrow())
+    )
 
 
 def test_iceberg_partitions_renames_deletes_and_snapshots(iceberg: Any) -> None:
@@ -105,7 +141,10 @@ def test_iceberg_partitions_renames_deletes_and_snapshots(iceberg: Any) -> None:
     iceberg.update_spec().add_identity("city").commit()
     first = [(1, "a b/é", "x"), (2, None, "y"), (3, "a b/é", "z")]
     append(iceberg, *first)
-    snapshot, metadata = iceberg.current_snapshot().snapshot_id, Path(iceberg.metadata_location).name
+    snapshot, metadata = (
+        iceberg.current_snapshot().snapshot_id,
+        Path(iceberg.metadata_location).name,
+    )
     iceberg.delete("id = 1")
     assert everything("db/t") == first[1:]
     iceberg.update_schema().rename_column("note", "old").commit()
@@ -113,15 +152,23 @@ def test_iceberg_partitions_renames_deletes_and_snapshots(iceberg: Any) -> None:
     append(iceberg, (4, "c", "o", "n"))
     Path("db/t").rename("moved")
     assert (
-        everything("moved") == everything("moved?as_of=2999-01-01") == [(*first[1], None), (*first[2], None), (4, "c", "o", "n")]
+        everything("moved")
+        == everything("moved?as_of=2999-01-01")
+        == [(*first[1], None), (*first[2], None), (4, "c", "o", "n")]
     )
-    assert everything(f"moved?snapshot={snapshot}") == everything(f"moved/metadata/{metadata}") == first
+    assert (
+        everything(f"moved?snapshot={snapshot}")
+        == everything(f"moved/metadata/{metadata}")
+        == first
+    )
     for place in ("moved?snapshot=0", "moved?as_of=2001-01-01"):
         with pytest.raises(grid.SqlError, match="no such snapshot"):
             everything(place)
 
 
-def test_iceberg_position_deletes_count_and_equality_deletes_are_refused(iceberg: Any, here: Path) -> None:
+def test_iceberg_position_deletes_count_and_equality_deletes_are_refused(
+    iceberg: Any, here: Path
+) -> None:
     import pyarrow as pa
     import pyarrow.parquet as pq
     from pyiceberg.manifest import DataFile, DataFileContent, FileFormat
@@ -130,10 +177,18 @@ def test_iceberg_position_deletes_count_and_equality_deletes_are_refused(iceberg
     def delete(content: Any, columns: dict[str, Any]) -> None:
         path = here / f"db/t/data/{content.name}.parquet"
         pq.write_table(pa.table(columns), path)
-        about = {"file_format": FileFormat.PARQUET, "partition": Record(), "record_count": 1, "file_size_in_bytes": 1}
+        about = {
+            "file_format": FileFormat.PARQUET,
+            "partition": Record(),
+            "record_count": 1,
+            "file_size_in_bytes": 1,
+        }
         file = DataFile.from_args(content=content, file_path=path.as_uri(), **about)
         file.spec_id = 0
-        with iceberg.transaction() as transaction, transaction.update_snapshot().fast_append() as snapshot:
+        with (
+            iceberg.transaction() as transaction,
+            transaction.update_snapshot().fast_append() as snapshot,
+        ):
             snapshot.append_data_file(file)
 
     append(iceberg, (1, "a", "x"), (2, "b", "y"))

@@ -1,4 +1,6 @@
-"""Views: each has its own tables, other machines can use them, and no password leaves its machine."""
+"""Views: each has its own tables, other machines can use them, and no password leaves its
+machine.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +32,9 @@ print(rows)
 
 
 def test_view_sees_only_its_own_tables(here: Path) -> None:
-    sqlite("CREATE TABLE t (id int, Price int, note text); INSERT INTO t VALUES (1, 10, ''), (2, 20, ''), (3, 30, '')")
+    sqlite(
+        "CREATE TABLE t (id int, Price int, note text); INSERT INTO t VALUES (1, 10, ''), (2, 20, ''), (3, 30, '')"
+    )
     (here / "home").mkdir()
     views = Views()
     views.put("dear", View("SELECT * FROM t WHERE price > 10; -- why", {"t": ["shop.db/t"]}))
@@ -50,14 +54,19 @@ def test_view_sees_only_its_own_tables(here: Path) -> None:
 
 @pytest.mark.real
 @pytest.mark.long
-def test_password_stays_on_its_machine_and_rows_outlive_it(postgres: Server, three_peers: ThreePeers) -> None:
+def test_password_stays_on_its_machine_and_rows_outlive_it(
+    postgres: Server, three_peers: ThreePeers
+) -> None:
     postgres.run("CREATE TABLE clients AS SELECT generate_series(1, 4) AS id")
     first, second, third = three_peers.whole()
     url, query = postgres.url("clients"), "SELECT sum(id) AS n FROM c"
     refused = first("sql", query, "--table", "c=" + url.replace("ada", "ada:sesame"))
     assert "grid secret NAME" in refused.error
     assert "sesame" not in refused.err
-    runs(third("sql", query, "--table", f"c={url}", PGPASSWORD=PASSWORD, within_s=INSTALL_S), "n\n10\n")
+    runs(
+        third("sql", query, "--table", f"c={url}", PGPASSWORD=PASSWORD, within_s=INSTALL_S),
+        "n\n10\n",
+    )
     runs(first("secret", "shop", stdin=PASSWORD + "\n"), "")
     runs(first("view", "total", query, "--table", f"c={url}?secret=shop"), "")
     postgres.run("INSERT INTO clients VALUES (5)")
@@ -65,7 +74,10 @@ def test_password_stays_on_its_machine_and_rows_outlive_it(postgres: Server, thr
         assert f"grid trust {second.id[:16]}" in second("sql", "SELECT n FROM total").err
         assert first("trust", second.id).status == 0
     runs(second("sql", "SELECT n FROM total"), "n\n15\n")
-    assert "grid secret" in first.job("import grid\ngrid.sql('FROM c', c='postgresql://ada:sesame@db/shop/c')").error
+    assert (
+        "grid secret"
+        in first.job("import grid\ngrid.sql('FROM c', c='postgresql://ada:sesame@db/shop/c')").error
+    )
     job = jobs.submit(first, three_peers.peers, GATE + TWICE, "--network")
     until(lambda: job.stdout() or job.over, "the rows are on record")
     postgres.run("DROP TABLE clients")
@@ -73,7 +85,9 @@ def test_password_stays_on_its_machine_and_rows_outlive_it(postgres: Server, thr
     job.gate.open()
     assert three_peers.result(job).out == "[{'n': 15}]\n" * 2
     holding = []
-    for path in (path for peer in three_peers.peers for path in (peer.log, *peer.home.glob("**/*"))):
+    for path in (
+        path for peer in three_peers.peers for path in (peer.log, *peer.home.glob("**/*"))
+    ):
         with contextlib.suppress(OSError):  # a socket, a folder, or gone
             holding += [path] * (b"sesame" in path.read_bytes())
     assert holding == [first.home / "secrets" / "shop"]
@@ -87,12 +101,21 @@ def test_view_outlives_the_machine_that_had_its_files(three_peers: ThreePeers) -
     write_delta({"id": [1, 2, 2], "cents": [5, 6, 7]}, first.folder / "sales", partition_by=["id"])
     (first.folder / "rates.csv").write_text("rate\n10\n")
     with contextlib.closing(sqlite3.connect(first.folder / "crm.db")) as open_database:
-        open_database.executescript("PRAGMA journal_mode=WAL; CREATE TABLE c AS SELECT 2 AS id, 'Ada' AS name")
+        open_database.executescript(
+            "PRAGMA journal_mode=WAL; CREATE TABLE c AS SELECT 2 AS id, 'Ada' AS name"
+        )
         query = "SELECT name, cents * rate AS paid FROM 'sales' JOIN c USING (id), 'rates.csv'"
         runs(first("view", "payments", query, "--table", "c=crm.db/c", within_s=INSTALL_S), "")
-        runs(first.job("import grid\nprint(len(grid.sql('SELECT * FROM s, c', s='sales?version=0', c='crm.db/c')))"), "3\n")
+        runs(
+            first.job(
+                "import grid\nprint(len(grid.sql('SELECT * FROM s, c', s='sales?version=0', c='crm.db/c')))"
+            ),
+            "3\n",
+        )
     runs(second("view", "sums", "SELECT name, sum(paid) AS paid FROM payments GROUP BY name"), "")
-    assert "payments uses sums uses payments" in first("view", "payments", "SELECT * FROM sums").error
+    assert (
+        "payments uses sums uses payments" in first("view", "payments", "SELECT * FROM sums").error
+    )
     assert "used by sums" in first("view", "payments", "--drop").error
     first.kill()
     runs(second("sql", "SELECT * FROM sums"), "name,paid\nAda,130\n")

@@ -1,4 +1,6 @@
-"""Queries whose tasks run in the test's own process, each stage cut into several however small it is."""
+"""Queries whose tasks run in the test's own process, each stage cut into several however small it
+is.
+"""
 
 from __future__ import annotations
 

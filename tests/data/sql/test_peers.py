@@ -1,4 +1,6 @@
-"""SQL with real processes: the command, TPC-H while peers die, and queries larger than their tasks' memory."""
+"""SQL with real processes: the command, TPC-H while peers die, and queries larger than their tasks'
+memory.
+"""
 
 from __future__ import annotations
 
@@ -52,11 +54,14 @@ def test_command_on_a_grid(three_peers: ThreePeers) -> None:
     peer = three_peers.whole()[0]
     for year in (2023, 2024):
         (peer.folder / f"my sales/year={year}").mkdir(parents=True)
-        (peer.folder / f"my sales/year={year}/a.csv").write_text(f"Item,Price\n1,{year - 2000}\n1,2\n")
+        (peer.folder / f"my sales/year={year}/a.csv").write_text(
+            f"Item,Price\n1,{year - 2000}\n1,2\n"
+        )
     (peer.folder / "items.json").write_text('{"id": 1, "name": "tea"}\n')
     query = "SELECT year, name, sum(price) FROM 'my sales' JOIN items ON id = item GROUP BY ALL ORDER BY 1"
     runs(
-        peer("sql", query, "--table", "items=items.json", within_s=INSTALL_S), "year,name,sum(Price)\n2023,tea,25\n2024,tea,26\n"
+        peer("sql", query, "--table", "items=items.json", within_s=INSTALL_S),
+        "year,name,sum(Price)\n2023,tea,25\n2024,tea,26\n",
     )
 
 
@@ -80,7 +85,10 @@ def test_notebook_queries_files_that_its_tasks_cannot_see(tmp_path: Path) -> Non
     """
     with Grid(tmp_path) as grid:
         peer = grid.found()
-        runs(peer._command([sys.executable, peer.script(textwrap.dedent(script))]).finish(), "(2024, 1)\n(2024, 22)\n")
+        runs(
+            peer._command([sys.executable, peer.script(textwrap.dedent(script))]).finish(),
+            "(2024, 1)\n(2024, 22)\n",
+        )
 
 
 def test_command_without_a_grid(tmp_path: Path) -> None:
@@ -93,25 +101,38 @@ def test_command_without_a_grid(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("scale", "deaths"), [(0.01, True), pytest.param(1, False, marks=FULL), pytest.param(1, True, marks=FULL)]
+    ("scale", "deaths"),
+    [(0.01, True), pytest.param(1, False, marks=FULL), pytest.param(1, True, marks=FULL)],
 )
-def test_tpch_gives_the_rows_of_duckdb(three_peers: ThreePeers, tmp_path: Path, scale: float, deaths: bool) -> None:
+def test_tpch_gives_the_rows_of_duckdb(
+    three_peers: ThreePeers, tmp_path: Path, scale: float, deaths: bool
+) -> None:
     peers = three_peers.whole()
     tpch.generate(tmp_path / "data", scale)
     peers[0].folder = tmp_path
     script = GATE + TPCH.format(tables=tpch.TABLES, queries=tpch.QUERIES)
     job = jobs.submit(peers[0], peers, script, "--file", "data", "--alone-after", "1s")
     for number in (5, 18) if deaths else ():
-        until(lambda number=number: f"amid {number}" in job.stdout() or job.over, "a query is under way", INSTALL_S)
+        until(
+            lambda number=number: f"amid {number}" in job.stdout() or job.over,
+            "a query is under way",
+            INSTALL_S,
+        )
         assert not job.over, job.output()
         leader = job.leader()
         job.kill(leader if number == 18 else next(peer for peer in peers if peer is not leader))
         job.gate.open(number)
     job.gate.open()
     run = three_peers.result(job)
-    answers, expected = pickle.loads((run.folder / "output/answers").read_bytes()), tpch.on_duckdb(tmp_path / "data")
-    assert [number for number in tpch.QUERIES if not tpch.same(answers[number], expected(number))] == []
-    assert run.out.splitlines()[0] == run.out.splitlines()[-1]  # the next leader got the same plan, with the same time in it
+    answers, expected = (
+        pickle.loads((run.folder / "output/answers").read_bytes()),
+        tpch.on_duckdb(tmp_path / "data"),
+    )
+    assert [
+        number for number in tpch.QUERIES if not tpch.same(answers[number], expected(number))
+    ] == []
+    # the next leader got the same plan, with the same time in it
+    assert run.out.splitlines()[0] == run.out.splitlines()[-1]
     assert "one task runs" not in run.err
     assert not any("can't run here" in peer.log.read_text() for peer in peers), job.logs()
 
@@ -132,7 +153,16 @@ def test_table_of_a_gigabyte_in_tasks_of_400_megabytes(tmp_path: Path, query: st
 
     tpch.generate(tmp_path, 1, parts=1)
     with Grid(tmp_path) as grid, duckdb.connect() as duck:
-        options = "--table", f"t={tmp_path}/lineitem", "--memory", "400M", "-o", f"{tmp_path}/rows.parquet"
+        options = (
+            "--table",
+            f"t={tmp_path}/lineitem",
+            "--memory",
+            "400M",
+            "-o",
+            f"{tmp_path}/rows.parquet",
+        )
         runs(grid.home()("sql", query, *options, within_s=INSTALL_S), "")
         duck.read_parquet(f"{tmp_path}/lineitem/*.parquet").create_view("t")
-        assert duck.read_parquet(f"{tmp_path}/rows.parquet").fetchall() == duck.sql(query).fetchall()
+        assert (
+            duck.read_parquet(f"{tmp_path}/rows.parquet").fetchall() == duck.sql(query).fetchall()
+        )

@@ -35,7 +35,9 @@ def data(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Any, dict[s
 
 @pytest.mark.long
 @pytest.mark.parametrize("text", SHAPES)
-@pytest.mark.parametrize("joins", ["broadcast", "shuffled", pytest.param("frugal", marks=pytest.mark.full)])
+@pytest.mark.parametrize(
+    "joins", ["broadcast", "shuffled", pytest.param("frugal", marks=pytest.mark.full)]
+)
 def test_rows_are_those_of_duckdb(
     here: Path, data: Any, monkeypatch: pytest.MonkeyPatch, capsys: Any, joins: str, text: str
 ) -> None:
@@ -45,11 +47,15 @@ def test_rows_are_those_of_duckdb(
         monkeypatch.setattr(stages, "MERGED_MAX", 2)
     if joins == "frugal":
         monkeypatch.setenv("GRID_SQL_PARTITIONS", "1")
-    ours, theirs = list(query._run(text, query._tables(text, paths), joins == "frugal")), duck.sql(text).fetchall()
+    ours, theirs = (
+        list(query._run(text, query._tables(text, paths), joins == "frugal")),
+        duck.sql(text).fetchall(),
+    )
     if not re.search(r"ORDER BY [^)]*$", text):
         ours, theirs = sorted(ours, key=repr), sorted(theirs, key=repr)
     assert same(ours, theirs), (ours, theirs)
-    assert capsys.readouterr().err == "" or "WHERE k = 3" in text  # after a shuffle, nothing knows that k is constant
+    # after a shuffle, nothing knows that k is constant
+    assert capsys.readouterr().err == "" or "WHERE k = 3" in text
 
 
 def test_subquery_with_several_rows_is_no_value(here: Path, data: Any) -> None:
@@ -57,7 +63,9 @@ def test_subquery_with_several_rows_is_no_value(here: Path, data: Any) -> None:
         grid.sql("SELECT id FROM a WHERE v = (SELECT v FROM b)", **data[1])
 
 
-def test_rows_that_a_join_would_drop_are_not_shuffled(here: Path, data: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_rows_that_a_join_would_drop_are_not_shuffled(
+    here: Path, data: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
     text = "SELECT b.id, n FROM b JOIN (SELECT id, count(*) n FROM a GROUP BY id) g ON b.id = g.id WHERE b.v = 1"
     output, rows = query._output, []
 
@@ -73,15 +81,21 @@ def test_rows_that_a_join_would_drop_are_not_shuffled(here: Path, data: Any, mon
         assert max(rows) == moved
 
 
-def test_unknown_operator_runs_unsplit(here: Path, data: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unknown_operator_runs_unsplit(
+    here: Path, data: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
     text = "SELECT count(DISTINCT v) FROM a"
     assert query.explain(text, **data[1]).startswith("Stage 1: scan, up to 4 tasks")
     monkeypatch.delitem(plan._INPUTS, plan.Kind.AGGREGATE)
-    assert query.explain(text, **data[1]).startswith("One task runs this query: AggregateExec can't be split")
+    assert query.explain(text, **data[1]).startswith(
+        "One task runs this query: AggregateExec can't be split"
+    )
     assert list(grid.sql(text, **data[1])) == [(9,)]
 
 
-def test_stage_that_datafusion_refuses_runs_unsplit(here: Path, data: Any, monkeypatch: pytest.MonkeyPatch, capsys: Any) -> None:
+def test_stage_that_datafusion_refuses_runs_unsplit(
+    here: Path, data: Any, monkeypatch: pytest.MonkeyPatch, capsys: Any
+) -> None:
     monkeypatch.setattr(tasks, "_with_paths", lambda root, folder: b"")
     assert list(grid.sql("SELECT count(DISTINCT v) FROM a", **data[1])) == [(9,)]
     assert "one task runs the query" in capsys.readouterr().err

@@ -1,4 +1,6 @@
-"""Tables as people have them, results as they want them, and what is said when something is wrong."""
+"""Tables as people have them, results as they want them, and what is said when something is
+wrong.
+"""
 
 from __future__ import annotations
 
@@ -51,9 +53,14 @@ FILES = {
 def test_file_is_read_whatever_its_name_and_case(name: str) -> None:
     write(name, FILES[name])
     result = grid.sql(
-        """SELECT ID, MAX(name) AS Last, Sum("Id") FROM '{}' GROUP BY id ORDER BY LAST""".format(name.replace("'", "''"))
+        """SELECT ID, MAX(name) AS Last, Sum("Id") FROM '{}' GROUP BY id ORDER BY LAST""".format(
+            name.replace("'", "''")
+        )
     )
-    assert (result.schema.names, list(result)) == (["Id", "Last", "sum(Id)"], [(1, "x", 1), (2, None, 2)])
+    assert (result.schema.names, list(result)) == (
+        ["Id", "Last", "sum(Id)"],
+        [(1, "x", 1), (2, None, 2)],
+    )
 
 
 @pytest.mark.parametrize("suffix", ["parquet", "csv"])
@@ -67,13 +74,24 @@ def test_folder_that_spark_wrote(suffix: str) -> None:
     for n, place in enumerate(places):
         write(f"t/{place}/part.{suffix}", {"n": [n]} if suffix == "parquet" else f"n\n{n}\n")
     write("t/_SUCCESS", "")
-    assert rows("SELECT * FROM 't' ORDER BY n") == [(0, 2023, "São/Paulo"), (1, 2024, "New York"), (2, None, "x")]
-    assert rows("SELECT n FROM t WHERE year = 2024 OR city = 'São/Paulo' ORDER BY n", t=f"t/**/*.{suffix}") == [(0,), (1,)]
+    assert rows("SELECT * FROM 't' ORDER BY n") == [
+        (0, 2023, "São/Paulo"),
+        (1, 2024, "New York"),
+        (2, None, "x"),
+    ]
+    assert rows(
+        "SELECT n FROM t WHERE year = 2024 OR city = 'São/Paulo' ORDER BY n", t=f"t/**/*.{suffix}"
+    ) == [(0,), (1,)]
     assert rows("SELECT n FROM 't/' WHERE year = 1999") == []
 
 
 def test_files_are_matched_by_column_names() -> None:
-    for name, content in {"1.csv": "a,b\n1,2\n", "2.csv": "b,c,a\n3.5,x,4\n", "3.csv": "", "4.csv": "a,b\n"}.items():
+    for name, content in {
+        "1.csv": "a,b\n1,2\n",
+        "2.csv": "b,c,a\n3.5,x,4\n",
+        "3.csv": "",
+        "4.csv": "a,b\n",
+    }.items():
         write(name, content)
     write("1.parquet", {"a": [1], "b": [2]})
     write("2.parquet", {"b": [3.5], "c": ["x"], "a": [4]})
@@ -85,11 +103,20 @@ def test_files_are_matched_by_column_names() -> None:
 def test_types_follow_from_all_rows_of_a_file_that_is_cut(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(convert, "TASK_BYTES", 700)
     monkeypatch.setattr(readers, "BLOCK_BYTES", 200)
-    write("a.csv", "n,zip,day,late\n" + "1,12345,2024-01-02,\n" * 99 + "0.5,01234,2024-01-03 04:00:00,true\n")
+    write(
+        "a.csv",
+        "n,zip,day,late\n" + "1,12345,2024-01-02,\n" * 99 + "0.5,01234,2024-01-03 04:00:00,true\n",
+    )
     last = datetime.datetime(2024, 1, 3, 4)
-    assert rows("SELECT sum(n), min(zip), max(day), bool_or(late) FROM 'a.csv'") == [(99.5, "01234", last, True)]
+    assert rows("SELECT sum(n), min(zip), max(day), bool_or(late) FROM 'a.csv'") == [
+        (99.5, "01234", last, True)
+    ]
     assert rows("SELECT count(*) * 2 FROM 'a.csv'") == [(200,)]
-    for query in ("SELECT DISTINCT ON (n) * FROM 'a.csv'", "SELECT t.* FROM 'a.csv' t LIMIT 2", "FROM 'a.csv' LIMIT 2"):
+    for query in (
+        "SELECT DISTINCT ON (n) * FROM 'a.csv'",
+        "SELECT t.* FROM 'a.csv' t LIMIT 2",
+        "FROM 'a.csv' LIMIT 2",
+    ):
         assert list(map(len, rows(query))) == [4, 4]
     write("a.json", '{"n":1,"o":{"A":1},"e":{}}\n' * 99 + '{"n":0.5,"o":{"b":"x"}}\n')
     assert rows("SELECT sum(n), sum(o.a), max(o.b) FROM 'a.json'") == [(99.5, 99, "x")]
@@ -100,7 +127,9 @@ def test_types_follow_from_all_rows_of_a_file_that_is_cut(monkeypatch: pytest.Mo
 def test_numbers_among_spaces_and_words_for_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(readers, "BLOCK_BYTES", 100)
     write("a.csv", "n,region,phone\n" + " 9,NA,+4917612345\nNA,NA,\n" * 9 + "10.5,NA,\n")
-    assert rows("SELECT max(n), count(n), max(region), max(phone) FROM 'a.csv'") == [(10.5, 10, "NA", "+4917612345")]
+    assert rows("SELECT max(n), count(n), max(region), max(phone) FROM 'a.csv'") == [
+        (10.5, 10, "NA", "+4917612345")
+    ]
 
 
 def test_nan_beside_one_other_value_stays_nan() -> None:
@@ -134,7 +163,9 @@ def test_files_that_would_be_misread_are_refused(contents: list[Any], said: str)
 
 
 @pytest.mark.parametrize("later_rows", [5, 2000])
-def test_open_quote_in_an_unread_column_of_a_large_file_is_refused(monkeypatch: pytest.MonkeyPatch, later_rows: int) -> None:
+def test_open_quote_in_an_unread_column_of_a_large_file_is_refused(
+    monkeypatch: pytest.MonkeyPatch, later_rows: int
+) -> None:
     monkeypatch.setattr("grid.data.sql.convert.TASK_BYTES", 2000)
     monkeypatch.setattr("grid.data.sql.readers.BLOCK_BYTES", 1000)
     write("t.csv", "a,b\n" + "1,x\n" * 900 + '2,"y\n' + "3,z\n" * later_rows)
@@ -142,16 +173,33 @@ def test_open_quote_in_an_unread_column_of_a_large_file_is_refused(monkeypatch: 
         grid.sql("SELECT sum(a) FROM 't.csv'")
 
 
-def test_of_a_distant_file_only_what_is_read_is_fetched(monkeypatch: pytest.MonkeyPatch, here: Path) -> None:
-    for name, value in {"WHOLE_BYTES_MAX": 99, "GAP_BYTES_MAX": 0, "is_at_hand": lambda extent: False}.items():
+def test_of_a_distant_file_only_what_is_read_is_fetched(
+    monkeypatch: pytest.MonkeyPatch, here: Path
+) -> None:
+    for name, value in {
+        "WHOLE_BYTES_MAX": 99,
+        "GAP_BYTES_MAX": 0,
+        "is_at_hand": lambda extent: False,
+    }.items():
         monkeypatch.setattr(local, name, value)
-    columns = {"n": range(900), "unread": [f"secret{n % 3}" for n in range(900)], "o": [{"x": n} for n in range(900)]}
-    options = {"write_page_index": True, "compression": "none", "bloom_filter_options": {"n": {"ndv": 100}}}
+    columns = {
+        "n": range(900),
+        "unread": [f"secret{n % 3}" for n in range(900)],
+        "o": [{"x": n} for n in range(900)],
+    }
+    options = {
+        "write_page_index": True,
+        "compression": "none",
+        "bloom_filter_options": {"n": {"ndv": 100}},
+    }
     write("a.parquet", columns, row_group_size=100, **options)
     assert rows("SELECT sum(o.x) FROM 'a.parquet' WHERE n IN (5, 450, 899)") == [(1354,)]
     (file,) = grid.files(here / "a.parquet")
     assert b"secret1" in file.read_bytes()
-    assert b"secret1" not in Path(local.parquet(file, here, (0, file.size), "projection=[n]")).read_bytes()
+    assert (
+        b"secret1"
+        not in Path(local.parquet(file, here, (0, file.size), "projection=[n]")).read_bytes()
+    )
 
 
 def test_frames_and_results_are_tables() -> None:
@@ -159,23 +207,45 @@ def test_frames_and_results_are_tables() -> None:
     import polars as pl
 
     left = pd.DataFrame({"k": pd.Categorical(["a", "b", "a"]), "n": [1, 2, 3]})[::-1]
-    first = grid.sql("SELECT * FROM l JOIN r USING (k)", l=left, r=pl.DataFrame({"k": ["a"], "m": [10]}))
-    for table in (first, first.files(), first.to_arrow(), first.to_pandas(), first.to_polars(), first.to_arrow().to_pylist()):
+    first = grid.sql(
+        "SELECT * FROM l JOIN r USING (k)", l=left, r=pl.DataFrame({"k": ["a"], "m": [10]})
+    )
+    for table in (
+        first,
+        first.files(),
+        first.to_arrow(),
+        first.to_pandas(),
+        first.to_polars(),
+        first.to_arrow().to_pylist(),
+    ):
         assert rows("SELECT * FROM t ORDER BY n", t=table) == [("a", 1, 10), ("a", 3, 10)]
-    assert grid.sql("SELECT * FROM t", t=grid.sql("SELECT 1 x WHERE false")).to_polars().shape == (0, 1)
+    assert grid.sql("SELECT * FROM t", t=grid.sql("SELECT 1 x WHERE false")).to_polars().shape == (
+        0,
+        1,
+    )
 
 
 def test_formats_keep_values() -> None:
-    result = grid.sql("""SELECT 'a,"b"' s, '' e, NULL n, 2.0 f, 1.5::decimal(3, 2) d, [1] l, TIMESTAMP '2024-01-02 03:04:05' t""")
+    result = grid.sql(
+        """SELECT 'a,"b"' s, '' e, NULL n, 2.0 f, 1.5::decimal(3, 2) d, [1] l, TIMESTAMP '2024-01-02 03:04:05' t"""
+    )
     for name in ("r.csv", "r.json.gz", "r.parquet"):
         result.write(name)
-    assert Path("r.csv").read_text() == 's,e,n,f,d,l,t\n"a,""b""","",,2.0,1.50,[1],2024-01-02 03:04:05\n'
+    assert (
+        Path("r.csv").read_text()
+        == 's,e,n,f,d,l,t\n"a,""b""","",,2.0,1.50,[1],2024-01-02 03:04:05\n'
+    )
     line = b'{"s":"a,\\"b\\"","e":"","n":null,"f":2.0,"d":1.50,"l":[1],"t":"2024-01-02 03:04:05"}\n'
     assert gzip.decompress(Path("r.json.gz").read_bytes()) == line
     assert rows("FROM 'r.parquet'") == list(result)
     assert rows("DESCRIBE 'r.parquet'")[0][:2] == ("s", "Utf8")
-    assert "12345678901.0  0.00000000\n" in grid.sql("SELECT 12345678901.0 f, 0::decimal(9, 8) d").preview()
-    shown = grid.sql("SELECT * FROM (VALUES ('日本', 1), (chr(27), 20), ('', 0)) t(s, n)").preview(2)
+    assert (
+        "12345678901.0  0.00000000\n"
+        in grid.sql("SELECT 12345678901.0 f, 0::decimal(9, 8) d").preview()
+    )
+    shown = grid.sql("SELECT * FROM (VALUES ('日本', 1), (chr(27), 20), ('', 0)) t(s, n)").preview(
+        2
+    )
     assert shown == "s      n\n────  ──\n日本   1\n\\x1b  20\n(the first 2 of 3 rows)"
 
 
@@ -200,7 +270,11 @@ def test_formats_keep_values() -> None:
     ],
 )
 def test_error_points_at_the_word(query: str, word: str, said: str) -> None:
-    for name, content in {"a.csv": "item,Price\nx,1\n", "ragged.csv": "a,b\n1\n", "bad.parquet": "nothing"}.items():
+    for name, content in {
+        "a.csv": "item,Price\nx,1\n",
+        "ragged.csv": "a,b\n1\n",
+        "bad.parquet": "nothing",
+    }.items():
         write(name, content)
     with pytest.raises(grid.SqlError) as caught:
         grid.sql(query)

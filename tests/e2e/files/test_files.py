@@ -1,4 +1,6 @@
-"""Files that a job makes, on whatever peer: they are where `python job.py` leaves them, and tasks see them as it shows them."""
+"""Files that a job makes, on whatever peer: they are where `python job.py` leaves them, and tasks
+see them as it shows them.
+"""
 
 from __future__ import annotations
 
@@ -192,11 +194,19 @@ grid.map(work, [120])
 
 
 def outcome(command: list[str], peer: Peer, folder: Path, text: str) -> tuple[object, ...]:
-    """Run a script in a folder of its own: status, output, and all that is there then, with modes."""
+    """Run a script in a folder of its own: status, output, and all that is there then, with
+    modes.
+    """
     folder.mkdir()
     (folder / "job.py").write_text(f"import grid{text}")
     done = subprocess.run(
-        [*command, "job.py"], cwd=folder, env=peer.environment(), capture_output=True, text=True, timeout=60, check=False
+        [*command, "job.py"],
+        cwd=folder,
+        env=peer.environment(),
+        capture_output=True,
+        text=True,
+        timeout=60,
+        check=False,
     )
     assert done.returncode == 0, done.stderr
     found: dict[bytes, tuple[int, float, object]] = {}
@@ -214,8 +224,13 @@ def outcome(command: list[str], peer: Peer, folder: Path, text: str) -> tuple[ob
     return done.stdout, found
 
 
-@pytest.mark.parametrize("name", [pytest.param(name, marks=[pytest.mark.long] * (name != "of every kind")) for name in SCRIPTS])
-def test_a_job_leaves_the_files_that_python_does(three: list[Peer], tmp_path: Path, name: str) -> None:
+@pytest.mark.parametrize(
+    "name",
+    [pytest.param(name, marks=[pytest.mark.long] * (name != "of every kind")) for name in SCRIPTS],
+)
+def test_a_job_leaves_the_files_that_python_does(
+    three: list[Peer], tmp_path: Path, name: str
+) -> None:
     here = outcome([sys.executable], three[0], tmp_path / "python", SCRIPTS[name])
     assert outcome([*PROGRAM, "submit"], three[0], tmp_path / "submit", SCRIPTS[name]) == here
 
@@ -314,7 +329,8 @@ for name in WAYS:
 
 
 def test_appended_lines_are_kept_whoever_appends_them(three: list[Peer]) -> None:
-    is_reported = not probe().why  # the kernel reports the appends of C code and programs only in a sandbox
+    # the kernel reports the appends of C code and programs only in a sandbox
+    is_reported = not probe().why
     runs(three[0].job(APPENDS, "--env", f"OTHERS={'yes' * is_reported}"), "")
 
 
@@ -338,19 +354,37 @@ print(*grid.map(read, ["large"] * 3), open("tries").read())
 os.remove("large")
 """
     done = three[0].job(script)
-    assert (done.status, done.out) == (0, f"{' '.join(['(b' + repr('begins') + ', True)'] * 3)} once once once \n"), done.err
+    assert (done.status, done.out) == (
+        0,
+        f"{' '.join(['(b' + repr('begins') + ', True)'] * 3)} once once once \n",
+    ), done.err
 
 
 @pytest.mark.parametrize(
     ("name", "add"),
     [
-        ("rows.db", "with sqlite3.connect('rows.db') as base: base.execute(f'create table t{i} (i)')"),
+        (
+            "rows.db",
+            "with sqlite3.connect('rows.db') as base: base.execute(f'create table t{i} (i)')",
+        ),
         ("shelf", "with shelve.open('shelf') as shelf: shelf[str(i)] = i"),
-        ("sum.txt", "f = open('sum.txt', 'a+'); f.seek(0); n = int(f.read()); f.truncate(0); f.write(str(n + i)); f.close()"),
+        (
+            "sum.txt",
+            "f = open('sum.txt', 'a+'); f.seek(0); n = int(f.read()); f.truncate(0); f.write(str(n + i)); f.close()",
+        ),
         ("sum.txt", "n = int(open('sum.txt').read()); open('sum.txt', 'w').write(str(n + 1))"),
-        ("new", "n = int(open('new').read()) if os.path.exists('new') else 0; open('new', 'w').write(str(n + i))"),
-        ("all.csv", "new = not Path('all.csv').exists(); open('all.csv', 'a').write('head,er' * new + str(i))"),
-        ("sum.txt", "total = int(open('sum.txt').read()); open('sum.txt', 'w').write(str(total + i))"),
+        (
+            "new",
+            "n = int(open('new').read()) if os.path.exists('new') else 0; open('new', 'w').write(str(n + i))",
+        ),
+        (
+            "all.csv",
+            "new = not Path('all.csv').exists(); open('all.csv', 'a').write('head,er' * new + str(i))",
+        ),
+        (
+            "sum.txt",
+            "total = int(open('sum.txt').read()); open('sum.txt', 'w').write(str(total + i))",
+        ),
     ],
 )
 @pytest.mark.long

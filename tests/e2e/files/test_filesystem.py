@@ -1,4 +1,6 @@
-"""grid:// on real peers: its commands, and scripts that read and write it. Faults are in tests/filesystem."""
+"""grid:// on real peers: its commands, and scripts that read and write it. Faults are in
+tests/filesystem.
+"""
 
 from __future__ import annotations
 
@@ -36,17 +38,28 @@ def peers(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Peer, Peer
 
 
 def python(peer: Peer, text: str, **environment: str) -> Done:
-    command, variables = [sys.executable, peer.script(text)], peer.environment(GRID_SLOTS="1", **environment)
-    done = subprocess.run(command, capture_output=True, text=True, timeout=PATIENCE_S, env=variables, cwd=peer.folder)
+    command, variables = (
+        [sys.executable, peer.script(text)],
+        peer.environment(GRID_SLOTS="1", **environment),
+    )
+    done = subprocess.run(
+        command, capture_output=True, text=True, timeout=PATIENCE_S, env=variables, cwd=peer.folder
+    )
     return Done(done.returncode, done.stdout, done.stderr)
 
 
 def test_a_folder_is_listed_and_fetched_elsewhere(peers: tuple[Peer, Peer]) -> None:
     _, worker = peers
-    runs(worker("ls", "grid://data/in"), "grid://data/in/.empty\ngrid://data/in/a [1].txt\ngrid://data/in/deep/\n")
+    runs(
+        worker("ls", "grid://data/in"),
+        "grid://data/in/.empty\ngrid://data/in/a [1].txt\ngrid://data/in/deep/\n",
+    )
     runs(worker("cat", "grid://data/in/a [1].txt", "grid://*/*/*.txt"), "one\none\n")
     runs(worker("get", "grid://data/in", "copy"), "")
-    assert [(worker.folder / "copy" / name).read_bytes() for name in ("deep/big", ".empty")] == [BIG, b""]
+    assert [(worker.folder / "copy" / name).read_bytes() for name in ("deep/big", ".empty")] == [
+        BIG,
+        b"",
+    ]
     assert "--role member" in worker("rm", "-r", "grid://data").error
 
 
@@ -61,7 +74,10 @@ def test_get_follows_no_link_out_of_its_destination(peers: tuple[Peer, Peer]) ->
 def test_a_file_is_written_once_renamed_and_removed(peers: tuple[Peer, Peer]) -> None:
     desk, _ = peers
     runs(desk("put", "-n", "-", "grid://lock/x", stdin="first"), "")
-    assert "grid://lock/x: File exists" in desk("put", "-n", "-", "grid://lock/x", stdin="second").error
+    assert (
+        "grid://lock/x: File exists"
+        in desk("put", "-n", "-", "grid://lock/x", stdin="second").error
+    )
     runs(desk("mv", "grid://lock", "grid://done"), "")
     runs(desk("cat", "grid://done/x"), "first")
     assert "add -r" in desk("rm", "grid://done").error
@@ -100,13 +116,18 @@ print(fsspec.filesystem("grid").cat(f"{grid.context().job}/big"))
 """
 
 
-@pytest.mark.parametrize("how", ["submit", *(pytest.param(how, marks=pytest.mark.long) for how in ("python", "in", "connect"))])
+@pytest.mark.parametrize(
+    "how",
+    ["submit", *(pytest.param(how, marks=pytest.mark.long) for how in ("python", "in", "connect"))],
+)
 def test_tasks_read_and_write(peers: tuple[Peer, Peer], how: str) -> None:
     desk, _ = peers
     if how == "submit":
         done = desk.job(JOB, "--tag", "far")
     else:
-        first = f"import fsspec; {NO_PACKAGES}import grid; grid.connect()" if how == "connect" else ""
+        first = (
+            f"import fsspec; {NO_PACKAGES}import grid; grid.connect()" if how == "connect" else ""
+        )
         done = python(desk, first + JOB, GRID_IN_PROCESS=str(int(how == "in")))
     runs(done, f"('a [1].txt', 4) ('big', {len(BIG)})\n{BIG[2_000_000:2_000_004]!r}\n")
 
@@ -183,10 +204,15 @@ def test_a_worker_writes_on_the_grant_of_a_leader_that_has_died(grid: Grid, tmp_
     others = grid.join(desk), grid.join(desk)
     until(lambda: len(desk.status()["peers"]) == 3, "they meet")
     job = desk.detached(GATE + LATE_WRITE, "--tag", "far", "--replicas", "3", *gate.options)
-    worker = grid.home().start("--tag", "far", desk("invite", "--role", "worker", "--json").json["invite"])
+    worker = grid.home().start(
+        "--tag", "far", desk("invite", "--role", "worker", "--json").json["invite"]
+    )
     until(lambda: gate.seen(worker.id), "the task runs")
     desk.kill()
-    until(lambda: all(peer.show(job).get("epoch", 1) > 1 for peer in (*others, worker)), "another one leads")
+    until(
+        lambda: all(peer.show(job).get("epoch", 1) > 1 for peer in (*others, worker)),
+        "another one leads",
+    )
     gate.open()
     runs(others[0]("wait", job), "")
     runs(others[0]("cat", "grid://late"), "written")

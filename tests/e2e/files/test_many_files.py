@@ -27,7 +27,14 @@ def leave(who):
 grid.submit(leave, "task").result()
 leave("script")
 """
-REQUESTED = {"": 0o777, "private": 0o700, "plain": 0o666, "private/plain": 0o666, "program": 0o777, "key": 0o600}
+REQUESTED = {
+    "": 0o777,
+    "private": 0o700,
+    "plain": 0o666,
+    "private/plain": 0o666,
+    "program": 0o777,
+    "key": 0o600,
+}
 
 
 def with_umask(mask: int) -> list[str]:
@@ -42,25 +49,41 @@ def test_files_get_the_umask_of_who_fetches_them_not_the_peers(grid: Grid) -> No
         (0o027, "later", ["result", "last", "-o", "later"]),
     ):
         command = [*with_umask(mask), *PROGRAM, *words]
-        subprocess.run(command, cwd=peer.folder, env=peer.environment(), timeout=PATIENCE_S, check=True)
+        subprocess.run(
+            command, cwd=peer.folder, env=peer.environment(), timeout=PATIENCE_S, check=True
+        )
         for who in ("task", "script"):
-            modes = {name: (peer.folder / folder / who / name).stat().st_mode & 0o777 for name in REQUESTED}
+            modes = {
+                name: (peer.folder / folder / who / name).stat().st_mode & 0o777
+                for name in REQUESTED
+            }
             assert modes == {name: mode & ~mask for name, mode in REQUESTED.items()}
 
 
-def test_job_with_too_many_bytes_is_told_while_it_runs_and_keeps_its_other_files(one: Peer, tmp_path: Path) -> None:
+def test_job_with_too_many_bytes_is_told_while_it_runs_and_keeps_its_other_files(
+    one: Peer, tmp_path: Path
+) -> None:
     gate = Gate(tmp_path / "gate")
-    text = GATE + "open('huge', 'w').truncate(3 << 30)\ngate()\nopen('written later', 'w').write('kept')\n"
-    command = one.begin("submit", "--output", str(tmp_path / "out"), *gate.options, one.script(text))
+    text = (
+        GATE
+        + "open('huge', 'w').truncate(3 << 30)\ngate()\nopen('written later', 'w').write('kept')\n"
+    )
+    command = one.begin(
+        "submit", "--output", str(tmp_path / "out"), *gate.options, one.script(text)
+    )
     command.lines_until("stderr", "the job has written more than 2 GiB")
     gate.open()
     done = command.finish()
     assert done.status != 0
     assert "1 of 2 files" in done.error
-    assert {path.name: path.read_text() for path in (tmp_path / "out").iterdir()} == {"written later": "kept"}
+    assert {path.name: path.read_text() for path in (tmp_path / "out").iterdir()} == {
+        "written later": "kept"
+    }
 
 
-MANY = GATE + """
+MANY = (
+    GATE
+    + """
 import os, sys, grid
 os.makedirs("out", exist_ok=True)
 def write(i):
@@ -72,6 +95,7 @@ gate()
 for i in range(500, int(sys.argv[1])):
     write(i)
 """
+)
 
 
 def check_fetched(peer: Peer, job: str, count: int) -> None:
@@ -111,16 +135,23 @@ def test_machine_without_a_replica_fetches_more_names_than_a_message_holds(grid:
 @pytest.mark.long
 @pytest.mark.full
 @pytest.mark.timeout(7_200)
-def test_job_is_told_of_the_limit_while_it_runs_and_a_million_files_come_home(grid: Grid, tmp_path: Path) -> None:
+def test_job_is_told_of_the_limit_while_it_runs_and_a_million_files_come_home(
+    grid: Grid, tmp_path: Path
+) -> None:
     peer, gate = grid.found(), Gate(tmp_path / "gate")
     script = peer.script(MANY + "gate(2)\nopen('report', 'w').close()\n")
     gate.open(1)
     command = peer.begin("submit", *gate.options, script, "1000005")
-    until(lambda: "more than 1,000,000 files" in command.read("stderr", line=True), "the warning", within_s=1_800)
+    until(
+        lambda: "more than 1,000,000 files" in command.read("stderr", line=True),
+        "the warning",
+        within_s=1_800,
+    )
     gate.open()
     done = command.finish(within_s=3_600)
     assert done.status != 0
     assert "6 of 1,000,006 files" in done.error
     assert len(os.listdir(peer.folder / "out")) == 999_999
     assert (peer.folder / "report").exists()
-    shutil.rmtree(peer.folder / "out")  # Otherwise a later run of pytest would spend minutes on this.
+    # Otherwise a later run of pytest would spend minutes on this.
+    shutil.rmtree(peer.folder / "out")

@@ -1,4 +1,6 @@
-"""What goes along with a submitted script: it does on two peers what `python job.py` does at home."""
+"""What goes along with a submitted script: it does on two peers what `python job.py` does at
+home.
+"""
 
 from __future__ import annotations
 
@@ -66,7 +68,15 @@ def at_home(peer: Peer, script: str, *arguments: str) -> str:
     """What `python job.py` prints."""
     command = [sys.executable, script, *arguments]
     environment = peer.environment(GRID_HOME=str(peer.home.parent / "none"))
-    done = subprocess.run(command, capture_output=True, text=True, cwd=peer.folder, env=environment, timeout=60, check=False)
+    done = subprocess.run(
+        command,
+        capture_output=True,
+        text=True,
+        cwd=peer.folder,
+        env=environment,
+        timeout=60,
+        check=False,
+    )
     assert done.returncode == 0, done.stderr
     return done.stdout
 
@@ -96,8 +106,13 @@ open(name)
 
 def test_file_that_is_found_out_too_late_is_named(peer: Peer) -> None:
     done = peer.job(MISSING)
-    note = "found.txt was not sent with the job; if you have it: grid submit --file found.txt job.py"
-    assert (done.status, done.out) == (1, f"{[f'{note}; if the script writes it: close it before the call']}\n")
+    note = (
+        "found.txt was not sent with the job; if you have it: grid submit --file found.txt job.py"
+    )
+    assert (done.status, done.out) == (
+        1,
+        f"{[f'{note}; if the script writes it: close it before the call']}\n",
+    )
     assert done.err.count(f"\n{note}\n") == 1
 
 
@@ -190,11 +205,18 @@ def test_what_is_too_large_to_go_along_is_asked_for(peer: Peer) -> None:
     refused: Done = peer("submit", script, "x")
     assert (refused.status, refused.out) == (2, "")
     assert "grid submit --file large job.py" in refused.error
-    late = peer.job("from pathlib import Path\nfolder = Path('large')\nprint([*(lambda some: some.glob('*'))(folder)])")
+    late = peer.job(
+        "from pathlib import Path\nfolder = Path('large')\nprint([*(lambda some: some.glob('*'))(folder)])"
+    )
     assert (late.status, late.out) == (1, "")
-    assert "large was not sent with the job; if you have it: grid submit --file large job.py" in late.err
+    assert (
+        "large was not sent with the job; if you have it: grid submit --file large job.py"
+        in late.err
+    )
     for arguments in ((), ("x",)):
-        runs(peer("submit", "--file", "large", script, *arguments), at_home(peer, script, *arguments))
+        runs(
+            peer("submit", "--file", "large", script, *arguments), at_home(peer, script, *arguments)
+        )
 
 
 def test_script_in_another_folder(peer: Peer) -> None:
@@ -223,7 +245,13 @@ print(*grid.options(tags=["away"]).map(write, range(3)), *map(write, range(3)))
 
 def test_file_that_stays_on_another_machine_is_told_of(peer: Peer, tmp_path: Path) -> None:
     (tmp_path / "temporary").mkdir()
-    done = peer("submit", "--env", f"TMPDIR={tmp_path}/temporary", peer.script(OUTSIDE), f"{tmp_path}/outside")
+    done = peer(
+        "submit",
+        "--env",
+        f"TMPDIR={tmp_path}/temporary",
+        peer.script(OUTSIDE),
+        f"{tmp_path}/outside",
+    )
     runs(done, "0 1 2 0 1 2\n")
     told = [line for line in done.err.splitlines() if "stays on" in line]
     assert len(told) == 1
@@ -233,7 +261,9 @@ def test_file_that_stays_on_another_machine_is_told_of(peer: Peer, tmp_path: Pat
 def test_folder_whose_name_is_that_of_a_module_stops_no_worker(one: Peer) -> None:
     (one.folder / "notes.py").mkdir()
     (one.folder / "notes.py" / "a.txt").write_text("noted")
-    done = one.job("import grid, pathlib\nprint(grid.submit(pathlib.Path('notes.py/a.txt').read_text).result())")
+    done = one.job(
+        "import grid, pathlib\nprint(grid.submit(pathlib.Path('notes.py/a.txt').read_text).result())"
+    )
     assert (done.status, done.out) == (0, "noted\n"), done.err
 
 
@@ -248,7 +278,10 @@ def test_folder_behind_a_link_never_passes_for_an_empty_one(one: Peer, tmp_path:
 
 
 def test_option_after_the_script_is_told_of_unless_the_script_knows_it(one: Peer) -> None:
-    done = one.job("import sys; print('--seed' in sys.argv)", arguments=["--verify=quorum:2", "--seed", "1", "--other", "-d"])
+    done = one.job(
+        "import sys; print('--seed' in sys.argv)",
+        arguments=["--verify=quorum:2", "--seed", "1", "--other", "-d"],
+    )
     runs(done, "True\n")
     assert "warning: --verify, -d went to the script" in done.err
 

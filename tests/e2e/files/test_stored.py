@@ -68,7 +68,9 @@ def test_stored_files_and_their_parts_are_paths(run: Run) -> None:
     runs(run(USES), USED)
 
 
-@pytest.mark.parametrize("first", ["import os; os.environ['GRID_IN_PROCESS'] = '1'", "import grid; grid.connect()"])
+@pytest.mark.parametrize(
+    "first", ["import os; os.environ['GRID_IN_PROCESS'] = '1'", "import grid; grid.connect()"]
+)
 def test_the_same_in_one_process_and_connected(one: Peer, first: str) -> None:
     done = one._command([sys.executable, one.script(first + USES)]).finish()
     assert (done.status, done.out) == (0, USED), done.err
@@ -89,7 +91,9 @@ print(*(file.read_text() for file in grid.map(make, ["scratch.out", "wanted.out"
 
 
 def test_reading_what_was_discarded_is_an_error(one: Peer) -> None:
-    done = one.job("import grid\nref = grid.submit(grid.put, 'x').result()\ngrid.discard(ref)\ngrid.submit(len, ref).result()")
+    done = one.job(
+        "import grid\nref = grid.submit(grid.put, 'x').result()\ngrid.discard(ref)\ngrid.submit(len, ref).result()"
+    )
     assert done.status == 1
     assert "was given to grid.discard" in done.err
 
@@ -133,12 +137,17 @@ gate(2)
     with contextlib.ExitStack() as stack:
         files = [stack.enter_context(link.open("rb")) for link in links]
         gate.open(1)
-        until(lambda: not any(os.fstat(file.fileno()).st_nlink for file in files), "no peer has it under any name")
+        until(
+            lambda: not any(os.fstat(file.fileno()).st_nlink for file in files),
+            "no peer has it under any name",
+        )
     gate.open()
     assert three[0]("wait", job.id).status == 0
 
 
-def test_parts_of_a_large_input_are_read_without_the_rest(three: list[Peer], tmp_path: Path) -> None:
+def test_parts_of_a_large_input_are_read_without_the_rest(
+    three: list[Peer], tmp_path: Path
+) -> None:
     path, data = tmp_path / "large.bin", os.urandom(3_000_000)
     path.write_bytes(data)
     script = """
@@ -152,13 +161,29 @@ def read(part):
 
 print(*grid.map(read, [file.part(at, 4) for at in range(0, file.size, 250_000)]))
 """
-    job = submit(three[0], three, GATE + script, "--replicas", "1", "--file", str(path), arguments=[str(path)])
+    job = submit(
+        three[0],
+        three,
+        GATE + script,
+        "--replicas",
+        "1",
+        "--file",
+        str(path),
+        arguments=[str(path)],
+    )
     until(lambda: job.gate.seen(*(peer.id for peer in three)), "all peers take part")
     path.unlink()
     job.gate.open()
-    runs(three[0]("result", job.id), " ".join(data[at : at + 4].hex() for at in range(0, len(data), 250_000)) + "\n")
+    runs(
+        three[0]("result", job.id),
+        " ".join(data[at : at + 4].hex() for at in range(0, len(data), 250_000)) + "\n",
+    )
     blob = blake3(data).hexdigest()
-    assert [(peer.home / "blobs" / blob[:2] / blob[2:]).exists() for peer in three] == [True, False, False]
+    assert [(peer.home / "blobs" / blob[:2] / blob[2:]).exists() for peer in three] == [
+        True,
+        False,
+        False,
+    ]
 
 
 LIBRARIES = """
@@ -239,8 +264,13 @@ def mortal(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Peer]]:
 
 def copies(job: Watched, which: str) -> list[list[Path]]:
     """The files of each blob of a stage."""
-    names = [Path("blobs", blob[:2], blob[2:]) for blob in Path(f"{job.diary.path}.{which}").read_text().split()]
-    return [[peer.home / name for peer in job.peers if (peer.home / name).exists()] for name in names]
+    names = [
+        Path("blobs", blob[:2], blob[2:])
+        for blob in Path(f"{job.diary.path}.{which}").read_text().split()
+    ]
+    return [
+        [peer.home / name for peer in job.peers if (peer.home / name).exists()] for name in names
+    ]
 
 
 def shuffled(peers: list[Peer]) -> Watched:
@@ -249,7 +279,10 @@ def shuffled(peers: list[Peer]) -> Watched:
     job = submit(peers[0], peers, SHUFFLE)
     job.gate.open(1)
     until(lambda: "made" in job.stdout(), "two stages are over")
-    until(lambda: all(len(each) > 1 for each in copies(job, "first") + copies(job, "second")), "all has a second copy")
+    until(
+        lambda: all(len(each) > 1 for each in copies(job, "first") + copies(job, "second")),
+        "all has a second copy",
+    )
     job.gate.open(2)
     until(lambda: "discarded" in job.stdout(), "the discard is in the log")
     until(lambda: not any(copies(job, "first")), "no peer has what was discarded")
@@ -271,7 +304,9 @@ def test_next_leader_does_not_make_again_what_was_discarded(mortal: list[Peer]) 
 
 
 @pytest.mark.long
-def test_lost_file_is_made_again_in_other_bytes_from_files_that_were_discarded(mortal: list[Peer]) -> None:
+def test_lost_file_is_made_again_in_other_bytes_from_files_that_were_discarded(
+    mortal: list[Peer],
+) -> None:
     job = shuffled(mortal)
     for path in copies(job, "second")[1]:
         path.unlink()
@@ -287,7 +322,8 @@ def test_all_holders_of_a_file_die(grid: Grid) -> None:
     victims = [peer for peer in job.peers if peer.home in holders]
     for peer in victims:
         assert peer.process is not None
-        peer.process.send_signal(signal.SIGSTOP)  # or the second would be copied from when the first dies
+        # or the second would be copied from when the first dies
+        peer.process.send_signal(signal.SIGSTOP)
     for peer in victims:
         peer.kill()
     ends_well(job)

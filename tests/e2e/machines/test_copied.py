@@ -22,7 +22,9 @@ def copied(peer: Peer) -> set[str]:
 
 
 @pytest.mark.long
-def test_copy_of_a_machine_leaves_its_jobs_alone_and_becomes_another(grid: Grid, tmp_path: Path) -> None:
+def test_copy_of_a_machine_leaves_its_jobs_alone_and_becomes_another(
+    grid: Grid, tmp_path: Path
+) -> None:
     peers = grow(grid, 3)
     first, original, _ = peers
     job = submit(original, peers, steady(COUNT))
@@ -39,5 +41,8 @@ def test_copy_of_a_machine_leaves_its_jobs_alone_and_becomes_another(grid: Grid,
     assert job.leader() is original
     copy.start("--new-identity")
     assert copy.id != original.id
-    until(lambda: len([row for row in ask(first, "status")["peers"] if row["state"] == "alive"]) == 4, "it is a member")
+    until(
+        lambda: len([row for row in ask(first, "status")["peers"] if row["state"] == "alive"]) == 4,
+        "it is a member",
+    )
     job.ends(printed(COUNT), COUNT)

@@ -17,7 +17,9 @@ ANYWHERE = "0.0.0.0:4743"
 
 
 @pytest.mark.parametrize("multicast", [True, False])
-def test_all_have_new_addresses_after_a_power_cut(cables: Cables, tmp_path: Path, multicast: bool) -> None:
+def test_all_have_new_addresses_after_a_power_cut(
+    cables: Cables, tmp_path: Path, multicast: bool
+) -> None:
     with Grid(tmp_path) as grid:
         peers = [cables.plug(grid.home(), 0, listen=ANYWHERE)]
         peers += [cables.plug(grid.home(), i, peers[0].invite, listen=ANYWHERE) for i in (1, 2)]

@@ -1,4 +1,6 @@
-"""Peers come, go, and see each other; invites and homes that can't be used; strangers at both ports."""
+"""Peers come, go, and see each other; invites and homes that can't be used; strangers at both
+ports.
+"""
 
 from __future__ import annotations
 
@@ -75,7 +77,10 @@ def test_others_say_that_a_machine_left(grid: Grid) -> None:
     until(lambda: len(alive(first)) == 2, "the first sees the second")
     second.end(lambda process: second("leave"))
     name = second.home.name
-    until(lambda: f"{name} has left" in [item["text"] for item in first.status()["news"]], "it is told")
+    until(
+        lambda: f"{name} has left" in [item["text"] for item in first.status()["news"]],
+        "it is told",
+    )
     assert next(row["left"] for row in first.status()["peers"] if row["id"] == second.id)
 
 
@@ -103,7 +108,8 @@ def test_grid_that_was_down_finds_itself_again(grid: Grid) -> None:
     (peers[1].home / "workspaces" / "ab" / "code").mkdir(parents=True)  # killed while it helped
     for peer in peers:
         peer.start()
-    assert [peer.address for peer in peers] == addresses  # port 0 means a free one, the same each time
+    # port 0 means a free one, the same each time
+    assert [peer.address for peer in peers] == addresses
     until(lambda: all(len(alive(peer)) == 2 for peer in peers), "both are back")
     assert not (peers[1].home / "workspaces" / "ab").exists()
     assert "damaged" not in peers[1].log.read_text()
@@ -115,16 +121,29 @@ def test_grid_that_was_down_finds_itself_again(grid: Grid) -> None:
         (lambda invite: "grid1", "cut short"),
         (lambda invite: "hello", "not an invite"),
         (lambda invite: invite[:-9], "cut short"),
-        (lambda invite: invite[:40] + ("b" if invite[40] != "b" else "c") + invite[41:], "wrong character"),
+        (
+            lambda invite: invite[:40] + ("b" if invite[40] != "b" else "c") + invite[41:],
+            "wrong character",
+        ),
         (lambda invite: "grid9" + invite[5:], "version"),
         (lambda invite: invite + "aaaaaaa", ""),
         (lambda invite: "", ""),
     ],
-    ids=["only the prefix", "another word", "truncated", "one letter wrong", "a later version", "too long", "empty"],
+    ids=[
+        "only the prefix",
+        "another word",
+        "truncated",
+        "one letter wrong",
+        "a later version",
+        "too long",
+        "empty",
+    ],
 )
 def test_malformed_invite(three: list[Peer], grid: Grid, spoil: object, words: str) -> None:
     assert callable(spoil)
-    line = fails(grid.home(), "join", "--listen", "127.0.0.1:0", spoil(three[0].ready["invite"]), status=2)
+    line = fails(
+        grid.home(), "join", "--listen", "127.0.0.1:0", spoil(three[0].ready["invite"]), status=2
+    )
     assert "invite" in line
     assert words in line
 
@@ -160,7 +179,9 @@ def test_roles_bound_what_a_member_may_do(three: list[Peer], grid: Grid) -> None
     worker.script("print('never')")
     assert "invite" in fails(worker, "submit", "job.py", status=125)
     assert "may not invite" in fails(worker, "invite", status=1)
-    submitter = grid.home().start(three[0]("invite", "--role", "submitter", "--json").json["invite"])
+    submitter = grid.home().start(
+        three[0]("invite", "--role", "submitter", "--json").json["invite"]
+    )
     assert submitter.job("print('mine')").out == "mine\n"
     for peer in (worker, submitter):
         assert peer("leave").status == 0
@@ -281,7 +302,9 @@ def test_version_and_help_need_no_peer(grid: Grid) -> None:
     assert home("submit", "--help").status == 0
     assert home("--version").status == 0
     assert home("nonsense").status == 2
-    done = subprocess.run([*PROGRAM], capture_output=True, text=True, check=False, env=home.environment(), timeout=30)
+    done = subprocess.run(
+        [*PROGRAM], capture_output=True, text=True, check=False, env=home.environment(), timeout=30
+    )
     assert "Traceback" not in done.stderr
 
 

@@ -1,4 +1,6 @@
-"""Jobs run only where they may, survive all the same, and keep their `--env` values to those who run them."""
+"""Jobs run only where they may, survive all the same, and keep their `--env` values to those who
+run them.
+"""
 
 from __future__ import annotations
 
@@ -34,14 +36,18 @@ for number in (0, 1):
 
 
 def reasons(peer: Peer, job: str) -> set[str]:
-    return {reason["code"] for reason in (jobs.ask(peer, "explain", job=job) or {}).get("reasons", ())}
+    return {
+        reason["code"] for reason in (jobs.ask(peer, "explain", job=job) or {}).get("reasons", ())
+    }
 
 
 def shown(peer: Peer, job: str, key: str) -> list[str] | str:
     return (jobs.ask(peer, "show", job=job) or {}).get(key) or ""
 
 
-def test_without_a_sandbox_only_trusted_jobs_run_also_after_a_takeover(grid: Grid, tmp_path: Path) -> None:
+def test_without_a_sandbox_only_trusted_jobs_run_also_after_a_takeover(
+    grid: Grid, tmp_path: Path
+) -> None:
     desk, bare, gate = grid.home("desk").start(), grid.home("bare"), Gate(tmp_path / "gate")
     bare.wrapper, bare.trusts_all = ["env", "GRID_SANDBOX=off"], False
     assert "only its own jobs" in bare.start(desk.invite).ready["warning"]
@@ -58,15 +64,23 @@ def test_without_a_sandbox_only_trusted_jobs_run_also_after_a_takeover(grid: Gri
     assert "no-trust" in reasons(bare, job)
     assert not gate.seen(bare.id)
 
-    assert bare("trust", "--json", desk.id[:16]).json["trusted"] == [{"id": desk.id, "name": "desk"}]
-    until(lambda: gate.seen(bare.id) and bare.id in shown(desk, job, "replicas"), "it helps, and keeps the job")
+    assert bare("trust", "--json", desk.id[:16]).json["trusted"] == [
+        {"id": desk.id, "name": "desk"}
+    ]
+    until(
+        lambda: gate.seen(bare.id) and bare.id in shown(desk, job, "replicas"),
+        "it helps, and keeps the job",
+    )
     until(lambda: not shown(desk, job, "uncopied_bytes"), "it has the job's files")
     assert bare("trust", "--drop", "desk").status == 0
     until(lambda: not bare.status()["peers"][0]["slots"]["busy"], "its tasks are ended")
     (tmp_path / f"gate.{bare.id}").unlink()
     assert desk("leave").status == 0
     gate.open()
-    until(lambda: reasons(bare, job) == {"no-leader", "no-trust"}, "it leads the log, but runs nothing")
+    until(
+        lambda: reasons(bare, job) == {"no-leader", "no-trust"},
+        "it leads the log, but runs nothing",
+    )
     assert not gate.seen(bare.id)
     desk.start()
     runs(bare("result", job), "20\n")
@@ -80,19 +94,39 @@ def test_a_job_that_asks_for_the_network_runs_only_where_that_is_allowed(grid: G
     assert "--allow-network" in refused.error
     server = grid.join(laptop, "--allow-network")
     jobs.see_each_other([laptop, server])
-    runs(laptop.job(f"import grid\nprint(grid.context().peer)\n{WHERE}", "--network", "--replicas", "1"), f"{server.id}\n" * 2)
-    command = [sys.executable, laptop.script(f"import grid\n{NO_PACKAGES}grid.connect(network=True)\n{WHERE}")]
-    out = subprocess.check_output(command, env=laptop.environment(), cwd=laptop.folder, timeout=PATIENCE_S, text=True)
+    runs(
+        laptop.job(
+            f"import grid\nprint(grid.context().peer)\n{WHERE}", "--network", "--replicas", "1"
+        ),
+        f"{server.id}\n" * 2,
+    )
+    command = [
+        sys.executable,
+        laptop.script(f"import grid\n{NO_PACKAGES}grid.connect(network=True)\n{WHERE}"),
+    ]
+    out = subprocess.check_output(
+        command, env=laptop.environment(), cwd=laptop.folder, timeout=PATIENCE_S, text=True
+    )
     assert out == f"{server.id}\n"
 
 
-def test_env_values_are_on_no_disk_and_outlive_all_who_first_had_them(grid: Grid, tmp_path: Path) -> None:
+def test_env_values_are_on_no_disk_and_outlive_all_who_first_had_them(
+    grid: Grid, tmp_path: Path
+) -> None:
     desk, gate = grid.found(), Gate(tmp_path / "gate")
     guest = grid.home().start(desk("invite", "--role", "submitter", "--json").json["invite"])
-    job = desk.detached(GATE + USES_TOKEN, *gate.options, "--env", f"TOKEN={TOKEN}", "--alone-after", "1s")
+    job = desk.detached(
+        GATE + USES_TOKEN, *gate.options, "--env", f"TOKEN={TOKEN}", "--alone-after", "1s"
+    )
     late = grid.join(desk)
-    until(lambda: gate.seen(late.id) and late.id in shown(desk, job, "replicas"), "a newcomer helps, and keeps the job")
-    until(lambda: not shown(desk, job, "uncopied_bytes") and desk("logs", job).out, "results are in the log")
+    until(
+        lambda: gate.seen(late.id) and late.id in shown(desk, job, "replicas"),
+        "a newcomer helps, and keeps the job",
+    )
+    until(
+        lambda: not shown(desk, job, "uncopied_bytes") and desk("logs", job).out,
+        "results are in the log",
+    )
     assert guest.id not in shown(desk, job, "replicas")
     assert "sesame" not in guest("show", "--json", job).out
     for path in (path for peer in grid.peers for path in (peer.log, *peer.home.glob("**/*"))):

@@ -1,4 +1,6 @@
-"""Real peers that take themselves for other releases are named in status, explain, doctor and the log."""
+"""Real peers that take themselves for other releases are named in status, explain, doctor and the
+log.
+"""
 
 from __future__ import annotations
 
@@ -28,14 +30,24 @@ def pretend(peer: Peer, version: str, features: tuple[str, ...] = (), protocol: 
 
 def notes(peer: Peer) -> list[str]:
     """Return what `grid doctor`, which must succeed, says of updates."""
-    return [check["text"] for check in peer("doctor", "--json").json["checks"] if check["name"] == "update"]
+    return [
+        check["text"]
+        for check in peer("doctor", "--json").json["checks"]
+        if check["name"] == "update"
+    ]
 
 
 def test_an_older_machine_is_named_on_both_machines(grid: Grid):
     desk = grid.home("desk").start()
     job = desk.detached("print(1)")
     lap = pretend(grid.home("lap"), "0.1.0").start(desk.invite, slots=1)
-    until(lambda: all(row["features"] is not None for row in lap.status()["peers"]) and lap.status()["updates"], "they connect")
+    until(
+        lambda: (
+            all(row["features"] is not None for row in lap.status()["peers"])
+            and lap.status()["updates"]
+        ),
+        "they connect",
+    )
     (text,) = notes(desk)
     assert text.startswith("lap should be updated: it runs peergrid 0.1.0 and can't prepare")
     assert text in desk("explain", job).out
@@ -60,5 +72,8 @@ def test_machines_that_cannot_talk_name_each_other_until_they_can(grid: Grid):
     lap.stop()
     lap.wrapper = []
     lap.start()
-    until(lambda: [row["state"] for row in desk.status()["peers"]] == ["alive", "alive"], "they talk again")
+    until(
+        lambda: [row["state"] for row in desk.status()["peers"]] == ["alive", "alive"],
+        "they talk again",
+    )
     assert desk.status()["updates"] == []

@@ -13,7 +13,10 @@ from tests.e2e.gates import GATE, Gate
 from tests.e2e.grids import PROGRAM, Grid, runs, tree, until
 
 pytestmark = [pytest.mark.real, pytest.mark.long]
-JOB = GATE + "import grid\nprint(sum(grid.map(abs, range(50))), flush=True)\ngate()\nprint(sum(grid.map(abs, range(10))))"
+JOB = (
+    GATE
+    + "import grid\nprint(sum(grid.map(abs, range(50))), flush=True)\ngate()\nprint(sum(grid.map(abs, range(10))))"
+)
 
 
 def test_revoked_leader_loses_its_own_job_and_others_finish(grid: Grid, tmp_path: Path) -> None:
@@ -27,7 +30,10 @@ def test_revoked_leader_loses_its_own_job_and_others_finish(grid: Grid, tmp_path
     until(lambda: any(gate.seen(peer.id) for peer in admins), "another one leads")
     good, bad = sorted(admins, key=lambda peer: gate.seen(peer.id))
     founder.start()
-    until(lambda: [row["state"] for row in bad.status()["peers"]] == ["alive"] * 3, "the founder is back")
+    until(
+        lambda: [row["state"] for row in bad.status()["peers"]] == ["alive"] * 3,
+        "the founder is back",
+    )
     own = bad.detached(JOB, *Gate(tmp_path / "never").options)
 
     bad.end(lambda process: good("revoke", "--json", bad.home.name).json)
@@ -59,11 +65,20 @@ def test_job_does_not_wait_for_a_revoked_replica(grid: Grid, tmp_path: Path) -> 
 
 def test_secrets_are_in_no_arguments_log_or_readable_file(grid: Grid) -> None:
     founder, other = grid.home(), grid.home()
-    line = founder.begin("join", "--listen", "127.0.0.1:0").lines_until("stdout", "grid join").strip()
+    line = (
+        founder.begin("join", "--listen", "127.0.0.1:0").lines_until("stdout", "grid join").strip()
+    )
     word = line.partition("<<<")[2]
     typed = f'program=("$@"); grid() {{ "${{program[@]}}" "$@"; }}; {line} -d --listen 127.0.0.1:0'
     shell = ["bash", "-s", "--", *PROGRAM]
-    pasted = subprocess.run(shell, input=typed, env=other.environment(), text=True, capture_output=True, timeout=PATIENCE_S)
+    pasted = subprocess.run(
+        shell,
+        input=typed,
+        env=other.environment(),
+        text=True,
+        capture_output=True,
+        timeout=PATIENCE_S,
+    )
     assert pasted.returncode == 0, pasted.stderr
     grid.orphans += (processes := tree(int((other.home / "lock").read_text())))
     for name in ("cmdline", "environ"):
@@ -78,11 +93,26 @@ def test_secrets_are_in_no_arguments_log_or_readable_file(grid: Grid) -> None:
     assert other.start("--debug")("invite", "--role", "admin").status == 0
 
     words = [word, pasted.stdout.partition("<<<")[2].strip(), other.ready["invite"]]
-    seeds = [*(Invite.decode(each).seed[:16] for each in words), *((peer.home / "identity").read_bytes() for peer in grid.peers)]
-    secrets = [*seeds, *(text.encode() for text in (*words, *map(bytes.hex, seeds), *map(repr, seeds)))]
-    files = [path for peer in grid.peers for path in peer.home.glob("[!.]*") if path.is_file() and "contacts" not in path.name]
+    seeds = [
+        *(Invite.decode(each).seed[:16] for each in words),
+        *((peer.home / "identity").read_bytes() for peer in grid.peers),
+    ]
+    secrets = [
+        *seeds,
+        *(text.encode() for text in (*words, *map(bytes.hex, seeds), *map(repr, seeds))),
+    ]
+    files = [
+        path
+        for peer in grid.peers
+        for path in peer.home.glob("[!.]*")
+        if path.is_file() and "contacts" not in path.name
+    ]
     assert [path for path in (key, *files) if path.stat().st_mode & 0o077] == []
-    leaks = [path.name for path in (*files, other.log) if any(secret in path.read_bytes() for secret in secrets)]
+    leaks = [
+        path.name
+        for path in (*files, other.log)
+        if any(secret in path.read_bytes() for secret in secrets)
+    ]
     assert leaks == ["identity"] * 2
 
 
@@ -93,6 +123,8 @@ def test_member_that_pastes_another_invite_is_told_how_to_take_its_role(grid: Gr
     second = grid.home().start(old)
     for invite in (old, new):
         second.stop()
-        assert ("keeps its role (worker)" in second.start(invite).log.read_text()) == (invite == new)
+        assert ("keeps its role (worker)" in second.start(invite).log.read_text()) == (
+            invite == new
+        )
     second.stop()
     assert second.start("--new-identity", new).job("print(1)").out == "1\n"

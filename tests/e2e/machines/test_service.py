@@ -40,7 +40,9 @@ def test_service_is_installed_and_removed(grid: Grid, tmp_path: Path) -> None:
     }
     first, home = grid.found(), grid.home("with $pace %h")
     invite = first.invite
-    done = home("join", "--service", "--listen", "127.0.0.1:0", "--slots", "1", invite, **environment)
+    done = home(
+        "join", "--service", "--listen", "127.0.0.1:0", "--slots", "1", invite, **environment
+    )
     pid = int((home.home / "lock").read_text())
     try:
         assert done.status == 0, done.err
@@ -48,10 +50,15 @@ def test_service_is_installed_and_removed(grid: Grid, tmp_path: Path) -> None:
         assert "sudo loginctl enable-linger" in done.err
         (unit,) = (tmp_path / "config/systemd/user").iterdir()
         until(lambda: len(first.status()["peers"]) == 2, "it has joined")
-        grid.home().start(done.out.partition("<<<")[2].strip())  # its service makes no new invite: it would be in the journal
+        # its service makes no new invite: it would be in the journal
+        grid.home().start(done.out.partition("<<<")[2].strip())
         assert "grid1" not in unit.read_text() + journal.read_text()
         if shutil.which("systemd-analyze"):
-            subprocess.run(["systemd-analyze", "verify", unit], check=True, env=os.environ | {"SYSTEMD_LOG_LEVEL": "err"})
+            subprocess.run(
+                ["systemd-analyze", "verify", unit],
+                check=True,
+                env=os.environ | {"SYSTEMD_LOG_LEVEL": "err"},
+            )
         done = home("leave", **environment)
         assert done.status == 0, done.err
         assert "grid join --service" in done.err

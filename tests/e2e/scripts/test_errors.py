@@ -1,4 +1,6 @@
-"""What a script's user reads when a task fails: what plain Python would have printed, under `python job.py` and `grid submit`."""
+"""What a script's user reads when a task fails: what plain Python would have printed, under `python
+job.py` and `grid submit`.
+"""
 
 from __future__ import annotations
 
@@ -64,7 +66,14 @@ ENDS = {
 def plain(folder: Path, script: str) -> Done:
     """What plain Python makes of it, with its own `map`."""
     (folder / "plain.py").write_text(script)
-    done = subprocess.run([sys.executable, "plain.py"], cwd=folder, capture_output=True, text=True, timeout=60, check=False)
+    done = subprocess.run(
+        [sys.executable, "plain.py"],
+        cwd=folder,
+        capture_output=True,
+        text=True,
+        timeout=60,
+        check=False,
+    )
     return Done(done.returncode, done.stdout, done.stderr.replace("plain.py", "job.py"))
 
 
@@ -78,7 +87,9 @@ def lines(text: str, folder: Path) -> list[str]:
 
 
 @pytest.mark.parametrize("end", ENDS)
-def test_errors_read_as_in_plain_python(run: Run, three: list[Peer], tmp_path: Path, end: str) -> None:
+def test_errors_read_as_in_plain_python(
+    run: Run, three: list[Peer], tmp_path: Path, end: str
+) -> None:
     script = TOLD + ENDS[end] + "\n"
     for folder in (tmp_path, three[0].folder):
         (folder / "helper.py").write_text(HELPER)

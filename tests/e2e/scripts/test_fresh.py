@@ -1,4 +1,6 @@
-"""A call sees things as they are when it is made, whatever was changed before and is changed after."""
+"""A call sees things as they are when it is made, whatever was changed before and is changed
+after.
+"""
 
 from __future__ import annotations
 

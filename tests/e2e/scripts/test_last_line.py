@@ -1,4 +1,6 @@
-"""What a script and its tasks still have under way is done, however they wait for it: under `python job.py` and `grid submit`."""
+"""What a script and its tasks still have under way is done, however they wait for it: under `python
+job.py` and `grid submit`.
+"""
 
 from __future__ import annotations
 
@@ -133,7 +135,9 @@ def test_tasks_that_wait_for_their_own_calls_in_ways_of_their_own(run: Run) -> N
 
 
 def test_file_that_the_script_leaves_open_is_written(run: Run, three: list[Peer]) -> None:
-    done = run("import grid\nout = open('unclosed.txt', 'w')\ndef same(x): return x\nprint(*grid.map(same, [1, 2]), file=out)")
+    done = run(
+        "import grid\nout = open('unclosed.txt', 'w')\ndef same(x): return x\nprint(*grid.map(same, [1, 2]), file=out)"
+    )
     assert (three[0].folder / "unclosed.txt").read_text() == "1 2\n", done.err
 
 
@@ -163,4 +167,6 @@ def note(x):
 note(grid.submit(lambda: 7).result())
 """
     done = run(script)
-    assert [(three[0].folder / f"of_{name}.txt").read_text() for name in ("function", "module")] == ["7\n"] * 2, done.err
+    assert [
+        (three[0].folder / f"of_{name}.txt").read_text() for name in ("function", "module")
+    ] == ["7\n"] * 2, done.err

@@ -10,8 +10,12 @@ from tests.api.test_embedded import run
 
 pytestmark = [pytest.mark.real, pytest.mark.long]
 
-BOTH_WAYS = pytest.mark.parametrize("start", ["", "grid.submit(int).result()"], ids=["inherited", "sent"])
-"""Workers inherit what is set before the first call. The rest is sent, as all is under `grid submit`."""
+BOTH_WAYS = pytest.mark.parametrize(
+    "start", ["", "grid.submit(int).result()"], ids=["inherited", "sent"]
+)
+"""Workers inherit what is set before the first call. The rest is sent, as all is under `grid
+submit`.
+"""
 
 
 def script(folder: Path, start: str, text: str, **libraries: str) -> tuple[str, str]:
@@ -45,7 +49,9 @@ print(*grid.submit(lambda: (early.BACKEND, len(logging.getLogger(chatty.__name__
 
 
 @BOTH_WAYS
-def test_libraries_are_imported_with_the_scripts_variables_and_set_nothing_up_twice(tmp_path: Path, start: str) -> None:
+def test_libraries_are_imported_with_the_scripts_variables_and_set_nothing_up_twice(
+    tmp_path: Path, start: str
+) -> None:
     assert script(tmp_path, start, IMPORTS, early=EARLY, chatty=CHATTY) == ("chosen 1 ignore\n", "")
 
 
@@ -103,7 +109,9 @@ except TypeError as error:
 FORMULAS = "import sys\ndef fit(text): return eval(text[4:], sys._getframe(1).f_globals)"
 
 
-def test_functions_may_use_abstract_classes_and_formulas_and_are_told_of_open_files(tmp_path: Path) -> None:
+def test_functions_may_use_abstract_classes_and_formulas_and_are_told_of_open_files(
+    tmp_path: Path,
+) -> None:
     assert script(tmp_path, "", CAPTURED, formulas=FORMULAS)[0] == "3\n2.0\nTrue\n"
 
 

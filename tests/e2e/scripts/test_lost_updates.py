@@ -1,4 +1,6 @@
-"""Tasks that change the script's own data: an error where the script looks at it later, and none where nobody does."""
+"""Tasks that change the script's own data: an error where the script looks at it later, and none
+where nobody does.
+"""
 
 from __future__ import annotations
 
@@ -308,7 +310,9 @@ def test_changes_by_less_direct_ways_are_errors_too(run: Run) -> None:
 
 
 @pytest.mark.long
-def test_a_script_whose_own_module_makes_the_calls_is_told_as_well(run: Run, three: list[Peer]) -> None:
+def test_a_script_whose_own_module_makes_the_calls_is_told_as_well(
+    run: Run, three: list[Peer]
+) -> None:
     (three[0].folder / "survey.py").write_text("""
 import grid
 done = 0
@@ -327,7 +331,9 @@ def main():
 def test_changes_that_nobody_looks_at_are_none(run: Run) -> None:
     line = "[0, 4, 8, 12, 16] 4 {'rate': 2} corpus 2\n"
     done = run(HARMLESS)
-    jobs = "6 1\n1 of 2 a{}\n2 of 2 b{}\n[{'name': 'a', 'done': True}, {'name': 'b', 'done': True}]\n"
+    jobs = (
+        "6 1\n1 of 2 a{}\n2 of 2 b{}\n[{'name': 'a', 'done': True}, {'name': 'b', 'done': True}]\n"
+    )
     jobs += "[5, 18] [2, 4]\n[0, 1, 2]\n('a', 2) ('b', 8) 1 True\n"
     assert done.out == f"{{}} None bytearray({bytes(8)}) {{'rate': 2}}\n{jobs}{line * 2}", done.err
 

@@ -83,7 +83,11 @@ print(len(home))
 
 
 def test_modules_are_as_the_script_has_them(run: Run, three: list[Peer]) -> None:
-    for name, text in (("settings", SETTINGS), ("reader", READER), ("version", "def number():\n    return 'first'\n")):
+    for name, text in (
+        ("settings", SETTINGS),
+        ("reader", READER),
+        ("version", "def number():\n    return 'first'\n"),
+    ):
         (three[0].folder / f"{name}.py").write_text(text)
     done = run(CHANGES)
     assert (done.out, done.status) == ("20\n", 0), done.err

@@ -1,4 +1,6 @@
-"""Text that is not valid UTF-8 (names from old archives, say) in all that a script gets, sends, shows and leaves."""
+"""Text that is not valid UTF-8 (names from old archives, say) in all that a script gets, sends,
+shows and leaves.
+"""
 
 from __future__ import annotations
 
@@ -48,8 +50,17 @@ def outcome(command: list[str], peer: Peer, folder: Path) -> tuple[int, bytes, b
     folder.mkdir()
     (folder / "job.py").write_text(SCRIPT)
     environment = {**peer.environment(LC_ALL="C.UTF-8"), "ODD": os.fsdecode(ODD)}
-    done = subprocess.run([*command, "job.py", ODD], cwd=folder, env=environment, capture_output=True, timeout=60, check=False)
-    error = next((line for line in done.stderr.splitlines() if line.startswith(b"ValueError")), done.stderr)
+    done = subprocess.run(
+        [*command, "job.py", ODD],
+        cwd=folder,
+        env=environment,
+        capture_output=True,
+        timeout=60,
+        check=False,
+    )
+    error = next(
+        (line for line in done.stderr.splitlines() if line.startswith(b"ValueError")), done.stderr
+    )
     left = sorted(
         os.path.relpath(os.path.join(root, name), os.fsencode(folder))
         for root, _, names in os.walk(os.fsencode(folder))
@@ -59,12 +70,24 @@ def outcome(command: list[str], peer: Peer, folder: Path) -> tuple[int, bytes, b
 
 
 def test_odd_text_goes_all_the_way(three: list[Peer], tmp_path: Path) -> None:
-    ways = {"python": [sys.executable], "submit": [*PROGRAM, "submit", "--env", "ODD", "--name", os.fsdecode(ODD)]}
+    ways = {
+        "python": [sys.executable],
+        "submit": [*PROGRAM, "submit", "--env", "ODD", "--name", os.fsdecode(ODD)],
+    }
     found = {way: outcome(command, three[0], tmp_path / way) for way, command in ways.items()}
     text = repr(os.fsdecode(ODD))
-    shown = b"task of " + ODD + f"\ntask of plain\n[(b'caf\\xe9', {text}), (b'plain', 'plain')]\n".encode()
+    shown = (
+        b"task of "
+        + ODD
+        + f"\ntask of plain\n[(b'caf\\xe9', {text}), (b'plain', 'plain')]\n".encode()
+    )
     expected = ODD + f" [{text}] {text}\n".encode() + shown + b"'caf\\udce9\\ud83d'\n"
-    assert found["python"] == (1, expected, b"ValueError: caf\\udce9", [b"output/" + ODD + b"/" + ODD])
+    assert found["python"] == (
+        1,
+        expected,
+        b"ValueError: caf\\udce9",
+        [b"output/" + ODD + b"/" + ODD],
+    )
     assert found["submit"] == found["python"]
     assert three[1]("jobs").status == 0
     assert os.fsdecode(ODD) in [job["name"] for job in three[1]("jobs", "--json").json["jobs"]]

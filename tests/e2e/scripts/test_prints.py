@@ -1,4 +1,6 @@
-"""What tasks print is in the script's stdout, where plain calls in their place would have put it."""
+"""What tasks print is in the script's stdout, where plain calls in their place would have put
+it.
+"""
 
 from __future__ import annotations
 
@@ -62,7 +64,9 @@ print(len(list(grid.map(lambda n: print("x" * n), [300_000]))), flush=True)
 
 def test_stdout_is_that_of_plain_calls(run: Run, tmp_path: Path) -> None:
     (tmp_path / "plain.py").write_text(WAYS.replace("grid.map", "map"))
-    plain = subprocess.run([sys.executable, "-u", tmp_path / "plain.py"], stdout=subprocess.PIPE, check=True).stdout
+    plain = subprocess.run(
+        [sys.executable, "-u", tmp_path / "plain.py"], stdout=subprocess.PIPE, check=True
+    ).stdout
     done = run("import grid\n" + WAYS)
     assert done.status == 0, done.err
     assert os.fsencode(done.out) == plain
@@ -91,14 +95,19 @@ print("last line")
 
 def test_prints_of_calls_come_when_they_are_asked_for_or_at_the_end(run: Run) -> None:
     asked = ["task 3", "error ValueError(3)", "task 1", "task 20", "task 21", "last line"]
-    runs(run(SUBMITS), "".join(f"{line}\n" for line in (*asked, *(f"task {x}" for x in (0, 2, 4, 10, 11)))))
+    runs(
+        run(SUBMITS),
+        "".join(f"{line}\n" for line in (*asked, *(f"task {x}" for x in (0, 2, 4, 10, 11)))),
+    )
 
 
 @pytest.mark.long
 def test_detached_job_has_the_prints_of_its_tasks(three: list[Peer]) -> None:
     job = three[0].detached(SUBMITS)
     assert three[1]("wait", job).status == 0
-    assert three[2]("result", job).out.endswith("last line\ntask 0\ntask 2\ntask 4\ntask 10\ntask 11\n")
+    assert three[2]("result", job).out.endswith(
+        "last line\ntask 0\ntask 2\ntask 4\ntask 10\ntask 11\n"
+    )
     assert three[1]("logs", job, "--task", "0:2").out == "task 2\n"
 
 

@@ -1,4 +1,6 @@
-"""The process that a task finds itself in: as its script set it up by the time of the call, whatever ran there before."""
+"""The process that a task finds itself in: as its script set it up by the time of the call,
+whatever ran there before.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""What can't be submitted, how scripts end, and what a script gets from its command line and leaves behind."""
+"""What can't be submitted, how scripts end, and what a script gets from its command line and leaves
+behind.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +19,8 @@ def peer(one: Peer) -> Peer:
     return one
 
 
-# ---- scripts that can't be submitted: told before anything is sent ----------------------------------------------------
+# ---- scripts that can't be submitted: told before anything is sent
+# ----------------------------------------------------
 
 
 def refused(peer: Peer, *words: str) -> str:
@@ -58,7 +61,14 @@ def test_file_pattern_without_files(peer: Peer) -> None:
 
 def test_options_that_make_no_sense(peer: Peer) -> None:
     script = peer.script("print(1)")
-    for line in ("--retries -1", "--timeout soon", "--memory lots", "--env =x", "--nonsense", "--local 2 -d"):
+    for line in (
+        "--retries -1",
+        "--timeout soon",
+        "--memory lots",
+        "--env =x",
+        "--nonsense",
+        "--local 2 -d",
+    ):
         done = peer("submit", *line.split(), script)
         assert done.status == 2, done
         assert done.out == ""
@@ -82,7 +92,9 @@ def test_own_modules_called_like_ours_are_fine(peer: Peer) -> None:
     folder.mkdir(exist_ok=True)
     (folder / "dht.py").write_text("def twice(x): return 2 * x\n")
     (folder / "cli.py").write_text("BASE = 5\n")
-    (folder / "job.py").write_text("import grid, dht, cli\nprint(sum(grid.map(dht.twice, range(cli.BASE))))\n")
+    (folder / "job.py").write_text(
+        "import grid, dht, cli\nprint(sum(grid.map(dht.twice, range(cli.BASE))))\n"
+    )
     runs(peer("submit", "own/job.py"), "20\n")
 
 
@@ -91,14 +103,20 @@ def test_local_package_travels(peer: Peer) -> None:
     folder.mkdir(parents=True, exist_ok=True)
     (folder / "__init__.py").write_text("from .deep import cube\n")
     (folder / "deep.py").write_text("def cube(x):\n    return x ** 3\n")
-    (folder.parent / "job.py").write_text("import grid\nfrom helpers import cube\nprint(sum(grid.map(cube, range(10))))\n")
+    (folder.parent / "job.py").write_text(
+        "import grid\nfrom helpers import cube\nprint(sum(grid.map(cube, range(10))))\n"
+    )
     runs(peer("submit", "pkg/job.py"), "2025\n")
 
 
 @pytest.mark.parametrize(
     ("name", "source", "out"),
     [
-        ("with space ünï.py", b"import sys; print(sys.argv[0].rpartition('/')[2])", "with space ünï.py\n"),
+        (
+            "with space ünï.py",
+            b"import sys; print(sys.argv[0].rpartition('/')[2])",
+            "with space ünï.py\n",
+        ),
         ("bom.py", b"\xef\xbb\xbfprint(1)\r\nprint(2)\r\n", "1\n2\n"),
         ("latin.py", b"# -*- coding: latin-1 -*-\nprint('\xe9')\n", "é\n"),
         ("no-extension", b"#!/usr/bin/env python3\nprint(__name__)\n", "__main__\n"),
@@ -109,7 +127,8 @@ def test_names_and_encodings_of_scripts(peer: Peer, name: str, source: bytes, ou
     runs(peer("submit", name), out)
 
 
-# ---- how scripts end ---------------------------------------------------------------------------------------------------
+# ---- how scripts end
+# ---------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -118,8 +137,16 @@ def test_names_and_encodings_of_scripts(peer: Peer, name: str, source: bytes, ou
         ("import sys; print('out'); sys.exit(3)", 3, ""),
         ("import sys; print('out'); sys.exit('no luck')", 1, "no luck"),
         ("print('out'); raise ValueError('mine')", 1, "ValueError: mine"),
-        ("import os, signal, sys; print('out'); sys.stdout.flush(); os.kill(os.getpid(), signal.SIGTERM)", 143, "SIGTERM"),
-        ("import os, signal, sys; print('out'); sys.stdout.flush(); os.kill(os.getpid(), signal.SIGKILL)", 137, "SIGKILL"),
+        (
+            "import os, signal, sys; print('out'); sys.stdout.flush(); os.kill(os.getpid(), signal.SIGTERM)",
+            143,
+            "SIGTERM",
+        ),
+        (
+            "import os, signal, sys; print('out'); sys.stdout.flush(); os.kill(os.getpid(), signal.SIGKILL)",
+            137,
+            "SIGKILL",
+        ),
         ("import os, sys; print('out'); sys.stdout.flush(); os._exit(7)", 7, ""),
         ("import os; print('out', flush=True); os.abort()", 134, "SIGABRT"),
     ],
@@ -137,7 +164,9 @@ def test_exit_status_is_the_scripts(peer: Peer, script: str, status: int, told: 
 
 
 def test_script_that_raises_shows_its_own_traceback_only(peer: Peer) -> None:
-    done = peer.job("import grid\n\ndef work(x):\n    return 1 // x\n\nprint(list(grid.map(work, [2, 1, 0, 5])))\n")
+    done = peer.job(
+        "import grid\n\ndef work(x):\n    return 1 // x\n\nprint(list(grid.map(work, [2, 1, 0, 5])))\n"
+    )
     assert done.status == 1
     assert "ZeroDivisionError" in done.err
     assert "in work" in done.err
@@ -160,19 +189,37 @@ print("end of script")
     assert sum(stage["done"] for stage in shown["stages"]) == 13
 
 
-# ---- what scripts get ----------------------------------------------------------------------------------------------------
+# ---- what scripts get
+# ----------------------------------------------------------------------------------------------------
 
 
 def test_arguments_are_the_scripts_even_where_ours_are_called_alike(peer: Peer) -> None:
     script = peer.script("import sys; print(sys.argv[1:])", "arguments.py")
-    done = peer("submit", "--retries", "1", script, "--retries", "5", "-d", "--json", "--help", "--", "-x", "a b", "ünï")
+    done = peer(
+        "submit",
+        "--retries",
+        "1",
+        script,
+        "--retries",
+        "5",
+        "-d",
+        "--json",
+        "--help",
+        "--",
+        "-x",
+        "a b",
+        "ünï",
+    )
     runs(done, f"{['--retries', '5', '-d', '--json', '--help', '--', '-x', 'a b', 'ünï']}\n")
 
 
 def test_stdin_environment_and_seed(peer: Peer) -> None:
     shows = "import os, sys; print(sys.stdin.read(), os.environ.get('COLOUR'), os.environ.get('SECRET'))"
     script = peer.script(shows, "reads.py")
-    runs(peer("submit", "--stdin", "-", "--env", "COLOUR=blue", script, stdin="given", SECRET="x"), "given blue None\n")
+    runs(
+        peer("submit", "--stdin", "-", "--env", "COLOUR=blue", script, stdin="given", SECRET="x"),
+        "given blue None\n",
+    )
     runs(peer("submit", "--env", "COLOUR", script, COLOUR="red"), " red None\n")
     (peer.folder / "input.txt").write_text("from a file")
     runs(peer("submit", "--stdin", "input.txt", script), "from a file None None\n")
@@ -189,7 +236,10 @@ import grid
 def get(i): return os.environ.get("COLOUR"), os.environ.get("SECRET")
 print(set(grid.map(get, range(9))))
 """
-    runs(peer("submit", "--env", "COLOUR=blue", peer.script(script), SECRET="x"), "{('blue', None)}\n")
+    runs(
+        peer("submit", "--env", "COLOUR=blue", peer.script(script), SECRET="x"),
+        "{('blue', None)}\n",
+    )
 
 
 def test_seed_fixes_the_randomness_of_driver_and_tasks(peer: Peer) -> None:
@@ -265,7 +315,15 @@ open(sys.argv[1] + "/deep/given.txt", "w").write("y")
     def run(*words: str) -> subprocess.CompletedProcess[str]:
         folder, environment = peer.folder / "scripts", peer.environment()
         command = [*PROGRAM, *words]
-        return subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True, timeout=60, check=False)
+        return subprocess.run(
+            command,
+            cwd=folder,
+            env=environment,
+            capture_output=True,
+            text=True,
+            timeout=60,
+            check=False,
+        )
 
     done = run("submit", "job.py", "../results")
     assert done.returncode == 125
@@ -281,7 +339,12 @@ def test_driver_output_is_bytes(peer: Peer) -> None:
     script = "import sys; sys.stdout.buffer.write(bytes(range(256)) * 4000); sys.stderr.write('to stderr\\n')"
     peer.script(script)
     done = subprocess.run(
-        [*PROGRAM, "submit", "job.py"], cwd=peer.folder, env=peer.environment(), capture_output=True, timeout=60, check=False
+        [*PROGRAM, "submit", "job.py"],
+        cwd=peer.folder,
+        env=peer.environment(),
+        capture_output=True,
+        timeout=60,
+        check=False,
     )
     assert done.returncode == 0
     assert done.stdout == bytes(range(256)) * 4000

@@ -1,12 +1,16 @@
-"""Jobs whose peers die, stop and return, seen from outside: what ran, who leads, and what became of it.
+"""Jobs whose peers die, stop and return, seen from outside: what ran, who leads, and what became of
+it.
 
-What is measured. Each task writes a line when it begins and one when it ends into a diary outside the job, with the clock that
-all processes of a machine share: an execution. A task is *finished* at a moment when an execution of it had ended by then,
-reported or not. It ran *again* if another execution began after that moment. An execution that the moment interrupted was not
-finished: it costs nothing here. A death may cost finished tasks that no replica had on record yet, and no others.
+What is measured. Each task writes a line when it begins and one when it ends into a diary outside
+the job, with the clock that all processes of a machine share: an execution. A task is *finished* at
+a moment when an execution of it had ended by then, reported or not. It ran *again* if another
+execution began after that moment. An execution that the moment interrupted was not finished: it
+costs nothing here. A death may cost finished tasks that no replica had on record yet, and no
+others.
 
-Rules: nobody is told of a kill; whoever is asked about a job runs and can answer; every wait is for an observed state. A job goes
-on only as far as the test lets it (`Watched.goes_on`): it is not over before the test is done with it.
+Rules: nobody is told of a kill; whoever is asked about a job runs and can answer; every wait is for
+an observed state. A job goes on only as far as the test lets it (`Watched.goes_on`): it is not over
+before the test is done with it.
 """
 
 from __future__ import annotations
@@ -63,7 +67,9 @@ print("all", total)
 
 
 def steady(count: int, part: int = PART, task_s: float = 0.02) -> str:
-    """A script of `count` tasks that sleep; it waits at a gate before each part, and prints the sum of squares as it grows."""
+    """A script of `count` tasks that sleep; it waits at a gate before each part, and prints the sum
+    of squares as it grows.
+    """
     return NOTE + STEADY.format(count=count, part=part, task_s=task_s)
 
 
@@ -98,9 +104,13 @@ class Diary:
         """All so far, in the order of their clock."""
         if not self.path.exists():
             return []
-        whole = self.path.read_text().rpartition("\n")[0]  # a line that is being written may be seen in part
+        # a line that is being written may be seen in part
+        whole = self.path.read_text().rpartition("\n")[0]
         words = (line.split() for line in whole.splitlines())
-        return sorted((Note(w[0] == "-", w[1], w[2], int(w[3]) / 1e9) for w in words), key=lambda note: note.at_s)
+        return sorted(
+            (Note(w[0] == "-", w[1], w[2], int(w[3]) / 1e9) for w in words),
+            key=lambda note: note.at_s,
+        )
 
     def executions(self) -> Counter[str]:
         """How often each task began."""
@@ -116,16 +126,24 @@ class Diary:
 
     def again(self, at_s: float) -> set[str]:
         """Tasks that had ended by then and began again later."""
-        return self.finished(at_s) & {note.task for note in self.notes() if not note.ended and note.at_s > at_s}
+        return self.finished(at_s) & {
+            note.task for note in self.notes() if not note.ended and note.at_s > at_s
+        }
 
     def pause_s(self, from_s: float, to_s: float) -> float:
-        """The longest time in which no task began anywhere, of those that overlap this interval and were followed by work."""
+        """The longest time in which no task began anywhere, of those that overlap this interval and
+        were followed by work.
+        """
         starts = [note.at_s for note in self.notes() if not note.ended]
-        return max((b - a for a, b in itertools.pairwise(starts) if b > from_s and a < to_s), default=0.0)
+        return max(
+            (b - a for a, b in itertools.pairwise(starts) if b > from_s and a < to_s), default=0.0
+        )
 
 
 def ask(peer: Peer, method: str, **params: Any) -> Any:
-    """What a command would ask of this peer, without starting one: for questions asked again and again. None: no answer."""
+    """What a command would ask of this peer, without starting one: for questions asked again and
+    again. None: no answer.
+    """
     with contextlib.suppress(ControlError, OSError), Client.open(peer.home) as client:
         return client.call(method, **params)
     return None
@@ -161,7 +179,9 @@ def see_each_other(peers: Sequence[Peer]) -> None:
 
 
 def can_come_back(peers: Sequence[Peer]) -> None:
-    """Wait until each has written down whom it knows, as it does now and then: killed before that, it can't find back."""
+    """Wait until each has written down whom it knows, as it does now and then: killed before that,
+    it can't find back.
+    """
     for peer in peers:
         until(lambda peer=peer: (peer.home / "contacts").exists(), "whom it knows is on disk")  # type: ignore[misc]
 
@@ -215,7 +235,10 @@ class Watched:
         """As the first witness has it that has it."""
 
         def look() -> dict[str, Any] | None:
-            return next((shown for peer in self.witnesses if (shown := ask(peer, "show", job=self.id))), None)
+            return next(
+                (shown for peer in self.witnesses if (shown := ask(peer, "show", job=self.id))),
+                None,
+            )
 
         return until(look, f"somebody knows job {self.id[:8]}")
 
@@ -223,7 +246,9 @@ class Watched:
         """Who leads, of the witnesses; all that answer agree."""
 
         def look() -> Peer | None:
-            answers = [shown for peer in self.witnesses if (shown := ask(peer, "show", job=self.id))]
+            answers = [
+                shown for peer in self.witnesses if (shown := ask(peer, "show", job=self.id))
+            ]
             named = {str(shown["leader"]) for shown in answers}
             return next((peer for peer in self.witnesses if named == {peer.id}), None)
 
@@ -243,7 +268,9 @@ class Watched:
         """The driver's stdout and stderr that a witness shows by now."""
         shown = {"stdout": bytearray(), "stderr": bytearray()}
         with Client.open((through or self.witnesses[0]).home) as client:
-            for name, _data, body in client.stream("logs", job=self.id, follow=False, stage=None, index=None):
+            for name, _data, body in client.stream(
+                "logs", job=self.id, follow=False, stage=None, index=None
+            ):
                 shown.get(name, bytearray()).extend(body)
         return shown["stdout"].decode(), shown["stderr"].decode()
 
@@ -257,10 +284,15 @@ class Watched:
         """Let `steady` do so many more parts, and wait until all of that is on record."""
         self.parts += parts
         self.gate.open(self.parts)
-        until(lambda: self.on_record() >= self.parts * PART, f"part {self.parts} of job {self.id[:8]} is on record")
+        until(
+            lambda: self.on_record() >= self.parts * PART,
+            f"part {self.parts} of job {self.id[:8]} is on record",
+        )
 
     def is_amid(self) -> None:
-        """Let `steady` do one more part; returns at some moment while it does (or when it has done it, on a slow machine)."""
+        """Let `steady` do one more part; returns at some moment while it does (or when it has done
+        it, on a slow machine).
+        """
         wanted = self.diary.begun() + random.randint(1, PART)
         self.parts += 1
         self.gate.open(self.parts)
@@ -272,7 +304,9 @@ class Watched:
         return self.losses[-1].at_s
 
     def kill(self, *peers: Peer) -> float:
-        """SIGKILL to these peers alone, at once; all their children must end all the same. Returns when it was."""
+        """SIGKILL to these peers alone, at once; all their children must end all the same. Returns
+        when it was.
+        """
         processes = [peer.process for peer in peers if peer.process is not None]
         trees = [pid for peer in peers for pid in peer.processes()]
         at_s = self.lose()
@@ -288,7 +322,9 @@ class Watched:
         return at_s
 
     def unplug(self, peer: Peer) -> float:
-        """A death that nobody is told of, not even by a connection that ends: what is sent to it is lost. `bury` it later."""
+        """A death that nobody is told of, not even by a connection that ends: what is sent to it is
+        lost. `bury` it later.
+        """
         at_s = self.lose()
         freeze(peer)
         self.mute.append(peer)
@@ -312,21 +348,26 @@ class Watched:
         try:
             yield at_s
         finally:
-            for pid in reversed(pids):  # the peer last: its children's sockets are in order when it looks
+            # the peer last: its children's sockets are in order when it looks
+            for pid in reversed(pids):
                 pid.send(signal.SIGCONT)
             self.mute.remove(peer)
 
     # ---- what must hold ----
 
     def ends(self, out: str, count: int) -> dict[str, Any]:
-        """Let it end: well, with this output, each task counted once, all witnesses of one opinion. Returns what is shown."""
+        """Let it end: well, with this output, each task counted once, all witnesses of one opinion.
+        Returns what is shown.
+        """
         self.gate.open()
         first = self.witnesses[0]
         done = first("result", self.id)
         assert (done.status, done.out) == (0, out), (done, self.logs())
         shown: dict[str, Any] = first.show(self.id)
         assert (shown["state"], shown["exit_code"]) == ("finished", 0)
-        assert [sum(stage[key] for stage in shown["stages"]) for key in ("total", "done", "failed")] == [count, count, 0]
+        assert [
+            sum(stage[key] for stage in shown["stages"]) for key in ("total", "done", "failed")
+        ] == [count, count, 0]
         assert sum(tally["done"] for tally in shown["peers"].values()) == count, shown["peers"]
         for peer in self.witnesses[1:]:
             until(lambda peer=peer: same(peer, shown), f"{peer.home.name} has the same outcome")  # type: ignore[misc]
@@ -342,17 +383,31 @@ class Watched:
         for loss in self.losses:
             again, finished = self.diary.again(loss.at_s), len(self.diary.finished(loss.at_s))
             why = [note for note in self.diary.notes() if note.task in again]
-            assert len(again) <= finished - loss.on_record, (len(again), finished, loss, why, self.logs())
+            assert len(again) <= finished - loss.on_record, (
+                len(again),
+                finished,
+                loss,
+                why,
+                self.logs(),
+            )
 
     def logs(self) -> str:
         """The ends of the peers' logs: for whoever reads a failure."""
-        return "\n".join(f"--- {peer.home.name} {peer.id[:8]}\n{peer.log.read_text()[-1500:]}" for peer in self.peers)
+        return "\n".join(
+            f"--- {peer.home.name} {peer.id[:8]}\n{peer.log.read_text()[-1500:]}"
+            for peer in self.peers
+        )
 
 
 def same(peer: Peer, shown: dict[str, Any]) -> bool:
-    """This peer's account of an ended job agrees with that one in all that is said of its outcome."""
+    """This peer's account of an ended job agrees with that one in all that is said of its
+    outcome.
+    """
     told = ask(peer, "show", job=shown["id"]) or {}
-    return all(told.get(key) == shown[key] for key in ("state", "exit_code", "stages", "recovered", "error"))
+    return all(
+        told.get(key) == shown[key]
+        for key in ("state", "exit_code", "stages", "recovered", "error")
+    )
 
 
 def submit(
@@ -364,9 +419,22 @@ def submit(
     file: str = "job.py",
     arguments: Sequence[str] = (),
 ) -> Watched:
-    """Submit a script that keeps a diary, detached; returns when the command did. gate: as a rule the job's own, closed."""
+    """Submit a script that keeps a diary, detached; returns when the command did. gate: as a rule
+    the job's own, closed.
+    """
     name = os.urandom(4).hex()
-    diary, gate = Diary(through.folder.parent / f"diary-{name}"), gate or Gate(through.folder.parent / f"gate-{name}")
-    done = through("submit", "-d", *diary.options, *gate.options, *options, through.script(script, file), *arguments)
+    diary, gate = (
+        Diary(through.folder.parent / f"diary-{name}"),
+        gate or Gate(through.folder.parent / f"gate-{name}"),
+    )
+    done = through(
+        "submit",
+        "-d",
+        *diary.options,
+        *gate.options,
+        *options,
+        through.script(script, file),
+        *arguments,
+    )
     assert done.status == 0, done.err
     return Watched(done.out.strip(), list(peers), diary, gate)

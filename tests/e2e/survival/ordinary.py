@@ -1,7 +1,7 @@
 """Scripts as people write them, for the scenarios in which their leader dies at half time.
 
-Each prints "half" when the first half of its tasks is done, and waits for a gate; each task keeps the diary. What a script prints
-after that is known, whatever ran where and in which order.
+Each prints "half" when the first half of its tasks is done, and waits for a gate; each task keeps
+the diary. What a script prints after that is known, whatever ran where and in which order.
 """
 
 from __future__ import annotations
@@ -27,6 +27,7 @@ def noted(function):
     return work
 """
 )
+
 
 @dataclass(frozen=True)
 class Script:
@@ -265,7 +266,10 @@ with open("beside.txt", "w") as file:
 print("written")
 """,
         "written\n",
-        files={"output/lines.txt": "".join(f"line {i}\n" for i in range(40)), "beside.txt": "beside"},
+        files={
+            "output/lines.txt": "".join(f"line {i}\n" for i in range(40)),
+            "beside.txt": "beside",
+        },
     ),
     "threads whose tasks leave files": Script(
         """

@@ -1,4 +1,6 @@
-"""A script that resumes from a checkpoint prints and leaves what it would have, and its record stays small."""
+"""A script that resumes from a checkpoint prints and leaves what it would have, and its record
+stays small.
+"""
 
 from __future__ import annotations
 
@@ -152,7 +154,9 @@ def mortal(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Peer]]:
         peers = grow(grid, 3)
         can_come_back(peers)
         yield peers
-        assert not any("Traceback" in peer.log.read_text() for peer in peers), [peer.log.read_text() for peer in peers]
+        assert not any("Traceback" in peer.log.read_text() for peer in peers), [
+            peer.log.read_text() for peer in peers
+        ]
 
 
 def reaches(job: Watched, line: str) -> None:
@@ -174,7 +178,11 @@ def test_script_resumes_after_deaths_and_a_power_cut(mortal: list[Peer]) -> None
         revive(mortal)
     job.ends(wanted.out, sum(stage["done"] for stage in mortal[0].show(calm.id)["stages"]))
     assert job.output()[1] == "".join(f"stderr {step}\n" for step in range(6))
-    before = {"step0", "0.0", "1.0", "1.1", "1.2"}, {"step2", "step3", "4.0", "4.1", "4.2"}, {"step5"}
+    before = (
+        {"step0", "0.0", "1.0", "1.1", "1.2"},
+        {"step2", "step3", "4.0", "4.1", "4.2"},
+        {"step5"},
+    )
     for loss, done in zip(job.losses, before, strict=True):
         assert not done & {note.task for note in job.diary.notes() if note.at_s > loss.at_s}
 
@@ -198,7 +206,10 @@ def test_replay_loses_no_forgotten_variable_and_changes_no_file_twice(mortal: li
     job.kill(job.leader())
     job.gate.open()
     done = job.witnesses[0]("result", job.id)
-    assert (done.status, done.out) == (0, "published\n3 [] ['lock', 'log', 'out/0', 'out/1', 'out/2'] b'012'\n"), job.output()
+    assert (done.status, done.out) == (
+        0,
+        "published\n3 [] ['lock', 'log', 'out/0', 'out/1', 'out/2'] b'012'\n",
+    ), job.output()
     assert "`total`" in job.output()[1]
     assert "grid: " not in job.output()[1]
 
@@ -214,7 +225,9 @@ def record_bytes(peer: Peer) -> int:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("calls", "batch"), [(3_000, 100), pytest.param(1_000_000, 5_000, marks=pytest.mark.full)])
+@pytest.mark.parametrize(
+    ("calls", "batch"), [(3_000, 100), pytest.param(1_000_000, 5_000, marks=pytest.mark.full)]
+)
 def test_record_of_many_calls_stays_small(mortal: list[Peer], calls: int, batch: int) -> None:
     revive(mortal)
     before, most = [record_bytes(peer) for peer in mortal], 0
@@ -222,7 +235,9 @@ def test_record_of_many_calls_stays_small(mortal: list[Peer], calls: int, batch:
 
     def through() -> bool:
         nonlocal most
-        most = max(most, *(record_bytes(peer) - size for peer, size in zip(mortal, before, strict=True)))
+        most = max(
+            most, *(record_bytes(peer) - size for peer, size in zip(mortal, before, strict=True))
+        )
         return any(job.gate.seen(peer.id) for peer in mortal) or job.over
 
     while not through():
@@ -240,7 +255,12 @@ def test_script_with_checkpoints_runs_without_a_log(one: Peer, tmp_path: Path, m
     (tmp_path / "job.py").write_text(f"{start}def note(*_): pass\ngate = note\n{EVERYTHING}")
     environment = one.environment(GRID_SLOTS="1", GRID_IN_PROCESS=str(int(mode == "in process")))
     done = subprocess.run(
-        [sys.executable, "job.py"], cwd=tmp_path, env=environment, capture_output=True, text=True, timeout=PATIENCE_S
+        [sys.executable, "job.py"],
+        cwd=tmp_path,
+        env=environment,
+        capture_output=True,
+        text=True,
+        timeout=PATIENCE_S,
     )
     assert done.returncode == 0, done.stderr
     assert "4 4 70000\n" in done.stdout
@@ -250,7 +270,16 @@ def test_script_with_checkpoints_runs_without_a_log(one: Peer, tmp_path: Path, m
 
 def test_checkpoint_that_could_change_the_result_is_not_made(one: Peer) -> None:
     done = one.job(MISUSE)
-    wanted = ["range(first, n)", "not a task", "generator", "unread results", "1 2", "packed.gz", "later.txt", "nested"]
+    wanted = [
+        "range(first, n)",
+        "not a task",
+        "generator",
+        "unread results",
+        "1 2",
+        "packed.gz",
+        "later.txt",
+        "nested",
+    ]
     assert done.status == 0, done.err
     for line, words in zip(done.out.splitlines(), wanted, strict=True):
         assert words in line

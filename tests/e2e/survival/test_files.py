@@ -1,4 +1,6 @@
-"""The leader dies when some of a job's files are there: in the end each is, with all that was added to it, once."""
+"""The leader dies when some of a job's files are there: in the end each is, with all that was added
+to it, once.
+"""
 
 from __future__ import annotations
 
@@ -42,10 +44,15 @@ def test_files_outlive_leader_and_worker(grid: Grid) -> None:
     job.kill(job.leader())
     job.gate.open()
     stays = job.witnesses[0]
-    assert until(lambda: ask(stays, "wait", job=job.id, timeout_s=None), "the job ends")["exit_code"] == 0, job.output()
+    assert (
+        until(lambda: ask(stays, "wait", job=job.id, timeout_s=None), "the job ends")["exit_code"]
+        == 0
+    ), job.output()
     assert job.stdout() == "half\nTrue 40\n"
     done = stays("result", job.id, "-o", "all")
     assert done.status == 0, done.err
     folder = stays.folder / "all"
     assert (folder / "log.txt").read_text().split() == [str(i) for i in range(40)]
-    assert {path.name: path.read_text() for path in (folder / "own").iterdir()} == {f"{i}.txt": f"made by {i}" for i in range(40)}
+    assert {path.name: path.read_text() for path in (folder / "own").iterdir()} == {
+        f"{i}.txt": f"made by {i}" for i in range(40)
+    }

@@ -1,4 +1,6 @@
-"""The process of a job's script is killed, as the kernel does when memory is short: the script starts again from the log."""
+"""The process of a job's script is killed, as the kernel does when memory is short: the script
+starts again from the log.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +36,9 @@ OUT = "one [3, 2, 1]\ntwo [9, 8, 7]\n"
 
 
 def start_of(pids: Path, number: int) -> list[int]:
-    """Wait until the script has started so many times. Returns its process and the one that forked it."""
+    """Wait until the script has started so many times. Returns its process and the one that forked
+    it.
+    """
 
     def started() -> list[str]:
         lines = pids.read_text().splitlines() if pids.exists() else []

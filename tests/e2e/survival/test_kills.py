@@ -1,4 +1,5 @@
-"""Peers of a running job are killed: whoever led it, however many, all of them. Its result is exact; what had ended stays done.
+"""Peers of a running job are killed: whoever led it, however many, all of them. Its result is
+exact; what had ended stays done.
 
 The scenarios share five peers; each finds them all running.
 """
@@ -28,7 +29,9 @@ def grown(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Peer]]:
         peers = grow(grid, 5)
         can_come_back(peers)
         yield peers
-        assert not any("Traceback" in peer.log.read_text() for peer in peers), "\n".join(p.log.read_text() for p in peers)
+        assert not any("Traceback" in peer.log.read_text() for peer in peers), "\n".join(
+            p.log.read_text() for p in peers
+        )
 
 
 @pytest.fixture

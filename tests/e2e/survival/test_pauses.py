@@ -1,4 +1,5 @@
-"""Peers that are there and yet not: stopped and woken, or cut off in one direction. One leader's word counts, one outcome stands.
+"""Peers that are there and yet not: stopped and woken, or cut off in one direction. One leader's
+word counts, one outcome stands.
 """
 
 from __future__ import annotations
@@ -10,7 +11,16 @@ import pytest
 from tests.e2e.cables import Cables
 from tests.e2e.gates import GATE, Gate
 from tests.e2e.grids import Grid, Peer, until
-from tests.e2e.survival.jobs import Watched, ask, grow, printed, same, see_each_other, steady, submit
+from tests.e2e.survival.jobs import (
+    Watched,
+    ask,
+    grow,
+    printed,
+    same,
+    see_each_other,
+    steady,
+    submit,
+)
 
 pytestmark = [pytest.mark.real, pytest.mark.long]
 
@@ -24,7 +34,10 @@ def go_on_without(job: Watched) -> Peer:
     return successor
 
 
-def agree(job: Watched, peer: Peer, ) -> None:
+def agree(
+    job: Watched,
+    peer: Peer,
+) -> None:
     """The one that was away has the outcome that all others have, and showed nothing else."""
     shown = job.ends(printed(COUNT), COUNT)
     until(lambda: same(peer, shown), "the one that was away has the same outcome")
@@ -45,7 +58,10 @@ def test_leader_stops_and_wakes(grid: Grid) -> None:
         until(lambda: short.over, "the short job is over")
         assert not long.over
     short.mute.clear()
-    until(lambda: peers[0].show(long.id)["leader"] == successor.id, "the old leader follows the new one")
+    until(
+        lambda: peers[0].show(long.id)["leader"] == successor.id,
+        "the old leader follows the new one",
+    )
     for job in (long, short):
         agree(job, peers[0])
         job.spares_finished_work()
@@ -53,7 +69,11 @@ def test_leader_stops_and_wakes(grid: Grid) -> None:
 
 def alive(peer: Peer) -> set[str]:
     """Whom this peer lists as alive."""
-    return {row["id"] for row in (ask(peer, "status") or {"peers": []})["peers"] if row["state"] == "alive"}
+    return {
+        row["id"]
+        for row in (ask(peer, "status") or {"peers": []})["peers"]
+        if row["state"] == "alive"
+    }
 
 
 @pytest.mark.parametrize("direction", ["its words are lost", "it hears nobody"])
@@ -93,24 +113,38 @@ print("led by", grid.context().peer)
 
 
 def test_both_sides_of_a_cut_finish(cables: Cables, tmp_path: Path) -> None:
-    """Each has shown its output, as the cut lasted longer than the job waits: then the majority's counts, everywhere."""
+    """Each has shown its output, as the cut lasted longer than the job waits: then the majority's
+    counts, everywhere.
+    """
     with Grid(tmp_path) as grid:
         peers = [cables.plug(grid.home(), 0)]
         peers += [cables.plug(grid.home(), i, peers[0].invite) for i in (1, 2)]
         see_each_other(peers)
         gate = Gate(tmp_path / "gate")
         job = peers[0].detached(WHO, *gate.options, "--alone-after", "1s")
-        until(lambda: all(ask(peer, "show", job=job) and peer("logs", job).out for peer in peers), "all have its first line")
+        until(
+            lambda: all(ask(peer, "show", job=job) and peer("logs", job).out for peer in peers),
+            "all have its first line",
+        )
         pairs = [(0, 1), (1, 0), (0, 2), (2, 0)]
         for source, target in pairs:
             cables.cut(source, target)
         gate.open()
         for peer in peers:
-            until(lambda peer=peer: (ask(peer, "show", job=job) or {}).get("state") == "finished", "it is over there")  # type: ignore[misc]
+            until(
+                lambda peer=peer: (ask(peer, "show", job=job) or {}).get("state") == "finished",
+                "it is over there",
+            )  # type: ignore[misc]
         apart = [peer("result", job).out for peer in peers]
         assert apart[0] != apart[1] == apart[2]
         for source, target in pairs:
             cables.mend(source, target)
         for peer in peers:
-            until(lambda peer=peer: peer("result", job).out == apart[1], "it shows the outcome that counts")  # type: ignore[misc]
-            until(lambda peer=peer: ask(peer, "show", job=job).get("conflicts"), "it shows the other as a conflict")  # type: ignore[misc]
+            until(
+                lambda peer=peer: peer("result", job).out == apart[1],
+                "it shows the outcome that counts",
+            )  # type: ignore[misc]
+            until(
+                lambda peer=peer: ask(peer, "show", job=job).get("conflicts"),
+                "it shows the other as a conflict",
+            )  # type: ignore[misc]

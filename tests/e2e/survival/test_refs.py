@@ -1,4 +1,6 @@
-"""What was stored with `grid.put` is there for later tasks, whatever has become of the peer that stored it."""
+"""What was stored with `grid.put` is there for later tasks, whatever has become of the peer that
+stored it.
+"""
 
 from __future__ import annotations
 
@@ -69,7 +71,9 @@ OUT = " ".join(str((i, 1_500_000)) for i in range(COUNT)) + "\n"
 
 
 def stored(peers: list[Peer]) -> tuple[Watched, list[str]]:
-    """A job whose first stage is over, in which all peers took part. Returns what its tasks stored, too."""
+    """A job whose first stage is over, in which all peers took part. Returns what its tasks stored,
+    too.
+    """
     job = submit(peers[0], peers, SCRIPT)
     until(lambda: job.gate.seen(*(peer.id for peer in peers)), "all peers take part")
     job.gate.open(1)
@@ -98,7 +102,8 @@ def test_what_a_task_stored_outlives_its_peer(grid: Grid, leads: bool) -> None:
 def test_what_a_task_stored_is_made_again_when_all_copies_are_lost(grid: Grid) -> None:
     peers = grow(grid, 2)
     job, blobs = stored(peers)
-    until(lambda: len(files(peers, blobs[3])) > 1, "there is a second copy")  # which would else be made of what is removed
+    # which would else be made of what is removed
+    until(lambda: len(files(peers, blobs[3])) > 1, "there is a second copy")
     for path in files(peers, blobs[3]):
         path.unlink()
     job.lose()
@@ -111,20 +116,33 @@ def test_what_a_task_stored_is_made_again_when_all_copies_are_lost(grid: Grid) -
 def test_what_the_script_stored_is_there_again_with_its_next_leader(grid: Grid) -> None:
     peers = grow(grid, 3)
     job = submit(peers[0], peers, DRIVER_STORES)
-    until(lambda: job.gate.seen(*(peer.id for peer in peers)), "all peers take part, and hold tasks that they have not begun")
+    until(
+        lambda: job.gate.seen(*(peer.id for peer in peers)),
+        "all peers take part, and hold tasks that they have not begun",
+    )
     job.kill(job.leader())
     job.gate.open()
     done = job.witnesses[0]("result", job.id)
-    assert (done.status, done.out) == (0, " ".join(str((i, 1_500_000)) for i in range(24)) + "\n"), (done, job.logs())
+    assert (done.status, done.out) == (
+        0,
+        " ".join(str((i, 1_500_000)) for i in range(24)) + "\n",
+    ), (done, job.logs())
 
 
-def test_connected_process_reads_what_was_stored_on_a_peer_that_died(grid: Grid, tmp_path: Path) -> None:
+def test_connected_process_reads_what_was_stored_on_a_peer_that_died(
+    grid: Grid, tmp_path: Path
+) -> None:
     peers, gate = grow(grid, 3), Gate(tmp_path / "gate")
-    process = peers[0]._command([sys.executable, peers[0].script(NO_PACKAGES + CONNECTED)], **gate.environment)
+    process = peers[0]._command(
+        [sys.executable, peers[0].script(NO_PACKAGES + CONNECTED)], **gate.environment
+    )
     until(lambda: gate.seen(*(peer.id for peer in peers)), "all peers take part")
     gate.open(1)
     blobs = process.lines_until("stdout", "\n").split()
-    until(lambda: all(len(files(peers, blob)) > 1 for blob in blobs if not files(peers[:1], blob)), "all has a second copy")
+    until(
+        lambda: all(len(files(peers, blob)) > 1 for blob in blobs if not files(peers[:1], blob)),
+        "all has a second copy",
+    )
     peers[1].kill()
     gate.open()
     assert process.finish().out == OUT

@@ -1,7 +1,9 @@
-"""Ordinary scripts go on where they were when their leader died: nothing that had ended runs again, nothing shown changes.
+"""Ordinary scripts go on where they were when their leader died: nothing that had ended runs again,
+nothing shown changes.
 
-A few scripts run at once, submitted from one peer that does no task and dies when each is at half time: it has shown "half", and
-waits for a gate that only opens after the death. So what must not run again is exactly known: all that had ended.
+A few scripts run at once, submitted from one peer that does no task and dies when each is at half
+time: it has shown "half", and waits for a gate that only opens after the death. So what must not
+run again is exactly known: all that had ended.
 """
 
 from __future__ import annotations
@@ -28,7 +30,9 @@ TOLD = "grid: "
 """How a line of the grid's own begins among the driver's stderr."""
 ALL = ORDINARY | DIVERGENT
 TOGETHER = 4
-"""Scripts that run at once: all of them would keep a small machine from getting any to half time."""
+"""Scripts that run at once: all of them would keep a small machine from getting any to half
+time.
+"""
 
 
 @dataclass
@@ -49,7 +53,9 @@ class Ended:
 
 
 class Halves(dict[str, Ended]):
-    """What became of each script; those that run together do so when the first of them is asked for."""
+    """What became of each script; those that run together do so when the first of them is asked
+    for.
+    """
 
     def __init__(self, folders: pytest.TempPathFactory) -> None:
         self._folders = folders
@@ -80,11 +86,23 @@ def run(names: Sequence[str], root: Path) -> dict[str, Ended]:
         def send(name: str) -> Ended:
             script = ALL[name]
             file = f"script{list(ALL).index(name)}.py"
-            return Ended(submit(submitter, peers, HALF + script.text, gate=gate, file=file, arguments=script.arguments))
+            return Ended(
+                submit(
+                    submitter,
+                    peers,
+                    HALF + script.text,
+                    gate=gate,
+                    file=file,
+                    arguments=script.arguments,
+                )
+            )
 
         jobs = dict(zip(names, pool.map(send, names), strict=True))
         with contextlib.suppress(AssertionError):  # those that are not there fail their own tests
-            until(lambda: all(at_half(each, others[0]) for each in jobs.values()), "all scripts are at half time")
+            until(
+                lambda: all(at_half(each, others[0]) for each in jobs.values()),
+                "all scripts are at half time",
+            )
         jobs[names[0]].job.kill(submitter)
         loss = jobs[names[0]].job.losses[0]
         gate.open()
@@ -95,14 +113,20 @@ def run(names: Sequence[str], root: Path) -> dict[str, Ended]:
             with contextlib.suppress(subprocess.TimeoutExpired):
                 folder = others[0].folder / each.job.id
                 each.done = others[0]("result", each.job.id, "-o", str(folder))
-                each.files = {str(path.relative_to(folder)): path.read_text() for path in folder.rglob("*") if path.is_file()}
+                each.files = {
+                    str(path.relative_to(folder)): path.read_text()
+                    for path in folder.rglob("*")
+                    if path.is_file()
+                }
             each.shown = ask(others[0], "show", job=each.job.id) or {}
             with contextlib.suppress(ControlError):
                 each.stderr = each.job.output(others[0])[1]
 
         for _ in pool.map(fetch, names):
             pass
-        assert not any("Traceback" in peer.log.read_text() for peer in peers), "\n".join(p.log.read_text() for p in peers)
+        assert not any("Traceback" in peer.log.read_text() for peer in peers), "\n".join(
+            p.log.read_text() for p in peers
+        )
         return jobs
 
 
@@ -110,14 +134,19 @@ def at_half(each: Ended, witness: Peer) -> bool:
     """It has shown that it waits, and all tasks that it declared are settled."""
     each.released = each.job.stdout(witness)
     stages = (ask(witness, "show", job=each.job.id) or {"stages": []})["stages"]
-    return each.released.endswith("half\n") and all(stage["done"] + stage["failed"] == stage["total"] for stage in stages)
+    return each.released.endswith("half\n") and all(
+        stage["done"] + stage["failed"] == stage["total"] for stage in stages
+    )
 
 
 @pytest.mark.parametrize("name", ALL)
 def test_replay_runs_nothing_twice_that_had_ended(ended: dict[str, Ended], name: str) -> None:
     script, each = ALL[name], ended[name]
     assert each.released.endswith("half\n")
-    assert (each.done.status, each.done.out) == (0, each.released + script.out), (each.done, each.stderr)
+    assert (each.done.status, each.done.out) == (0, each.released + script.out), (
+        each.done,
+        each.stderr,
+    )
     wasted = each.job.wasted()
     why = [note for note in each.job.diary.notes() if note.task in wasted]
     assert wasted == script.again, (each.job.losses, why, each.job.logs())

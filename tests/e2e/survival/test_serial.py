@@ -1,4 +1,5 @@
-"""A script that goes from result to result, whose tasks give something else each time: what it showed stays, whoever dies.
+"""A script that goes from result to result, whose tasks give something else each time: what it
+showed stays, whoever dies.
 
 Nothing that follows from a result may be on record without that result.
 """

@@ -17,14 +17,22 @@ HEADER = '# /// script\n# dependencies = ["tinypackage"]\n# ///\nimport tinypack
 
 @pytest.fixture
 def indexes(tmp_path):
-    """Return uv's settings for a machine that reaches the package index, and for one that doesn't."""
+    """Return uv's settings for a machine that reaches the package index, and for one that
+    doesn't.
+    """
     (tmp_path / "index").mkdir()
     make_wheel(tmp_path, "tinypackage", "ANSWER = 42\n")
     online = {"UV_FIND_LINKS": str(tmp_path), "UV_DEFAULT_INDEX": (tmp_path / "index").as_uri()}
     with socket.socket() as closed:
         closed.bind(("127.0.0.1", 0))
-        offline = {"UV_DEFAULT_INDEX": f"http://127.0.0.1:{closed.getsockname()[1]}/simple", "UV_HTTP_RETRIES": "0"}
-        yield online | {"UV_CACHE_DIR": str(tmp_path / "cache")}, offline | {"UV_CACHE_DIR": str(tmp_path / "empty")}
+        offline = {
+            "UV_DEFAULT_INDEX": f"http://127.0.0.1:{closed.getsockname()[1]}/simple",
+            "UV_HTTP_RETRIES": "0",
+        }
+        yield (
+            online | {"UV_CACHE_DIR": str(tmp_path / "cache")},
+            offline | {"UV_CACHE_DIR": str(tmp_path / "empty")},
+        )
 
 
 def start(grid, name, variables, *words):
@@ -34,15 +42,21 @@ def start(grid, name, variables, *words):
 
 
 def explained(peer, job):
-    return "\n".join(reason["text"] for reason in (jobs.ask(peer, "explain", job=job) or {}).get("reasons", ()))
+    return "\n".join(
+        reason["text"] for reason in (jobs.ask(peer, "explain", job=job) or {}).get("reasons", ())
+    )
 
 
-def test_a_job_waits_on_machines_without_an_index_until_one_with_an_index_joins(grid, indexes, tmp_path):
+def test_a_job_waits_on_machines_without_an_index_until_one_with_an_index_joins(
+    grid, indexes, tmp_path
+):
     (online, offline), gate = indexes, Gate(tmp_path / "gate")
     laptop = start(grid, "laptop", online)
     one, two = (start(grid, name, offline, laptop.invite) for name in ("one", "two"))
     jobs.see_each_other([laptop, one, two])
-    done = laptop("submit", "-d", "--replicas", "3", *gate.options, laptop.script(HEADER + SCRIPT), **online)
+    done = laptop(
+        "submit", "-d", "--replicas", "3", *gate.options, laptop.script(HEADER + SCRIPT), **online
+    )
     job = done.out.strip()
     assert done.status == 0
     assert "Leave this machine on" in done.err
@@ -51,7 +65,10 @@ def test_a_job_waits_on_machines_without_an_index_until_one_with_an_index_joins(
     until(lambda: gate.seen(laptop.id), "the script runs")
     laptop.kill()
     gate.open()
-    until(lambda: "environment can't be built" in explained(one, job), "the job waits, and says for what")
+    until(
+        lambda: "environment can't be built" in explained(one, job),
+        "the job waits, and says for what",
+    )
     late = start(grid, "late", online, one.invite)
     runs(one("result", job), "45\n")
     assert one.show(job)["leader"] == late.id
@@ -64,7 +81,9 @@ def test_the_laptop_can_be_closed_once_one_replica_has_prepared_the_job(grid, in
     jobs.see_each_other([laptop, broken, sound])
     (broken.home / "envs").rmdir()
     (broken.home / "envs").touch()  # No environment can be kept there.
-    accepted = laptop("submit", "-d", "--json", *gate.options, laptop.script(HEADER + SCRIPT), **online).json
+    accepted = laptop(
+        "submit", "-d", "--json", *gate.options, laptop.script(HEADER + SCRIPT), **online
+    ).json
     assert accepted["can_close"] is True
     laptop.kill()
     gate.open()

@@ -1,4 +1,5 @@
-"""Two peers, of which either dies: the other goes on alone, unless the job was submitted with --strict.
+"""Two peers, of which either dies: the other goes on alone, unless the job was submitted with
+--strict.
 
 Each peer leads a job when one of them dies: one job loses its leader, the other its helper.
 """

@@ -1,4 +1,6 @@
-"""Whoever follows a job sees all it writes, once and in order, whoever leads it; and hears of a change in a line or two."""
+"""Whoever follows a job sees all it writes, once and in order, whoever leads it; and hears of a
+change in a line or two.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +17,9 @@ pytestmark = pytest.mark.real
 COUNT = 120
 OUT = printed(COUNT)
 USUAL = re.compile(r"job [0-9a-f]{64}|(\d+ )?\w+ +(\d+ tasks +in |[█░]).*")
-"""What an attached submit says of a job that nothing happens to. A slow stage gets a line of its own."""
+"""What an attached submit says of a job that nothing happens to. A slow stage gets a line of its
+own.
+"""
 LINES_MAX = 3
 """Where the job went, that it ended, and how to get its output."""
 AT = 10
@@ -37,7 +41,9 @@ def quiet(done: Done, out: str) -> None:
 def test_members_follow_a_job_whose_leader_dies(grid: Grid) -> None:
     peers = grow(grid, 3)
     job = submit(peers[0], peers, steady(COUNT))
-    following, waiting, fetching = (peers[2].begin(*words, job.id) for words in (("logs", "-f"), ("wait",), ("result",)))
+    following, waiting, fetching = (
+        peers[2].begin(*words, job.id) for words in (("logs", "-f"), ("wait",), ("result",))
+    )
     job.goes_on()
     following.lines_until("stdout", f"{AT} {SUM}")
     job.goes_on()
@@ -52,7 +58,9 @@ def test_members_follow_a_job_whose_leader_dies(grid: Grid) -> None:
 def test_submit_goes_on_after_its_own_peer_slept_and_the_next_leader_died(grid: Grid) -> None:
     peers = grow(grid, 4)
     diary, gate = Diary(grid.root / "diary"), Gate(grid.root / "gate")
-    attached = peers[0].begin("submit", *diary.options, *gate.options, peers[0].script(steady(COUNT)))
+    attached = peers[0].begin(
+        "submit", *diary.options, *gate.options, peers[0].script(steady(COUNT))
+    )
     job = Watched(attached.lines_until("stderr", "job ").split()[1], peers, diary, gate)
     job.goes_on()
     with job.frozen(peers[0]):

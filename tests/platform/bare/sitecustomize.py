@@ -1,4 +1,5 @@
-"""Takes from a Python process what macOS lacks, and does the same in the job processes that it starts.
+"""Takes from a Python process what macOS lacks, and does the same in the job processes that it
+starts.
 
 Put this folder on PYTHONPATH. The names are really deleted, so a call that bypasses `grid.platform`
 fails as it would on a Mac. A fork server ignores PYTHONPATH, so its command line is changed to run
@@ -30,7 +31,9 @@ LINUX_ONLY_IN_C = r"prctl|inotify_\w+|memfd_create|malloc_trim|unshare|setns"
 
 
 def is_hidden(path):
-    if not isinstance(path, str | bytes | os.PathLike) or not re.match(r"/(proc|sys)(/|$)", os.fsdecode(path)):
+    if not isinstance(path, str | bytes | os.PathLike) or not re.match(
+        r"/(proc|sys)(/|$)", os.fsdecode(path)
+    ):
         return False
     frame = sys._getframe()
     while frame and not frame.f_globals.get("__name__", "").startswith("psutil"):
@@ -52,17 +55,25 @@ def refuse(event, arguments):
 def strip():
     for name, pattern in LINUX_ONLY.items():
         module = importlib.import_module(name)
-        for attribute in [attribute for attribute in vars(module) if re.fullmatch(pattern, attribute)]:
+        for attribute in [
+            attribute for attribute in vars(module) if re.fullmatch(pattern, attribute)
+        ]:
             delattr(module, attribute)
             if attribute in getattr(module, "__all__", ()):
                 module.__all__.remove(attribute)
     sys.addaudithook(refuse)
     access, start = os.access, subprocess.Popen.__init__
-    os.access = lambda path, *more, **options: not is_hidden(path) and access(path, *more, **options)
+    os.access = lambda path, *more, **options: (
+        not is_hidden(path) and access(path, *more, **options)
+    )
 
     def start_stripped(self, args, *more, **options):
         if isinstance(args, list):
-            args = [word for arg in args for word in ([__file__, arg] if str(arg).endswith("/bootstrap.py") else [arg])]
+            args = [
+                word
+                for arg in args
+                for word in ([__file__, arg] if str(arg).endswith("/bootstrap.py") else [arg])
+            ]
         start(self, args, *more, **options)
 
     subprocess.Popen.__init__ = start_stripped

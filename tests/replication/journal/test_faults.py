@@ -1,4 +1,6 @@
-"""The journal on a machine that crashes, loses power, fills up, and on a disk that fails or rots."""
+"""The journal on a machine that crashes, loses power, fills up, and on a disk that fails or
+rots.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +16,18 @@ from grid.replication.raft.messages import Appended, Entry, HardState, Record, S
 from tests import seeds
 from tests.replication.journal.disks import JOURNAL_POINTS as POINTS
 from tests.replication.journal.disks import MemoryDisk
-from tests.replication.journal.world import CONFIG, INFO, ME, OTHER, Content, Crash, World, content_of, persist, torture
+from tests.replication.journal.world import (
+    CONFIG,
+    INFO,
+    ME,
+    OTHER,
+    Content,
+    Crash,
+    World,
+    content_of,
+    persist,
+    torture,
+)
 
 LOST = {"kill": None, "power 1": 1, "power 2": 2, "power 3": 3, "power 4": 4}
 
@@ -49,7 +62,9 @@ async def live(world: World) -> None:
 async def test_a_crash_at_every_point_loses_nothing_acknowledged(
     folder: Path, autojump_clock: object, point: str, lost: str
 ) -> None:
-    """At the first, second, … time that the point is met, until a life passes without meeting it again."""
+    """At the first, second, … time that the point is met, until a life passes without meeting it
+    again.
+    """
     times = 0
     while True:
         times += 1
@@ -87,13 +102,20 @@ async def test_random_lives(folder: Path, autojump_clock: object, seed: int) -> 
     assert world.crashes
 
 
-# ---- rot -------------------------------------------------------------------------------------------------------------
+# ---- rot
+# -------------------------------------------------------------------------------------------------------------
 
 
 async def small_journal(folder: Path, disk: MemoryDisk) -> Content:
     """What was acknowledged. The process was killed, nothing lost."""
     journal = await Journal.create(folder, INFO, disk)
-    records: tuple[Record, ...] = (HardState(3, OTHER), entry(1), Snapshot(1, 1, CONFIG, b"one"), entry(2, 3), entry(3, 3))
+    records: tuple[Record, ...] = (
+        HardState(3, OTHER),
+        entry(1),
+        Snapshot(1, 1, CONFIG, b"one"),
+        entry(2, 3),
+        entry(3, 3),
+    )
     for record in records:
         await journal.write(persist(record))
     disk.kill()
@@ -116,7 +138,9 @@ async def opened(folder: Path, disk: MemoryDisk) -> Content | None:
 
 
 @pytest.mark.parametrize("marked", [True, False])
-async def test_every_flip_in_the_log_is_damage(folder: Path, disk: MemoryDisk, marked: bool) -> None:
+async def test_every_flip_in_the_log_is_damage(
+    folder: Path, disk: MemoryDisk, marked: bool
+) -> None:
     acknowledged = await small_journal(folder, disk)
     if not marked:
         disk.put(folder / "mark", b"")
@@ -137,7 +161,9 @@ async def test_every_flip_in_the_mark_is_survived(folder: Path, disk: MemoryDisk
         disk.put(folder / "mark", content)
 
 
-async def test_a_truncated_log_is_damage_a_torn_write_is_cut(folder: Path, disk: MemoryDisk) -> None:
+async def test_a_truncated_log_is_damage_a_torn_write_is_cut(
+    folder: Path, disk: MemoryDisk
+) -> None:
     """What was synced may not be missing; what was not may end anywhere."""
     acknowledged = await small_journal(folder, disk)
     log = folder / "log"
@@ -167,7 +193,9 @@ async def test_a_truncated_log_is_damage_a_torn_write_is_cut(folder: Path, disk:
     assert await opened(folder, disk) == acknowledged.after(*more)
 
 
-async def test_rot_is_not_copied_when_the_log_is_written_anew(folder: Path, disk: MemoryDisk) -> None:
+async def test_rot_is_not_copied_when_the_log_is_written_anew(
+    folder: Path, disk: MemoryDisk
+) -> None:
     journal = await Journal.create(folder, INFO, disk)
     await journal.write(persist(HardState(1, ME), entry(1), entry(2)))
     disk.names[folder / "log"].seen[-30] ^= 1
@@ -176,15 +204,27 @@ async def test_rot_is_not_copied_when_the_log_is_written_anew(folder: Path, disk
     assert (await Journal.open(folder, disk)).durable.last_index == 2
 
 
-# ---- a full disk, a failing disk -------------------------------------------------------------------------------------
+# ---- a full disk, a failing disk
+# -------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
     ("operation", "number"),
-    [("pwrite", errno.EIO), ("fsync", errno.EIO), ("fsync", errno.ENOSPC), ("pwrite", errno.ENOSPC), ("full", 0), ("full", 100)],
+    [
+        ("pwrite", errno.EIO),
+        ("fsync", errno.EIO),
+        ("fsync", errno.ENOSPC),
+        ("pwrite", errno.ENOSPC),
+        ("full", 0),
+        ("full", 100),
+    ],
 )
 async def test_a_replica_stands_still_until_its_disk_takes_what_it_writes(
-    world: World, autojump_clock: object, operation: str, number: int, caplog: pytest.LogCaptureFixture
+    world: World,
+    autojump_clock: object,
+    operation: str,
+    number: int,
+    caplog: pytest.LogCaptureFixture,
 ) -> None:
     await world.start()
     assert await world.write(HardState(1, ME), entry(1))
@@ -201,7 +241,8 @@ async def test_a_replica_stands_still_until_its_disk_takes_what_it_writes(
         world.heal()
         world.disk.calls.clear()
     assert "can't write its log" in caplog.text
-    assert "replace" in world.disk.calls  # a file whose write or fsync failed is never appended to again
+    # a file whose write or fsync failed is never appended to again
+    assert "replace" in world.disk.calls
     assert not journal.stuck
     world.lose_power(random.Random(1))
     await world.start()
@@ -211,7 +252,9 @@ async def test_a_replica_stands_still_until_its_disk_takes_what_it_writes(
 async def test_after_a_failed_fsync_nothing_in_the_page_cache_is_believed(
     world: World, folder: Path, autojump_clock: object
 ) -> None:
-    """The unacknowledged entry can be read and was never written: once `open` tells of it, it must last."""
+    """The unacknowledged entry can be read and was never written: once `open` tells of it, it must
+    last.
+    """
     await world.start()
     assert await world.write(HardState(1, ME))
     world.disk.broken = {"fsync": errno.EIO}
@@ -224,8 +267,12 @@ async def test_after_a_failed_fsync_nothing_in_the_page_cache_is_believed(
     assert world.acknowledged == Content().after(HardState(1, ME), entry(1))
 
 
-@pytest.mark.parametrize("operation", ["open", "pread", "pwrite", "fsync", "replace", "fsync folder", "full"])
-async def test_a_disk_that_fails_at_open_or_create_is_no_damage(folder: Path, disk: MemoryDisk, operation: str) -> None:
+@pytest.mark.parametrize(
+    "operation", ["open", "pread", "pwrite", "fsync", "replace", "fsync folder", "full"]
+)
+async def test_a_disk_that_fails_at_open_or_create_is_no_damage(
+    folder: Path, disk: MemoryDisk, operation: str
+) -> None:
     acknowledged = await small_journal(folder, disk)
     disk.broken = {operation: errno.EIO}
     if operation == "full":

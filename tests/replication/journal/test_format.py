@@ -6,7 +6,15 @@ import itertools
 
 import pytest
 
-from grid.replication.journal.format import HEAD_BYTES, MARK_BYTES, SECTOR_BYTES, Chain, Frames, pack_mark, unpack_mark
+from grid.replication.journal.format import (
+    HEAD_BYTES,
+    MARK_BYTES,
+    SECTOR_BYTES,
+    Chain,
+    Frames,
+    pack_mark,
+    unpack_mark,
+)
 
 PAYLOADS = [b"a" * 30, b"bc" * 25, b"", b"d" * 620, b"e" * 18]
 
@@ -18,7 +26,11 @@ def written(payloads: list[bytes]) -> list[bytes]:
 
 def read(data: bytes, synced_bytes: int = 0) -> tuple[list[bytes], int, str]:
     frames = Frames(data)
-    return [bytes(payload) for payload in frames.payloads], frames.good_bytes, frames.damage(synced_bytes)
+    return (
+        [bytes(payload) for payload in frames.payloads],
+        frames.good_bytes,
+        frames.damage(synced_bytes),
+    )
 
 
 def test_what_was_written_is_read() -> None:
@@ -59,14 +71,22 @@ def test_every_flip_is_damage_even_in_the_last_frame() -> None:
             assert found == PAYLOADS[: len(found)]
 
 
-@pytest.mark.parametrize("start", [0, 1, 300, SECTOR_BYTES - HEAD_BYTES - 24, SECTOR_BYTES - 40, SECTOR_BYTES - 41])
+@pytest.mark.parametrize(
+    "start", [0, 1, 300, SECTOR_BYTES - HEAD_BYTES - 24, SECTOR_BYTES - 40, SECTOR_BYTES - 41]
+)
 def test_every_set_of_sectors_that_arrived_is_a_torn_tail(start: int) -> None:
     before, last = b"x" * start, b"y" * 1700
     first, second = written([before, last])
-    edges = [len(first), *range((len(first) // SECTOR_BYTES + 1) * SECTOR_BYTES, len(first + second), SECTOR_BYTES)]
+    edges = [
+        len(first),
+        *range((len(first) // SECTOR_BYTES + 1) * SECTOR_BYTES, len(first + second), SECTOR_BYTES),
+    ]
     pieces = [(first + second)[a:b] for a, b in itertools.pairwise([*edges, len(first + second)])]
     for arrived in itertools.product((True, False), repeat=len(pieces)):
-        data = first + b"".join(piece if there else bytes(len(piece)) for piece, there in zip(pieces, arrived, strict=True))
+        data = first + b"".join(
+            piece if there else bytes(len(piece))
+            for piece, there in zip(pieces, arrived, strict=True)
+        )
         found, _, damage = read(data)
         assert damage == "", arrived
         assert found == ([before, last] if all(arrived) else [before])
@@ -84,7 +104,15 @@ def test_zeroes_where_a_later_frame_follows_are_damage(hole: int) -> None:
 def test_removed_swapped_repeated_and_replaced_frames_are_damage() -> None:
     a, b, c, d, e = written(PAYLOADS)
     other = written([PAYLOADS[0], b"cb" * 25, *PAYLOADS[2:]])
-    for parts in ([a, c, d, e], [a, c, b, d, e], [a, b, b, c, d, e], [a, b, c, d, e, b], [a, other[1], c, d, e], [b, c], [e]):
+    for parts in (
+        [a, c, d, e],
+        [a, c, b, d, e],
+        [a, b, b, c, d, e],
+        [a, b, c, d, e, b],
+        [a, other[1], c, d, e],
+        [b, c],
+        [e],
+    ):
         assert read(b"".join(parts))[2]
 
 

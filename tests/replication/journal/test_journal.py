@@ -14,7 +14,16 @@ from grid.replication.raft.log import InvariantError
 from grid.replication.raft.messages import Appended, Entry, HardState, Record, Snapshot
 from grid.storage.blobs.disk import RealDisk
 from tests.replication.journal.disks import MemoryDisk
-from tests.replication.journal.world import CONFIG, INFO, ME, OTHER, Content, World, content_of, persist
+from tests.replication.journal.world import (
+    CONFIG,
+    INFO,
+    ME,
+    OTHER,
+    Content,
+    World,
+    content_of,
+    persist,
+)
 
 
 def entries(first: int, last: int, term: int = 1, data: bytes = b"event") -> Appended:
@@ -80,8 +89,12 @@ async def test_snapshots_keep_a_long_log_small(folder: Path, disk: MemoryDisk) -
         (Snapshot(1, 1), "goes back"),
     ],
 )
-async def test_what_no_member_may_write_is_refused(folder: Path, disk: MemoryDisk, record: Record, why: str) -> None:
-    journal = await made(folder, disk, HardState(3, ME), Snapshot(2, 1, CONFIG), entries(3, 3, term=2))
+async def test_what_no_member_may_write_is_refused(
+    folder: Path, disk: MemoryDisk, record: Record, why: str
+) -> None:
+    journal = await made(
+        folder, disk, HardState(3, ME), Snapshot(2, 1, CONFIG), entries(3, 3, term=2)
+    )
     writes = disk.calls.count("pwrite")
     with pytest.raises(InvariantError, match=why):
         await journal.write(persist(record))
@@ -91,7 +104,10 @@ async def test_what_no_member_may_write_is_refused(folder: Path, disk: MemoryDis
 async def test_what_is_written_together_shares_one_fsync(folder: Path, disk: MemoryDisk) -> None:
     journal = await made(folder, disk)
     disk.calls.clear()
-    await journal.write([each for index in range(1, 100) for each in persist(entries(index, index))] + persist(HardState(2)))
+    await journal.write(
+        [each for index in range(1, 100) for each in persist(entries(index, index))]
+        + persist(HardState(2))
+    )
     assert disk.calls.count("fsync") == 1
 
 
@@ -122,7 +138,9 @@ async def test_an_older_copy_of_a_file_is_damage(folder: Path, disk: MemoryDisk)
         await Journal.open(folder, disk)
 
 
-async def test_a_newer_format_is_no_damage(folder: Path, disk: MemoryDisk, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_newer_format_is_no_damage(
+    folder: Path, disk: MemoryDisk, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(journal_module, "FORMAT", journal_module.FORMAT + 1)
     await (await made(folder, disk)).close()
     monkeypatch.undo()
@@ -130,7 +148,9 @@ async def test_a_newer_format_is_no_damage(folder: Path, disk: MemoryDisk, monke
         await Journal.open(folder, disk)
 
 
-async def test_well_framed_nonsense_is_damage(folder: Path, disk: MemoryDisk, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_well_framed_nonsense_is_damage(
+    folder: Path, disk: MemoryDisk, monkeypatch: pytest.MonkeyPatch
+) -> None:
     apply: Callable[..., None] = journal_module.Durable.apply
     journal = await made(folder, disk)
     monkeypatch.setattr(journal_module.Durable, "apply", lambda self, record: None)

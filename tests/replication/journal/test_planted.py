@@ -1,4 +1,6 @@
-"""Planted bugs: each breaks a promise that no run without crashes shows, and random lives must find it."""
+"""Planted bugs: each breaks a promise that no run without crashes shows, and random lives must find
+it.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +32,11 @@ def skip_fsyncs_of(method: str) -> Plant:
 
         def careless(self: Journal, *arguments: Any) -> Any:
             with pytest.MonkeyPatch.context() as inner:
-                inner.setattr(MemoryDisk, "fsync", lambda d, fd: None if isinstance(d.fds[fd], Inode) else sync(d, fd))
+                inner.setattr(
+                    MemoryDisk,
+                    "fsync",
+                    lambda d, fd: None if isinstance(d.fds[fd], Inode) else sync(d, fd),
+                )
                 return real(self, *arguments)
 
         patch.setattr(Journal, method, careless)
@@ -43,7 +49,9 @@ def skip_folder_fsync(patch: pytest.MonkeyPatch) -> None:
 
 
 def append_after_a_failed_write(patch: pytest.MonkeyPatch) -> None:
-    """The old file goes on where the last acknowledged byte was, the failed write's rest behind it."""
+    """The old file goes on where the last acknowledged byte was, the failed write's rest behind
+    it.
+    """
     append, rewrite = Journal._append, Journal._rewrite
     tried: dict[int, Any] = {}
 
@@ -68,10 +76,17 @@ def believe_the_page_cache(patch: pytest.MonkeyPatch) -> None:
 
     def believe(self: Journal) -> None:
         disk: Any = self._disk
-        frames = Frames(disk.content(self.place / "log")) if self._log_fd < 0 and self._generation else None
+        frames = (
+            Frames(disk.content(self.place / "log"))
+            if self._log_fd < 0 and self._generation
+            else None
+        )
         if frames is None or frames.good_bytes != len(frames._data):
             return rewrite(self)
-        self._log_fd, self._mark_fd = disk.open(self.place / "log", 2), disk.open(self.place / "mark", 2)
+        self._log_fd, self._mark_fd = (
+            disk.open(self.place / "log", 2),
+            disk.open(self.place / "mark", 2),
+        )
         self._chain, self._size = frames._chain, frames.good_bytes
         return None
 

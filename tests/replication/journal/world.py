@@ -1,6 +1,7 @@
 """One journal, what is known of it, and all that may befall it.
 
-`acknowledged` is what `write` returned for; after a crash the write that was under way may be there too, whole or not at all.
+`acknowledged` is what `write` returned for; after a crash the write that was under way may be there
+too, whole or not at all.
 """
 
 from __future__ import annotations
@@ -16,7 +17,15 @@ from grid.protocol.branches import Branch
 from grid.replication.journal.journal import Journal, ReplicaInfo
 from grid.replication.raft.effects import Persist, Point
 from grid.replication.raft.log import Durable
-from grid.replication.raft.messages import Appended, Entry, HardState, NodeId, Record, Snapshot, config_of
+from grid.replication.raft.messages import (
+    Appended,
+    Entry,
+    HardState,
+    NodeId,
+    Record,
+    Snapshot,
+    config_of,
+)
 from tests.doubles.material import signed_spec
 from tests.replication.journal.disks import MemoryDisk
 
@@ -49,11 +58,19 @@ class Content(NamedTuple):
             if isinstance(record, HardState):
                 hard = record
             elif isinstance(record, Appended):
-                entries = (*(entry for entry in entries if entry.index < record.entries[0].index), *record.entries)
+                entries = (
+                    *(entry for entry in entries if entry.index < record.entries[0].index),
+                    *record.entries,
+                )
             else:
-                terms = {snapshot.index: snapshot.term} | {entry.index: entry.term for entry in entries}
+                terms = {snapshot.index: snapshot.term} | {
+                    entry.index: entry.term for entry in entries
+                }
                 agrees = terms.get(record.index) == record.term
-                snapshot, entries = record, tuple(entry for entry in entries if agrees and entry.index > record.index)
+                snapshot, entries = (
+                    record,
+                    tuple(entry for entry in entries if agrees and entry.index > record.index),
+                )
         return Content(hard, snapshot, entries)
 
 
@@ -137,26 +154,42 @@ class World:
         self.disk.broken.clear()
         self.disk.free_bytes = float("inf")
 
-    # ---- at random ---------------------------------------------------------------------------------------------------
+    # ---- at random
+    # ---------------------------------------------------------------------------------------------------
 
     async def act(self, rng: random.Random) -> None:
         """One write that a member of a group may make."""
         assert self.acknowledged
         hard, snapshot, entries = self.acknowledged
-        last, kind = self.acknowledged.last_index, rng.choice(("vote", "append", "append", "append", "cut", "compact", "install"))
+        last, kind = (
+            self.acknowledged.last_index,
+            rng.choice(("vote", "append", "append", "append", "cut", "compact", "install")),
+        )
         records: list[Record] = []
         if kind == "vote" or hard.term == 0:
             hard = HardState(hard.term + rng.randint(1, 2), rng.choice((None, ME, OTHER)))
             records.append(hard)
         if kind == "compact" and entries:
             entry = rng.choice(entries)
-            records.append(Snapshot(entry.index, entry.term, CONFIG, rng.randbytes(rng.choice((3, 700)))))
+            records.append(
+                Snapshot(entry.index, entry.term, CONFIG, rng.randbytes(rng.choice((3, 700))))
+            )
         elif kind == "install":
-            records.append(Snapshot(last + rng.randint(1, 3), hard.term, CONFIG, rng.randbytes(rng.choice((3, 2000)))))
+            records.append(
+                Snapshot(
+                    last + rng.randint(1, 3),
+                    hard.term,
+                    CONFIG,
+                    rng.randbytes(rng.choice((3, 2000))),
+                )
+            )
         elif kind != "vote" or rng.random() < 0.3:
             first = rng.randint(snapshot.index + 1, last) if kind == "cut" and entries else last + 1
             count, size = rng.choice(((1, 20), (3, 40), (2, 1500), (1, 2500)))
-            new = (Entry(index, hard.term, data=rng.randbytes(size)) for index in range(first, first + count))
+            new = (
+                Entry(index, hard.term, data=rng.randbytes(size))
+                for index in range(first, first + count)
+            )
             records.append(Appended(tuple(new)))
         await self.write(*records)
 
@@ -170,11 +203,18 @@ class World:
             case 2:
                 await self.close()
             case 3:
-                self.crash_at = rng.choice((*points, *["journal.append.written"] * (len(points) // 2)))  # the richest one
+                # the richest one
+                self.crash_at = rng.choice(
+                    (*points, *["journal.append.written"] * (len(points) // 2))
+                )
             case 4:
                 self.disk.free_bytes = rng.choice((0, 10, 300, 1000))
             case 5:
-                self.disk.broken = {rng.choice(("pwrite", "fsync", "fsync folder", "replace", "open", "pread")): errno.EIO}
+                self.disk.broken = {
+                    rng.choice(
+                        ("pwrite", "fsync", "fsync folder", "replace", "open", "pread")
+                    ): errno.EIO
+                }
             case _:
                 self.disk.broken = {"fsync": errno.ENOSPC}
 

@@ -1,4 +1,6 @@
-"""A group driven by hand: nothing is delivered, no time passes unless a test says so. Says what happens in lines."""
+"""A group driven by hand: nothing is delivered, no time passes unless a test says so. Says what
+happens in lines.
+"""
 
 from __future__ import annotations
 
@@ -72,12 +74,18 @@ class Cluster:
         self.lines: list[str] = []
         self.checker = Checker() if check else None
 
-    # ---- members -----------------------------------------------------------------------------------------------------
+    # ---- members
+    # -----------------------------------------------------------------------------------------------------
 
     def found(self, voters: int, leader: int = 1, learners: int = 0) -> Cluster:
-        config = config_of((node(n) for n in range(1, voters + 1)), (node(n) for n in range(voters + 1, voters + learners + 1)))
+        config = config_of(
+            (node(n) for n in range(1, voters + 1)),
+            (node(n) for n in range(voters + 1, voters + learners + 1)),
+        )
         for id_ in sorted(config.members, key=lambda id_: id_ == node(leader)):  # the leader last
-            raft, effects = self.kind.found(id_, config, node(leader), random.Random(id_.peer), self.now_s)
+            raft, effects = self.kind.found(
+                id_, config, node(leader), random.Random(id_.peer), self.now_s
+            )
             self.boxes[id_] = Box(raft)
             self.carry_out(id_, effects)
         return self
@@ -91,8 +99,17 @@ class Cluster:
             self.checker.torn(id_, records)
         return self.restart(id_)
 
-    def add_log(self, id_: NodeId, config: Config, term: int, terms: Iterable[int], vote: NodeId | None = None) -> Raft:
-        """A member in `term` whose log's entries are of these terms: the first one is the founding snapshot's."""
+    def add_log(
+        self,
+        id_: NodeId,
+        config: Config,
+        term: int,
+        terms: Iterable[int],
+        vote: NodeId | None = None,
+    ) -> Raft:
+        """A member in `term` whose log's entries are of these terms: the first one is the founding
+        snapshot's.
+        """
         first, *rest = terms
         entries = tuple(Entry(i, t, Kind.DATA, b"%d/%d" % (i, t)) for i, t in enumerate(rest, 2))
         records: tuple[Record, ...] = (HardState(term, vote), Snapshot(1, first, config))
@@ -119,7 +136,8 @@ class Cluster:
     def disk(self, n: int) -> Durable:
         return self.boxes[node(n)].disk
 
-    # ---- events ------------------------------------------------------------------------------------------------------
+    # ---- events
+    # ------------------------------------------------------------------------------------------------------
 
     def handle(self, id_: NodeId, event: fx.Event) -> list[fx.Effect]:
         box = self.boxes[id_]
@@ -172,17 +190,24 @@ class Cluster:
     def propose(self, n: int, *payloads: bytes) -> list[fx.Effect]:
         return self.handle(node(n), fx.Propose(payloads))
 
-    def change(self, n: int, voters: Iterable[NodeId], learners: Iterable[NodeId] = ()) -> list[fx.Effect]:
+    def change(
+        self, n: int, voters: Iterable[NodeId], learners: Iterable[NodeId] = ()
+    ) -> list[fx.Effect]:
         return self.handle(node(n), fx.Change(config_of(voters, learners)))
 
     def receive(self, n: int, sender: int, message: RaftMessage) -> list[fx.Effect]:
         """A message made by the test."""
         return self.handle(node(n), fx.Receive(node(sender), node(n), message))
 
-    # ---- the wire ----------------------------------------------------------------------------------------------------
+    # ---- the wire
+    # ----------------------------------------------------------------------------------------------------
 
-    def deliver(self, wanted: Callable[[Packet], bool] = lambda packet: True, keep: bool = False) -> int:
-        """Deliver the messages that are wanted and on the wire now; what they cause stays. Returns how many there were."""
+    def deliver(
+        self, wanted: Callable[[Packet], bool] = lambda packet: True, keep: bool = False
+    ) -> int:
+        """Deliver the messages that are wanted and on the wire now; what they cause stays. Returns
+        how many there were.
+        """
         chosen = [packet for packet in self.wire if wanted(packet)]
         if not keep:
             self.wire = [packet for packet in self.wire if not wanted(packet)]
@@ -284,7 +309,9 @@ def described(message: RaftMessage) -> str:
     match message:
         case RequestVote():
             name = "PreVote" if message.pre else "RequestVote"
-            return f"{name} t{message.term} last {message.last_index}/{message.last_term}" + (" force" if message.force else "")
+            return f"{name} t{message.term} last {message.last_index}/{message.last_term}" + (
+                " force" if message.force else ""
+            )
         case VoteReply():
             return f"{'PreVoteReply' if message.pre else 'VoteReply'} t{message.term} {'yes' if message.granted else 'no'}"
         case AppendEntries():
@@ -293,7 +320,9 @@ def described(message: RaftMessage) -> str:
             return head + (":" + entries if entries else "")
         case AppendReply():
             hint = "" if message.ok else f" hint {message.hint_index}/{message.hint_term}"
-            return f"AppendReply t{message.term} {'ok' if message.ok else 'no'} {message.index}{hint}"
+            return (
+                f"AppendReply t{message.term} {'ok' if message.ok else 'no'} {message.index}{hint}"
+            )
         case InstallSnapshot():
             last = message.offset + len(message.data)
             head = f"Snapshot t{message.term} {message.index}/{message.last_term} {configured(message.config)}"

@@ -1,4 +1,6 @@
-"""What the consensus core's tests are made of: members, their disks, what may go wrong with them."""
+"""What the consensus core's tests are made of: members, their disks, what may go wrong with
+them.
+"""
 
 from __future__ import annotations
 
@@ -40,7 +42,18 @@ class Chaos:
 
 
 ACTIONS = (
-    "propose", "crash", "crash_at_point", "restart", "bounce", "cut", "heal", "resign", "change", "wipe", "compact", "stall"
+    "propose",
+    "crash",
+    "crash_at_point",
+    "restart",
+    "bounce",
+    "cut",
+    "heal",
+    "resign",
+    "change",
+    "wipe",
+    "compact",
+    "stall",
 )
 HOWS = ("before", "after", "torn")
 CALM = Chaos(**dict.fromkeys(("loss", "duplicate", "late", *ACTIONS), 0.0))  # type: ignore[arg-type]
@@ -60,7 +73,9 @@ class Member:
 
 
 class SmallRaft(Raft):
-    """Batches of one or two, snapshots of several chunks: so that what a message holds doesn't hide an order."""
+    """Batches of one or two, snapshots of several chunks: so that what a message holds doesn't hide
+    an order.
+    """
 
     append_entries_max = 1
     snapshot_chunk_bytes = 3

@@ -1,8 +1,9 @@
 """A deliberately naive twin: figure 2 of the paper, written down as it stands, and nothing else.
 
-It sends nothing and decides nothing: it is shown what one member of a simulated group is shown (messages, proposals, the
-moment it stands or gives up), and must come to the same term, vote, log, commit index and answers. One entry is compared at a
-time, the commit index is found by trying each index, logs are copied whole. A fixed group, no snapshots.
+It sends nothing and decides nothing: it is shown what one member of a simulated group is shown
+(messages, proposals, the moment it stands or gives up), and must come to the same term, vote, log,
+commit index and answers. One entry is compared at a time, the commit index is found by trying each
+index, logs are copied whole. A fixed group, no snapshots.
 """
 
 from __future__ import annotations
@@ -42,10 +43,17 @@ class Naive:
         self.term, self.vote = term, vote
         self.log += [(entry.term, entry.kind, entry.data) for entry in entries]
 
-    # ---- what the member did by its own timers -----------------------------------------------------------------------
+    # ---- what the member did by its own timers
+    # -----------------------------------------------------------------------
 
     def stand(self) -> None:
-        self.term, self.vote, self.stands, self.leads, self.leader = self.term + 1, self.me, True, False, None
+        self.term, self.vote, self.stands, self.leads, self.leader = (
+            self.term + 1,
+            self.me,
+            True,
+            False,
+            None,
+        )
         self.votes = {self.me}
         self._maybe_lead()
 
@@ -57,10 +65,13 @@ class Naive:
             self.log.append((self.term, Kind.DATA, data))
         self._count()
 
-    # ---- messages ----------------------------------------------------------------------------------------------------
+    # ---- messages
+    # ----------------------------------------------------------------------------------------------------
 
     def receive(self, sender: NodeId, message: RaftMessage, now_s: float) -> RaftMessage | None:
-        """The answer that counts: to RequestVote and AppendEntries; its hint and its clock don't."""
+        """The answer that counts: to RequestVote and AppendEntries; its hint and its clock
+        don't.
+        """
         if isinstance(message, RequestVote) and message.pre:
             if message.term < self.term:
                 return VoteReply(self.term, False, True)
@@ -68,12 +79,27 @@ class Naive:
             return VoteReply(message.term if fine else self.term, fine, True)
         if isinstance(message, VoteReply) and message.pre and message.granted:
             return None
-        if isinstance(message, RequestVote) and not message.force and message.term > self.term and self._hears(now_s):
+        if (
+            isinstance(message, RequestVote)
+            and not message.force
+            and message.term > self.term
+            and self._hears(now_s)
+        ):
             return None
         if message.term > self.term:
-            self.term, self.vote, self.leads, self.stands, self.leader = message.term, None, False, False, None
+            self.term, self.vote, self.leads, self.stands, self.leader = (
+                message.term,
+                None,
+                False,
+                False,
+                None,
+            )
         if isinstance(message, RequestVote):
-            fine = message.term == self.term and self.vote in (None, sender) and self._at_least(message)
+            fine = (
+                message.term == self.term
+                and self.vote in (None, sender)
+                and self._at_least(message)
+            )
             if fine:
                 self.vote = sender
             return VoteReply(self.term, fine)
@@ -93,7 +119,9 @@ class Naive:
             return AppendReply(self.term, False, message.prev_index)
         self.stands, self.leader, self.heard_s = False, sender, now_s
         previous = message.prev_index
-        if previous > len(self.log) or (previous > 0 and self.log[previous - 1][0] != message.prev_term):
+        if previous > len(self.log) or (
+            previous > 0 and self.log[previous - 1][0] != message.prev_term
+        ):
             return AppendReply(self.term, False, previous)
         for entry in message.entries:
             if entry.index <= len(self.log) and self.log[entry.index - 1][0] != entry.term:
@@ -121,6 +149,8 @@ class Naive:
 
     def _count(self) -> None:
         for index in range(self.commit + 1, len(self.log) + 1):
-            copies = 1 + sum(self.match.get(node, 0) >= index for node in self.voters if node != self.me)
+            copies = 1 + sum(
+                self.match.get(node, 0) >= index for node in self.voters if node != self.me
+            )
             if copies > len(self.voters) / 2 and self.log[index - 1][0] == self.term:
                 self.commit = index

@@ -15,7 +15,9 @@ class VotesTwice(Raft):
     """Forgets at a restart whom it voted for."""
 
     @classmethod
-    def restart(cls, node: NodeId, durable: Durable, rng: random.Random, now_s: float) -> tuple[Raft, list[Effect]]:
+    def restart(
+        cls, node: NodeId, durable: Durable, rng: random.Random, now_s: float
+    ) -> tuple[Raft, list[Effect]]:
         raft, effects = super().restart(node, durable, rng, now_s)
         raft.vote, raft._hard_saved = None, HardState(raft.term)
         return raft, effects
@@ -86,4 +88,8 @@ class AcknowledgesUnmatched(Raft):
         from grid.replication.raft.messages import AppendReply
 
         last = min(message.prev_index, self.log.last_index)
-        self._send(Point.SEND_APPEND_REPLY, sender, AppendReply(self.term, True, last, sent_us=message.sent_us))
+        self._send(
+            Point.SEND_APPEND_REPLY,
+            sender,
+            AppendReply(self.term, True, last, sent_us=message.sent_us),
+        )

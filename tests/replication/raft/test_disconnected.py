@@ -1,4 +1,6 @@
-"""A connection to the leader that broke hastens an election, and only that: the rules of voting stay as they are."""
+"""A connection to the leader that broke hastens an election, and only that: the rules of voting
+stay as they are.
+"""
 
 from __future__ import annotations
 

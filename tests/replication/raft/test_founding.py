@@ -1,4 +1,6 @@
-"""Members that enlisted empty are brought up by the appointed leader; a branch begins with entries nobody had committed."""
+"""Members that enlisted empty are brought up by the appointed leader; a branch begins with entries
+nobody had committed.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +23,9 @@ def founded_by_one(payloads: tuple[bytes, ...] = ()) -> Cluster:
         cluster.boxes[node(n)] = Box(raft)
         cluster.carry_out(node(n), effects)
     config = config_of(node(n) for n in (1, 2, 3))
-    raft, effects = Raft.found(node(1), config, node(1), random.Random(1), 0.0, b"state", payloads=payloads)
+    raft, effects = Raft.found(
+        node(1), config, node(1), random.Random(1), 0.0, b"state", payloads=payloads
+    )
     cluster.boxes[node(1)] = Box(raft)
     cluster.carry_out(node(1), effects)
     return cluster
@@ -62,7 +66,10 @@ def test_a_member_that_is_still_empty_helps_no_stale_candidate() -> None:
     cluster.stabilize(1, 2)
     assert cluster[1].commit == 3
     effects = cluster.receive(2, 3, RequestVote(2, 0, 0))
-    assert not any(isinstance(effect, fx.Send) and getattr(effect.message, "granted", False) for effect in effects)
+    assert not any(
+        isinstance(effect, fx.Send) and getattr(effect.message, "granted", False)
+        for effect in effects
+    )
 
 
 def test_entries_of_the_founding_are_committed_with_the_leaders_first_own() -> None:

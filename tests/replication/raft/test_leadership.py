@@ -18,7 +18,9 @@ def resign(cluster: Cluster, n: int) -> list[fx.Effect]:
 
 
 def test_leader_that_resigns_is_replaced_at_once() -> None:
-    """TimeoutNow "has the same effect as the target server's election timer firing" (3.10), without a pre-vote."""
+    """TimeoutNow "has the same effect as the target server's election timer firing" (3.10), without
+    a pre-vote.
+    """
     cluster = led()
     resign(cluster, 1)
     assert cluster[1].role is Role.FOLLOWER
@@ -85,8 +87,9 @@ def test_timeout_now_from_a_stranger_or_an_old_leader_is_ignored() -> None:
 
 
 def test_leader_steps_down_without_a_majority() -> None:
-    """"a leader in Raft steps down if an election timeout elapses without a successful round of heartbeats to a majority of
-    its cluster" (6.2), and says nothing more."""
+    """ "a leader in Raft steps down if an election timeout elapses without a successful round of
+    heartbeats to a majority of its cluster" (6.2), and says nothing more.
+    """
     cluster = led(5)
     cluster.isolate(1, 2)
     cluster.advance(2.3)
@@ -104,7 +107,9 @@ def test_leader_with_a_majority_stays() -> None:
 
 
 def test_one_way_cut_does_not_block_an_election() -> None:
-    """n1's heartbeats arrive, the answers don't: it must fall silent, or nobody else would ever stand."""
+    """n1's heartbeats arrive, the answers don't: it must fall silent, or nobody else would ever
+    stand.
+    """
     cluster = led()
     cluster.blocked |= {(node(2), node(1)), (node(3), node(1))}
     cluster.advance(6)
@@ -113,8 +118,14 @@ def test_one_way_cut_does_not_block_an_election() -> None:
 
 
 def test_sleeper_acts_on_nothing_when_it_wakes() -> None:
-    """A process stopped for a minute steps down before it does anything else, whatever wakes it: no timer needs to fire."""
-    for event in (fx.Propose((b"x",)), fx.Tick(), fx.Receive(node(2), node(1), AppendReply(1, True, 2))):
+    """A process stopped for a minute steps down before it does anything else, whatever wakes it: no
+    timer needs to fire.
+    """
+    for event in (
+        fx.Propose((b"x",)),
+        fx.Tick(),
+        fx.Receive(node(2), node(1), AppendReply(1, True, 2)),
+    ):
         cluster = led()
         cluster.now_s += 60
         effects = cluster.handle(node(1), event)
@@ -123,7 +134,9 @@ def test_sleeper_acts_on_nothing_when_it_wakes() -> None:
 
 
 def test_lease_counts_from_when_the_question_left() -> None:
-    """An answer that took long proves little: quorum_until_s is an election timeout after the answered message was sent."""
+    """An answer that took long proves little: quorum_until_s is an election timeout after the
+    answered message was sent.
+    """
     cluster = led()
     cluster.now_s = 0.2
     cluster.tick(1)

@@ -1,5 +1,7 @@
-"""Hypothesis steers a group: it chooses what is delivered, lost, repeated, who dies where, who is cut off, and shrinks what
-goes wrong to a few steps. Everything is checked after each step, and in the end the group must make progress."""
+"""Hypothesis steers a group: it chooses what is delivered, lost, repeated, who dies where, who is
+cut off, and shrinks what goes wrong to a few steps. Everything is checked after each step, and in
+the end the group must make progress.
+"""
 
 from __future__ import annotations
 
@@ -45,7 +47,12 @@ class Group(RuleBasedStateMachine):
             heapq.heapify(queue)
         _, _, to, sender, message = item
         member = self.world.members.get(to)
-        if member is not None and member.raft is not None and sender is not None and message is not None:
+        if (
+            member is not None
+            and member.raft is not None
+            and sender is not None
+            and message is not None
+        ):
             self.world.handle(member, fx.Receive(sender, to, message))
 
     @rule(place=PLACES, count=st.integers(1, 5))
@@ -121,5 +128,9 @@ class Group(RuleBasedStateMachine):
 
 TestGroup = Group.TestCase
 TestGroup.settings = settings(
-    max_examples=40, stateful_step_count=60, deadline=None, suppress_health_check=list(HealthCheck), derandomize=True
+    max_examples=40,
+    stateful_step_count=60,
+    deadline=None,
+    suppress_health_check=list(HealthCheck),
+    derandomize=True,
 )

@@ -7,7 +7,16 @@ import pytest
 from grid.replication.raft import effects as fx
 from grid.replication.raft import limits
 from grid.replication.raft.base import Role
-from grid.replication.raft.messages import AppendEntries, Config, Entry, Kind, NodeId, RequestVote, config_of, encode
+from grid.replication.raft.messages import (
+    AppendEntries,
+    Config,
+    Entry,
+    Kind,
+    NodeId,
+    RequestVote,
+    config_of,
+    encode,
+)
 from grid.replication.raft.raft import Raft
 from simulations.raft_check import Violation
 from tests.replication.raft.cluster import Cluster
@@ -36,7 +45,9 @@ def with_newcomer(n: int = 4) -> Cluster:
 
 
 def test_configuration_takes_effect_when_it_is_appended() -> None:
-    """"The new configuration takes effect on each server as soon as it is added to that server's log" (4.1)."""
+    """ "The new configuration takes effect on each server as soon as it is added to that server's
+    log" (4.1).
+    """
     cluster = led()
     cluster.change(1, ids(1, 2))
     assert cluster[1].log.config.voters == tuple(ids(1, 2))
@@ -46,7 +57,9 @@ def test_configuration_takes_effect_when_it_is_appended() -> None:
 
 
 def test_new_majority_commits_the_change() -> None:
-    """"a majority of the new configuration is used to determine the C_new entry's commitment" (4.1)."""
+    """ "a majority of the new configuration is used to determine the C_new entry's commitment"
+    (4.1).
+    """
     cluster = with_newcomer()
     cluster.change(1, ids(1, 2, 3, 4))
     index = cluster[1].log.last_index
@@ -59,7 +72,7 @@ def test_new_majority_commits_the_change() -> None:
 
 
 def test_only_one_voter_at_a_time() -> None:
-    """"only one server can be added or removed from the cluster at a time" (4.1)."""
+    """ "only one server can be added or removed from the cluster at a time" (4.1)."""
     cluster = led(5)
     for voters in (ids(1, 2, 3), ids(3), ids(1, 2, 3, 6), ids(2, 3, 4, 6, 7)):
         assert refused(cluster.change(1, voters)) is fx.Why.ONE_AT_A_TIME
@@ -67,7 +80,7 @@ def test_only_one_voter_at_a_time() -> None:
 
 
 def test_next_change_waits_for_the_last() -> None:
-    """"not beginning a new change until the previous change's entry has committed" (4.1)."""
+    """ "not beginning a new change until the previous change's entry has committed" (4.1)."""
     cluster = led(5)
     assert refused(cluster.change(1, ids(1, 2, 3, 4))) is None
     assert refused(cluster.change(1, ids(1, 2, 3))) is fx.Why.CHANGE_PENDING
@@ -76,7 +89,9 @@ def test_next_change_waits_for_the_last() -> None:
 
 
 def test_no_change_before_an_own_entry_is_committed() -> None:
-    """The correction of July 2015: a leader must not append C_new until it has committed an entry of its own term."""
+    """The correction of July 2015: a leader must not append C_new until it has committed an entry
+    of its own term.
+    """
     cluster = led(5)
     cluster.crash(node(1))
     cluster.now_s += 3
@@ -92,7 +107,7 @@ def test_no_change_before_an_own_entry_is_committed() -> None:
 
 
 def test_falls_back_when_the_change_is_cut() -> None:
-    """"a server must be prepared to fall back to the previous configuration in its log" (4.1)."""
+    """ "a server must be prepared to fall back to the previous configuration in its log" (4.1)."""
     cluster = led(3)
     cluster.isolate(1)
     cluster.change(1, ids(1, 2))
@@ -106,17 +121,23 @@ def test_falls_back_when_the_change_is_cut() -> None:
 
 
 def test_entries_are_taken_from_a_leader_outside_the_configuration() -> None:
-    """"A server accepts AppendEntries requests from a leader that is not part of the server's latest configuration" (4.1)."""
+    """ "A server accepts AppendEntries requests from a leader that is not part of the server's
+    latest configuration" (4.1).
+    """
     cluster = Cluster(check=False)
     cluster.add(node(9))
-    cluster.receive(9, 1, AppendEntries(3, 0, 0, 0, (Entry(1, 1, Kind.CONFIG, encode(config_of(ids(1, 2)))),)))
+    cluster.receive(
+        9, 1, AppendEntries(3, 0, 0, 0, (Entry(1, 1, Kind.CONFIG, encode(config_of(ids(1, 2)))),))
+    )
     assert cluster[9].leader == node(1)
     assert cluster[9].log.config.voters == tuple(ids(1, 2))
 
 
 def test_vote_for_a_candidate_outside_the_configuration() -> None:
-    """"A server also grants its vote to a candidate that is not part of the server's latest configuration" (4.1); and who is
-    no voter by its own configuration votes when asked, for the candidate knows better."""
+    """ "A server also grants its vote to a candidate that is not part of the server's latest
+    configuration" (4.1); and who is no voter by its own configuration votes when asked, for the
+    candidate knows better.
+    """
     cluster = led(2, learners=1)
     cluster.now_s += 3
     for voter in (2, 3):
@@ -126,7 +147,9 @@ def test_vote_for_a_candidate_outside_the_configuration() -> None:
 
 
 def test_newcomer_gets_the_log_before_it_counts() -> None:
-    """"a new server joins the cluster as a non-voting member" (4.2.1); who has not caught up is not made a voter."""
+    """ "a new server joins the cluster as a non-voting member" (4.2.1); who has not caught up is not
+    made a voter.
+    """
     cluster = led()
     cluster.add(node(4))
     assert refused(cluster.change(1, ids(1, 2, 3, 4))) is fx.Why.NOT_CAUGHT_UP
@@ -139,7 +162,9 @@ def test_newcomer_gets_the_log_before_it_counts() -> None:
 
 
 def test_learner_that_lags_or_is_gone_is_not_made_a_voter() -> None:
-    """"The leader should also abort the change if the new server is unavailable or is so slow that it will never catch up"."""
+    """ "The leader should also abort the change if the new server is unavailable or is so slow that
+    it will never catch up".
+    """
     cluster = with_newcomer()
     cluster.crash(node(4))
     cluster.propose(1, *[b"x"] * (limits.CATCH_UP_ENTRIES_MAX + 1))
@@ -154,7 +179,9 @@ def test_learner_that_lags_or_is_gone_is_not_made_a_voter() -> None:
 
 
 def test_removed_leader_steps_down_when_its_removal_is_committed() -> None:
-    """"a leader that is removed from the configuration steps down once the C_new entry is committed" (4.2.2)."""
+    """ "a leader that is removed from the configuration steps down once the C_new entry is
+    committed" (4.2.2).
+    """
     cluster = led()
     cluster.change(1, ids(2, 3))
     roles = []
@@ -167,7 +194,7 @@ def test_removed_leader_steps_down_when_its_removal_is_committed() -> None:
 
 
 def test_removed_leader_does_not_count_itself() -> None:
-    """"it replicates log entries but does not count itself in majorities" (4.2.2)."""
+    """ "it replicates log entries but does not count itself in majorities" (4.2.2)."""
     cluster = led()
     cluster.change(1, ids(2, 3))
     cluster.deliver()
@@ -177,7 +204,9 @@ def test_removed_leader_does_not_count_itself() -> None:
 
 
 def test_removed_member_may_be_needed_to_lead() -> None:
-    """"a server that is not part of its own latest configuration should still start new elections" (4.2.2, figure 4.7)."""
+    """ "a server that is not part of its own latest configuration should still start new elections"
+    (4.2.2, figure 4.7).
+    """
     cluster = led(2)
     cluster.change(1, ids(2))
     cluster.drop()
@@ -190,7 +219,9 @@ def test_removed_member_may_be_needed_to_lead() -> None:
 
 
 def test_removed_member_does_not_disturb() -> None:
-    """"while a leader is able to get heartbeats to its cluster, it will not be deposed by larger term numbers" (4.2.3)."""
+    """ "while a leader is able to get heartbeats to its cluster, it will not be deposed by larger
+    term numbers" (4.2.3).
+    """
     cluster = led(4)
     cluster.isolate(4)
     cluster.change(1, ids(1, 2, 3))
@@ -201,7 +232,9 @@ def test_removed_member_does_not_disturb() -> None:
 
 
 def test_lost_journal_comes_back_as_another_incarnation() -> None:
-    """"If a server loses any of its persistent state, it cannot safely rejoin the cluster with its prior identity" (3.8)."""
+    """ "If a server loses any of its persistent state, it cannot safely rejoin the cluster with its
+    prior identity" (3.8).
+    """
     cluster = led()
     cluster.propose(1, b"x")
     cluster.stabilize()
@@ -227,7 +260,9 @@ def test_one_incarnation_of_a_peer_at_a_time() -> None:
     assert refused(cluster.handle(node(1), fx.Change(both))) is fx.Why.BAD_CONFIG
 
 
-@pytest.mark.parametrize("config", [Config(), Config((node(2), node(1))), Config((node(1),), (node(1),))])
+@pytest.mark.parametrize(
+    "config", [Config(), Config((node(2), node(1))), Config((node(1),), (node(1),))]
+)
 def test_bad_configurations_are_refused(config: Config) -> None:
     cluster = led()
     assert refused(cluster.handle(node(1), fx.Change(config))) is fx.Why.BAD_CONFIG
@@ -255,8 +290,10 @@ def test_group_shrinks_to_one_and_grows_again() -> None:
 
 
 def overlapping_changes(kind: type[Raft]) -> tuple[Cluster, fx.Why | None]:
-    """The schedule of the correction. n1 adds n5, which only n1 and n5 hear of; n2, elected by the old four, removes n1, which
-    only n3 hears of; then n1 stands with n4 and n5, a majority of its five."""
+    """The schedule of the correction. n1 adds n5, which only n1 and n5 hear of; n2, elected by the
+    old four, removes n1, which only n3 hears of; then n1 stands with n4 and n5, a majority of its
+    five.
+    """
     cluster = Cluster(kind=kind).found(4, learners=1)
     cluster.stabilize()
     cluster.isolate(1, 5)
@@ -288,7 +325,9 @@ def test_overlapping_changes_are_prevented() -> None:
     assert cluster[2].commit == 1  # nothing it has was committed, so nothing is lost
 
 
-def test_overlapping_changes_lose_committed_entries_without_the_rule(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_overlapping_changes_lose_committed_entries_without_the_rule(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     """Why: two majorities that don't meet, and the checker sees what it costs."""
     with pytest.raises(Violation, match="members change before"):
         overlapping_changes(ChangesBeforeNoop)

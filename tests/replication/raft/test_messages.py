@@ -75,11 +75,14 @@ BAD: list[RaftMessage] = [
     InstallSnapshot(2, 0, 1, THREE, 0, 0, b""),
     InstallSnapshot(2, 1, 1, THREE, 0, limits.SNAPSHOT_BYTES_MAX + 1, b"x"),
     InstallSnapshot(2, 1, 1, THREE, 0, 1 << 20, b"x" * (limits.SNAPSHOT_CHUNK_BYTES + 1)),
-    InstallSnapshot(2, 1, 1, Config(tuple(node(n) for n in range(limits.MEMBERS_MAX + 1))), 0, 0, b""),
+    InstallSnapshot(
+        2, 1, 1, Config(tuple(node(n) for n in range(limits.MEMBERS_MAX + 1))), 0, 0, b""
+    ),
     InstallSnapshot(2, 1, 1, Config((NodeId(b""),)), 0, 0, b""),
     InstallSnapshot(2, 1, 1, Config((NodeId(b"x" * 33),)), 0, 0, b""),
     TimeoutNow(0),
 ]
+
 
 def repr_of(value: object) -> str:
     return type(value).__name__
@@ -104,9 +107,15 @@ def test_noise_raises_codec_errors_only(data: bytes) -> None:
 
 
 @settings(max_examples=300, deadline=None)
-@given(st.sampled_from(GOOD), st.integers(0, 10), st.one_of(st.integers(), st.none(), st.binary(), st.lists(st.integers())))
+@given(
+    st.sampled_from(GOOD),
+    st.integers(0, 10),
+    st.one_of(st.integers(), st.none(), st.binary(), st.lists(st.integers())),
+)
 def test_message_with_one_field_replaced(message: RaftMessage, place: int, value: object) -> None:
-    """Either it is refused, or it is a message that keeps the rules (and so encodes and decodes again)."""
+    """Either it is refused, or it is a message that keeps the rules (and so encodes and decodes
+    again).
+    """
     fields = list(msgspec.msgpack.decode(encode(message)))
     fields[place % len(fields)] = value
     try:
@@ -122,7 +131,9 @@ def test_fits_one_message_of_the_transport() -> None:
     assert len(encode(AppendEntries(1, 1, 1, 1, entries))) < 1 << 20
     assert len(encode(GOOD[5])) < 1 << 20
     members = Config(tuple(NodeId(b"%032d" % n, 1 << 60) for n in range(limits.MEMBERS_MAX)))
-    big = InstallSnapshot(2, 1, 1, members, 0, limits.SNAPSHOT_CHUNK_BYTES, b"x" * limits.SNAPSHOT_CHUNK_BYTES)
+    big = InstallSnapshot(
+        2, 1, 1, members, 0, limits.SNAPSHOT_CHUNK_BYTES, b"x" * limits.SNAPSHOT_CHUNK_BYTES
+    )
     assert len(encode(big)) < 1 << 20
 
 

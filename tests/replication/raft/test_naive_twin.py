@@ -1,4 +1,6 @@
-"""Every member of random groups is followed by a naive twin that reads the same messages; they must never differ."""
+"""Every member of random groups is followed by a naive twin that reads the same messages; they must
+never differ.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +15,15 @@ from tests.replication.raft.planted import CommitsOldTerms
 from tests.replication.raft.world import Chaos, Member, SmallRaft, World
 
 CHAOS = Chaos(
-    late=0.2, crash=0.015, restart=0.1, resign=0.02, change=0.0, wipe=0.0, compact=0.0, stall=0.0, crash_at_point=0.0
+    late=0.2,
+    crash=0.015,
+    restart=0.1,
+    resign=0.02,
+    change=0.0,
+    wipe=0.0,
+    compact=0.0,
+    stall=0.0,
+    crash_at_point=0.0,
 )
 
 
@@ -33,7 +43,9 @@ class Twins:
         assert raft is not None
         if self._process.get(member.id) is not raft:  # a new process: only its journal survived
             self._process[member.id] = raft
-            twin = self.naive[member.id] = Naive(member.id, self.world.first.voters, limits.ELECTION_S)
+            twin = self.naive[member.id] = Naive(
+                member.id, self.world.first.voters, limits.ELECTION_S
+            )
             twin.restart(raft.term, raft.vote, list(raft.log.slice(2, raft.log.last_index)))
             if raft.role is Role.LEADER:  # appointed
                 twin.leads, twin.leader = True, member.id
@@ -48,10 +60,17 @@ class Twins:
         answer = None
         if isinstance(event, fx.Receive):
             answer = twin.receive(event.sender, event.message, self.world.now_s)
-        stood = any(isinstance(effect, fx.Persist) and effect.point is fx.Point.PERSIST_CANDIDACY for effect in effects)
+        stood = any(
+            isinstance(effect, fx.Persist) and effect.point is fx.Point.PERSIST_CANDIDACY
+            for effect in effects
+        )
         if stood:
             twin.stand()
-        elif raft.role in (Role.PRE_CANDIDATE, Role.FOLLOWER) and raft.leader is None and twin.term == raft.term:
+        elif (
+            raft.role in (Role.PRE_CANDIDATE, Role.FOLLOWER)
+            and raft.leader is None
+            and twin.term == raft.term
+        ):
             twin.give_up()
         if isinstance(event, fx.Propose) and isinstance(effects[0], fx.Proposed):
             twin.propose(event.payloads)
@@ -60,15 +79,24 @@ class Twins:
         if isinstance(answer, VoteReply):
             assert answer in sent, (answer, sent)
         if isinstance(answer, AppendReply):
-            replies = [(reply.term, reply.ok, reply.index) for reply in sent if isinstance(reply, AppendReply)]
+            replies = [
+                (reply.term, reply.ok, reply.index)
+                for reply in sent
+                if isinstance(reply, AppendReply)
+            ]
             assert replies == [(answer.term, answer.ok, answer.index)]
 
     def _same(self, member: Member, twin: Naive) -> None:
         raft = member.raft
         assert raft is not None
-        assert (raft.term, raft.vote, raft.commit) == (twin.term, twin.vote, twin.commit), (raft, vars(twin))
+        assert (raft.term, raft.vote, raft.commit) == (twin.term, twin.vote, twin.commit), (
+            raft,
+            vars(twin),
+        )
         assert (raft.role is Role.LEADER) == twin.leads, (raft, vars(twin))
-        log = [(entry.term, entry.kind, entry.data) for entry in raft.log.slice(2, raft.log.last_index)]
+        log = [
+            (entry.term, entry.kind, entry.data) for entry in raft.log.slice(2, raft.log.last_index)
+        ]
         assert log == twin.log[1:], raft
         self.compared += 1
 

@@ -12,7 +12,11 @@ from tests.replication.raft.test_simulation import PROFILES, world_of
 from tests.replication.raft.world import SmallRaft
 
 SEEDS = 200
-BUGS = [bug for bug in vars(planted).values() if isinstance(bug, type) and issubclass(bug, Raft) and bug is not Raft]
+BUGS = [
+    bug
+    for bug in vars(planted).values()
+    if isinstance(bug, type) and issubclass(bug, Raft) and bug is not Raft
+]
 
 
 @pytest.mark.parametrize("bug", BUGS, ids=lambda bug: bug.__name__)

@@ -1,5 +1,7 @@
-"""Random groups under loss, repetition, reordering, partitions, stalls, crashes at every point, lost journals and changes of
-members: every step is checked, and once all is healed the group must make progress."""
+"""Random groups under loss, repetition, reordering, partitions, stalls, crashes at every point,
+lost journals and changes of members: every step is checked, and once all is healed the group must
+make progress.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +20,15 @@ from grid.replication.raft.raft import Raft
 from simulations.raft_check import matching
 from tests.replication.raft.world import HOWS, Chaos, Member, SmallRaft, World
 
-STORM = {"loss": 0.1, "late": 0.25, "crash": 0.03, "restart": 0.12, "bounce": 0.05, "cut": 0.03, "heal": 0.06}
+STORM = {
+    "loss": 0.1,
+    "late": 0.25,
+    "crash": 0.03,
+    "restart": 0.12,
+    "bounce": 0.05,
+    "cut": 0.03,
+    "heal": 0.06,
+}
 PROFILES: dict[str, tuple[type[Raft], dict[str, float]]] = {
     "mixed": (Raft, {}),
     "storm": (SmallRaft, STORM),
@@ -32,11 +42,17 @@ def world_of(seed: int, profile: str, kind: type[Raft] | None = None, rules: boo
     """The world a seed names: its size and habits follow from it."""
     default, chances = PROFILES[profile]
     chaos = Chaos(grouped=0.3 if seed % 4 == 1 else 0.0, on_wire=seed % 8 == 2, **chances)
-    return World(seed, voters=(3, 5, 4, 2)[seed % 4], chaos=chaos, kind=kind or default, rules=rules)
+    return World(
+        seed, voters=(3, 5, 4, 2)[seed % 4], chaos=chaos, kind=kind or default, rules=rules
+    )
 
 
 @pytest.mark.parametrize(
-    ("profile", "count"), [("storm", 30), *(pytest.param(profile, 120, marks=pytest.mark.long) for profile in sorted(PROFILES))]
+    ("profile", "count"),
+    [
+        ("storm", 30),
+        *(pytest.param(profile, 120, marks=pytest.mark.long) for profile in sorted(PROFILES)),
+    ],
 )
 def test_random_groups_keep_every_property(profile: str, count: int) -> None:
     points: set[Point] = set()
@@ -57,7 +73,11 @@ def test_random_groups_keep_every_property(profile: str, count: int) -> None:
         elections += len(world.checker.leaders)
     assert committed > count * 10
     assert elections > count * 2
-    assert points >= set(Point) - {Point.PERSIST_INSTALLED_SNAPSHOT, Point.SEND_SNAPSHOT_CHUNK, Point.SEND_SNAPSHOT_REPLY}
+    assert points >= set(Point) - {
+        Point.PERSIST_INSTALLED_SNAPSHOT,
+        Point.SEND_SNAPSHOT_CHUNK,
+        Point.SEND_SNAPSHOT_REPLY,
+    }
     assert len(killed) > 15
 
 
@@ -65,23 +85,34 @@ def test_random_groups_keep_every_property(profile: str, count: int) -> None:
 @pytest.mark.parametrize("point", list(Point))
 @pytest.mark.parametrize("count", [15])
 def test_kill_at_each_point(point: Point, count: int) -> None:
-    """Nothing acknowledged is lost, nobody votes twice, whoever dies wherever: the checker sees to it."""
+    """Nothing acknowledged is lost, nobody votes twice, whoever dies wherever: the checker sees to
+    it.
+    """
     hit = 0
     for how in HOWS[: 3 if point.startswith("persist") else 2]:
         for seed in range(count):
             world = world_of(seed, "snapshots", SmallRaft)
             chaos = world.chaos
-            chaos.change, chaos.resign, chaos.compact, chaos.crash, chaos.restart = 0.03, 0.01, 0.2, 0.04, 0.2
+            chaos.change, chaos.resign, chaos.compact, chaos.crash, chaos.restart = (
+                0.03,
+                0.01,
+                0.2,
+                0.04,
+                0.2,
+            )
             chaos.crash_at_point, world.kill_at = 0.0, (point, how)
             world.run(250)
             hit += (point, how) in world.kills
             world.finish()
-    assert hit >= count // 3 or point is Point.PERSIST_FOUNDING  # that one is below: it is over before the run begins
+    # that one is below: it is over before the run begins
+    assert hit >= count // 3 or point is Point.PERSIST_FOUNDING
 
 
 @pytest.mark.parametrize("how", HOWS)
 def test_kill_at_the_founding(how: str) -> None:
-    """A member whose founding was torn promises no more than it wrote; founded again or not, the others go on."""
+    """A member whose founding was torn promises no more than it wrote; founded again or not, the
+    others go on.
+    """
 
     for seed in range(10):
         world = World(seed, voters=3, kill_at=(Point.PERSIST_FOUNDING, how))
@@ -124,7 +155,9 @@ def test_same_seed_same_run_under_any_hash_seed() -> None:
 
 
 def test_calm_group_has_one_leader_and_few_messages() -> None:
-    """Without faults n1 leads term 1 to the end, and an idle follower costs a heartbeat and its answer."""
+    """Without faults n1 leads term 1 to the end, and an idle follower costs a heartbeat and its
+    answer.
+    """
     world = World(1, voters=5, chaos=Chaos(**dict.fromkeys(Chaos.__dataclass_fields__, 0.0)))  # type: ignore[arg-type]
     while world.now_s < 60:
         world.step()

@@ -29,12 +29,18 @@ from tests.replication.raft.world import SmallRaft, node
 THREE = config_of(node(n) for n in (1, 2, 3))
 
 
-def compact(cluster: Cluster, n: int, data: bytes = b"state", index: int | None = None) -> list[fx.Effect]:
+def compact(
+    cluster: Cluster, n: int, data: bytes = b"state", index: int | None = None
+) -> list[fx.Effect]:
     cluster[n].log.trail_bytes_max = 0
-    return cluster.handle(node(n), fx.Compacted(cluster[n].commit if index is None else index, data))
+    return cluster.handle(
+        node(n), fx.Compacted(cluster[n].commit if index is None else index, data)
+    )
 
 
-def chunk(term: int, index: int, last_term: int, offset: int, total: int, data: bytes) -> InstallSnapshot:
+def chunk(
+    term: int, index: int, last_term: int, offset: int, total: int, data: bytes
+) -> InstallSnapshot:
     return InstallSnapshot(term, index, last_term, THREE, offset, total, data)
 
 
@@ -48,7 +54,9 @@ def test_only_committed_entries_are_compacted() -> None:
 
 
 def test_snapshot_keeps_index_term_and_configuration() -> None:
-    """"the index and term of the last entry included in the snapshot and the latest configuration as of that index" (5.1)."""
+    """ "the index and term of the last entry included in the snapshot and the latest configuration
+    as of that index" (5.1).
+    """
     cluster = led(4)
     cluster.change(1, ids(1, 2, 3))
     cluster.stabilize()
@@ -62,8 +70,9 @@ def test_snapshot_keeps_index_term_and_configuration() -> None:
 
 
 def test_restart_from_snapshot_and_log() -> None:
-    """"A volatile state machine must be recovered after restarts by reapplying log entries (after applying the latest
-    snapshot)" (3.8)."""
+    """ "A volatile state machine must be recovered after restarts by reapplying log entries (after
+    applying the latest snapshot)" (3.8).
+    """
     cluster = led()
     cluster.propose(1, b"x", b"y")
     cluster.stabilize()
@@ -76,7 +85,9 @@ def test_restart_from_snapshot_and_log() -> None:
 
 
 def test_snapshot_only_when_the_log_is_gone() -> None:
-    """"Leaders resort to sending a snapshot only when they have already discarded the next log entry needed" (5.1)."""
+    """ "Leaders resort to sending a snapshot only when they have already discarded the next log
+    entry needed" (5.1).
+    """
     cluster = led()
     cluster.crash(node(3))
     cluster.propose(1, b"x")
@@ -89,7 +100,9 @@ def test_snapshot_only_when_the_log_is_gone() -> None:
 
 
 def test_chunks_are_sent_in_order_and_are_signs_of_life() -> None:
-    """"Each chunk is sent in order", and "gives the follower a sign of life with each chunk" (5.1)."""
+    """ "Each chunk is sent in order", and "gives the follower a sign of life with each chunk"
+    (5.1).
+    """
     cluster = Cluster(kind=SmallRaft).found(3)
     cluster.stabilize()
     cluster.crash(node(3))
@@ -102,7 +115,12 @@ def test_chunks_are_sent_in_order_and_are_signs_of_life() -> None:
     cluster.tick(1)
     cluster.stabilize()
     chunks = [line for line in cluster.lines if "Snapshot t1" in line]
-    assert [line.split("bytes ")[1] for line in chunks] == ["0..3 of 10", "3..6 of 10", "6..9 of 10", "9..10 of 10"]
+    assert [line.split("bytes ")[1] for line in chunks] == [
+        "0..3 of 10",
+        "3..6 of 10",
+        "6..9 of 10",
+        "9..10 of 10",
+    ]
     assert raft.leader_heard_s == 0.4
     assert raft.log.snapshot.data == b"0123456789"
 
@@ -118,7 +136,8 @@ def test_lost_and_repeated_chunks() -> None:
     assert answer(chunk(2, 9, 2, 3, 6, b"def")) == SnapshotReply(2, 9, 0)
     assert answer(chunk(2, 9, 2, 0, 6, b"abc")) == SnapshotReply(2, 9, 3)
     assert answer(chunk(2, 9, 2, 0, 6, b"abc")) == SnapshotReply(2, 9, 3)
-    assert answer(chunk(2, 10, 2, 0, 6, b"ABC")) == SnapshotReply(2, 10, 3)  # another snapshot: begun anew
+    # another snapshot: begun anew
+    assert answer(chunk(2, 10, 2, 0, 6, b"ABC")) == SnapshotReply(2, 10, 3)
     assert answer(chunk(2, 10, 2, 3, 6, b"DEF")) == AppendReply(2, True, 10)
     assert cluster[1].log.snapshot.data == b"ABCDEF"
 
@@ -131,18 +150,24 @@ def test_new_term_drops_a_half_snapshot() -> None:
 
 
 def test_snapshot_supersedes_the_log() -> None:
-    """"the follower discards its entire log; it is all superseded by the snapshot" (5.1), on disk before it answers."""
+    """ "the follower discards its entire log; it is all superseded by the snapshot" (5.1), on disk
+    before it answers.
+    """
     cluster = lone([1, 1, 2, 2], 2)
     effects = cluster.receive(1, 2, chunk(3, 3, 3, 0, 1, b"s"))
-    kinds = [type(effect) for effect in effects if not isinstance(effect, fx.WakeAt | fx.LeaderKnown)]
+    kinds = [
+        type(effect) for effect in effects if not isinstance(effect, fx.WakeAt | fx.LeaderKnown)
+    ]
     assert kinds == [fx.Persist, fx.Persist, fx.ApplySnapshot, fx.Send]
     assert (cluster[1].log.last_index, cluster[1].log.last_term, cluster[1].commit) == (3, 3, 3)
     assert cluster.disk(1).entries == []
 
 
 def test_snapshot_of_a_prefix_keeps_the_rest() -> None:
-    """"log entries covered by the snapshot are deleted but entries following the snapshot are still valid and must be
-    retained" (5.1): here nothing is even written, but what it covers is final now."""
+    """ "log entries covered by the snapshot are deleted but entries following the snapshot are still
+    valid and must be retained" (5.1): here nothing is even written, but what it covers is final
+    now.
+    """
     cluster = lone([1, 1, 2, 2], 2)
     effects = cluster.receive(1, 2, chunk(2, 3, 2, 0, 1, b"s"))
     assert not any(isinstance(effect, fx.Persist) for effect in effects)
@@ -158,7 +183,9 @@ def test_old_snapshot_changes_nothing() -> None:
 
 
 def test_snapshot_overtaken_by_the_next() -> None:
-    """The follower has the snapshot that is being sent, the leader's log begins after it: the next snapshot must follow."""
+    """The follower has the snapshot that is being sent, the leader's log begins after it: the next
+    snapshot must follow.
+    """
     cluster = led()
     cluster.crash(node(3))
     cluster.propose(1, b"x")
@@ -169,7 +196,8 @@ def test_snapshot_overtaken_by_the_next() -> None:
     cluster.tick(1)
     for _ in range(2):
         cluster.deliver()
-    cluster.deliver(lambda packet: packet.to == node(3))  # the snapshot of entry 3; its answer gets lost
+    # the snapshot of entry 3; its answer gets lost
+    cluster.deliver(lambda packet: packet.to == node(3))
     cluster.drop()
     cluster.propose(1, b"y", b"z")
     cluster.stabilize(1, 2)
@@ -183,7 +211,9 @@ def test_log_asks_for_a_snapshot_once() -> None:
     cluster = Cluster().found(1)
     wanted = 0
     for _ in range(3 * limits.LOG_BYTES_SNAPSHOT // 500_000):
-        wanted += sum(isinstance(effect, fx.SnapshotWanted) for effect in cluster.propose(1, b"x" * 500_000))
+        wanted += sum(
+            isinstance(effect, fx.SnapshotWanted) for effect in cluster.propose(1, b"x" * 500_000)
+        )
     assert wanted == 1
     compact(cluster, 1, index=5)
     assert any(isinstance(effect, fx.SnapshotWanted) for effect in cluster.propose(1, b"x"))
@@ -202,14 +232,19 @@ def test_trail_is_bounded() -> None:
 
 def test_too_large_a_snapshot_is_refused() -> None:
     cluster = led()
-    assert refused(compact(cluster, 1, b"x" * (limits.SNAPSHOT_BYTES_MAX + 1))) is fx.Why.BAD_SNAPSHOT
+    assert (
+        refused(compact(cluster, 1, b"x" * (limits.SNAPSHOT_BYTES_MAX + 1))) is fx.Why.BAD_SNAPSHOT
+    )
 
 
-# ---- journals --------------------------------------------------------------------------------------------------------
+# ---- journals
+# --------------------------------------------------------------------------------------------------------
 
 
 def test_journal_rewritten_is_the_same_journal() -> None:
-    """records() folds to the same state, whatever was written: cuts, snapshots, entries after them."""
+    """records() folds to the same state, whatever was written: cuts, snapshots, entries after
+    them.
+    """
     rng = random.Random(5)
     for _ in range(200):
         journal = Durable()
@@ -223,7 +258,10 @@ def test_journal_rewritten_is_the_same_journal() -> None:
                     journal.apply(HardState(term, node(rng.randrange(3))))
                 case 1:
                     first = rng.randrange(base + 1, last + 2)
-                    entries = tuple(Entry(i, term, Kind.DATA, b"%d" % i) for i in range(first, first + rng.randrange(1, 4)))
+                    entries = tuple(
+                        Entry(i, term, Kind.DATA, b"%d" % i)
+                        for i in range(first, first + rng.randrange(1, 4))
+                    )
                     journal.apply(Appended(entries))
                 case 2:
                     index = rng.randrange(base, last + 3)
@@ -231,7 +269,11 @@ def test_journal_rewritten_is_the_same_journal() -> None:
                     known = journal.entries[at].term if 0 <= at < len(journal.entries) else term
                     journal.apply(Snapshot(max(index, 1), known, THREE, b"s%d" % index))
         again = Durable(journal.records())
-        assert (again.hard, again.snapshot, again.entries) == (journal.hard, journal.snapshot, journal.entries)
+        assert (again.hard, again.snapshot, again.entries) == (
+            journal.hard,
+            journal.snapshot,
+            journal.entries,
+        )
 
 
 @pytest.mark.parametrize(
@@ -244,7 +286,9 @@ def test_journal_rewritten_is_the_same_journal() -> None:
         ((Snapshot(4, 1, THREE), Appended((Entry(4, 1),))), "gap"),
     ],
 )
-def test_damaged_journal_is_noticed(records: tuple[HardState | Appended | Snapshot, ...], why: str) -> None:
+def test_damaged_journal_is_noticed(
+    records: tuple[HardState | Appended | Snapshot, ...], why: str
+) -> None:
     with pytest.raises(InvariantError, match=why):
         Durable(records)
 

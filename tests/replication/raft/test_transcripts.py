@@ -1,11 +1,13 @@
-"""Recorded conversations of small groups, in the manner of etcd-io/raft's testdata: readable, and exact.
+"""Recorded conversations of small groups, in the manner of etcd-io/raft's testdata: readable, and
+exact.
 
-A transcript holds commands, `----`, and what happened; RAFT_TRANSCRIPTS_UPDATE=1 writes the latter anew: read the diff. The
-commands: batch 1 · add-nodes VOTERS [learners=N] · node N term=T log=TERMS members=N · newcomer N[.INCARNATION] ·
-campaign N · tick N · sleep SECONDS (nobody notices) · advance SECONDS · propose N TEXT… ·
-change N voters=… [learners=…] · resign N · disconnect N FROM · compact N · deliver [A->B…] · drop [A->B…] · repeat A->B ·
-stabilize [N…] · isolate N… · cut A->B · heal · crash N · restart N · status · log N · wire. A command that ends in `quiet`
-shows only who becomes leader, steps down, refuses.
+A transcript holds commands, `----`, and what happened; RAFT_TRANSCRIPTS_UPDATE=1 writes the latter
+anew: read the diff. The commands: batch 1 · add-nodes VOTERS [learners=N] · node N term=T log=TERMS
+members=N · newcomer N[.INCARNATION] · campaign N · tick N · sleep SECONDS (nobody notices) ·
+advance SECONDS · propose N TEXT… · change N voters=… [learners=…] · resign N · disconnect N FROM ·
+compact N · deliver [A->B…] · drop [A->B…] · repeat A->B · stabilize [N…] · isolate N… · cut A->B ·
+heal · crash N · restart N · status · log N · wire. A command that ends in `quiet` shows only who
+becomes leader, steps down, refuses.
 """
 
 from __future__ import annotations
@@ -74,7 +76,9 @@ class Play:
 
     def node(self, arguments: list[str], options: dict[str, str]) -> None:
         config = config_of(node(n) for n in range(1, int(options["members"]) + 1))
-        self.group.add_log(one(arguments[0]), config, int(options["term"]), map(int, options["log"].split(",")))
+        self.group.add_log(
+            one(arguments[0]), config, int(options["term"]), map(int, options["log"].split(","))
+        )
 
     def batch(self, arguments: list[str], options: dict[str, str]) -> None:
         self.group.kind = SmallRaft
@@ -98,7 +102,9 @@ class Play:
         self.group.propose(int(arguments[0]), *(text.encode() for text in arguments[1:]))
 
     def change(self, arguments: list[str], options: dict[str, str]) -> None:
-        self.group.change(int(arguments[0]), many(options["voters"]), many(options.get("learners", "")))
+        self.group.change(
+            int(arguments[0]), many(options["voters"]), many(options.get("learners", ""))
+        )
 
     def resign(self, arguments: list[str], options: dict[str, str]) -> None:
         self.group.handle(one(arguments[0]), fx.Resign())
@@ -159,11 +165,15 @@ class Play:
 
     def log(self, arguments: list[str], options: dict[str, str]) -> list[str]:
         log = self.group[int(arguments[0])].log
-        lines = [f"snapshot {log.snapshot.index}/{log.snapshot.term} {configured(log.snapshot.config)}"]
+        lines = [
+            f"snapshot {log.snapshot.index}/{log.snapshot.term} {configured(log.snapshot.config)}"
+        ]
         return lines + [brief(entry) for entry in log.slice(log.snapshot.index + 1, log.last_index)]
 
     def wire(self, arguments: list[str], options: dict[str, str]) -> list[str]:
-        return [f"{number(p.sender)}->{number(p.to)} {described(p.message)}" for p in self.group.wire]
+        return [
+            f"{number(p.sender)}->{number(p.to)} {described(p.message)}" for p in self.group.wire
+        ]
 
 
 def replay(text: str) -> str:

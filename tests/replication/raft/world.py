@@ -1,7 +1,9 @@
-"""A small deterministic world for the consensus core alone: members with disks, a faulty network, one seed.
+"""A small deterministic world for the consensus core alone: members with disks, a faulty network,
+one seed.
 
-Everything that happens comes from one heap of (time, number) and one generator; a seed replays exactly. Every step goes
-through `raft_check.Checker`. `Chaos` says what may go wrong; `finish` heals all and demands progress.
+Everything that happens comes from one heap of (time, number) and one generator; a seed replays
+exactly. Every step goes through `raft_check.Checker`. `Chaos` says what may go wrong; `finish`
+heals all and demands progress.
 """
 
 from __future__ import annotations
@@ -15,10 +17,28 @@ from dataclasses import replace
 from grid.replication.raft import effects as fx
 from grid.replication.raft.base import Role
 from grid.replication.raft.log import Durable
-from grid.replication.raft.messages import Appended, Config, NodeId, RaftMessage, Record, config_of, decode, encode
+from grid.replication.raft.messages import (
+    Appended,
+    Config,
+    NodeId,
+    RaftMessage,
+    Record,
+    config_of,
+    decode,
+    encode,
+)
 from grid.replication.raft.raft import Raft
 from simulations.raft_check import Checker
-from tests.replication.raft.material import ACTIONS, CALM, HOWS, Chaos, CrashedError, Member, SmallRaft, node
+from tests.replication.raft.material import (
+    ACTIONS,
+    CALM,
+    HOWS,
+    Chaos,
+    CrashedError,
+    Member,
+    SmallRaft,
+    node,
+)
 
 
 class World:
@@ -57,7 +77,8 @@ class World:
         for id_ in reversed(self.first.voters):
             self.found(id_)
 
-    # ---- processes ---------------------------------------------------------------------------------------------------
+    # ---- processes
+    # ---------------------------------------------------------------------------------------------------
 
     def found(self, id_: NodeId) -> None:
         member = self.members[id_] = Member(id_)
@@ -79,7 +100,9 @@ class World:
         return random.Random(self.rng.random())
 
     def handle(self, member: Member, event: fx.Event) -> list[fx.Effect]:
-        """One event at one member, checked; its effects are carried out, or held back to be carried out with the next ones."""
+        """One event at one member, checked; its effects are carried out, or held back to be carried
+        out with the next ones.
+        """
         assert member.raft is not None
         if self.before:
             self.before(member, event)
@@ -98,7 +121,9 @@ class World:
         self.release(member)
 
     def release(self, member: Member) -> None:
-        """Carry out what is held: several calls' effects with their Persists first, as the contract allows."""
+        """Carry out what is held: several calls' effects with their Persists first, as the contract
+        allows.
+        """
         effects, member.held = member.held, []
         if self.chaos.grouped:
             effects.sort(key=lambda effect: not isinstance(effect, fx.Persist))
@@ -149,7 +174,9 @@ class World:
             keep = self.rng.randrange(len(records))
             rest = records[keep]
             records = records[:keep]
-            if isinstance(rest, Appended) and (part := rest.entries[: self.rng.randrange(len(rest.entries))]):
+            if isinstance(rest, Appended) and (
+                part := rest.entries[: self.rng.randrange(len(rest.entries))]
+            ):
                 records += (Appended(part),)
         for record in records:
             member.disk.apply(record)
@@ -158,9 +185,12 @@ class World:
         elif member.raft is not None:
             self.checker.did(member.raft, effect)
 
-    # ---- network -----------------------------------------------------------------------------------------------------
+    # ---- network
+    # -----------------------------------------------------------------------------------------------------
 
-    def _push(self, time_s: float, to: NodeId, sender: NodeId | None, message: RaftMessage | None) -> None:
+    def _push(
+        self, time_s: float, to: NodeId, sender: NodeId | None, message: RaftMessage | None
+    ) -> None:
         self._number += 1
         heapq.heappush(self._queue, (time_s, self._number, to, sender, message))
 
@@ -171,10 +201,13 @@ class World:
         if chaos.on_wire:
             message = decode(encode(message))
         for _ in range(2 if rng.random() < chaos.duplicate else 1):
-            delay_s = rng.uniform(0.0005, 0.01) if rng.random() >= chaos.late else rng.uniform(0.01, 2.0)
+            delay_s = (
+                rng.uniform(0.0005, 0.01) if rng.random() >= chaos.late else rng.uniform(0.01, 2.0)
+            )
             self._push(self.now_s + delay_s, to, sender, message)
 
-    # ---- time --------------------------------------------------------------------------------------------------------
+    # ---- time
+    # --------------------------------------------------------------------------------------------------------
 
     def step(self) -> bool:
         """The next thing in the heap. False when there is none."""
@@ -209,13 +242,16 @@ class World:
 
     def leader(self) -> Member | None:
         """The leader of the highest term, among those who think they lead."""
-        leading = [m for m in self.members.values() if m.raft is not None and m.raft.role is Role.LEADER]
+        leading = [
+            m for m in self.members.values() if m.raft is not None and m.raft.role is Role.LEADER
+        ]
         return max(leading, key=lambda m: m.raft.term if m.raft else 0, default=None)
 
     def alive(self) -> list[Member]:
         return [member for member in self.members.values() if member.raft is not None]
 
-    # ---- chaos -------------------------------------------------------------------------------------------------------
+    # ---- chaos
+    # -------------------------------------------------------------------------------------------------------
 
     def disturb(self) -> None:
         """Maybe let something go wrong, or somebody want something."""
@@ -230,7 +266,13 @@ class World:
     def _propose(self) -> None:
         alive = self.alive()
         leader = self.leader()
-        member = leader if leader is not None and self.rng.random() < 0.9 else self.rng.choice(alive) if alive else None
+        member = (
+            leader
+            if leader is not None and self.rng.random() < 0.9
+            else self.rng.choice(alive)
+            if alive
+            else None
+        )
         if member is not None:
             self.handle(member, fx.Propose(self.payloads(self.rng.choice((1, 1, 1, 2, 5)))))
 
@@ -256,7 +298,11 @@ class World:
             self.start(member)
 
     def _restart(self) -> None:
-        if down := [member for member in self.members.values() if member.raft is None and member.id != self.wiped]:
+        if down := [
+            member
+            for member in self.members.values()
+            if member.raft is None and member.id != self.wiped
+        ]:
             self.start(self.rng.choice(down))
 
     def _cut(self) -> None:
@@ -286,16 +332,24 @@ class World:
             member = self.rng.choice(alive)
             assert member.raft is not None
             if member.applied and not member.held:
-                self.handle(member, fx.Compacted(member.applied[-1], b"state %d" % member.applied[-1]))
+                self.handle(
+                    member, fx.Compacted(member.applied[-1], b"state %d" % member.applied[-1])
+                )
 
     def _wipe(self) -> None:
-        """A voter's journal is lost, it comes back under a new incarnation: at most one at a time, and never a majority."""
+        """A voter's journal is lost, it comes back under a new incarnation: at most one at a time,
+        and never a majority.
+        """
         leader = self.leader()
         if self.wiped is not None or leader is None or leader.raft is None:
             return
         log = leader.raft.log
         victims = [id_ for id_ in log.config.voters if id_ != leader.id]
-        if log.config_index > leader.raft.commit or len(victims) < 2 or any(m.raft is None for m in self.members.values()):
+        if (
+            log.config_index > leader.raft.commit
+            or len(victims) < 2
+            or any(m.raft is None for m in self.members.values())
+        ):
             return
         self.wiped = self.rng.choice(victims)
         self.crash(self.members[self.wiped])
@@ -316,7 +370,9 @@ class World:
         rng = self.rng
         if self.wiped is not None and self.wiped in now.members:
             fresh = NodeId(self.wiped.peer, self.wiped.incarnation + 1)
-            return config_of((set(now.voters) - {self.wiped}), (set(now.learners) | {fresh}) - {self.wiped})
+            return config_of(
+                (set(now.voters) - {self.wiped}), (set(now.learners) | {fresh}) - {self.wiped}
+            )
         learners, voters = set(now.learners), set(now.voters)
         if learners and rng.random() < 0.6:
             one = rng.choice(sorted(learners))
@@ -326,7 +382,11 @@ class World:
             return config_of(voters - {gone}, learners | {gone} if rng.random() < 0.5 else learners)
         if len(now.members) >= 6:
             return None
-        known = [m for m in self.members if m.peer not in {n.peer for n in now.members} and m != self.wiped]
+        known = [
+            m
+            for m in self.members
+            if m.peer not in {n.peer for n in now.members} and m != self.wiped
+        ]
         if known and rng.random() < 0.5:
             return config_of(voters, learners | {rng.choice(known)})
         fresh = node(self._next_peer)
@@ -335,10 +395,13 @@ class World:
         self.start(self.members[fresh])
         return config_of(voters, learners | {fresh})
 
-    # ---- the end -----------------------------------------------------------------------------------------------------
+    # ---- the end
+    # -----------------------------------------------------------------------------------------------------
 
     def finish(self, seconds: float = 30.0) -> None:
-        """Heal everything: within `seconds` a new proposal is committed by every member of the group, or it is an error."""
+        """Heal everything: within `seconds` a new proposal is committed by every member of the
+        group, or it is an error.
+        """
         grouped, on_wire = self.chaos.grouped, self.chaos.on_wire
         self.chaos = replace(CALM, on_wire=on_wire)
         self.blocked.clear()
@@ -361,11 +424,18 @@ class World:
                     goal = effects[0]
             if goal is not None and self._reached(goal):
                 return
-            if goal is not None and leader is not None and leader.raft is not None and leader.raft.term > goal.term:
+            if (
+                goal is not None
+                and leader is not None
+                and leader.raft is not None
+                and leader.raft.term > goal.term
+            ):
                 goal = None
             if not self.step():
                 break
-        raise AssertionError(f"no progress: {goal=}, wiped {self.wiped}, {[member.raft for member in self.members.values()]}")
+        raise AssertionError(
+            f"no progress: {goal=}, wiped {self.wiped}, {[member.raft for member in self.members.values()]}"
+        )
 
     def _reached(self, goal: fx.Proposed) -> bool:
         leader = self.leader()

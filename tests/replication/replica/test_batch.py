@@ -84,7 +84,14 @@ def test_what_a_leadership_did_not_commit_is_lost_for_ever_and_nothing_else() ->
     assert batch.add(told(2), 0.0) == 6
     batch.proposed(7, batch.entries())
     batch.applied(7)
-    assert [batch.is_lost(number) for number in range(1, 7)] == [False, False, True, True, False, False]
+    assert [batch.is_lost(number) for number in range(1, 7)] == [
+        False,
+        False,
+        True,
+        True,
+        False,
+        False,
+    ]
     assert batch.committed == 6
 
 
@@ -100,7 +107,9 @@ def test_entries_hold_all_facts_in_their_order(sizes: list[list[int]]) -> None:
     batch = Batch()
     said: list[JobEvent] = []
     for part in sizes:
-        new: list[JobEvent] = [Output(1, len(said) + number, bytes(size)) for number, size in enumerate(part)]
+        new: list[JobEvent] = [
+            Output(1, len(said) + number, bytes(size)) for number, size in enumerate(part)
+        ]
         said += new
         assert batch.add(new, 0.0) == len(said)
     entries = batch.entries()

@@ -29,7 +29,9 @@ ME, OTHER = NodeId(b"p" * 20, 77), NodeId(b"q" * 20, 5)
 STRANGER = Identity(b"x" * 32).id
 
 
-async def test_enlisting_puts_a_replica_on_the_disk_that_is_found_after_a_restart(peers: Peers, autojump_clock: object) -> None:
+async def test_enlisting_puts_a_replica_on_the_disk_that_is_found_after_a_restart(
+    peers: Peers, autojump_clock: object
+) -> None:
     async with peers(2) as world:
         _, signed = world.spec()
         job = job_id(signed.payload)
@@ -52,7 +54,9 @@ async def test_a_strangers_spec_is_refused(peers: Peers, autojump_clock: object)
         assert not world[2].disk.names
 
 
-async def test_who_never_kept_a_job_makes_nobody_its_replica(peers: Peers, autojump_clock: object) -> None:
+async def test_who_never_kept_a_job_makes_nobody_its_replica(
+    peers: Peers, autojump_clock: object
+) -> None:
     async with peers(3) as world:
         _, signed = world.spec()
         replicas = world[2].replicas
@@ -63,7 +67,9 @@ async def test_who_never_kept_a_job_makes_nobody_its_replica(peers: Peers, autoj
                 await replicas.request(world[3].id, Enlist(signed, Branch(), lineage=lineage))
 
 
-async def test_a_living_replica_is_replaced_and_dismissed_by_its_group_only(peers: Peers, autojump_clock: object) -> None:
+async def test_a_living_replica_is_replaced_and_dismissed_by_its_group_only(
+    peers: Peers, autojump_clock: object
+) -> None:
     async with peers(3) as world:
         job = await world.found([1, 2])
         await world.led(job)
@@ -84,7 +90,9 @@ async def test_a_living_replica_is_replaced_and_dismissed_by_its_group_only(peer
         await world.until(lambda: world[2].replica(job) is not old)
 
 
-async def test_a_peer_that_knows_the_outcome_does_not_enlist(peers: Peers, autojump_clock: object) -> None:
+async def test_a_peer_that_knows_the_outcome_does_not_enlist(
+    peers: Peers, autojump_clock: object
+) -> None:
     async with peers(2) as world:
         _, signed = world.spec()
         world[2].final.add(job_id(signed.payload))
@@ -100,11 +108,18 @@ async def test_a_survey_tells_what_is_here(peers: Peers, autojump_clock: object)
         await trio.sleep(1)
         answer = await _request(world, 2, Survey(job, b""))
         assert isinstance(answer, Surveyed)
-        assert (answer.last_term, answer.last_index, answer.led, answer.final) == (1, 3, True, False)
+        assert (answer.last_term, answer.last_index, answer.led, answer.final) == (
+            1,
+            3,
+            True,
+            False,
+        )
         assert await _request(world, 2, Survey(job, b"other")) == Surveyed(0)
 
 
-async def test_only_a_leader_that_is_followed_is_endorsed(peers: Peers, autojump_clock: object) -> None:
+async def test_only_a_leader_that_is_followed_is_endorsed(
+    peers: Peers, autojump_clock: object
+) -> None:
     async with peers(2) as world:
         job = await world.found()
         await world.led(job)
@@ -119,7 +134,9 @@ async def test_only_a_leader_that_is_followed_is_endorsed(peers: Peers, autojump
                 await replicas.request(asker, Endorse(job, b"", epoch))
 
 
-async def test_a_replica_nothing_ever_reached_is_forgotten(peers: Peers, autojump_clock: object) -> None:
+async def test_a_replica_nothing_ever_reached_is_forgotten(
+    peers: Peers, autojump_clock: object
+) -> None:
     async with peers(2) as world:
         _, signed = world.spec()
         await _request(world, 2, Enlist(signed, Branch()))
@@ -128,7 +145,9 @@ async def test_a_replica_nothing_ever_reached_is_forgotten(peers: Peers, autojum
 
 
 def info(incarnation: int = 77) -> ReplicaInfo:
-    return ReplicaInfo(b"j" * 32, Branch(), NodeId(b"p" * 20, incarnation), signed_spec(), ((b"b" * 32, 5),))
+    return ReplicaInfo(
+        b"j" * 32, Branch(), NodeId(b"p" * 20, incarnation), signed_spec(), ((b"b" * 32, 5),)
+    )
 
 
 async def test_what_the_core_wrote_is_read_back_as_it_was(tmp_path: Path) -> None:
@@ -174,5 +193,8 @@ async def _request(world: World, number: int, message: Any) -> Any:
     replicas = world[number].replicas
     assert replicas is not None
     if isinstance(message, Enlist):
-        message = replace(message, lineage=extend((), job_id(message.spec.payload), world[number].id, world[1].identity))
+        message = replace(
+            message,
+            lineage=extend((), job_id(message.spec.payload), world[number].id, world[1].identity),
+        )
     return await replicas.request(world[1].id, message)

@@ -1,4 +1,6 @@
-"""Processes die at each named point of the ledger, lose power, lose mail: nothing acknowledged is lost, nobody votes twice."""
+"""Processes die at each named point of the ledger, lose power, lose mail: nothing acknowledged is
+lost, nobody votes twice.
+"""
 
 from __future__ import annotations
 
@@ -15,11 +17,15 @@ from grid.replication.raft.effects import Point
 from tests import seeds
 from tests.replication.replica.world import Host, World, output, world_of
 
-POINTS = [f"before {point}" for point in Point] + [f"after {point}" for point in Point if point.startswith("persist")]
+POINTS = [f"before {point}" for point in Point] + [
+    f"after {point}" for point in Point if point.startswith("persist")
+]
 
 
 class Story:
-    """What happens to a job while somebody dies: events are said until they are acknowledged, whoever leads."""
+    """What happens to a job while somebody dies: events are said until they are acknowledged,
+    whoever leads.
+    """
 
     def __init__(self, world: World, power: bool) -> None:
         self.world = world
@@ -79,7 +85,9 @@ class Story:
         self.said.append(data)
 
     async def tell(self) -> None:
-        """Elections, a resignation, a member so far behind that it needs a snapshot, a new member."""
+        """Elections, a resignation, a member so far behind that it needs a snapshot, a new
+        member.
+        """
         world = self.world
         await self.found()
         for number in range(3):
@@ -112,7 +120,9 @@ class Story:
             for said in host.said:
                 if said[0] == "took over":
                     assert leaders.setdefault(said[1:], host) is host
-            assert not any(said[0] == "gone" and said[2] in ("broken", "failed") for said in host.said)
+            assert not any(
+                said[0] == "gone" and said[2] in ("broken", "failed") for said in host.said
+            )
 
 
 async def tell(folder: Path, kill_at: str, power: bool, seed: int) -> World:
@@ -124,7 +134,9 @@ async def tell(folder: Path, kill_at: str, power: bool, seed: int) -> World:
             with trio.fail_after(600):
                 await story.tell()
                 total = sum(map(len, story.said))
-                await world.until(lambda: all(_length(host, story.job) == total for host in world.hosts), 60)
+                await world.until(
+                    lambda: all(_length(host, story.job) == total for host in world.hosts), 60
+                )
             nursery.cancel_scope.cancel()
         story.check()
         return world
@@ -138,13 +150,17 @@ def _length(host: Host, job: JobId) -> int:
 @pytest.mark.long
 @pytest.mark.parametrize("power", [False, True], ids=["process", "power"])
 @pytest.mark.parametrize("point", POINTS)
-async def test_a_death_at_each_point_loses_nothing(tmp_path: Path, autojump_clock: MockClock, point: str, power: bool) -> None:
+async def test_a_death_at_each_point_loses_nothing(
+    tmp_path: Path, autojump_clock: MockClock, point: str, power: bool
+) -> None:
     world = await tell(tmp_path, point, power, seed=1)
     assert world.kill_at == "", f"nothing ever came to {point}"
 
 
 @pytest.mark.parametrize("seed", seeds(2, 10))
-async def test_random_deaths_losses_and_power_cuts_lose_nothing(tmp_path: Path, autojump_clock: MockClock, seed: int) -> None:
+async def test_random_deaths_losses_and_power_cuts_lose_nothing(
+    tmp_path: Path, autojump_clock: MockClock, seed: int
+) -> None:
     rng = random.Random(seed)
     async with world_of(tmp_path, 5, seed) as world:
         story = Story(world, power=False)
@@ -176,6 +192,8 @@ async def test_random_deaths_losses_and_power_cuts_lose_nothing(tmp_path: Path, 
             for host in world.hosts:
                 await story.start(host)
             total = sum(map(len, story.said))
-            await world.until(lambda: all(_length(host, story.job) == total for host in world.hosts), 120)
+            await world.until(
+                lambda: all(_length(host, story.job) == total for host in world.hosts), 120
+            )
             nursery.cancel_scope.cancel()
         story.check()

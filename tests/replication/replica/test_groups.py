@@ -11,7 +11,9 @@ from tests.replication.replica.conftest import Peers
 from tests.replication.replica.world import ended, output
 
 
-async def test_founding_puts_the_job_on_every_candidates_disk(peers: Peers, autojump_clock: object) -> None:
+async def test_founding_puts_the_job_on_every_candidates_disk(
+    peers: Peers, autojump_clock: object
+) -> None:
     async with peers(3) as world:
         job = await world.found()
         host, replica = await world.led(job)
@@ -20,7 +22,9 @@ async def test_founding_puts_the_job_on_every_candidates_disk(peers: Peers, auto
         assert not replica.branch.name
         assert set(replica.voters) == {each.id for each in world.hosts}
         assert trio.current_time() < 0.5
-        await world.until(lambda: all((other.replica(job) or replica).applied_index >= 2 for other in world.hosts))
+        await world.until(
+            lambda: all((other.replica(job) or replica).applied_index >= 2 for other in world.hosts)
+        )
 
 
 async def test_a_peer_alone_founds_at_once(peers: Peers, autojump_clock: object) -> None:
@@ -32,7 +36,9 @@ async def test_a_peer_alone_founds_at_once(peers: Peers, autojump_clock: object)
         assert world[1].shown[job] == {0: b"a"}
 
 
-async def test_candidates_that_are_dead_are_left_out_of_the_founding(peers: Peers, autojump_clock: object) -> None:
+async def test_candidates_that_are_dead_are_left_out_of_the_founding(
+    peers: Peers, autojump_clock: object
+) -> None:
     async with peers(3) as world:
         await world.kill(3)
         job = await world.found([1, 2, 3])
@@ -60,14 +66,18 @@ async def test_a_group_that_another_member_came_to_lead_is_not_founded_again(
         assert world[1].replica(job) is founded
 
 
-async def test_who_could_not_be_told_that_a_founding_was_given_up_hears_of_it_later(peers: Peers, autojump_clock: object) -> None:
+async def test_who_could_not_be_told_that_a_founding_was_given_up_hears_of_it_later(
+    peers: Peers, autojump_clock: object
+) -> None:
     async with peers(4) as world:
         job = job_id(world.spec(replicas=1)[1].payload)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(lambda: world.found([1, 2, 3, 4], replicas=1))
             await world.until(lambda: world[1].replica(job) is not None)
             await world.kill(3, 4)  # no majority is left
-            await world.until(lambda: (told := world[2].replica(job)) is not None and not told.empty)
+            await world.until(
+                lambda: (told := world[2].replica(job)) is not None and not told.empty
+            )
             world.isolate(2)
         told = world[2].replica(job)
         assert told is not None
@@ -80,7 +90,9 @@ async def test_who_could_not_be_told_that_a_founding_was_given_up_hears_of_it_la
         assert told.fate == "dismissed"
 
 
-async def test_events_are_applied_in_order_on_every_member(peers: Peers, autojump_clock: object) -> None:
+async def test_events_are_applied_in_order_on_every_member(
+    peers: Peers, autojump_clock: object
+) -> None:
     async with peers(3) as world:
         job = await world.found()
         _, replica = await world.led(job)
@@ -93,7 +105,9 @@ async def test_events_are_applied_in_order_on_every_member(peers: Peers, autojum
             assert told == list(range(50))
 
 
-async def test_the_death_of_the_leader_is_noticed_at_once_by_broken_connections(peers: Peers, autojump_clock: object) -> None:
+async def test_the_death_of_the_leader_is_noticed_at_once_by_broken_connections(
+    peers: Peers, autojump_clock: object
+) -> None:
     async with peers(3) as world:
         job = await world.found()
         host, replica = await world.led(job)
@@ -108,7 +122,9 @@ async def test_the_death_of_the_leader_is_noticed_at_once_by_broken_connections(
         assert after.shown[job] == {0: b"a", 1: b"b"}
 
 
-async def test_a_leader_that_dies_silently_is_replaced_after_the_election_timeout(peers: Peers, autojump_clock: object) -> None:
+async def test_a_leader_that_dies_silently_is_replaced_after_the_election_timeout(
+    peers: Peers, autojump_clock: object
+) -> None:
     async with peers(3) as world:
         job = await world.found()
         host, _ = await world.led(job)
@@ -119,7 +135,9 @@ async def test_a_leader_that_dies_silently_is_replaced_after_the_election_timeou
         assert 1.0 < trio.current_time() - died_s < 5
 
 
-async def test_leader_resigns_and_the_next_has_all_that_was_said(peers: Peers, autojump_clock: object) -> None:
+async def test_leader_resigns_and_the_next_has_all_that_was_said(
+    peers: Peers, autojump_clock: object
+) -> None:
     async with peers(3) as world:
         job = await world.found()
         host, replica = await world.led(job)
@@ -141,7 +159,9 @@ async def test_a_takeover_carries_a_majoritys_proof(peers: Peers, autojump_clock
         await world.until(lambda: len(new.proof.endorsements) == 2)
 
 
-async def test_a_leader_proof_gets_the_endorsements_of_all_who_answer(peers: Peers, autojump_clock: object) -> None:
+async def test_a_leader_proof_gets_the_endorsements_of_all_who_answer(
+    peers: Peers, autojump_clock: object
+) -> None:
     async with peers(5) as world:
         job = await world.found()
         host, _ = await world.led(job)
@@ -151,7 +171,9 @@ async def test_a_leader_proof_gets_the_endorsements_of_all_who_answer(peers: Pee
         assert set(new.proof.voters) == {each.id for each in world.hosts}
 
 
-async def test_an_ended_jobs_group_dissolves_and_leaves_no_files(peers: Peers, autojump_clock: object) -> None:
+async def test_an_ended_jobs_group_dissolves_and_leaves_no_files(
+    peers: Peers, autojump_clock: object
+) -> None:
     async with peers(3) as world:
         job = await world.found()
         _, replica = await world.led(job)
@@ -164,7 +186,9 @@ async def test_an_ended_jobs_group_dissolves_and_leaves_no_files(peers: Peers, a
             assert job in host.final
 
 
-async def test_a_member_that_was_away_at_the_end_learns_it_by_asking(peers: Peers, autojump_clock: object) -> None:
+async def test_a_member_that_was_away_at_the_end_learns_it_by_asking(
+    peers: Peers, autojump_clock: object
+) -> None:
     async with peers(3) as world:
         job = await world.found()
         host, replica = await world.led(job)

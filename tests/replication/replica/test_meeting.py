@@ -1,4 +1,6 @@
-"""Majorities die, halves go on, all comes back: in the end one branch, one leader, everybody in it."""
+"""Majorities die, halves go on, all comes back: in the end one branch, one leader, everybody in
+it.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +23,9 @@ FORGET_S = 20.0
 
 
 class Gossip:
-    """Leaders tell how their job stands, as the peers' gossip does; who hears it believes what wins."""
+    """Leaders tell how their job stands, as the peers' gossip does; who hears it believes what
+    wins.
+    """
 
     def __init__(self, world: World, job: JobId) -> None:
         self.world = world
@@ -36,7 +40,9 @@ class Gossip:
                     key = replica.branch.name, replica.term
                     self.version[key] = self.version.get(key, 0) + 1
                     for other in self.world.hosts:
-                        self.hear(other, host, (replica.branch, replica.term, self.version[key], False))
+                        self.hear(
+                            other, host, (replica.branch, replica.term, self.version[key], False)
+                        )
             await trio.sleep(5)
 
     def hear(self, host: Host, leader: Host, news: Standing) -> None:
@@ -59,7 +65,9 @@ async def upheaval(folder: Path, seed: int) -> None:
                 action = rng.random()
                 down = [host for host in world.hosts if not host.up]
                 if action < 0.35 and len(down) < 4:
-                    victims = rng.sample([host for host in world.hosts if host.up], rng.randrange(1, 5 - len(down)))
+                    victims = rng.sample(
+                        [host for host in world.hosts if host.up], rng.randrange(1, 5 - len(down))
+                    )
                     await world.kill(*(host.number for host in victims), power=rng.random() < 0.5)
                 elif action < 0.6 and down:
                     for host in rng.sample(down, rng.randrange(1, len(down) + 1)):
@@ -86,15 +94,26 @@ async def upheaval(folder: Path, seed: int) -> None:
 
 def _one(world: World, job: JobId) -> bool:
     """One branch, held by all five, all of one state."""
-    held = [replica for host in world.hosts if host.replicas is not None for replica in host.replicas.all()]
-    if len(held) != 5 or len({replica.branch.name for replica in held}) != 1 or world.leader(job) is None:
+    held = [
+        replica
+        for host in world.hosts
+        if host.replicas is not None
+        for replica in host.replicas.all()
+    ]
+    if (
+        len(held) != 5
+        or len({replica.branch.name for replica in held}) != 1
+        or world.leader(job) is None
+    ):
         return False
     states = {encode_state(replica.job_state) for replica in held}
     return len(states) == 1 and all(len(replica.voters) == 5 for replica in held)
 
 
 @pytest.mark.long
-async def test_after_any_upheaval_one_branch_is_left(tmp_path: Path, autojump_clock: MockClock) -> None:
+async def test_after_any_upheaval_one_branch_is_left(
+    tmp_path: Path, autojump_clock: MockClock
+) -> None:
     for seed in (0, 1, 2, 5, 18, 136):  # the last three found faults once
         folder = tmp_path / str(seed)
         folder.mkdir()

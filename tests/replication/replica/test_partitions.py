@@ -14,7 +14,9 @@ from tests.replication.replica.world import Host, output
 
 
 @pytest.mark.parametrize("way", ["mute", "deaf", "both"])
-async def test_a_leader_cut_off_one_way_is_fenced_and_another_leads(peers: Peers, autojump_clock: object, way: str) -> None:
+async def test_a_leader_cut_off_one_way_is_fenced_and_another_leads(
+    peers: Peers, autojump_clock: object, way: str
+) -> None:
     async with peers(3) as world:
         job = await world.found()
         host, replica = await world.led(job)
@@ -38,7 +40,9 @@ async def test_a_leader_cut_off_one_way_is_fenced_and_another_leads(peers: Peers
         assert after.shown[job] == host.shown[job]
 
 
-async def test_a_leader_that_slept_does_nothing_before_it_steps_down(peers: Peers, autojump_clock: object) -> None:
+async def test_a_leader_that_slept_does_nothing_before_it_steps_down(
+    peers: Peers, autojump_clock: object
+) -> None:
     async with peers(3) as world:
         job = await world.found()
         host, replica = await world.led(job)
@@ -59,7 +63,9 @@ async def test_a_leader_that_slept_does_nothing_before_it_steps_down(peers: Peer
         await world.led(job)
 
 
-async def test_a_stopped_leader_is_replaced_and_follows_when_it_goes_on(peers: Peers, autojump_clock: object) -> None:
+async def test_a_stopped_leader_is_replaced_and_follows_when_it_goes_on(
+    peers: Peers, autojump_clock: object
+) -> None:
     """SIGSTOP for a minute: its disk calls do not return meanwhile, its mail waits."""
     async with peers(3) as world:
         job = await world.found()
@@ -73,7 +79,13 @@ async def test_a_stopped_leader_is_replaced_and_follows_when_it_goes_on(peers: P
         await world.say(new, new.job_state.output_length[1], b"b")
         host.disk.gate.set()
         host.disk.gate = None
-        await world.until(lambda: (found := host.replica(job)) is not None and found.applied_index == new.applied_index, 30)
+        await world.until(
+            lambda: (
+                (found := host.replica(job)) is not None
+                and found.applied_index == new.applied_index
+            ),
+            30,
+        )
         assert host.shown[job] == after.shown[job]
 
 
@@ -95,10 +107,14 @@ async def test_events_that_wait_for_company_leave_when_a_peer_is_lost_or_somebod
             await replica.committed(last, patient=event != "wait")
             took_s.append(trio.current_time() - began_s)
         assert took_s[0] >= PATIENCE_S
-        assert max(took_s[1:]) < PATIENCE_S, "deaths come in series: no patience for a while after one"
+        assert max(took_s[1:]) < PATIENCE_S, (
+            "deaths come in series: no patience for a while after one"
+        )
 
 
-async def test_room_waits_while_too_much_is_not_committed(peers: Peers, autojump_clock: object) -> None:
+async def test_room_waits_while_too_much_is_not_committed(
+    peers: Peers, autojump_clock: object
+) -> None:
     async with peers(3) as world:
         job = await world.found()
         host, replica = await world.led(job)
@@ -136,5 +152,7 @@ async def test_a_lossy_wire_delays_and_loses_nothing(peers: Peers, autojump_cloc
                 continue
             at = replica.job_state.output_length[1]
         world.loss = 0.0
-        await world.until(lambda: len({host.shown[job].keys().__len__() for host in world.hosts}) == 1)
+        await world.until(
+            lambda: len({host.shown[job].keys().__len__() for host in world.hosts}) == 1
+        )
         assert at > 30

@@ -13,7 +13,9 @@ from tests.replication.replica.world import Host, ended, output
 
 
 @pytest.mark.parametrize("victim", [1, 2])
-async def test_of_two_peers_either_may_die(peers: Peers, autojump_clock: object, victim: int) -> None:
+async def test_of_two_peers_either_may_die(
+    peers: Peers, autojump_clock: object, victim: int
+) -> None:
     async with peers(2) as world:
         job = await world.found()
         _, replica = await world.led(job)
@@ -21,19 +23,25 @@ async def test_of_two_peers_either_may_die(peers: Peers, autojump_clock: object,
         died_s = trio.current_time()
         await world.kill(victim)
         survivor = world[3 - victim]
-        await world.until(lambda: survivor.replica(job) is not None and bool(survivor.replica(job).branch.name))  # type: ignore[union-attr]
+        await world.until(
+            lambda: survivor.replica(job) is not None and bool(survivor.replica(job).branch.name)
+        )  # type: ignore[union-attr]
         _, branch = await world.led(job)
         assert trio.current_time() - died_s < 10
         assert branch.job_state.output_length[1] == 1
         assert branch.branch.ancestors == (b"",)
-        check_leader_proof(branch.proof, job, branch.branch.name, branch.term, survivor.id, [survivor.id])
+        check_leader_proof(
+            branch.proof, job, branch.branch.name, branch.term, survivor.id, [survivor.id]
+        )
         await world.say(branch, 1, b"b")
         await branch.committed(branch.propose([ended()]))
         await world.until(lambda: survivor.replica(job) is None, 15)
         assert not survivor.disk.names
 
 
-async def test_nobody_branches_before_six_seconds_without_a_leader(peers: Peers, autojump_clock: object) -> None:
+async def test_nobody_branches_before_six_seconds_without_a_leader(
+    peers: Peers, autojump_clock: object
+) -> None:
     async with peers(2) as world:
         job = await world.found()
         await world.led(job)
@@ -43,7 +51,9 @@ async def test_nobody_branches_before_six_seconds_without_a_leader(peers: Peers,
         assert not world[2].replica(job).branch.name  # type: ignore[union-attr]
 
 
-async def test_a_strict_job_waits_says_for_whom_and_goes_on(peers: Peers, autojump_clock: object) -> None:
+async def test_a_strict_job_waits_says_for_whom_and_goes_on(
+    peers: Peers, autojump_clock: object
+) -> None:
     async with peers(2) as world:
         job = await world.found(strict=True)
         _, replica = await world.led(job)
@@ -60,7 +70,9 @@ async def test_a_strict_job_waits_says_for_whom_and_goes_on(peers: Peers, autoju
         _, after = await world.led(job)
         assert not after.branch.name
         assert after.job_state.output_length[1] == 1
-        await world.until(lambda: survivor.replicas is not None and not survivor.replicas.waiting(job))
+        await world.until(
+            lambda: survivor.replicas is not None and not survivor.replicas.waiting(job)
+        )
 
 
 async def test_the_most_advanced_survivor_opens_the_branch_with_what_was_not_committed(
@@ -84,7 +96,9 @@ async def test_the_most_advanced_survivor_opens_the_branch_with_what_was_not_com
         await world.until(lambda: set(branch.voters) == {best.id, behind[2].id}, 30)
 
 
-async def test_all_but_one_of_five_die_one_after_the_other(peers: Peers, autojump_clock: object) -> None:
+async def test_all_but_one_of_five_die_one_after_the_other(
+    peers: Peers, autojump_clock: object
+) -> None:
     async with peers(5) as world:
         job = await world.found()
         said = 0
@@ -125,19 +139,30 @@ async def test_the_returned_parent_joins_the_branch(peers: Peers, autojump_clock
         back = world[1].replica(job)
         assert back is not None
         assert back.branch == branch.branch
-        await world.until(lambda: world[1].shown[job] == {0: b"a", 1: b"b"} or back.job_state.output_length[1] == 2)
+        await world.until(
+            lambda: (
+                world[1].shown[job] == {0: b"a", 1: b"b"} or back.job_state.output_length[1] == 2
+            )
+        )
         assert len(world[1].replicas.all()) == 1  # type: ignore[union-attr]
         await world.kill(2)
         after, _ = await world.led(job, 30)
         assert after is world[1]
 
 
-async def test_both_halves_of_a_partition_branch_and_the_lower_name_wins(peers: Peers, autojump_clock: object) -> None:
+async def test_both_halves_of_a_partition_branch_and_the_lower_name_wins(
+    peers: Peers, autojump_clock: object
+) -> None:
     async with peers(2) as world:
         job = await world.found()
         await world.led(job)
         world.isolate(1)
-        await world.until(lambda: all(host.replica(job).branch.name and host.replica(job).leads() for host in world.hosts), 30)  # type: ignore[union-attr]
+        await world.until(
+            lambda: all(
+                host.replica(job).branch.name and host.replica(job).leads() for host in world.hosts
+            ),
+            30,
+        )  # type: ignore[union-attr]
         first, second = (host.replica(job) for host in world.hosts)
         assert first is not None
         assert second is not None
@@ -153,7 +178,9 @@ async def test_both_halves_of_a_partition_branch_and_the_lower_name_wins(peers: 
         assert {host.replica(job).branch.name for host in world.hosts} == {winner.branch.name}  # type: ignore[union-attr]
 
 
-async def test_a_parent_with_a_majority_beats_the_branch_of_its_minority(peers: Peers, autojump_clock: object) -> None:
+async def test_a_parent_with_a_majority_beats_the_branch_of_its_minority(
+    peers: Peers, autojump_clock: object
+) -> None:
     async with peers(5) as world:
         job = await world.found()
         host, replica = await world.led(job)
@@ -167,14 +194,22 @@ async def test_a_parent_with_a_majority_beats_the_branch_of_its_minority(peers: 
         world.cut.clear()
         for each in minority:
             assert each.replicas is not None
-            each.news[job] = (replica.branch, replica.term, 100, False), host.id, trio.current_time()
+            each.news[job] = (
+                (replica.branch, replica.term, 100, False),
+                host.id,
+                trio.current_time(),
+            )
             each.replicas.heard(job, each.news[job][0])
         await world.until(lambda: len(replica.voters) == 5, 60)
         assert all(len(each.replicas.all()) == 1 for each in world.hosts)  # type: ignore[union-attr]
-        await world.until(lambda: all(each.replica(job).job_state.output_length[1] == 1 for each in minority))  # type: ignore[union-attr]
+        await world.until(
+            lambda: all(each.replica(job).job_state.output_length[1] == 1 for each in minority)
+        )  # type: ignore[union-attr]
 
 
-async def test_news_of_a_branch_does_not_end_a_parent_that_is_led(peers: Peers, autojump_clock: object) -> None:
+async def test_news_of_a_branch_does_not_end_a_parent_that_is_led(
+    peers: Peers, autojump_clock: object
+) -> None:
     async with peers(3) as world:
         job = await world.found()
         host, replica = await world.led(job)
@@ -186,7 +221,9 @@ async def test_news_of_a_branch_does_not_end_a_parent_that_is_led(peers: Peers, 
         assert replica.leads()
 
 
-async def test_a_machine_that_slept_waits_anew_before_it_asks(peers: Peers, autojump_clock: object) -> None:
+async def test_a_machine_that_slept_waits_anew_before_it_asks(
+    peers: Peers, autojump_clock: object
+) -> None:
     async with peers(2) as world:
         job = await world.found()
         await world.led(job)
@@ -196,7 +233,9 @@ async def test_a_machine_that_slept_waits_anew_before_it_asks(peers: Peers, auto
         assert not world[2].replica(job).branch.name  # type: ignore[union-attr]
 
 
-async def test_who_hears_of_a_leader_elsewhere_opens_no_branch(peers: Peers, autojump_clock: object) -> None:
+async def test_who_hears_of_a_leader_elsewhere_opens_no_branch(
+    peers: Peers, autojump_clock: object
+) -> None:
     async with peers(2) as world:
         job = await world.found()
         _, replica = await world.led(job)
@@ -216,7 +255,9 @@ def _last(host: Host, job: JobId) -> int:
     return replica.raft.log.last_index
 
 
-async def test_stale_news_of_a_dead_parent_does_not_end_the_last_copy(peers: Peers, autojump_clock: object) -> None:
+async def test_stale_news_of_a_dead_parent_does_not_end_the_last_copy(
+    peers: Peers, autojump_clock: object
+) -> None:
     async with peers(2) as world:
         job = await world.found()
         _, replica = await world.led(job)
@@ -247,7 +288,9 @@ async def test_what_a_later_leader_has_shown_outlives_the_branch_of_one_that_was
         assert all(host.replica(job).job_state.output_length[1] == 5 for host in rest)  # type: ignore[union-attr]
 
 
-async def test_a_branch_goes_on_with_what_was_not_final_but_for_the_end(peers: Peers, autojump_clock: object) -> None:
+async def test_a_branch_goes_on_with_what_was_not_final_but_for_the_end(
+    peers: Peers, autojump_clock: object
+) -> None:
     async with peers(3) as world:
         job = await world.found()
         host, replica = await world.led(job)

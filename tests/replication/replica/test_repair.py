@@ -12,7 +12,9 @@ from tests.replication.replica.conftest import Peers
 from tests.replication.replica.world import output
 
 
-async def test_a_lost_voter_is_replaced_by_the_oldest_other_peer(peers: Peers, autojump_clock: object) -> None:
+async def test_a_lost_voter_is_replaced_by_the_oldest_other_peer(
+    peers: Peers, autojump_clock: object
+) -> None:
     async with peers(5) as world:
         job = await world.found(replicas=3)
         _, replica = await world.led(job)
@@ -25,7 +27,9 @@ async def test_a_lost_voter_is_replaced_by_the_oldest_other_peer(peers: Peers, a
         await world.until(lambda: world[4].replica(job).job_state.output_length[1] == 1)  # type: ignore[union-attr]
 
 
-async def test_four_of_four_tolerate_the_next_loss_and_the_next(peers: Peers, autojump_clock: object) -> None:
+async def test_four_of_four_tolerate_the_next_loss_and_the_next(
+    peers: Peers, autojump_clock: object
+) -> None:
     async with peers(4) as world:
         job = await world.found()
         _, replica = await world.led(job)
@@ -37,7 +41,9 @@ async def test_four_of_four_tolerate_the_next_loss_and_the_next(peers: Peers, au
         assert not replica.branch.name
 
 
-async def test_of_three_a_lost_voter_without_replacement_keeps_its_place(peers: Peers, autojump_clock: object) -> None:
+async def test_of_three_a_lost_voter_without_replacement_keeps_its_place(
+    peers: Peers, autojump_clock: object
+) -> None:
     async with peers(3) as world:
         job = await world.found()
         _, replica = await world.led(job)
@@ -84,7 +90,9 @@ async def test_three_outlive_a_death_after_one_has_run_ahead_in_term(
         await world.until(lambda: world[3].shown.get(job) == {0: b"a", 1: b"b"})
 
 
-async def test_a_returned_peer_is_dismissed_and_enlisted_again(peers: Peers, autojump_clock: object) -> None:
+async def test_a_returned_peer_is_dismissed_and_enlisted_again(
+    peers: Peers, autojump_clock: object
+) -> None:
     async with peers(4) as world:
         job = await world.found()
         _, replica = await world.led(job)
@@ -101,7 +109,9 @@ async def test_a_returned_peer_is_dismissed_and_enlisted_again(peers: Peers, aut
         await world.until(lambda: new.job_state.output_length[1] == 1)
 
 
-async def test_a_new_peer_joins_a_group_that_is_too_small(peers: Peers, autojump_clock: object) -> None:
+async def test_a_new_peer_joins_a_group_that_is_too_small(
+    peers: Peers, autojump_clock: object
+) -> None:
     async with peers(3) as world:
         await world.kill(2, 3)
         job = await world.found()
@@ -117,7 +127,9 @@ async def test_a_new_peer_joins_a_group_that_is_too_small(peers: Peers, autojump
         assert not after.branch.name
 
 
-async def test_a_damaged_journal_comes_back_under_a_new_incarnation(peers: Peers, autojump_clock: object) -> None:
+async def test_a_damaged_journal_comes_back_under_a_new_incarnation(
+    peers: Peers, autojump_clock: object
+) -> None:
     async with peers(4) as world:
         job = await world.found()
         _, replica = await world.led(job)
@@ -129,14 +141,18 @@ async def test_a_damaged_journal_comes_back_under_a_new_incarnation(peers: Peers
         world[2].disk.flip(log, 8 * (len(world[2].disk.content(log)) // 3))
         await world.start(2)
         assert world[2].replica(job) is None
-        await world.until(lambda: len(replica.voters) == 4 and old.node not in replica.raft.log.config.voters, 30)
+        await world.until(
+            lambda: len(replica.voters) == 4 and old.node not in replica.raft.log.config.voters, 30
+        )
         new = world[2].replica(job)
         assert new is not None
         assert new.node.incarnation != old.node.incarnation
         await world.until(lambda: new.job_state.output_length[1] == 1)
 
 
-async def test_a_lost_disk_comes_back_under_a_new_incarnation(peers: Peers, autojump_clock: object) -> None:
+async def test_a_lost_disk_comes_back_under_a_new_incarnation(
+    peers: Peers, autojump_clock: object
+) -> None:
     async with peers(4) as world:
         job = await world.found()
         _, replica = await world.led(job)
@@ -148,7 +164,9 @@ async def test_a_lost_disk_comes_back_under_a_new_incarnation(peers: Peers, auto
         await world.until(lambda: len(replica.voters) == 4, 30)
 
 
-async def test_a_full_disk_silences_a_leader_and_it_returns_when_there_is_room(peers: Peers, autojump_clock: object) -> None:
+async def test_a_full_disk_silences_a_leader_and_it_returns_when_there_is_room(
+    peers: Peers, autojump_clock: object
+) -> None:
     async with peers(3) as world:
         job = await world.found()
         host, replica = await world.led(job)
@@ -164,7 +182,9 @@ async def test_a_full_disk_silences_a_leader_and_it_returns_when_there_is_room(p
         assert after.shown[job] == host.shown[job]
 
 
-async def test_a_disk_that_failed_is_read_anew_and_the_replica_goes_on(peers: Peers, autojump_clock: object) -> None:
+async def test_a_disk_that_failed_is_read_anew_and_the_replica_goes_on(
+    peers: Peers, autojump_clock: object
+) -> None:
     import errno
 
     async with peers(3) as world:
@@ -191,6 +211,8 @@ async def test_a_member_far_behind_gets_a_snapshot(peers: Peers, autojump_clock:
             await world.say(replica, number * len(data), data)
         assert replica.raft.log.snapshot.index > 50
         await world.start(away.number)
-        await world.until(lambda: away.replica(job).job_state.output_length[1] == 100 * len(data), 20)  # type: ignore[union-attr]
+        await world.until(
+            lambda: away.replica(job).job_state.output_length[1] == 100 * len(data), 20
+        )  # type: ignore[union-attr]
         assert ("restored", b"") in away.said[-200:]
         assert encode_state(away.replica(job).job_state) == encode_state(replica.job_state)  # type: ignore[union-attr]

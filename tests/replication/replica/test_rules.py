@@ -17,11 +17,14 @@ from grid.replication.survey import Step, judge
 A, B, C, D, E = (NodeId(bytes([65 + n]) * 20, n + 1) for n in range(5))
 
 
-def has(node: NodeId, last_term: int = 1, last_index: int = 5, led: bool = False, final: bool = False) -> Surveyed:
+def has(
+    node: NodeId, last_term: int = 1, last_index: int = 5, led: bool = False, final: bool = False
+) -> Surveyed:
     return Surveyed(node.incarnation, 1, last_term, last_index, led, final)
 
 
-# ---- choice ------------------------------------------------------------------------------------------------------------
+# ---- choice
+# ------------------------------------------------------------------------------------------------------------
 
 AGES = {PeerId(node.peer): 100.0 - number for number, node in enumerate((A, B, C, D, E))}
 
@@ -48,7 +51,8 @@ def test_an_age_in_the_future_counts_as_just_started_and_garbage_too() -> None:
     assert placement.started_s(b"", 100.0) == placement.started_s(b"\xff\x00", 100.0) == 100.0
 
 
-# ---- the survey --------------------------------------------------------------------------------------------------------
+# ---- the survey
+# --------------------------------------------------------------------------------------------------------
 
 FIVE = config_of([A, B, C, D, E])
 
@@ -75,7 +79,9 @@ def test_a_peer_that_lost_its_journal_counts_for_nothing() -> None:
     assert judge(A, (1, 5), FIVE, answers, False).step is Step.OPEN
 
 
-@pytest.mark.parametrize(("answer", "step"), [(has(B, led=True), Step.WAIT), (has(B, led=True, final=True), Step.FINAL)])
+@pytest.mark.parametrize(
+    ("answer", "step"), [(has(B, led=True), Step.WAIT), (has(B, led=True, final=True), Step.FINAL)]
+)
 def test_who_is_led_or_done_stops_the_others(answer: Surveyed, step: Step) -> None:
     assert judge(A, (9, 9), FIVE, {B: answer}, False).step is step
     assert judge(A, (9, 9), FIVE, {B: answer}, True).step is step
@@ -93,14 +99,21 @@ def test_a_learner_that_alone_is_left_carries_on() -> None:
 def test_exactly_one_of_those_who_see_each_other_opens() -> None:
     ends = {A: (1, 5), B: (2, 3), C: (2, 3)}
     steps = [
-        judge(me, end, FIVE, {node: has(node, *other) for node, other in ends.items() if node != me and node != C}, False).step
+        judge(
+            me,
+            end,
+            FIVE,
+            {node: has(node, *other) for node, other in ends.items() if node != me and node != C},
+            False,
+        ).step
         for me, end in ends.items()
         if me != C
     ]
     assert sorted(step.value for step in steps) == ["follow", "open"]
 
 
-# ---- meetings ----------------------------------------------------------------------------------------------------------
+# ---- meetings
+# ----------------------------------------------------------------------------------------------------------
 
 ROOT = Branch()
 ONE = Branch(b"1", (b"",), 2, 7)
@@ -150,7 +163,10 @@ def test_of_two_branches_the_one_with_more_of_their_parents_log_wins() -> None:
 
 
 def test_of_two_branches_the_one_that_was_shown_wins() -> None:
-    low, high = sorted((ROOT.child(1, 9, b"", opener, 1, 1) for opener in (b"x", b"y")), key=lambda branch: branch.name)
+    low, high = sorted(
+        (ROOT.child(1, 9, b"", opener, 1, 1) for opener in (b"x", b"y")),
+        key=lambda branch: branch.name,
+    )
     shown = msgspec.structs.replace(high, shown=1)
     assert wins((low, 1, 1, False), (high, 1, 1, False))
     for heir in (shown, shown.child(1, 2, b"", b"x", 1, 1)):

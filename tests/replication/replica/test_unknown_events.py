@@ -1,4 +1,6 @@
-"""No replica reads past an event that it doesn't know, or past the need of a feature that it lacks."""
+"""No replica reads past an event that it doesn't know, or past the need of a feature that it
+lacks.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +30,9 @@ async def test_a_replica_stops_before_an_entry_with_an_unknown_event(peers, auto
             apply = leader._apply
 
             async def apply_known(entries):
-                await apply(tuple(entry for entry in entries if UNKNOWN[1].encode() not in entry.data))
+                await apply(
+                    tuple(entry for entry in entries if UNKNOWN[1].encode() not in entry.data)
+                )
 
             patch.setattr(leader, "_apply", apply_known)
             payloads = codec.encode((output(1, b"b"), UNKNOWN)), events.encode([output(2, b"c")])
@@ -39,9 +43,15 @@ async def test_a_replica_stops_before_an_entry_with_an_unknown_event(peers, auto
 
 
 @pytest.mark.parametrize("from_snapshot", [False, True])
-async def test_a_replica_stops_at_a_need_that_it_lacks_and_keeps_its_journal(peers, autojump_clock, monkeypatch, from_snapshot):
+async def test_a_replica_stops_at_a_need_that_it_lacks_and_keeps_its_journal(
+    peers, autojump_clock, monkeypatch, from_snapshot
+):
     hello = Host.hello
-    monkeypatch.setattr(Host, "hello", lambda *pair: (told := hello(*pair)) and replace(told, features=("teleport",)))
+    monkeypatch.setattr(
+        Host,
+        "hello",
+        lambda *pair: (told := hello(*pair)) and replace(told, features=("teleport",)),
+    )
     async with peers(3) as world:
         job = await world.found()
         _, leader = await world.led(job)

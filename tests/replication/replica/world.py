@@ -1,6 +1,7 @@
 """Peers that hold replicas, and nothing else: a wire between them, a disk each, virtual time.
 
-The wire loses, delays, cuts one way or both; a peer dies by cancellation, its disk stays or loses power.
+The wire loses, delays, cuts one way or both; a peer dies by cancellation, its disk stays or loses
+power.
 """
 
 from __future__ import annotations
@@ -17,7 +18,16 @@ from dht.core.identity import Identity, PeerId
 from dht.core.membership import Membership
 from dht.network import Address
 from grid.protocol.branches import Standing
-from grid.protocol.job import BlobRef, JobId, JobOptions, JobSpec, SignedSpec, job_id, open_spec, sign_spec
+from grid.protocol.job import (
+    BlobRef,
+    JobId,
+    JobOptions,
+    JobSpec,
+    SignedSpec,
+    job_id,
+    open_spec,
+    sign_spec,
+)
 from grid.protocol.messages import Dismissed, Mail, Message, decode, encode
 from grid.replication import placement
 from grid.replication.replica import Replica
@@ -38,7 +48,9 @@ class Crash(BaseException):
 
 
 class Host:
-    """One machine: identity, disk, clock; the process on it is `replicas` while it runs. All hooks' calls are in `said`."""
+    """One machine: identity, disk, clock; the process on it is `replicas` while it runs. All hooks'
+    calls are in `said`.
+    """
 
     def __init__(self, world: World, number: int) -> None:
         self.world = world
@@ -112,7 +124,12 @@ class Host:
     async def learn_outcome(self, replica: Replica, peers: Sequence[PeerId]) -> bool:
         """The outcome of a job that one of these has ended."""
         await trio.lowlevel.checkpoint()
-        if not any(job == replica.job for each in self.world.hosts if each.id in peers for job in each.final):
+        if not any(
+            job == replica.job
+            for each in self.world.hosts
+            if each.id in peers
+            for job in each.final
+        ):
             return False
         self.final.add(replica.job)
         return True
@@ -123,7 +140,11 @@ class Host:
     # ---- links ----
 
     def connected(self) -> list[PeerId]:
-        return [host.id for host in self.world.hosts if host is not self and self.world.linked(self, host)]
+        return [
+            host.id
+            for host in self.world.hosts
+            if host is not self and self.world.linked(self, host)
+        ]
 
     def hello(self, peer: PeerId) -> Hello | None:
         host = self.world.by_id[peer]
@@ -211,7 +232,9 @@ class World:
             random.Random(self.rng.random()),
             host.disk,
             host,
-            check=lambda signed: open_spec(signed, lambda chain: self.membership.check(chain, NOW_S), ROOT.public),
+            check=lambda signed: open_spec(
+                signed, lambda chain: self.membership.check(chain, NOW_S), ROOT.public
+            ),
             knowledge=host,
             clock=host.clock,
             wall=lambda: NOW_S + trio.current_time(),
@@ -276,7 +299,9 @@ class World:
         if self.open(sender, to) and self.rng.random() >= self.loss:
             self.nursery.start_soon(self._deliver, sender, to, to.replicas, data)
 
-    async def _deliver(self, sender: Host, to: Host, process: ReplicaManager | None, data: bytes) -> None:
+    async def _deliver(
+        self, sender: Host, to: Host, process: ReplicaManager | None, data: bytes
+    ) -> None:
         await trio.sleep(DELAY_S)
         if process is None or to.replicas is not process or not self.open(sender, to):
             return
@@ -310,16 +335,26 @@ class World:
         spec, signed = self.spec(**options)
         replicas = self[1].replicas
         assert replicas is not None
-        chosen = [self[number].id for number in candidates] if candidates is not None else replicas.choose(spec)
+        chosen = (
+            [self[number].id for number in candidates]
+            if candidates is not None
+            else replicas.choose(spec)
+        )
         await replicas.found(spec, signed, chosen)
         return job_id(signed.payload)
 
     def leader(self, job: JobId) -> Host | None:
         """Who leads, if anybody does."""
-        leading = [host for host in self.hosts if (replica := host.replica(job)) is not None and replica.leads()]
+        leading = [
+            host
+            for host in self.hosts
+            if (replica := host.replica(job)) is not None and replica.leads()
+        ]
         return leading[0] if len(leading) == 1 else None
 
-    async def led(self, job: JobId, timeout_s: float = 30.0, but: Host | None = None) -> tuple[Host, Replica]:
+    async def led(
+        self, job: JobId, timeout_s: float = 30.0, but: Host | None = None
+    ) -> tuple[Host, Replica]:
         """Wait until somebody (else than `but`) leads and was told so."""
         found: list[tuple[Host, Replica]] = []
 

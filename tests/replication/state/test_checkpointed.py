@@ -4,7 +4,14 @@ from __future__ import annotations
 
 from grid.protocol.job import Stored
 from grid.protocol.signed import StageOptions
-from grid.replication.state.events import DIGEST_BYTES, Checkpointed, FilesAnswered, RangeDone, SegmentsCut, StageOpened
+from grid.replication.state.events import (
+    DIGEST_BYTES,
+    Checkpointed,
+    FilesAnswered,
+    RangeDone,
+    SegmentsCut,
+    StageOpened,
+)
 from grid.replication.state.job_state import JobState
 from grid.replication.state.snapshot import decode_state, encode_state
 
@@ -26,7 +33,16 @@ def test_only_what_came_before_the_loop_stays_however_long_it_runs() -> None:
         run_stage(state, index + 1, parent=(index, 0))
         state.apply(Checkpointed(0, ((0, 1),), (0, 0), b"%d" % index, ((b"state %d" % index, 9),)))
     for each in (state, decode_state(encode_state(state))):
-        assert (list(each.stages), each.next_stage, each.inline_bytes, len(each.names.blobs)) == ([0, 1], 200, 6, 2)
+        assert (list(each.stages), each.next_stage, each.inline_bytes, len(each.names.blobs)) == (
+            [0, 1],
+            200,
+            6,
+            2,
+        )
         assert each.answers == [listing]
         assert sorted(stored.blob for stored in each.blobs()) == [b"0", b"1", b"state 198"]
-        assert (each.checkpoints[0].state, each.tallies, each.dropped.done) == (b"198", {b"peer": 400}, 396)
+        assert (each.checkpoints[0].state, each.tallies, each.dropped.done) == (
+            b"198",
+            {b"peer": 400},
+            396,
+        )

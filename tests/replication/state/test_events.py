@@ -76,7 +76,11 @@ def test_tags_are_unique() -> None:
 
 @pytest.mark.parametrize(
     ("event", "known"),
-    [(RangeDone(3, 0, 5, 0, b"x", b"p"), 6), (TaskFailed(3, 9, "raised", "", "", "", b""), 7), (SegmentsCut(3, 0, ()), 3)],
+    [
+        (RangeDone(3, 0, 5, 0, b"x", b"p"), 6),
+        (TaskFailed(3, 9, "raised", "", "", "", b""), 7),
+        (SegmentsCut(3, 0, ()), 3),
+    ],
 )
 def test_fields_added_later_have_defaults(event: JobEvent, known: int) -> None:
     raw = msgspec.msgpack.decode(encode([event]))[0]
@@ -84,7 +88,19 @@ def test_fields_added_later_have_defaults(event: JobEvent, known: int) -> None:
     assert decode(msgspec.msgpack.encode([[*raw, "of a later version"]])) == (event,)
 
 
-@pytest.mark.parametrize("raw", [None, 5, [5], [[99, 1]], [[8, 1, 0]], [[8, 1, "x", b""]], [[4, 0, 0, 1, 0, 5, b""]], {"a": []}])
+@pytest.mark.parametrize(
+    "raw",
+    [
+        None,
+        5,
+        [5],
+        [[99, 1]],
+        [[8, 1, 0]],
+        [[8, 1, "x", b""]],
+        [[4, 0, 0, 1, 0, 5, b""]],
+        {"a": []},
+    ],
+)
 def test_what_is_no_batch_of_facts(raw: Any) -> None:
     with pytest.raises(CodecError):
         decode(msgspec.msgpack.encode(raw))

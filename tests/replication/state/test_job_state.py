@@ -1,4 +1,6 @@
-"""The fold of a job's events, against a naive twin that keeps a dict of tasks; snapshots at any point."""
+"""The fold of a job's events, against a naive twin that keeps a dict of tasks; snapshots at any
+point.
+"""
 
 from __future__ import annotations
 
@@ -42,7 +44,9 @@ def digest(number: int) -> bytes:
     return b"%016d" % number
 
 
-def opened(stage: int = 0, *, ordered: bool = False, parent: tuple[int, int] | None = None) -> StageOpened:
+def opened(
+    stage: int = 0, *, ordered: bool = False, parent: tuple[int, int] | None = None
+) -> StageOpened:
     return StageOpened(stage, F, 10, "count", ordered, StageOptions(), parent)
 
 
@@ -51,7 +55,9 @@ def cut(first: int, *counts: int, stage: int = 0, salt: int = 0) -> SegmentsCut:
     return SegmentsCut(stage, first, pieces, b"abc" * len(counts))
 
 
-def done(lo: int, hi: int, result: Any = b"r", *, stage: int = 0, peer: bytes = P, turn: int = -1) -> RangeDone:
+def done(
+    lo: int, hi: int, result: Any = b"r", *, stage: int = 0, peer: bytes = P, turn: int = -1
+) -> RangeDone:
     return RangeDone(stage, lo, hi, lo, result, peer, 7, turn)
 
 
@@ -70,7 +76,8 @@ def ranges(job_state: JobState, stage: int = 0) -> list[tuple[int, int, Any]]:
     return [(one.lo, one.hi, one.result) for one in job_state.stages[stage].results.all()]
 
 
-# ---- the twin --------------------------------------------------------------------------------------------------------
+# ---- the twin
+# --------------------------------------------------------------------------------------------------------
 
 
 class Twin:
@@ -89,7 +96,9 @@ class Twin:
                 if number not in self.stages:
                     queues = parent is None and not ordered
                     self.stages[number] = {"queues": queues, "total": None, "cancelled": False}
-                    self.stages[number] |= {key: {} for key in ("segment", "state", "lost", "left", "left_segment")}
+                    self.stages[number] |= {
+                        key: {} for key in ("segment", "state", "lost", "left", "left_segment")
+                    }
             case Output(fd, at, data):
                 if self.lengths.get(fd) == at:
                     self.lengths[fd] += len(data)
@@ -126,10 +135,18 @@ class Twin:
                     repeated = event.turn >= 0 and s["queues"] and state == "cancelled"
                     if task in s["segment"] and (state is None or repeated):
                         turn = self.next_turn(s, task, event.turn, lo)
-                        s["state"][task] = (event.first, event.result, event.peer, event.elapsed_us, turn)
+                        s["state"][task] = (
+                            event.first,
+                            event.result,
+                            event.peer,
+                            event.elapsed_us,
+                            turn,
+                        )
             case TaskFailed(index=task):
                 if task in s["segment"] and s["state"].get(task) is None:
-                    s["state"][task] = msgspec.structs.replace(event, turn=self.next_turn(s, task, -1, task))
+                    s["state"][task] = msgspec.structs.replace(
+                        event, turn=self.next_turn(s, task, -1, task)
+                    )
             case RangeCancelled(lo=lo, hi=hi):
                 s["cancelled"] |= hi < 0
                 for task in range(lo, hi if hi >= 0 else BOUND * 3):
@@ -205,7 +222,14 @@ class JobStateTwin(RuleBasedStateMachine):
     tasks = st.integers(0, BOUND)
     wheres = st.one_of(
         st.sampled_from([b"a", b"bb", b"", None]),
-        st.builds(Stored, st.sampled_from([b"x" * 32, b"y" * 32]), st.just(100), st.integers(0, 50), st.just(5), st.just((P,))),
+        st.builds(
+            Stored,
+            st.sampled_from([b"x" * 32, b"y" * 32]),
+            st.just(100),
+            st.integers(0, 50),
+            st.just(5),
+            st.just((P,)),
+        ),
     )
 
     @initialize()
@@ -215,15 +239,31 @@ class JobStateTwin(RuleBasedStateMachine):
         self.feed(opened(2, parent=(0, 1)))
         self.feed(opened(2))
 
-    @rule(stage=stages, first=tasks, counts=st.lists(st.integers(1, 6), min_size=1, max_size=4), salt=st.integers(0, 50))
+    @rule(
+        stage=stages,
+        first=tasks,
+        counts=st.lists(st.integers(1, 6), min_size=1, max_size=4),
+        salt=st.integers(0, 50),
+    )
     def declare(self, stage: int, first: int, counts: list[int], salt: int) -> None:
         self.feed(cut(first, *counts, stage=stage, salt=salt))
 
-    @rule(stage=stages, lo=tasks, length=st.integers(1, 9), back=st.integers(-2, 3), where=wheres, turn=st.integers(-4, 9))
+    @rule(
+        stage=stages,
+        lo=tasks,
+        length=st.integers(1, 9),
+        back=st.integers(-2, 3),
+        where=wheres,
+        turn=st.integers(-4, 9),
+    )
     def complete(self, stage: int, lo: int, length: int, back: int, where: Any, turn: int) -> None:
         peer = Q if length % 2 else P
         blobs = ((back, (Stored(bytes([length]) * 32, 9, 0, 9, (peer,)),)),)
-        self.feed(RangeDone(stage, lo, lo + length, lo - max(back, 0), where, peer, length, max(turn, -1), blobs))
+        self.feed(
+            RangeDone(
+                stage, lo, lo + length, lo - max(back, 0), where, peer, length, max(turn, -1), blobs
+            )
+        )
 
     @rule(stage=stages, index=tasks)
     def fail(self, stage: int, index: int) -> None:
@@ -231,7 +271,9 @@ class JobStateTwin(RuleBasedStateMachine):
 
     @rule(stage=stages, lo=tasks, length=st.integers(0, 9))
     def cancel(self, stage: int, lo: int, length: int) -> None:
-        self.feed(RangeCancelled(stage, lo, lo + length) if length else RangeCancelled(stage, 0, -1))
+        self.feed(
+            RangeCancelled(stage, lo, lo + length) if length else RangeCancelled(stage, 0, -1)
+        )
 
     @rule(stage=stages, lo=tasks, length=st.integers(1, 9))
     def lose(self, stage: int, lo: int, length: int) -> None:
@@ -276,8 +318,12 @@ class JobStateTwin(RuleBasedStateMachine):
             assert by_task(record.results) == finished
             assert record.done == len(finished)
             assert by_task(record.left_results) == s["left"]
-            assert record.failures == {task: state for task, state in s["state"].items() if type(state) is TaskFailed}
-            assert list(record.cancelled_ranges.indexes()) == sorted(t for t, state in s["state"].items() if state == "cancelled")
+            assert record.failures == {
+                task: state for task, state in s["state"].items() if type(state) is TaskFailed
+            }
+            assert list(record.cancelled_ranges.indexes()) == sorted(
+                t for t, state in s["state"].items() if state == "cancelled"
+            )
             assert pieces_by_task(record.segments) == s["segment"]
             assert pieces_by_task(record.left_segments) == s["left_segment"]
             assert list(record.declared.indexes()) == sorted(s["segment"])
@@ -293,7 +339,8 @@ TestJobStateTwin = JobStateTwin.TestCase
 TestJobStateTwin.settings = settings(deadline=None, max_examples=60, stateful_step_count=40)
 
 
-# ---- scenarios -------------------------------------------------------------------------------------------------------
+# ---- scenarios
+# -------------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.long
@@ -304,12 +351,26 @@ def test_longer_streams_of_facts_than_hypothesis_comes_to() -> None:
         machine.some_stages()
         for _ in range(120):
             stage, lo, length = dice.randint(0, 2), dice.randint(0, BOUND), dice.randint(1, 9)
-            where = dice.choice([b"a", b"bb", None, Stored(dice.randbytes(1) * 32, 100, dice.randint(0, 9), 5, (P,))])
+            where = dice.choice(
+                [
+                    b"a",
+                    b"bb",
+                    None,
+                    Stored(dice.randbytes(1) * 32, 100, dice.randint(0, 9), 5, (P,)),
+                ]
+            )
             roll = dice.random()
             if roll < 0.3:
-                machine.declare(stage, lo, [dice.randint(1, 6) for _ in range(dice.randint(1, 4))], dice.randint(0, 50))
+                machine.declare(
+                    stage,
+                    lo,
+                    [dice.randint(1, 6) for _ in range(dice.randint(1, 4))],
+                    dice.randint(0, 50),
+                )
             elif roll < 0.75:
-                machine.complete(stage, lo, length, dice.randint(-2, 3), where, dice.randint(-12, 9))
+                machine.complete(
+                    stage, lo, length, dice.randint(-2, 3), where, dice.randint(-12, 9)
+                )
             elif roll < 0.8:
                 machine.fail(stage, lo)
             elif roll < 0.84:
@@ -325,7 +386,9 @@ def test_longer_streams_of_facts_than_hypothesis_comes_to() -> None:
 
 
 def test_completion_that_comes_twice_counts_where_it_is_new() -> None:
-    job_state = fold(opened(), cut(0, 20), done(5, 10, b"a"), done(0, 15, b"b", peer=Q), done(5, 10, b"c"))
+    job_state = fold(
+        opened(), cut(0, 20), done(5, 10, b"a"), done(0, 15, b"b", peer=Q), done(5, 10, b"c")
+    )
     assert ranges(job_state) == [(0, 5, b"b"), (5, 10, b"a"), (10, 15, b"b")]
     assert [one.first for one in job_state.stages[0].results.all()] == [0, 5, 0]
     assert job_state.tallies == {P: 5, Q: 10}
@@ -337,7 +400,10 @@ def test_other_declaration_voids_whole_segments() -> None:
     stage = job_state.stages[0]
     assert ranges(job_state) == [(20, 30, b"r")]
     assert list(stage.declared) == [(5, 15), (20, 30)]
-    assert [(piece.lo, piece.hi, piece.first) for piece in stage.left_segments.all()] == [(0, 5, 0), (15, 20, 10)]
+    assert [(piece.lo, piece.hi, piece.first) for piece in stage.left_segments.all()] == [
+        (0, 5, 0),
+        (15, 20, 10),
+    ]
     job_state.apply(cut(0, 5, salt=2))
     job_state.apply(cut(15, 5, salt=3))
     assert not stage.left_segments.rows
@@ -351,7 +417,16 @@ def test_completion_of_what_is_not_declared_is_ignored() -> None:
 
 
 def test_results_keep_their_turns_when_they_are_recorded_elsewhere_or_made_again() -> None:
-    job_state = fold(opened(), cut(0, 10), done(4, 6), done(0, 2), failed(3), Redo(0, 4, 6), cut(10, 5), done(10, 12))
+    job_state = fold(
+        opened(),
+        cut(0, 10),
+        done(4, 6),
+        done(0, 2),
+        failed(3),
+        Redo(0, 4, 6),
+        cut(10, 5),
+        done(10, 12),
+    )
     job_state.apply(done(4, 6, b"again"))
     turns = {one.lo: one.turn for one in job_state.stages[0].results.all()}
     assert turns == {4: 0, 0: 2, 10: 5}
@@ -365,15 +440,28 @@ def test_results_keep_their_turns_when_they_are_recorded_elsewhere_or_made_again
 
 
 def test_ordered_and_nested_stages_have_no_turns() -> None:
-    job_state = fold(opened(0, ordered=True), opened(1, parent=(0, 3)), cut(0, 5), cut(0, 5, stage=1))
+    job_state = fold(
+        opened(0, ordered=True), opened(1, parent=(0, 3)), cut(0, 5), cut(0, 5, stage=1)
+    )
     job_state.apply(done(0, 5))
     job_state.apply(done(0, 5, stage=1))
     assert job_state.next_turn == 0
-    assert [one.turn for stage in job_state.stages.values() for one in stage.results.all()] == [-1, -1]
+    assert [one.turn for stage in job_state.stages.values() for one in stage.results.all()] == [
+        -1,
+        -1,
+    ]
 
 
 def test_what_is_cancelled_stays_so_unless_it_was_done_before() -> None:
-    job_state = fold(opened(), cut(0, 10), done(0, 3), RangeCancelled(0, 0, -1), done(2, 8), cut(10, 5), done(10, 12))
+    job_state = fold(
+        opened(),
+        cut(0, 10),
+        done(0, 3),
+        RangeCancelled(0, 0, -1),
+        done(2, 8),
+        cut(10, 5),
+        done(10, 12),
+    )
     assert ranges(job_state) == [(0, 3, b"r")]
     assert list(job_state.stages[0].cancelled_ranges) == [(3, 15)]
     job_state.apply(cut(0, 10, salt=1))
@@ -391,7 +479,9 @@ def test_stage_that_ends_earlier_forgets_the_rest() -> None:
 def test_arguments_of_each_segment_are_found_in_the_page() -> None:
     page = Stored(b"x" * 32, 1000, 100, 12, (P,))
     pieces = ((4, 5, digest(1)), (1, 7, digest(2)))
-    job_state = fold(opened(), SegmentsCut(0, 0, pieces, page), SegmentsCut(0, 5, pieces, b"12345abcdefg"))
+    job_state = fold(
+        opened(), SegmentsCut(0, 0, pieces, page), SegmentsCut(0, 5, pieces, b"12345abcdefg")
+    )
     job_state.apply(SegmentsCut(0, 10, pieces, b"of another length"))
     found = [piece.arguments for piece in job_state.stages[0].segments.all()]
     assert [(one.offset, one.size) for one in found[:2]] == [(100, 5), (105, 7)]
@@ -407,20 +497,34 @@ def test_blobs_that_the_record_needs() -> None:
     job_state.apply(done(0, 2, at(b"b", 5)))
     job_state.apply(done(2, 4, at(b"b", 10)))
     job_state.apply(done(4, 6, at(b"c", 0)))
-    assert {(one.blob[:1], one.offset, one.size) for one in job_state.blobs()} == {(b"a", 0, 100), (b"b", 0, 100), (b"c", 0, 100)}
+    assert {(one.blob[:1], one.offset, one.size) for one in job_state.blobs()} == {
+        (b"a", 0, 100),
+        (b"b", 0, 100),
+        (b"c", 0, 100),
+    }
     job_state.apply(Redo(0, 0, 4))
     assert {one.blob[:1] for one in job_state.blobs()} == {b"a", b"c"}
     assert ranges(job_state) == [(4, 6, at(b"c", 0))]
 
 
 def test_output_goes_on_where_it_was() -> None:
-    job_state = fold(Output(1, 0, b"abc"), Output(1, 0, b"late"), Output(1, 3, b"de"), Output(2, 1, b"gap"), Output(7, 0, b"x"))
+    job_state = fold(
+        Output(1, 0, b"abc"),
+        Output(1, 0, b"late"),
+        Output(1, 3, b"de"),
+        Output(2, 1, b"gap"),
+        Output(7, 0, b"x"),
+    )
     assert job_state.output_length == {1: 5, 2: 0}
 
 
 def test_blobs_that_tasks_stored_are_known_while_the_tasks_are_done() -> None:
     one, two, three = (Stored(bytes([number]) * 32, 9, 0, 9, (P,)) for number in range(3))
-    job_state = fold(opened(), cut(0, 5, 5), msgspec.structs.replace(done(2, 8), blobs=((1, (one, two)), (4, (three,)))))
+    job_state = fold(
+        opened(),
+        cut(0, 5, 5),
+        msgspec.structs.replace(done(2, 8), blobs=((1, (one, two)), (4, (three,)))),
+    )
     assert set(job_state.blobs()) == {one, two, three}
     job_state.apply(Redo(0, 3, 5))
     assert set(job_state.blobs()) == {three}
@@ -432,8 +536,15 @@ def test_first_outcome_counts() -> None:
     assert fold(Ended(b"one"), Ended(b"two")).outcome == b"one"
 
 
-numbers = st.one_of(st.integers(-5, 40), st.sampled_from([-(1 << 63), 1 << 62, (1 << 63) - 1, (1 << 64) - 1, limits.TASKS_MAX]))
-wild_wheres = st.one_of(st.binary(max_size=3), st.none(), st.builds(Stored, st.binary(max_size=3), numbers, numbers, numbers))
+numbers = st.one_of(
+    st.integers(-5, 40),
+    st.sampled_from([-(1 << 63), 1 << 62, (1 << 63) - 1, (1 << 64) - 1, limits.TASKS_MAX]),
+)
+wild_wheres = st.one_of(
+    st.binary(max_size=3),
+    st.none(),
+    st.builds(Stored, st.binary(max_size=3), numbers, numbers, numbers),
+)
 small = st.integers(0, 1)
 wild_pieces = st.lists(st.tuples(numbers, numbers, st.sampled_from([b"", bytes(16)]))).map(tuple)
 wild_blobs = st.lists(st.tuples(numbers, st.just(()))).map(tuple)
@@ -441,7 +552,18 @@ wild = st.one_of(
     st.builds(opened, numbers),
     st.builds(SegmentsCut, small, numbers, wild_pieces, wild_wheres),
     st.builds(StageClosed, small, numbers),
-    st.builds(RangeDone, small, numbers, numbers, numbers, wild_wheres, st.binary(max_size=2), numbers, numbers, wild_blobs),
+    st.builds(
+        RangeDone,
+        small,
+        numbers,
+        numbers,
+        numbers,
+        wild_wheres,
+        st.binary(max_size=2),
+        numbers,
+        numbers,
+        wild_blobs,
+    ),
     st.builds(failed, numbers, small),
     st.builds(RangeCancelled, small, numbers, numbers),
     st.builds(Redo, small, numbers, numbers),
@@ -467,7 +589,9 @@ def test_damaged_snapshot_raises_nothing_but_codec_error(data: st.DataObject) ->
     for _ in range(data.draw(st.integers(1, 3))):
         raw[data.draw(st.integers(0, len(raw) - 1))] = data.draw(st.integers(0, 255))
     try:
-        again = decode_state(bytes(raw[: data.draw(st.integers(0, len(raw)))] if data.draw(st.booleans()) else raw))
+        again = decode_state(
+            bytes(raw[: data.draw(st.integers(0, len(raw)))] if data.draw(st.booleans()) else raw)
+        )
     except CodecError:
         return
     encode_state(again)
@@ -486,8 +610,11 @@ def test_million_tasks_take_a_few_megabytes() -> None:
     result_bytes = 0
     tracemalloc.start()
     try:
-        job_state = fold(opened(), *(cut(first, 10_000, salt=first) for first in range(0, 1_000_000, 10_000)))
-        fronts = [[first, first + 100_000] for first in range(0, 1_000_000, 100_000)]  # ten peers, each at a place of its own
+        job_state = fold(
+            opened(), *(cut(first, 10_000, salt=first) for first in range(0, 1_000_000, 10_000))
+        )
+        # ten peers, each at a place of its own
+        fronts = [[first, first + 100_000] for first in range(0, 1_000_000, 100_000)]
         while fronts:
             front = dice.choice(fronts)
             hi = min(front[0] + dice.randint(1, 100), front[1])

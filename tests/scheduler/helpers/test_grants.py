@@ -1,4 +1,6 @@
-"""Ranges change hands between a leader and its helpers, with real signatures: nothing is lost, nothing held for ever."""
+"""Ranges change hands between a leader and its helpers, with real signatures: nothing is lost,
+nothing held for ever.
+"""
 
 from __future__ import annotations
 
@@ -49,7 +51,15 @@ from grid.protocol.signed import (
 )
 from grid.worker import grants
 from grid.worker.worker_handle import WorkerHandle
-from tests.doubles.fakes import DIGEST, FUNCTION, JOB, FakeChild, result_bytes, segment_bytes, settle
+from tests.doubles.fakes import (
+    DIGEST,
+    FUNCTION,
+    JOB,
+    FakeChild,
+    result_bytes,
+    segment_bytes,
+    settle,
+)
 from tests.doubles.material import LEADER, OTHER, THIEF
 from tests.doubles.team import Helper, Team
 
@@ -91,7 +101,8 @@ async def send_batch(helper: Helper) -> Completed:
     return batch
 
 
-# ---- the victim ------------------------------------------------------------------------------------------------------
+# ---- the victim
+# ------------------------------------------------------------------------------------------------------
 
 
 async def test_thief_gets_about_half_from_the_tail_with_all_it_needs(make: Make) -> None:
@@ -112,14 +123,18 @@ async def test_thief_gets_about_half_from_the_tail_with_all_it_needs(make: Make)
 
 
 async def test_new_work_is_shared_evenly_among_all_who_look_for_some(make: Make) -> None:
-    """Halves would leave next to nothing to the last, who would have to look for it elsewhere at once."""
+    """Halves would leave next to nothing to the last, who would have to look for it elsewhere at
+    once.
+    """
     team = make(thieves=3)
     for thief in team.thieves:
         assert isinstance(await team.steal(thief), Nothing)
     team.page(*[1] * 80)
     for thief in team.thieves:
         await team.steal(thief)
-    assert [runner.queue.total for runner in (team.runner, *(each.runner for each in team.thieves))] == [20, 20, 20, 20]
+    assert [
+        runner.queue.total for runner in (team.runner, *(each.runner for each in team.thieves))
+    ] == [20, 20, 20, 20]
     await team.deliver()
     await team.steal(team.thieves[0])
     assert team.runner.queue.total == 10, "nobody else looks for work any more"
@@ -132,7 +147,9 @@ async def test_of_little_work_a_thief_gets_a_task_a_slot_but_no_more_than_half(m
     team.page(*[1] * 10)
     for thief in team.thieves:
         await team.steal(thief, slots=4)
-    assert [runner.queue.total for runner in (team.runner, *(each.runner for each in team.thieves))] == [1, 4, 3, 2]
+    assert [
+        runner.queue.total for runner in (team.runner, *(each.runner for each in team.thieves))
+    ] == [1, 4, 3, 2]
 
 
 async def test_declarations_and_functions_are_sent_once(make: Make) -> None:
@@ -246,7 +263,9 @@ async def test_grant_stays_under_a_frame(make: Make) -> None:
     assert isinstance(answer, Give)
     assert len(codec.encode(answer)) < 1 << 20
     assert sum(map(len, answer.inline)) <= limits.GRANT_BYTES_MAX
-    assert sorted(tasks([*team.runner.queue.ranges(), *team.helpers.granter.held()])) == list(range(60))
+    assert sorted(tasks([*team.runner.queue.ranges(), *team.helpers.granter.held()])) == list(
+        range(60)
+    )
     first = team.helpers.granter.held()[0]
     rest = [TaskRange(0, 0, first.lo), TaskRange(0, first.hi, 60)]
     assert team.runner.queue.ranges() == rest, "what was too much went back to the tail"
@@ -260,7 +279,9 @@ async def test_functions_count_against_the_frame_too(make: Make) -> None:
     answer = await team.steal(team.thieves[0])
     assert isinstance(answer, Give)
     assert len(codec.encode(answer)) < 1 << 20
-    assert sum(work.size for work in team.runner.queue.ranges()) + opened(answer).works.__len__() == 39
+    assert (
+        sum(work.size for work in team.runner.queue.ranges()) + opened(answer).works.__len__() == 39
+    )
 
 
 async def test_segments_of_a_grant_are_bounded(make: Make, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -327,13 +348,18 @@ async def test_empty_victim_parks_the_thief_and_names_others(make: Make) -> None
     assert answer.parked
     team.page(10)
     team.helpers.poke()
-    assert {peer for peer, message in team.outgoing.sent if isinstance(message, Poke)} == {first.id, second.id}
+    assert {peer for peer, message in team.outgoing.sent if isinstance(message, Poke)} == {
+        first.id,
+        second.id,
+    }
     team.outgoing.sent.clear()
     team.helpers.poke()
     assert team.outgoing.sent == []
 
 
-async def test_thieves_of_a_leader_without_work_are_told_to_ask_less_often_the_more_they_are(make: Make) -> None:
+async def test_thieves_of_a_leader_without_work_are_told_to_ask_less_often_the_more_they_are(
+    make: Make,
+) -> None:
     team = make()
     pauses = []
     for number in range(4 * limits.THIEVES_PER_S_MAX):
@@ -373,7 +399,9 @@ async def test_thief_is_robbed_in_turn(make: Make) -> None:
     held = [runner.queue.ranges() for runner in (team.runner, first.runner, second.runner)]
     assert held == [[TaskRange(0, 0, 10)], [TaskRange(0, 10, 15)], [TaskRange(0, 15, 20)]]
     claims = second.outgoing.take(Claims)
-    assert [claim.held for claim in claims] == [((0, ((15, 20),)),)], "claimed before the giver stops to"
+    assert [claim.held for claim in claims] == [((0, ((15, 20),)),)], (
+        "claimed before the giver stops to"
+    )
     await team.deliver()
     assert list(first.remote.held()[0]) == [(10, 15)]
 
@@ -391,12 +419,17 @@ async def test_ranges_that_come_back_before_the_word_that_they_had_arrived(make:
     back = first.runner.queue.ranges()
     await team.deliver()
     assert first.runner.queue.ranges() == back
-    everywhere = [work for runner in (team.runner, *(each.runner for each in team.thieves)) for work in runner.queue.ranges()]
+    everywhere = [
+        work
+        for runner in (team.runner, *(each.runner for each in team.thieves))
+        for work in runner.queue.ranges()
+    ]
     assert sorted(tasks(everywhere)) == list(range(20))
     assert [each.remote.granter.held() for each in team.thieves] == [[], [], []]
 
 
-# ---- the thief -------------------------------------------------------------------------------------------------------
+# ---- the thief
+# -------------------------------------------------------------------------------------------------------
 
 
 async def given(team: Team) -> Give:
@@ -446,7 +479,12 @@ async def test_declaration_of_another_member(make: Make) -> None:
     give = await given(team)
     declaration = Declaration(JOB, 1, 0, blake3(b"evil").digest(), 4, "f", StageOptions())
     forged = sign(declaration, DECLARATION_DOMAIN, OTHER)
-    await refuses(team, msgspec.structs.replace(give, declarations=(forged,), functions=((declaration.function, b"evil"),)))
+    await refuses(
+        team,
+        msgspec.structs.replace(
+            give, declarations=(forged,), functions=((declaration.function, b"evil"),)
+        ),
+    )
 
 
 async def test_grant_of_a_stage_that_was_never_declared(make: Make) -> None:
@@ -463,7 +501,10 @@ async def test_grant_that_cuts_segments_otherwise(make: Make) -> None:
     other = SegmentRef(0, 5, 10, b"b" * 32, 10)
     with pytest.raises(RefusedError):
         await team.thieves[0].remote.take(
-            LEADER.id, msgspec.structs.replace(regranted(give, segments=(other,), works=((0, 5, 15),)), inline=(b"",))
+            LEADER.id,
+            msgspec.structs.replace(
+                regranted(give, segments=(other,), works=((0, 5, 15),)), inline=(b"",)
+            ),
         )
     assert team.thieves[0].remote.held() == before
 
@@ -493,7 +534,8 @@ async def test_messages_that_only_the_leader_may_send(make: Make) -> None:
         team.thieves[0].remote.handle(LEADER.id, Poke(JOB))
 
 
-# ---- completions -----------------------------------------------------------------------------------------------------
+# ---- completions
+# -----------------------------------------------------------------------------------------------------
 
 
 async def stolen(team: Team) -> Helper:
@@ -537,7 +579,9 @@ async def test_resent_batch_is_acknowledged_and_not_counted_twice(make: Make) ->
     assert team.scheduler.tallies[thief.id].executed == 5
 
 
-async def test_batch_that_was_lost_is_sent_again_after_a_while(make: Make, autojump_clock: trio.testing.MockClock) -> None:
+async def test_batch_that_was_lost_is_sent_again_after_a_while(
+    make: Make, autojump_clock: trio.testing.MockClock
+) -> None:
     """The connection stood all the time: a full queue was dropped."""
     team = make(ordered=False)
     thief = await stolen(team)
@@ -574,7 +618,9 @@ async def test_peer_that_was_restarted_counts_its_batches_anew(make: Make, tmp_p
     report(again, lo, hi)
     await send_batch(again)
     again.remote.handle(LEADER.id, late)
-    assert again.remote.completions._sent, "the old session's acknowledgement says nothing of the new one"
+    assert again.remote.completions._sent, (
+        "the old session's acknowledgement says nothing of the new one"
+    )
     await team.deliver()
     assert not again.remote.completions._sent
     assert set(team.driver.values()) == {5, *range(lo, hi)}
@@ -627,7 +673,10 @@ async def test_bad_result_in_a_batch_does_not_stop_the_others(make: Make) -> Non
         msgspec.structs.replace(good, stage=99, blob=b"b" * 32),
         good,
     ]
-    failures = [TaskFailure(9, DIGEST, 0, "raised", "", "", "", b"", 1), TaskFailure(0, DIGEST, 77, "raised", "", "", "", b"", 1)]
+    failures = [
+        TaskFailure(9, DIGEST, 0, "raised", "", "", "", b"", 1),
+        TaskFailure(0, DIGEST, 77, "raised", "", "", "", b"", 1),
+    ]
     completion = Completion(JOB, 1, 1, tuple(results), tuple(failures), 5)
     team.helpers.handle(thief.id, Completed(sign(completion, COMPLETION_DOMAIN, THIEF)))
     await settle()
@@ -656,7 +705,11 @@ async def test_failures_travel_with_bounded_texts(make: Make) -> None:
     thief.runner.queue.remove(0, 5, 10)
     for index in range(5, 10):
         text = "\u20ac" * 200_000
-        thief.remote.failure(0, wire.Failed(1, index, "raised", "E", text, text, 1, False), b"x" * limits.RESULT_INLINE_BYTES)
+        thief.remote.failure(
+            0,
+            wire.Failed(1, index, "raised", "E", text, text, 1, False),
+            b"x" * limits.RESULT_INLINE_BYTES,
+        )
     batches = 0
     while thief.remote.completions._failures:
         assert len(codec.encode(await send_batch(thief))) < 1 << 20
@@ -693,7 +746,8 @@ async def test_prints_are_limited_and_what_is_lost_is_counted(make: Make) -> Non
     assert sum(message.dropped_bytes for message in printed) == 6 * (budget // 4)
 
 
-# ---- claims, drops, losses -------------------------------------------------------------------------------------------
+# ---- claims, drops, losses
+# -------------------------------------------------------------------------------------------
 
 
 async def test_stale_heartbeat_does_not_take_a_grant_away(make: Make) -> None:
@@ -770,7 +824,10 @@ async def test_children_of_a_lost_peers_tasks_are_ended_at_both_ends(make: Make)
     worker = WorkerHandle(child, 3)  # type: ignore[arg-type]
     worker.nests = True
     thief.runner.workers.append(worker)
-    for frame, body in ((wire.Define(0, "g"), FUNCTION), (wire.Stage(0, 0, "g", True, parent_stage=0, parent_index=5), b"")):
+    for frame, body in (
+        (wire.Define(0, "g"), FUNCTION),
+        (wire.Stage(0, 0, "g", True, parent_stage=0, parent_index=5), b""),
+    ):
         header = frames.encode(frame)[frames.PREFIX.size :]
         team.helpers.handle(thief.id, Relay(JOB, 3, header, body))
     assert len(team.scheduler.ledger.stages) == 2

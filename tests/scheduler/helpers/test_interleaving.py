@@ -1,6 +1,8 @@
-"""A leader, its helpers and their workers in virtual time, with deaths, lost connections, restarts and cancels in any order.
+"""A leader, its helpers and their workers in virtual time, with deaths, lost connections, restarts
+and cancels in any order.
 
-Whatever happens, each task's final word reaches the driver exactly once, with the right value, and nothing is left behind.
+Whatever happens, each task's final word reaches the driver exactly once, with the right value, and
+nothing is left behind.
 """
 
 from __future__ import annotations
@@ -111,7 +113,9 @@ class Post(FakeQueue):
 
 
 class World:
-    """The peers and the wires between them. Each wire is first in, first out; cut, it loses what is on it."""
+    """The peers and the wires between them. Each wire is first in, first out; cut, it loses what is
+    on it.
+    """
 
     def __init__(self, nursery: trio.Nursery, folder: Path, seed: int) -> None:
         self.rng = random.Random(seed)
@@ -119,7 +123,9 @@ class World:
         self.deaths = 8
         self.faults = True
         self.team = Team(nursery, folder, thieves=0, slots=1)
-        self.team.helpers._outgoing = self.team.helpers._completions._outgoing = cast(Any, Post(self, LEADER.id))
+        self.team.helpers._outgoing = self.team.helpers._completions._outgoing = cast(
+            Any, Post(self, LEADER.id)
+        )
         self.team.runner._processes = cast(Any, Processes(nursery, self.rng, self.dies))
         self.peers: dict[PeerId, Helper] = {}
         self.scopes: dict[PeerId, trio.CancelScope] = {}
@@ -208,7 +214,9 @@ class World:
             self.team.helpers.lost(identity.id)
 
     async def steal(self, helper: Helper) -> None:
-        """Ask for work whenever there is little, of the leader or of another helper; answers may get lost."""
+        """Ask for work whenever there is little, of the leader or of another helper; answers may
+        get lost.
+        """
         while True:
             await trio.sleep(self.rng.choice([0.01, 0.05, 0.2]))
             if helper.runner.remaining_s() > limits.STEAL_LOW_WATER_S:
@@ -305,12 +313,17 @@ async def test_every_task_is_told_once_whatever_happens(
                 assert word == "cancelled"
         assert (stage.done, stage.failed) == (len(values), list(words.values()).count("raised"))
         assert sum(tally.done for tally in team.scheduler.tallies.values()) == stage.done
-        assert sum(tally.done for peer, tally in team.scheduler.tallies.items() if peer != LEADER.id) > 0
+        assert (
+            sum(tally.done for peer, tally in team.scheduler.tallies.items() if peer != LEADER.id)
+            > 0
+        )
         await trio.sleep(QUIET_S)
         for helper in world.peers.values():
             assert not helper.remote.held(), "held for ever"
             assert helper.remote.completions.settled
-            assert not helper.runner.store.stages or not helper.runner.store.stages[0].held, "arguments of nothing"
+            assert not helper.runner.store.stages or not helper.runner.store.stages[0].held, (
+                "arguments of nothing"
+            )
         assert not team.runner.held()
         assert team.helpers.granter.held() == []
         assert team.scheduler.argument_bytes == team.scheduler._argument_memory == 0

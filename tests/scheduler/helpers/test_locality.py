@@ -40,7 +40,9 @@ def test_peer_gets_its_own_tasks_then_those_that_read_nothing() -> None:
 
 
 def test_task_goes_to_the_peer_with_most_of_its_parts() -> None:
-    world = World(Read(0, A, 3 * SECOND, False), Read(0, B, 2 * SECOND, False), Read(0, B, 2 * SECOND, False))
+    world = World(
+        Read(0, A, 3 * SECOND, False), Read(0, B, 2 * SECOND, False), Read(0, B, 2 * SECOND, False)
+    )
     assert (world.next(A), world.next(B)) == (None, 0)
 
 

@@ -1,4 +1,6 @@
-"""A helper goes over to another leader: what runs goes on, what is finished is offered, what is declared in another way goes."""
+"""A helper goes over to another leader: what runs goes on, what is finished is offered, what is
+declared in another way goes.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +16,18 @@ from blake3 import blake3
 from grid.ipc import wire
 from grid.protocol import limits
 from grid.protocol.errors import FencedError, RefusedError
-from grid.protocol.messages import Accepted, Claims, Completed, Give, GrantChain, GrantTaken, Have, Nothing, RelayClosed, Steal
+from grid.protocol.messages import (
+    Accepted,
+    Claims,
+    Completed,
+    Give,
+    GrantChain,
+    GrantTaken,
+    Have,
+    Nothing,
+    RelayClosed,
+    Steal,
+)
 from grid.protocol.ranges import TaskRange
 from grid.protocol.signed import COMPLETION_DOMAIN, Completion, open_signed, segment_name
 from grid.worker.completions import UNACKNOWLEDGED_MAX
@@ -88,13 +101,16 @@ def opened(message: Completed) -> Completion:
     return open_signed(message.signed, COMPLETION_DOMAIN, Completion)[1]
 
 
-# ---- what is finished ------------------------------------------------------------------------------------------------
+# ---- what is finished
+# ------------------------------------------------------------------------------------------------
 
 
 async def test_reports_name_the_arguments_they_were_made_from(job: Handover) -> None:
     await job.page(5, 5)
     job.report(5, 7)
-    job.thief.remote.failure(0, wire.Failed(0, 8, "raised", "ValueError", "no", "trace", 1, False), b"")
+    job.thief.remote.failure(
+        0, wire.Failed(0, 8, "raised", "ValueError", "no", "trace", 1, False), b""
+    )
     completion = opened(await job.send())
     digest = blake3(segment_bytes(5, 10)).digest()
     assert [result.segment for result in completion.results] == [segment_name(5, digest)]
@@ -128,17 +144,23 @@ async def test_batches_that_went_to_nobody_reach_the_next_leader_as_one(job: Han
     job.report(180, 182)
     job.over()
     again, fresh = opened(await job.send()), opened(await job.send())
-    assert [(result.lo, result.hi) for result in again.results] == [(at, at + 2) for at in range(100, 180, 2)]
+    assert [(result.lo, result.hi) for result in again.results] == [
+        (at, at + 2) for at in range(100, 180, 2)
+    ]
     assert [(result.lo, result.hi) for result in fresh.results] == [(180, 182)]
     assert not job.thief.remote.completions.ready
-    assert sorted(job.thief.remote.completions.offered()) == [(0, at, at + 2) for at in range(100, 180, 2)]
+    assert sorted(job.thief.remote.completions.offered()) == [
+        (0, at, at + 2) for at in range(100, 180, 2)
+    ]
     job.second.page(100, 100)
     await job.deliver()
     assert job.second.scheduler.ledger.stage(0).settled.covers(100, 182)
     assert list(job.thief.remote.held()[0]) == [(182, 200)]
 
 
-async def test_batches_too_large_for_one_message_go_on_in_several(job: Handover, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_batches_too_large_for_one_message_go_on_in_several(
+    job: Handover, monkeypatch: pytest.MonkeyPatch
+) -> None:
     await job.page(100, 100)
     for at in range(100, 200, 5):
         job.report(at, at + 5)
@@ -176,7 +198,9 @@ async def test_what_an_earlier_leader_acknowledged_is_not_sent_again(job: Handov
     assert not job.thief.remote.held()
 
 
-async def test_full_window_of_unacknowledged_batches_opens_for_the_next_leader(job: Handover) -> None:
+async def test_full_window_of_unacknowledged_batches_opens_for_the_next_leader(
+    job: Handover,
+) -> None:
     await job.page(400, 400)
     for index in range(UNACKNOWLEDGED_MAX):
         job.report(400 + index, 401 + index)
@@ -196,17 +220,25 @@ async def test_everything_is_collected_for_a_leadership_of_this_peer(job: Handov
     await job.send()
     job.report(6, 9)
     collected = [opened(message) for message in await job.thief.remote.completions.collect()]
-    assert [(r.lo, r.hi) for completion in collected for r in completion.results] == [(5, 6), (6, 9)]
+    assert [(r.lo, r.hi) for completion in collected for r in completion.results] == [
+        (5, 6),
+        (6, 9),
+    ]
     assert [completion.number for completion in collected] == [1, 2]
 
 
-# ---- what is held ----------------------------------------------------------------------------------------------------
+# ---- what is held
+# ----------------------------------------------------------------------------------------------------
 
 
 async def test_claims_go_to_the_new_leader_at_once(job: Handover) -> None:
     await job.page(5, 5)
     job.over()
-    claims = [message for to, message in job.thief.outgoing.sent if to == OTHER.id and isinstance(message, Claims)]
+    claims = [
+        message
+        for to, message in job.thief.outgoing.sent
+        if to == OTHER.id and isinstance(message, Claims)
+    ]
     assert claims[0].epoch == 2
     assert claims[0].held == ((0, ((5, 10),)),)
     await job.deliver()
@@ -249,7 +281,9 @@ async def test_same_leadership_heard_again_changes_nothing(job: Handover) -> Non
     assert not job.thief.remote.completions.ready
 
 
-async def test_branch_is_another_leadership_though_peer_and_epoch_are_the_same(job: Handover) -> None:
+async def test_branch_is_another_leadership_though_peer_and_epoch_are_the_same(
+    job: Handover,
+) -> None:
     job.thief.remote.follow(LEADER.id, b"branch", 1)
     assert job.thief.outgoing.take(Claims)
 
@@ -263,8 +297,14 @@ async def test_blobs_that_tasks_stored_are_told_before_anything_names_them(job: 
     kinds = [type(message) for to, message in job.thief.outgoing.sent if to == OTHER.id]
     assert kinds[:4] == [GrantChain, Have, Have, Claims]
     told = job.thief.outgoing.take(Have)
-    assert [task for message in told for task in message.tasks] == [(0, number) for number in range(limits.HAVE_MAX + 1)]
-    assert [len(message.blobs) for message in told] == [len(message.sizes) for message in told] == [limits.HAVE_MAX, 1]
+    assert [task for message in told for task in message.tasks] == [
+        (0, number) for number in range(limits.HAVE_MAX + 1)
+    ]
+    assert (
+        [len(message.blobs) for message in told]
+        == [len(message.sizes) for message in told]
+        == [limits.HAVE_MAX, 1]
+    )
 
 
 async def test_range_that_is_here_already_is_not_queued_twice(job: Handover) -> None:
@@ -272,7 +312,8 @@ async def test_range_that_is_here_already_is_not_queued_twice(job: Handover) -> 
     job.report(5, 7)
     job.over()
     job.second.page(5, 5)
-    answer = await job.second.helpers.steal(job.thief.id, job.thief.remote.ask(1))  # it doesn't know yet what is held here
+    # it doesn't know yet what is held here
+    answer = await job.second.helpers.steal(job.thief.id, job.thief.remote.ask(1))
     assert isinstance(answer, Give)
     assert await job.thief.remote.take(OTHER.id, answer) == 5
     assert job.queued() == [TaskRange(0, 7, 10)]
@@ -292,7 +333,8 @@ async def test_what_was_offered_and_refused_is_run_when_it_is_granted(job: Hando
     assert job.queued() == [TaskRange(0, 5, 10)]
 
 
-# ---- what others get -------------------------------------------------------------------------------------------------
+# ---- what others get
+# -------------------------------------------------------------------------------------------------
 
 
 async def test_stage_not_declared_anew_is_given_only_to_who_knows_it(job: Handover) -> None:
@@ -330,7 +372,8 @@ async def test_grant_of_the_earlier_leader_comes_too_late(job: Handover) -> None
     assert not job.thief.remote.held()
 
 
-# ---- what is declared in another way --------------------------------------------------------------------------------
+# ---- what is declared in another way
+# --------------------------------------------------------------------------------
 
 
 async def running(job: Handover) -> FakeChild:
@@ -367,7 +410,9 @@ async def test_result_of_arguments_that_were_replaced_names_those(job: Handover)
     job.over()
     job.thief.place.slots.total = 0
     job.second.open(1, OTHER_FUNCTION)
-    job.second.producer.handle(wire.Page(0, 0, (10,), (len(segment_bytes(0, 10)),)), segment_bytes(0, 10))
+    job.second.producer.handle(
+        wire.Page(0, 0, (10,), (len(segment_bytes(0, 10)),)), segment_bytes(0, 10)
+    )
     await job.second.steal(job.thief)
     (result,) = opened(await job.send()).results
     assert result.segment == segment_name(5, blake3(segment_bytes(5, 10)).digest())
@@ -386,7 +431,8 @@ async def test_stage_of_another_function_replaces_the_stage(job: Handover, tmp_p
     await other.steal(job.thief)
     assert child.exited.is_set()
     assert job.thief.runner.store.stages[0].function.digest == blake3(OTHER_FUNCTION).digest()
-    assert job.queued() == [TaskRange(0, 5, 9)]  # task 9 is on offer: of the old function, as the report says
+    # task 9 is on offer: of the old function, as the report says
+    assert job.queued() == [TaskRange(0, 5, 9)]
     (result,) = opened(await job.send()).results
     assert result.function == DIGEST
 

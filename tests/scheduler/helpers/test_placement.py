@@ -32,13 +32,17 @@ async def team(tmp_path: Path, nursery: trio.Nursery, autojump_clock: MockClock)
 
 def declare(team: Team, *holders: int) -> None:
     size = int(MOVE_S * COPY_BYTES_PER_S)
-    reads = tuple((task, team.thieves[at].id.hex(), size, False, ()) for task, at in enumerate(holders))
+    reads = tuple(
+        (task, team.thieves[at].id.hex(), size, False, ()) for task, at in enumerate(holders)
+    )
     data = segment_bytes(0, len(holders))
     team.producer.handle(wire.Page(0, 0, (len(holders),), (len(data),), reads=reads), data)
     team.helpers.poke()
 
 
-async def test_task_goes_to_its_data_and_stays_there_as_long_as_a_move_takes(team: Team, autojump_clock: MockClock) -> None:
+async def test_task_goes_to_its_data_and_stays_there_as_long_as_a_move_takes(
+    team: Team, autojump_clock: MockClock
+) -> None:
     other, holder = team.thieves
     declare(team, 1)
     assert (holder.id, Poke(JOB)) in team.outgoing.sent
@@ -51,7 +55,9 @@ async def test_task_goes_to_its_data_and_stays_there_as_long_as_a_move_takes(tea
     assert isinstance(await team.steal(other, holder), Give)
 
 
-async def test_leader_runs_a_task_whose_holder_does_not_come(team: Team, autojump_clock: MockClock) -> None:
+async def test_leader_runs_a_task_whose_holder_does_not_come(
+    team: Team, autojump_clock: MockClock
+) -> None:
     declare(team, 1)
     await trio.sleep(0.9 * MOVE_S)
     assert team.runner.in_hand == 0
@@ -59,7 +65,9 @@ async def test_leader_runs_a_task_whose_holder_does_not_come(team: Team, autojum
     assert team.runner.in_hand == 1
 
 
-async def test_lost_holder_is_not_waited_for_nor_named_while_there_is_another(team: Team, autojump_clock: MockClock) -> None:
+async def test_lost_holder_is_not_waited_for_nor_named_while_there_is_another(
+    team: Team, autojump_clock: MockClock
+) -> None:
     other, holder = team.thieves
     declare(team, 1)
     team.helpers.lost(holder.id)

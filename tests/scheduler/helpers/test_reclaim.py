@@ -18,7 +18,9 @@ from tests.doubles.team import Team
 
 
 async def thief_with(team: Team, *sizes: int) -> None:
-    """The first helper took about half of a stage, and said so; then the leader's own queue is emptied into it."""
+    """The first helper took about half of a stage, and said so; then the leader's own queue is
+    emptied into it.
+    """
     helper = team.thieves[0]
     team.open()
     team.page(*sizes)
@@ -86,7 +88,9 @@ async def test_busy_leader_does_not_ask(tmp_path: Path, nursery: Any, autojump_c
     assert asked == []
 
 
-async def test_thief_with_nothing_queued_is_asked_less_and_less_often(tmp_path: Path, nursery: Any, autojump_clock: Any) -> None:
+async def test_thief_with_nothing_queued_is_asked_less_and_less_often(
+    tmp_path: Path, nursery: Any, autojump_clock: Any
+) -> None:
     team = Team(nursery, tmp_path, slots=1)
     team.place.slots.draining = True
     await thief_with(team, 10)
@@ -105,7 +109,9 @@ async def test_thief_with_nothing_queued_is_asked_less_and_less_often(tmp_path: 
     assert 20 < len(asked) < 60
 
 
-async def test_leader_whose_own_workers_have_all_that_is_left_wants_nothing(tmp_path: Path, nursery: Any) -> None:
+async def test_leader_whose_own_workers_have_all_that_is_left_wants_nothing(
+    tmp_path: Path, nursery: Any
+) -> None:
     team = Team(nursery, tmp_path, slots=2)
     mine = take_back(team, [])
     team.open()

@@ -1,7 +1,8 @@
-"""One leader after the other dies while helpers work, in virtual time: nothing is lost, nothing told wrong, little run twice.
+"""One leader after the other dies while helpers work, in virtual time: nothing is lost, nothing
+told wrong, little run twice.
 
-Real leaders, outreaches, recorders, replays and remotes; workers, post and the log's commits are stand-ins. What a dead leader
-had proposed and not committed is gone, its own workers' bundles too.
+Real leaders, outreaches, recorders, replays and remotes; workers, post and the log's commits are
+stand-ins. What a dead leader had proposed and not committed is gone, its own workers' bundles too.
 """
 
 from __future__ import annotations
@@ -31,7 +32,16 @@ from grid.scheduler.scheduler import Scheduler
 from grid.storage import payload as payloads
 from grid.worker.remote_scheduler import RemoteScheduler
 from tests import seeds
-from tests.doubles.fakes import FUNCTION, JOB, FakeChild, FakeData, FakeProcesses, FakeQueue, Place, segment_bytes
+from tests.doubles.fakes import (
+    FUNCTION,
+    JOB,
+    FakeChild,
+    FakeData,
+    FakeProcesses,
+    FakeQueue,
+    Place,
+    segment_bytes,
+)
 from tests.doubles.material import LEADER, OTHER, THIEF
 from tests.scheduler.test_scheduler import Driver
 
@@ -146,19 +156,30 @@ class Leadership:
         spool = payloads.Spool(folder / "spool")
         log = cast(Any, Log(world, nursery))
         self.scheduler = scheduler = Scheduler(
-            JOB, identity.id, StageOptions(), spool, lambda *entry: None, next_stage=world.job_state.next_stage
+            JOB,
+            identity.id,
+            StageOptions(),
+            spool,
+            lambda *entry: None,
+            next_stage=world.job_state.next_stage,
         )
         place = Place(nursery, folder / "spool", scheduler, slots=1)
         place.runner._processes = cast(Any, Processes(world, nursery))
         scheduler.runner = place.runner
         data = cast(Any, FakeData(folder / "blobs", world.blobs))
-        self.helpers = Helpers(scheduler, data, identity, epoch, cast(Any, Post(world, identity.id)), nursery)
+        self.helpers = Helpers(
+            scheduler, data, identity, epoch, cast(Any, Post(world, identity.id)), nursery
+        )
         scheduler.recorder = recorder = EventRecorder(JOB, identity.id, log, cast(Any, None), spool)
         scheduler.granted.leaders = recorder.succeed(LEADER.id, epoch)
         if world.job_state.stages:
-            scheduler.replayer = Replayer(Recorded(world.job_state), scheduler, recorder, None, nursery)
+            scheduler.replayer = Replayer(
+                Recorded(world.job_state), scheduler, recorder, None, nursery
+            )
         self.driver = Driver(spool)
-        self.producer = Producer(scheduler, self.driver.post, nested=False, replayer=scheduler.replayer)
+        self.producer = Producer(
+            scheduler, self.driver.post, nested=False, replayer=scheduler.replayer
+        )
         nursery.start_soon(self.helpers.run)
 
     async def drive(self, pages: list[tuple[int, ...]], pause_s: float, ordered: bool) -> None:
@@ -172,7 +193,9 @@ class Leadership:
             for size in sizes:
                 pieces.append(segment_bytes(at, at + size))
                 at += size
-            self.producer.handle(wire.Page(0, first, sizes, tuple(map(len, pieces))), b"".join(pieces))
+            self.producer.handle(
+                wire.Page(0, first, sizes, tuple(map(len, pieces))), b"".join(pieces)
+            )
             await trio.sleep(pause_s)
         self.producer.handle(wire.Page(0, at, (), (), final=True), b"")
 
@@ -185,13 +208,17 @@ class Leadership:
 class Helper:
     """A peer that does not lead."""
 
-    def __init__(self, world: World, nursery: trio.Nursery, identity: Identity, lead: Leadership, slots: int) -> None:
+    def __init__(
+        self, world: World, nursery: trio.Nursery, identity: Identity, lead: Leadership, slots: int
+    ) -> None:
         world.lives += 1
         folder = world.folder / f"life{world.lives}"
         self.id = identity.id
         data = cast(Any, FakeData(folder / "blobs", world.blobs))
         post = cast(Any, Post(world, identity.id))
-        self.remote = RemoteScheduler(JOB, lead.epoch, lead.identity.id, data, identity, identity.id, post)
+        self.remote = RemoteScheduler(
+            JOB, lead.epoch, lead.identity.id, data, identity, identity.id, post
+        )
         self.place = Place(nursery, folder / "spool", self.remote, slots)
         self.place.runner._processes = cast(Any, Processes(world, nursery))
         self.remote.attach(self.place.runner)
@@ -253,7 +280,9 @@ class World:
         with trio.CancelScope() as scope:
             async with trio.open_nursery() as nursery:
                 self.scopes[identity.id] = scope
-                helper = self.peers[identity.id] = Helper(self, nursery, identity, self.last_lead, slots)
+                helper = self.peers[identity.id] = Helper(
+                    self, nursery, identity, self.last_lead, slots
+                )
                 nursery.start_soon(self.steal, helper)
                 await trio.sleep_forever()
         helper.place.runner.closed = True
@@ -278,7 +307,9 @@ class World:
                     continue
                 await trio.sleep(self.rng.choice([0.0001, 0.02]))
                 if isinstance(answer, Give):
-                    await helper.remote.take(victim.id if victim is not None else lead.identity.id, answer)  # type: ignore[union-attr]
+                    await helper.remote.take(
+                        victim.id if victim is not None else lead.identity.id, answer
+                    )  # type: ignore[union-attr]
             except GridError:
                 continue
 
@@ -305,7 +336,9 @@ class World:
                     lead.helpers.handle(identity.id, message)
                 for other in self.peers.values():
                     self.nursery.start_soon(self.tell, other, lead)
-                nursery.start_soon(lead.drive, self.pages, self.rng.choice([0.0, 0.005]), self.ordered)
+                nursery.start_soon(
+                    lead.drive, self.pages, self.rng.choice([0.0, 0.005]), self.ordered
+                )
                 while not lead.complete:
                     await lead.scheduler.progress.park()
                 scope.deadline = float("inf")

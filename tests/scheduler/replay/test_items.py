@@ -1,4 +1,6 @@
-"""The items of a segment, told apart without unpickling, against segments that the driver's own writer makes of each alone."""
+"""The items of a segment, told apart without unpickling, against segments that the driver's own
+writer makes of each alone.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +34,9 @@ def calls(*arguments: Any, table: ClassTable | None = None) -> bytes:
     table = table or ClassTable()
     writer = SegmentWriter(CALL, table)
     for argument in arguments:
-        writer.add_pickled(pickle_call((argument,), {"key": argument} if argument == 3 else None, table))
+        writer.add_pickled(
+            pickle_call((argument,), {"key": argument} if argument == 3 else None, table)
+        )
     return b"".join(bytes(part) for part in writer.finish()[0])
 
 
@@ -48,7 +52,11 @@ def match(one: Keys, other: Keys) -> bool:
 
 
 values = st.one_of(
-    st.integers(), st.text(max_size=30), st.binary(max_size=30), st.lists(st.integers(), max_size=5), st.just(bytes(70_000))
+    st.integers(),
+    st.text(max_size=30),
+    st.binary(max_size=30),
+    st.lists(st.integers(), max_size=5),
+    st.just(bytes(70_000)),
 )
 
 
@@ -60,7 +68,9 @@ def test_key_is_the_digest_of_a_segment_with_the_item_alone(arguments: list[Any]
 def test_large_buffers_lie_elsewhere_in_company() -> None:
     large = [bytearray(random.Random(seed).randbytes(100_000)) for seed in range(3)]
     together = split(calls(1, large[0], "x", large[1], large[2]))
-    assert together == [(digest(calls(argument)),) for argument in (1, large[0], "x", large[1], large[2])]
+    assert together == [
+        (digest(calls(argument)),) for argument in (1, large[0], "x", large[1], large[2])
+    ]
     assert len(set(together)) == 5
 
 
@@ -71,8 +81,14 @@ def test_items_of_a_segment_that_reads_blobs_match_with_and_without() -> None:
     assert all(match(own, (key,)) for own, key in zip(keys, alone, strict=True))
     assert not match(keys[0], keys[1])
     assert not match(keys[0], keys[2])
-    assert all(match(own, other) for own, other in zip(keys, split(calls(1, Ref("ab"), 2, Ref("cd"))), strict=False))
-    assert [match(keys[at], other) for at, other in ((0, split(calls(1, 5))[0]), (2, split(calls(2, 5))[0]))] == [True, True]
+    assert all(
+        match(own, other)
+        for own, other in zip(keys, split(calls(1, Ref("ab"), 2, Ref("cd"))), strict=False)
+    )
+    assert [
+        match(keys[at], other)
+        for at, other in ((0, split(calls(1, 5))[0]), (2, split(calls(2, 5))[0]))
+    ] == [True, True]
 
 
 def test_classes_count_for_the_items_that_name_one() -> None:
@@ -97,14 +113,20 @@ def test_same_index_into_other_classes_is_another_item() -> None:
     assert not match(one, other)
 
 
-@pytest.mark.parametrize("data", [of(ONE, [1, 2, 3]), of(MANY, [(1, 2), (3, 4)]), b"", b"g1", b"other bytes", bytes(100)])
+@pytest.mark.parametrize(
+    "data", [of(ONE, [1, 2, 3]), of(MANY, [(1, 2), (3, 4)]), b"", b"g1", b"other bytes", bytes(100)]
+)
 def test_what_holds_no_calls(data: bytes) -> None:
     with pytest.raises(NotItemsError):
         split(data)
 
 
 def test_kind_is_in_the_header() -> None:
-    assert [kind_of(of(ONE, [1])), kind_of(of(MANY, [(1, 2)])), kind_of(calls(1))] == [ONE, MANY, CALL]
+    assert [kind_of(of(ONE, [1])), kind_of(of(MANY, [(1, 2)])), kind_of(calls(1))] == [
+        ONE,
+        MANY,
+        CALL,
+    ]
     assert [kind_of(b""), kind_of(b"g1\x02"), kind_of(b"x" * 64)] == [-1, -1, -1]
 
 

@@ -47,7 +47,9 @@ def test_new_results_come_behind_all_recorded_ones() -> None:
 def test_turn_that_can_not_come_blocks_until_it_is_given_up() -> None:
     kept = order((0, 4))
     kept.place(0, 0, 2, 1)  # turns 0 and 3: the driver does not make these calls
-    assert items(kept.offer(0, 1, 2, "b") + kept.offer(0, 7, 8, "n") + kept.offer(0, 0, 1, "a")) == ""
+    assert (
+        items(kept.offer(0, 1, 2, "b") + kept.offer(0, 7, 8, "n") + kept.offer(0, 0, 1, "a")) == ""
+    )
     assert items(kept.give_up()) == "abn"
     assert kept.over
     assert not kept.held
@@ -101,6 +103,9 @@ def test_any_order_of_offers_gives_the_recorded_one() -> None:
             kept.place(task % 3, task, task + 1, turn)
         delivered: list[int] = []
         for task in dice.sample(range(33), 33):
-            delivered += [offer.item for offer in kept.offer(task % 3, task, task + 1, turns[task] if task < 30 else 100)]
+            delivered += [
+                offer.item
+                for offer in kept.offer(task % 3, task, task + 1, turns[task] if task < 30 else 100)
+            ]
         assert delivered == [*range(30), 100, 100, 100]
         assert kept.over

@@ -44,7 +44,10 @@ def test_shorter_output_differs_and_changes_nothing() -> None:
 
 
 def test_bytes_that_are_missing_here_are_not_compared() -> None:
-    assert replay(b"one\ntwo\n", [b"one\nTWO\nthree\n"], known=b"one\n") == (b"one\ntwo\nthree\n", False)
+    assert replay(b"one\ntwo\n", [b"one\nTWO\nthree\n"], known=b"one\n") == (
+        b"one\ntwo\nthree\n",
+        False,
+    )
 
 
 @given(st.binary(max_size=60), st.lists(st.binary(max_size=12), max_size=12))
@@ -57,7 +60,11 @@ def test_what_was_shown_never_changes(shown: bytes, parts: list[bytes]) -> None:
         assert result == written
 
 
-@given(st.lists(st.sampled_from([b"a", b"b\n", b"\n", b"cc"]), max_size=20), st.integers(0, 40), st.integers(1, 7))
+@given(
+    st.lists(st.sampled_from([b"a", b"b\n", b"\n", b"cc"]), max_size=20),
+    st.integers(0, 40),
+    st.integers(1, 7),
+)
 def test_how_the_bytes_arrive_does_not_matter(parts: list[bytes], length: int, step: int) -> None:
     written = b"".join(parts)
     shown = b"x" * min(length, len(written))

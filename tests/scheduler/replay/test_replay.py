@@ -1,4 +1,6 @@
-"""What a driver that is started anew takes from the record: stages by function and first segment, results by place or content."""
+"""What a driver that is started anew takes from the record: stages by function and first segment,
+results by place or content.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +13,16 @@ from grid.api.pickling.values import pickle_call
 from grid.ipc.segment_format import CALL, ONE
 from grid.protocol.job import Stored
 from grid.protocol.signed import StageOptions
-from grid.replication.state.events import JobEvent, RangeCancelled, RangeDone, Redo, SegmentsCut, StageOpened, TaskFailed, Where
+from grid.replication.state.events import (
+    JobEvent,
+    RangeCancelled,
+    RangeDone,
+    Redo,
+    SegmentsCut,
+    StageOpened,
+    TaskFailed,
+    Where,
+)
 from grid.replication.state.job_state import JobState
 from grid.scheduler.replay.items import digest
 from grid.scheduler.replay.matching import RecordMatcher, Reuse, Verdict
@@ -31,12 +42,19 @@ def segment(*arguments: Any, kind: int = CALL) -> bytes:
     return b"".join(bytes(part) for part in writer.finish()[0])
 
 
-def opened(stage: int, function: bytes = F, *, ordered: bool = False, parent: tuple[int, int] | None = None) -> StageOpened:
+def opened(
+    stage: int, function: bytes = F, *, ordered: bool = False, parent: tuple[int, int] | None = None
+) -> StageOpened:
     return StageOpened(stage, function, 1, "count", ordered, OPTIONS, parent)
 
 
 def cut(stage: int, first: int, count: int, data: bytes, arguments: Where = None) -> SegmentsCut:
-    return SegmentsCut(stage, first, ((count, len(data), digest(data)),), arguments if arguments is not None else data)
+    return SegmentsCut(
+        stage,
+        first,
+        ((count, len(data), digest(data)),),
+        arguments if arguments is not None else data,
+    )
 
 
 def done(stage: int, lo: int, hi: int, result: Where = b"r", first: int | None = None) -> RangeDone:
@@ -54,9 +72,17 @@ def fold(*events: JobEvent) -> JobState:
     return job_state
 
 
-def open_(replay: RecordMatcher, data: bytes | None, count: int = 1, function: bytes = F, **kind: Any) -> int | None:
+def open_(
+    replay: RecordMatcher, data: bytes | None, count: int = 1, function: bytes = F, **kind: Any
+) -> int | None:
     kind = {"ordered": False, "parent": None, **kind}
-    return replay.open(function, "count", options=OPTIONS, first=None if data is None else (count, digest(data)), **kind)
+    return replay.open(
+        function,
+        "count",
+        options=OPTIONS,
+        first=None if data is None else (count, digest(data)),
+        **kind,
+    )
 
 
 def declare(replay: RecordMatcher, stage: int, first: int, count: int, data: bytes) -> Verdict:
@@ -68,12 +94,15 @@ def taken(reuse: list[Reuse]) -> list[tuple[int, int, int, int]]:
     return [(one.lo, one.hi, one.result.stage, one.source_first) for one in reuse]
 
 
-# ---- stages ----------------------------------------------------------------------------------------------------------
+# ---- stages
+# ----------------------------------------------------------------------------------------------------------
 
 
 def test_stage_goes_on_with_the_recorded_one_of_its_first_segment() -> None:
     a, b, c = segment(1), segment(2), segment(3)
-    replay = RecordMatcher(fold(opened(0), opened(1), opened(2), cut(0, 0, 1, a), cut(1, 0, 1, b), cut(2, 0, 1, b)))
+    replay = RecordMatcher(
+        fold(opened(0), opened(1), opened(2), cut(0, 0, 1, a), cut(1, 0, 1, b), cut(2, 0, 1, b))
+    )
     assert open_(replay, b) == 1
     assert open_(replay, b) == 2
     assert open_(replay, c) == 0, "the lowest that is left"
@@ -98,12 +127,19 @@ def test_stage_that_was_opened_and_no_more_is_gone_on_with() -> None:
     assert open_(RecordMatcher(fold(opened(0))), segment(1)) == 0
 
 
-# ---- maps ------------------------------------------------------------------------------------------------------------
+# ---- maps
+# ------------------------------------------------------------------------------------------------------------
 
 
 def test_map_segment_declared_alike_has_its_results() -> None:
     data = segment(*range(10), kind=ONE)
-    job_state = fold(opened(0, ordered=True), cut(0, 0, 10, data), done(0, 2, 5), failed(0, 7), RangeCancelled(0, 8, 9))
+    job_state = fold(
+        opened(0, ordered=True),
+        cut(0, 0, 10, data),
+        done(0, 2, 5),
+        failed(0, 7),
+        RangeCancelled(0, 8, 9),
+    )
     verdict = RecordMatcher(job_state).segment(0, 0, 10, digest(data), None)
     assert verdict.same
     assert taken(verdict.reuse) == [(2, 5, 0, 2), (7, 8, 0, 7)]
@@ -122,7 +158,14 @@ def test_replay_is_a_copy() -> None:
 
 def test_map_segment_that_differs_is_compared_by_the_driver() -> None:
     old, new = segment(*range(10), kind=ONE), segment(*range(1, 11), kind=ONE)
-    job_state = fold(opened(0), cut(0, 0, 10, old), done(0, 0, 4), failed(0, 6), cut(0, 10, 10, old), done(0, 10, 20))
+    job_state = fold(
+        opened(0),
+        cut(0, 0, 10, old),
+        done(0, 0, 4),
+        failed(0, 6),
+        cut(0, 10, 10, old),
+        done(0, 10, 20),
+    )
     replay = RecordMatcher(job_state)
     verdict = declare(replay, 0, 0, 10, new)
     assert not verdict.same
@@ -132,7 +175,11 @@ def test_map_segment_that_differs_is_compared_by_the_driver() -> None:
     reuse = replay.compared(0, 0, 10, [(2, 3), (5, 40)])
     assert taken(reuse) == [(2, 3, 0, 2), (6, 7, 0, 6)]
     assert declare(replay, 0, 10, 10, old).same
-    delivered = [offer.item for lo in (2, 6, 10) for offer in replay.order.offer(0, lo, lo + 1 if lo < 10 else 20, lo)]
+    delivered = [
+        offer.item
+        for lo in (2, 6, 10)
+        for offer in replay.order.offer(0, lo, lo + 1 if lo < 10 else 20, lo)
+    ]
     assert delivered == [2, 6, 10]
     assert replay.order.over, "of the others no turn is waited for"
 
@@ -159,11 +206,18 @@ def test_items_of_a_map_do_not_match_elsewhere() -> None:
     assert declare(replay, 0, 5, 2, data) == Verdict(False)
 
 
-# ---- calls -----------------------------------------------------------------------------------------------------------
+# ---- calls
+# -----------------------------------------------------------------------------------------------------------
 
 
 def test_calls_cut_elsewhere_match_item_by_item() -> None:
-    job_state = fold(opened(0), cut(0, 0, 1, segment(0)), cut(0, 1, 4, segment(1, 2, 3, 4)), done(0, 0, 1), done(0, 1, 4, b"abc"))
+    job_state = fold(
+        opened(0),
+        cut(0, 0, 1, segment(0)),
+        cut(0, 1, 4, segment(1, 2, 3, 4)),
+        done(0, 0, 1),
+        done(0, 1, 4, b"abc"),
+    )
     replay = RecordMatcher(job_state)
     verdict = declare(replay, 0, 0, 3, segment(0, 1, 2))
     assert taken(verdict.reuse) == [(0, 1, 0, 0), (1, 3, 0, 1)]
@@ -184,10 +238,14 @@ def test_call_that_moved_names_the_value_it_had() -> None:
 
 
 def test_equal_calls_have_one_result_each() -> None:
-    job_state = fold(opened(0), cut(0, 0, 3, segment(5, 5, 5)), done(0, 0, 1, b"a"), done(0, 1, 2, b"b"))
+    job_state = fold(
+        opened(0), cut(0, 0, 3, segment(5, 5, 5)), done(0, 0, 1, b"a"), done(0, 1, 2, b"b")
+    )
     replay = RecordMatcher(job_state)
     replay.opened(1, F, False, None)
-    results = [one.result.result for at in range(4) for one in declare(replay, 1, at, 1, segment(5)).reuse]  # type: ignore[union-attr]
+    results = [
+        one.result.result for at in range(4) for one in declare(replay, 1, at, 1, segment(5)).reuse
+    ]  # type: ignore[union-attr]
     assert results == [b"a", b"b"]
     assert declare(replay, 0, 0, 3, segment(5, 5, 5)).reuse == []
 
@@ -201,15 +259,22 @@ def test_large_call_matches_by_its_digest_alone() -> None:
 
 
 def test_call_matches_in_company_what_was_sent_alone_and_the_other_way_round() -> None:
-    job_state = fold(opened(0), cut(0, 0, 1, segment("x")), cut(0, 1, 2, segment("y", "z")), done(0, 0, 3))
+    job_state = fold(
+        opened(0), cut(0, 0, 1, segment("x")), cut(0, 1, 2, segment("y", "z")), done(0, 0, 3)
+    )
     replay = RecordMatcher(job_state)
     replay.opened(1, F, False, None)
     assert taken(declare(replay, 1, 0, 1, segment("z")).reuse) == [(0, 1, 0, 2)]
-    assert taken(declare(replay, 1, 1, 3, segment("w", "y", "x")).reuse) == [(2, 3, 0, 1), (3, 4, 0, 0)]
+    assert taken(declare(replay, 1, 1, 3, segment("w", "y", "x")).reuse) == [
+        (2, 3, 0, 1),
+        (3, 4, 0, 0),
+    ]
 
 
 @pytest.mark.parametrize("other", [(G, None), (F, (0, 4))])
-def test_call_of_another_function_or_parent_is_another(other: tuple[bytes, tuple[int, int] | None]) -> None:
+def test_call_of_another_function_or_parent_is_another(
+    other: tuple[bytes, tuple[int, int] | None],
+) -> None:
     replay = RecordMatcher(fold(opened(0), cut(0, 0, 1, segment(1)), done(0, 0, 1)))
     replay.opened(1, other[0], False, other[1])
     assert declare(replay, 1, 0, 1, segment(1)) == Verdict(False)
@@ -245,11 +310,14 @@ def test_arguments_that_can_not_be_had_match_nothing(data: bytes | None) -> None
     assert declare(replay, 0, 0, 2, segment(2, 1)).reuse == []
 
 
-# ---- order -----------------------------------------------------------------------------------------------------------
+# ---- order
+# -----------------------------------------------------------------------------------------------------------
 
 
 def test_results_come_in_recorded_order_wherever_they_are_now() -> None:
-    job_state = fold(opened(0), opened(1, G), cut(0, 0, 3, segment(0, 1, 2)), cut(1, 0, 1, segment(9)))
+    job_state = fold(
+        opened(0), opened(1, G), cut(0, 0, 3, segment(0, 1, 2)), cut(1, 0, 1, segment(9))
+    )
     for event in (done(0, 1, 2), done(1, 0, 1), done(0, 0, 1), done(0, 2, 3)):
         job_state.apply(event)
     replay = RecordMatcher(job_state)
@@ -272,7 +340,9 @@ def test_results_come_in_recorded_order_wherever_they_are_now() -> None:
 
 
 def test_call_whose_result_is_lost_keeps_its_turn() -> None:
-    job_state = fold(opened(0), cut(0, 0, 2, segment(0, 1)), done(0, 0, 1), done(0, 1, 2), Redo(0, 0, 1))
+    job_state = fold(
+        opened(0), cut(0, 0, 2, segment(0, 1)), done(0, 0, 1), done(0, 1, 2), Redo(0, 0, 1)
+    )
     for data, count in ((segment(0, 1), 2), (segment(0), 1)):
         replay = RecordMatcher(job_state)
         reuse = declare(replay, 0, 0, count, data).reuse
@@ -286,13 +356,15 @@ def test_call_whose_result_is_lost_keeps_its_turn() -> None:
 
 def test_ordered_stages_wait_for_nobody() -> None:
     data = segment(1, kind=ONE)
-    assert RecordMatcher(fold(opened(0, ordered=True), cut(0, 0, 1, data), done(0, 0, 1))).order.over
+    assert RecordMatcher(
+        fold(opened(0, ordered=True), cut(0, 0, 1, data), done(0, 0, 1))
+    ).order.over
 
 
 def test_call_that_is_cancelled_again_is_not_waited_for() -> None:
-    replay = RecordMatcher(fold(opened(0), cut(0, 0, 2, segment(1, 2)), done(0, 0, 1), done(0, 1, 2)))
+    replay = RecordMatcher(
+        fold(opened(0), cut(0, 0, 2, segment(1, 2)), done(0, 0, 1), done(0, 1, 2))
+    )
     declare(replay, 0, 0, 2, segment(1, 2))
     assert replay.order.offer(0, 1, 2, "second") == []
     assert [offer.item for offer in replay.order.strike(0, 0, 1)] == ["second"]
-
-

@@ -1,5 +1,6 @@
-"""A job of several threads, led by one leader after another: each replay sends the same calls in other company and another order,
-nothing that was recorded runs again, and results reach the driver in the order in which they first did.
+"""A job of several threads, led by one leader after another: each replay sends the same calls in
+other company and another order, nothing that was recorded runs again, and results reach the driver
+in the order in which they first did.
 """
 
 from __future__ import annotations
@@ -67,7 +68,9 @@ class Blobs:
 class Epoch:
     """One leader: it replays what the record has, runs the rest, records all of it."""
 
-    def __init__(self, job_state: JobState, blobs: Blobs, run: Callable[[Call], str], dice: random.Random) -> None:
+    def __init__(
+        self, job_state: JobState, blobs: Blobs, run: Callable[[Call], str], dice: random.Random
+    ) -> None:
         self.job_state = job_state
         self.blobs = blobs
         self.run = run
@@ -84,7 +87,14 @@ class Epoch:
         for event in events:
             self.job_state.apply(event)
 
-    def open(self, function: str, first: bytes, count: int, parent: tuple[int, int] | None = None, ordered: bool = False) -> int:
+    def open(
+        self,
+        function: str,
+        first: bytes,
+        count: int,
+        parent: tuple[int, int] | None = None,
+        ordered: bool = False,
+    ) -> int:
         name = function.encode() * 32
         stage = self.replay.open(name, function, ordered, parent, OPTIONS, (count, digest(first)))
         if stage is None:
@@ -113,7 +123,9 @@ class Epoch:
             assert values == self.values(one.result)
             own = [missing.pop(task) for task in range(one.lo, one.hi)]
             assert len(own) == len(values)
-            assert all(value.startswith(f"{call}") for call, value in zip(own, values, strict=True)), "of another call"
+            assert all(
+                value.startswith(f"{call}") for call, value in zip(own, values, strict=True)
+            ), "of another call"
             self.offers.append((stage, one.lo, one.hi, list(zip(own, values, strict=True))))
         if missing:
             self.todo.append((stage, sorted(missing.items())))
@@ -147,7 +159,12 @@ class Epoch:
                     result = self.blobs.put(result)
                 for a, b, turn in self.replay.order.cuts(stage, lo, hi):
                     self.propose(RangeDone(stage, a, b, lo - 1, result, P, 5, turn))
-                    self.offer(stage, a, b, [(call, values[task - lo]) for task, call in part if a <= task < b])
+                    self.offer(
+                        stage,
+                        a,
+                        b,
+                        [(call, values[task - lo]) for task, call in part if a <= task < b],
+                    )
                 ran += hi - lo
         return ran
 
@@ -168,7 +185,9 @@ def chunks(dice: random.Random, items: list[T], most: int) -> list[list[T]]:
 
 
 class Leaders(RuleBasedStateMachine):
-    """`history`: what the driver was given and the record has, in order: (call, value), value None when no copy is left."""
+    """`history`: what the driver was given and the record has, in order: (call, value), value None
+    when no copy is left.
+    """
 
     def __init__(self) -> None:
         super().__init__()
@@ -178,7 +197,9 @@ class Leaders(RuleBasedStateMachine):
         self.calls: list[Call] = []
         self.history: list[tuple[Call, str | None]] = []
 
-    @initialize(calls=st.lists(st.tuples(st.sampled_from("fg"), st.integers(0, 3)), min_size=1, max_size=14))
+    @initialize(
+        calls=st.lists(st.tuples(st.sampled_from("fg"), st.integers(0, 3)), min_size=1, max_size=14)
+    )
     def job(self, calls: list[Call]) -> None:
         self.calls = calls
 
@@ -209,7 +230,8 @@ class Leaders(RuleBasedStateMachine):
         known = Counter(call for call, value in self.history if value is not None)
         assert missing == Counter(self.calls) - known, "ran again, or was lost"
         epoch.offer_reused()
-        ran = epoch.work(everything=any(value is None for _, value in self.history))  # else a call loses its turn, too
+        # else a call loses its turn, too
+        ran = epoch.work(everything=any(value is None for _, value in self.history))
         self.check(epoch, ran)
 
     def check(self, epoch: Epoch, ran: int) -> None:
@@ -218,7 +240,11 @@ class Leaders(RuleBasedStateMachine):
         assert not epoch.replay.order.held
         recorded = [value for _, value in self.history]
         values = [value for _, value in epoch.delivered]
-        assert len(set(values)) == len(values) == len([value for value in recorded if value is not None]) + ran
+        assert (
+            len(set(values))
+            == len(values)
+            == len([value for value in recorded if value is not None]) + ran
+        )
         history: list[tuple[Call, str | None]] = []
         fresh = [one for one in epoch.delivered if one[1] not in recorded]
         for call, value in self.history:
@@ -239,7 +265,8 @@ class Leaders(RuleBasedStateMachine):
         """No copy of some results is left."""
         value = random.Random(seed).choice([value for _, value in self.history if value])
         gone = {value}
-        while True:  # ranges of one result go together, and so do the places where one was recorded again
+        # ranges of one result go together, and so do the places where one was recorded again
+        while True:
             before = len(gone)
             for stage, one, values in self.recorded():
                 if gone & set(values):
@@ -251,7 +278,13 @@ class Leaders(RuleBasedStateMachine):
 
     def recorded(self) -> list[tuple[int, Done, list[str]]]:
         return [
-            (stage.index, one, msgspec.msgpack.decode(self.blobs.get(one.result))[one.lo - one.first : one.hi - one.first])
+            (
+                stage.index,
+                one,
+                msgspec.msgpack.decode(self.blobs.get(one.result))[
+                    one.lo - one.first : one.hi - one.first
+                ],
+            )
             for stage in self.job_state.stages.values()
             for table in (stage.results, stage.left_results)
             for one in (table.all() if table is not None else ())
@@ -267,7 +300,9 @@ TestLeaders.settings = settings(deadline=None, max_examples=400, stateful_step_c
 
 
 def test_call_without_a_result_takes_the_turn_of_an_equal_one_that_was_lost() -> None:
-    """The second of three equal calls is recorded alike, but at a place that never had a result; two others' were lost."""
+    """The second of three equal calls is recorded alike, but at a place that never had a result;
+    two others' were lost.
+    """
     leaders = Leaders()
     leaders.job([("f", 0), ("f", 0), ("g", 1), ("g", 1), ("g", 1)])
     leaders.lead(95148, True)
@@ -284,7 +319,12 @@ def test_many_leaders_in_a_row(seed: int) -> None:
     """Longer jobs than Hypothesis comes to."""
     dice = random.Random(seed)
     leaders = Leaders()
-    leaders.job([(dice.choice("fg"), dice.randint(0, dice.choice((2, 30)))) for _ in range(dice.randint(5, 40))])
+    leaders.job(
+        [
+            (dice.choice("fg"), dice.randint(0, dice.choice((2, 30))))
+            for _ in range(dice.randint(5, 40))
+        ]
+    )
     for _ in range(8):
         leaders.lead(dice.getrandbits(32), dice.random() < 0.5)
         if dice.random() < 0.3 and leaders.history:
@@ -296,15 +336,21 @@ def test_many_leaders_in_a_row(seed: int) -> None:
 
 @pytest.mark.parametrize("seed", range(40))
 def test_leaders_die_while_they_replay(seed: int) -> None:
-    """One thread sends its calls in bursts that are cut elsewhere each time; its leader dies between two of them."""
+    """One thread sends its calls in bursts that are cut elsewhere each time; its leader dies
+    between two of them.
+    """
     dice = random.Random(seed)
     leaders = Leaders()
     calls = [("f", dice.randint(0, 5)) for _ in range(25)]
     leaders.job(calls)
     for _ in range(6):
-        epoch = Epoch(leaders.job_state, leaders.blobs, leaders.run, random.Random(dice.getrandbits(32)))
+        epoch = Epoch(
+            leaders.job_state, leaders.blobs, leaders.run, random.Random(dice.getrandbits(32))
+        )
         segments = chunks(dice, calls, 9)
-        stage = epoch.open("f", segment([argument for _, argument in segments[0]]), len(segments[0]))
+        stage = epoch.open(
+            "f", segment([argument for _, argument in segments[0]]), len(segments[0])
+        )
         at = 0
         for part in segments[: dice.randint(1, len(segments))]:
             epoch.declare(stage, at, part, segment([argument for _, argument in part]))
@@ -344,4 +390,6 @@ def test_nested_calls_and_maps_of_a_task_that_runs_again() -> None:
         epoch.offer_reused()
         epoch.work(everything=True)
         assert not epoch.replay.order.held
-    assert Counter(runs) == Counter([("f", number) for number in range(6)] * 2 + [("g", number) for number in (7, 8, 9)] * 2)
+    assert Counter(runs) == Counter(
+        [("f", number) for number in range(6)] * 2 + [("g", number) for number in (7, 8, 9)] * 2
+    )

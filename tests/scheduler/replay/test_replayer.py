@@ -16,7 +16,14 @@ from grid.protocol import limits
 from grid.protocol.errors import RefusedError
 from grid.protocol.job import Stored
 from grid.protocol.signed import segment_name
-from grid.replication.state.events import RangeDone, SegmentsCut, StageClosed, StageOpened, TaskFailed, Told
+from grid.replication.state.events import (
+    RangeDone,
+    SegmentsCut,
+    StageClosed,
+    StageOpened,
+    TaskFailed,
+    Told,
+)
 from grid.replication.state.job_state import JobState
 from grid.replication.state.snapshot import decode_state, encode_state
 from grid.scheduler.producer import Producer
@@ -56,7 +63,9 @@ class Copies:
 class Led(World):
     """A leadership that records, and replays what is recorded."""
 
-    def __init__(self, nursery: trio.Nursery, folder: Path, job_state: JobState, copies: Any = None) -> None:
+    def __init__(
+        self, nursery: trio.Nursery, folder: Path, job_state: JobState, copies: Any = None
+    ) -> None:
         super().__init__(nursery, folder)
         self.log = Log(job_state)
         scheduler = self.scheduler
@@ -65,16 +74,32 @@ class Led(World):
         scheduler.recorder = recorder
         if job_state.stages:
             scheduler.replayer = Replayer(Recorded(job_state), scheduler, recorder, copies, nursery)
-        self.producer = Producer(scheduler, self.driver.post, nested=False, replayer=scheduler.replayer)
+        self.producer = Producer(
+            scheduler, self.driver.post, nested=False, replayer=scheduler.replayer
+        )
 
     def job_stage(self, stage: int) -> int:
         known = self.producer._stages.get(stage)
         return known.index if known is not None else -1
 
-    def page(self, *sizes: int, stage: int = 0, final: bool = False, filler: int = 0, first: int = -1, shift: int = 0) -> None:
+    def page(
+        self,
+        *sizes: int,
+        stage: int = 0,
+        final: bool = False,
+        filler: int = 0,
+        first: int = -1,
+        shift: int = 0,
+    ) -> None:
         """shift: added to the tasks' arguments, so that their bytes differ."""
         job_stage = self.job_stage(stage)
-        lo = first if first >= 0 else self.scheduler.ledger.stage(job_stage).declared if job_stage >= 0 else 0
+        lo = (
+            first
+            if first >= 0
+            else self.scheduler.ledger.stage(job_stage).declared
+            if job_stage >= 0
+            else 0
+        )
         first = lo
         pieces = []
         for size in sizes:
@@ -104,7 +129,9 @@ class Job:
         self._count += 1
         folder = self._folder / str(self._count)
         folder.mkdir()
-        job_state = decode_state(encode_state(self.job_state)) if self._count > 1 else self.job_state
+        job_state = (
+            decode_state(encode_state(self.job_state)) if self._count > 1 else self.job_state
+        )
         return Led(self._nursery, folder, job_state, copies)
 
     def next(self, led: Led, copies: Any = None) -> Led:
@@ -164,7 +191,12 @@ async def test_failure_for_good_is_told_again_not_run_again(job: Job, autojump_c
     second.done(0, 1)
     second.done(2, 3)
     (failure,) = second.driver.of(wire.Failure)
-    assert (failure.index, failure.kind, failure.message, failure.traceback) == (1, "raised", "no", "trace")
+    assert (failure.index, failure.kind, failure.message, failure.traceback) == (
+        1,
+        "raised",
+        "no",
+        "trace",
+    )
 
 
 async def test_other_arguments_run(job: Job, autojump_clock: Any) -> None:
@@ -184,7 +216,9 @@ async def test_other_arguments_run(job: Job, autojump_clock: Any) -> None:
     assert [type(event) for event in second.log.events] == [SegmentsCut]
 
 
-async def test_results_of_an_unordered_stage_come_in_the_recorded_order(job: Job, autojump_clock: Any) -> None:
+async def test_results_of_an_unordered_stage_come_in_the_recorded_order(
+    job: Job, autojump_clock: Any
+) -> None:
     first = job.lead()
     first.open(ordered=False)
     first.page(2, 2, 2, final=True)
@@ -199,7 +233,9 @@ async def test_results_of_an_unordered_stage_come_in_the_recorded_order(job: Job
     assert second.driver.results() == [(4, 6), (0, 2), (2, 4)]
 
 
-async def test_recorded_order_that_the_driver_does_not_follow_is_given_up(job: Job, autojump_clock: Any) -> None:
+async def test_recorded_order_that_the_driver_does_not_follow_is_given_up(
+    job: Job, autojump_clock: Any
+) -> None:
     first = job.lead()
     first.open(ordered=False)
     first.page(2, 2)
@@ -227,7 +263,10 @@ async def test_what_helpers_hold_does_not_run_here_too(job: Job, autojump_clock:
     assert second.queued == 0
     second.scheduler.claims.claim(THIEF, {0: [(3, 8)]}, trio.current_time())
     await trio.sleep(GRACE_S * 1.5)
-    assert [(work.lo, work.hi) for work in second.scheduler.runner.queue.ranges()] == [(0, 3), (8, 10)]
+    assert [(work.lo, work.hi) for work in second.scheduler.runner.queue.ranges()] == [
+        (0, 3),
+        (8, 10),
+    ]
 
 
 async def test_sweeps_in_the_grace_do_not_requeue(job: Job, autojump_clock: Any) -> None:
@@ -247,7 +286,8 @@ async def test_results_without_bytes_run_again(job: Job, autojump_clock: Any) ->
     first = job.lead()
     first.open()
     first.page(4, final=True)
-    large = json.dumps([index * 10 for index in range(4)]).encode() + b" " * 5000  # cheap to make: not kept
+    # cheap to make: not kept
+    large = json.dumps([index * 10 for index in range(4)]).encode() + b" " * 5000
     first.done(0, 4, body=large)
     assert first.log.events[-1].result is None
     second = job.next(first)
@@ -299,17 +339,24 @@ async def test_completion_for_other_arguments_is_refused(job: Job, autojump_cloc
     digest = second.scheduler.runner.store.stages[0].held[0].digest
     second.scheduler.check_segment(0, 0, segment_name(0, digest))
     with pytest.raises(RefusedError, match="other arguments"):
-        second.scheduler.check_segment(0, 1, segment_name(1, digest))  # the same bytes, declared one task further on
+        # the same bytes, declared one task further on
+        second.scheduler.check_segment(0, 1, segment_name(1, digest))
 
 
-async def test_completion_for_a_segment_that_is_being_hashed(job: Job, tmp_path: Path, autojump_clock: Any) -> None:
-    """A large one runs before its name is known; who says what it ran is believed only if that is its name."""
+async def test_completion_for_a_segment_that_is_being_hashed(
+    job: Job, tmp_path: Path, autojump_clock: Any
+) -> None:
+    """A large one runs before its name is known; who says what it ran is believed only if that is
+    its name.
+    """
     led = job.lead()
     led.open()
     data = segment_bytes(0, 1) + b" " * limits.SEGMENT_INLINE_BYTES
     page = tmp_path / "page"
     page.write_bytes(data)
-    led.producer.handle(wire.Page(0, 0, (1,), (len(data),), final=True), payloads.whole_file(str(page)))
+    led.producer.handle(
+        wire.Page(0, 0, (1,), (len(data),), final=True), payloads.whole_file(str(page))
+    )
     assert led.queued == 1
     held = led.scheduler.runner.store.stages[0].held[0]
     assert not held.digest
@@ -324,7 +371,9 @@ async def test_two_stages_alike_go_on_as_they_began(job: Job, autojump_clock: An
     for stage in (0, 1):
         first.open(stage)
         first.page(3, stage=stage, final=True, shift=stage * 50)
-    first.scheduler.complete(THIEF, 1, first.scheduler.ledger.stage(1).function, 0, 3, 0, result_bytes(0, 3))
+    first.scheduler.complete(
+        THIEF, 1, first.scheduler.ledger.stage(1).function, 0, 3, 0, result_bytes(0, 3)
+    )
     second = job.next(first)
     for stage in (1, 0):  # opened in another order
         second.producer.handle(wire.Define(stage, "f"), FUNCTION)
@@ -336,7 +385,9 @@ async def test_two_stages_alike_go_on_as_they_began(job: Job, autojump_clock: An
     assert second.driver.values(0) == {}
 
 
-async def test_items_that_differ_in_their_bytes_only_are_compared_by_the_driver(job: Job, autojump_clock: Any) -> None:
+async def test_items_that_differ_in_their_bytes_only_are_compared_by_the_driver(
+    job: Job, autojump_clock: Any
+) -> None:
     first = job.lead()
     first.open()
     first.page(10, final=True)
@@ -346,13 +397,18 @@ async def test_items_that_differ_in_their_bytes_only_are_compared_by_the_driver(
     second.page(10, filler=3, final=True)
     await trio.sleep(GRACE_S * 1.5)
     assert second.queued == 0  # nothing runs before the driver has answered
-    ((question, body),) = [(m, data) for m, data in second.driver.got if isinstance(m, wire.Compare)]
+    ((question, body),) = [
+        (m, data) for m, data in second.driver.got if isinstance(m, wire.Compare)
+    ]
     assert (question.stage, question.first, question.count) == (0, 0, 10)
     assert body[: question.old_bytes] == segment_bytes(0, 10)
     assert body[question.old_bytes :] == segment_bytes(0, 10) + b"   "
     second.producer.handle(wire.Same(question.id, ((0, 3), (4, 9))), b"")
     assert second.driver.results() == [(0, 3)]  # task 3 comes first
-    assert [(work.lo, work.hi) for work in second.scheduler.runner.queue.ranges()] == [(3, 4), (8, 10)]
+    assert [(work.lo, work.hi) for work in second.scheduler.runner.queue.ranges()] == [
+        (3, 4),
+        (8, 10),
+    ]
     second.done(3, 4)
     assert second.driver.values() == values(0, 8)
     second.scheduler.replayer.end()

@@ -1,4 +1,6 @@
-"""Inputs at three depths: well-formed nonsense of a type, one odd value somewhere in it, and damaged bytes."""
+"""Inputs at three depths: well-formed nonsense of a type, one odd value somewhere in it, and
+damaged bytes.
+"""
 
 from __future__ import annotations
 
@@ -21,22 +23,70 @@ from tests.program import ROOT
 
 ESCAPES = "\x1b]0;title\x07\x1b[2J\x9b2J\u202e\r\n"
 ODD: tuple[Any, ...] = (
-    *(None, True, 0, -1, 1 << 40, 1 << 62, -(1 << 62), 1 << 70, 0.5, 1e308, -1e308, float("inf"), float("nan")),
-    *("", "x", "ab", "ab\n", "\udce9", "\ud83d", ESCAPES, "x" * 9_000, [], [None], [[]], [{}], {}, {"x": None}, {"ab": {}}),
+    *(
+        None,
+        True,
+        0,
+        -1,
+        1 << 40,
+        1 << 62,
+        -(1 << 62),
+        1 << 70,
+        0.5,
+        1e308,
+        -1e308,
+        float("inf"),
+        float("nan"),
+    ),
+    *(
+        "",
+        "x",
+        "ab",
+        "ab\n",
+        "\udce9",
+        "\ud83d",
+        ESCAPES,
+        "x" * 9_000,
+        [],
+        [None],
+        [[]],
+        [{}],
+        {},
+        {"x": None},
+        {"ab": {}},
+    ),
     json.loads("[" * 100 + "]" * 100),
 )
 """All have a form in Python's JSON."""
-_SPLICES = (b"\xdd\x01\0\0\0", b"\xdf\x01\0\0\0", b"\xc6\x7f\xff\xff\xff", b"\x91" * 1_100, b"[" * 1_100, b"\xd4\x02\x90")
+_SPLICES = (
+    b"\xdd\x01\0\0\0",
+    b"\xdf\x01\0\0\0",
+    b"\xc6\x7f\xff\xff\xff",
+    b"\x91" * 1_100,
+    b"[" * 1_100,
+    b"\xd4\x02\x90",
+)
 """Lengths that aren't there, deep nesting, an extension."""
 
 
 @cache
 def modules() -> list[ModuleType]:
     """Return all modules that may define a message."""
-    paths = sorted(path.relative_to(ROOT) for package in ("dht", "grid") for path in (ROOT / package).rglob("*.py"))
+    paths = sorted(
+        path.relative_to(ROOT)
+        for package in ("dht", "grid")
+        for path in (ROOT / package).rglob("*.py")
+    )
     words = ("msgspec", "Struct", "Decoder", "frozen=True")
-    paths = [path for path in paths if path.parts[1] != "data" and any(word in (ROOT / path).read_text() for word in words)]
-    return [importlib.import_module(".".join(path.with_suffix("").parts).removesuffix(".__init__")) for path in paths]
+    paths = [
+        path
+        for path in paths
+        if path.parts[1] != "data" and any(word in (ROOT / path).read_text() for word in words)
+    ]
+    return [
+        importlib.import_module(".".join(path.with_suffix("").parts).removesuffix(".__init__"))
+        for path in paths
+    ]
 
 
 @cache
@@ -46,7 +96,9 @@ def structs() -> dict[str, Any]:
         f"{module.__name__}.{name}": value
         for module in modules()
         for name, value in vars(module).items()
-        if isinstance(value, type) and issubclass(value, msgspec.Struct) and value.__module__ == module.__name__
+        if isinstance(value, type)
+        and issubclass(value, msgspec.Struct)
+        and value.__module__ == module.__name__
         if _has_a_wire_form(value)
     }
 
@@ -82,14 +134,21 @@ class Inputs(Nonsense):
     def encoded(self, kind: Any) -> bytes:
         """Return one value of a type, or of a union of types."""
         while True:
-            with contextlib.suppress(ValueError, OverflowError):  # some types check themselves when they are made
+            # some types check themselves when they are made
+            with contextlib.suppress(ValueError, OverflowError):
                 return msgpack.Encoder().encode(self.message(kind))
 
 
 def places(value: Any) -> Iterator[tuple[Any, ...]]:
     """Yield the path to a value of lists and dicts, and to each value in it."""
     yield ()
-    for key, inner in value.items() if isinstance(value, dict) else enumerate(value) if isinstance(value, list) else ():
+    for key, inner in (
+        value.items()
+        if isinstance(value, dict)
+        else enumerate(value)
+        if isinstance(value, list)
+        else ()
+    ):
         yield from ((key, *path) for path in places(inner))
 
 
@@ -113,11 +172,24 @@ def twisted(rng: random.Random, value: Any) -> Any:
 def mutated(rng: random.Random, data: bytes) -> bytes:
     """Return the input with an odd value, if it is msgpack or JSON, or with damaged bytes."""
     if rng.random() < 0.5:
-        for decode, encode in ((msgspec.msgpack.decode, codec.encode), (json.loads, lambda value: json.dumps(value).encode())):
-            with contextlib.suppress(msgspec.MsgspecError, ValueError, TypeError, OverflowError, RecursionError):
+        for decode, encode in (
+            (msgspec.msgpack.decode, codec.encode),
+            (json.loads, lambda value: json.dumps(value).encode()),
+        ):
+            with contextlib.suppress(
+                msgspec.MsgspecError, ValueError, TypeError, OverflowError, RecursionError
+            ):
                 return encode(twisted(rng, decode(data)))
     for _ in range(rng.choice((1, 1, 2, 5))):
         at = rng.randint(0, min(len(data), rng.choice((64, 1_024, len(data)))))
-        new, old = rng.choice(((rng.randbytes(1), 1), (rng.randbytes(2), 2), (rng.choice(_SPLICES), 1), (b"", 1), (b"", 1 << 30)))
+        new, old = rng.choice(
+            (
+                (rng.randbytes(1), 1),
+                (rng.randbytes(2), 2),
+                (rng.choice(_SPLICES), 1),
+                (b"", 1),
+                (b"", 1 << 30),
+            )
+        )
         data = data[:at] + new + data[at + old :]
     return data

@@ -39,7 +39,9 @@ class Member:
     async def ask(self, method: str, **params: Any) -> tuple[Any, bytes]:
         """Return the real peer's answer about a job."""
         question = messages.encode(messages.Ask(method, json.dumps(params).encode()))
-        answer = codec.decode(await self.mesh.request(self.victim, question, PATIENCE_S), messages.Answer)
+        answer = codec.decode(
+            await self.mesh.request(self.victim, question, PATIENCE_S), messages.Answer
+        )
         return json.loads(answer.result), answer.body
 
 
@@ -47,17 +49,30 @@ class Member:
 async def member_beside(peer: Peer, invite: str, rng: random.Random) -> AsyncIterator[Member]:
     """Join that peer's grid and connect to it."""
     network, handler, victim = RealNetwork(), Recorder(), PeerId(bytes.fromhex(peer.id))
-    membership, _ = await join(network, Invite.decode(invite), Identity(rng.randbytes(32)), time.time())
-    mesh = Mesh(membership=membership, network=network, handler=handler, describe=lambda: HelloInfo(name=ESCAPES))
+    membership, _ = await join(
+        network, Invite.decode(invite), Identity(rng.randbytes(32)), time.time()
+    )
+    mesh = Mesh(
+        membership=membership,
+        network=network,
+        handler=handler,
+        describe=lambda: HelloInfo(name=ESCAPES),
+    )
     async with trio.open_nursery() as nursery:
         address = await nursery.start(mesh.run, ("127.0.0.1", 0))
-        node = Node(membership=membership, network=network, address=address, info=lambda: mutated(rng, info))
+        node = Node(
+            membership=membership, network=network, address=address, info=lambda: mutated(rng, info)
+        )
         info = b""
         await nursery.start(partial(node.run, bootstrap=[peer.address]))
         with trio.fail_after(PATIENCE_S):
             while not info:
                 with suppress(Unanswered):
-                    info = await node.ask_info(contact) if (contact := await node.add(peer.address)) else b""
+                    info = (
+                        await node.ask_info(contact)
+                        if (contact := await node.add(peer.address))
+                        else b""
+                    )
         await mesh.connect(victim, [peer.address])
         try:
             yield Member(mesh, node, handler, victim)

@@ -1,6 +1,7 @@
 """Each parser returns, or raises the error that it promises, whatever it is given.
 
-Types of messages and their decoders are found by themselves. Parsers that are written by hand are listed here.
+Types of messages and their decoders are found by themselves. Parsers that are written by hand are
+listed here.
 """
 
 from __future__ import annotations
@@ -79,7 +80,9 @@ def _terminal(data: bytes) -> None:
 
 
 def _handshake(data: bytes) -> None:
-    state = noise.HandshakeState(initiator=False, prologue=b"", static=KEY.public, ephemeral=KEY.public)
+    state = noise.HandshakeState(
+        initiator=False, prologue=b"", static=KEY.public, ephemeral=KEY.public
+    )
     state.read_message(data[:32])
     state.write_message()
     state.read_message(data[32:])
@@ -103,8 +106,20 @@ def _archive(inputs: Inputs) -> bytes:
         member = tarfile.TarInfo(choose(("a", "a/b", "c", "", "../out", "ü" * 99, "ü\0")))
         member.type, member.linkname = choose((b"0", bytes([choose(b"1234567LKSxg")]))), ".."
         member.size, member.mode = choose((0, 9, 512, 1 << 32)), choose((0o644, 0o6755))
-        field = choose(("mtime", "size", "path", "hdrcharset", "GNU.sparse.map", "GNU.sparse.size", "GNU.sparse.realsize"))
-        member.pax_headers = {field: choose(("1", "-1536", "nan", "1e400", "9" * 30, "0,9", "../out"))}
+        field = choose(
+            (
+                "mtime",
+                "size",
+                "path",
+                "hdrcharset",
+                "GNU.sparse.map",
+                "GNU.sparse.size",
+                "GNU.sparse.realsize",
+            )
+        )
+        member.pax_headers = {
+            field: choose(("1", "-1536", "nan", "1e400", "9" * 30, "0,9", "../out"))
+        }
         data += member.tobuf() + bytes(512 * bool(member.size))
     return data
 
@@ -116,7 +131,9 @@ def _unpack(folder: Path, data: bytes) -> None:
     finally:
         assert [path.name for path in (folder / "job").iterdir()] == ["code"]
         for status in (path.lstat() for path in (folder / "job").rglob("*")):
-            assert stat.S_ISDIR(status.st_mode) or (status.st_mode & ~0o777 == stat.S_IFREG and status.st_size <= len(data))
+            assert stat.S_ISDIR(status.st_mode) or (
+                status.st_mode & ~0o777 == stat.S_IFREG and status.st_size <= len(data)
+            )
 
 
 def parsers(folder: Path) -> dict[str, Parser]:
@@ -127,15 +144,22 @@ def parsers(folder: Path) -> dict[str, Parser]:
         Manifest.read(folder / "manifest")
 
     found = {
-        name: Parser(_of(kind), partial((plain_codec if name.startswith("dht") else codec).decode, type_=kind))
+        name: Parser(
+            _of(kind),
+            partial((plain_codec if name.startswith("dht") else codec).decode, type_=kind),
+        )
         for name, kind in structs().items()
     }
     for module in modules():
         for name, value in vars(module).items():
             if isinstance(value, msgpack.Decoder):
-                found[f"{module.__name__}.{name}"] = Parser(_of(value._type), value.decode, ValueError)
+                found[f"{module.__name__}.{name}"] = Parser(
+                    _of(value._type), value.decode, ValueError
+                )
     for method, shape in (answers._SHAPES | {"jobs": list[answers.Row]}).items():
-        found[f"answer {method}"] = Parser(_json(shape), lambda data, method=method: codec.encode(answers.read(method, data)))
+        found[f"answer {method}"] = Parser(
+            _json(shape), lambda data, method=method: codec.encode(answers.read(method, data))
+        )
     invite = invite_to(Grid(), ("desk", 4743)).encode().encode()
     return found | {
         "messages": Parser(_of(messages.AnyMessage), messages.decode),
@@ -143,12 +167,30 @@ def parsers(folder: Path) -> dict[str, Parser]:
         "events": Parser(_of(tuple[events.JobEvent, ...]), events.decode),
         "snapshot": Parser(_of(snapshot._Snapshot), snapshot.decode_state),
         "catalogue log": Parser(_of(list[Event]), _catalogue_log),
-        "roster": Parser(_of(tuple[Statement, ...]), partial(Roster(KEY.public, KEY.public).take, now_s=1, vouched=True)),
-        "results": Parser(lambda _: SEGMENT, lambda data: result_hashes.split(data, 2), RefusedError),
-        "differences": Parser(lambda _: SEGMENT, lambda data: differences.explain(SEGMENT, data.ljust(32)), ()),
-        "journal": Parser(_journal, lambda data: (journal.Frames(data).damage(), journal.unpack_mark(data)), ()),
-        "info": Parser(_of(tuple[str, bytes, int, int, tuple[bytes, ...], str, str, str, str, bool, bool, Runs]), read_info),
-        "hello": Parser(_of(Hello), partial(Grid().credentials(1).read, remote_static=KEY.public), HandshakeError),
+        "roster": Parser(
+            _of(tuple[Statement, ...]),
+            partial(Roster(KEY.public, KEY.public).take, now_s=1, vouched=True),
+        ),
+        "results": Parser(
+            lambda _: SEGMENT, lambda data: result_hashes.split(data, 2), RefusedError
+        ),
+        "differences": Parser(
+            lambda _: SEGMENT, lambda data: differences.explain(SEGMENT, data.ljust(32)), ()
+        ),
+        "journal": Parser(
+            _journal, lambda data: (journal.Frames(data).damage(), journal.unpack_mark(data)), ()
+        ),
+        "info": Parser(
+            _of(
+                tuple[str, bytes, int, int, tuple[bytes, ...], str, str, str, str, bool, bool, Runs]
+            ),
+            read_info,
+        ),
+        "hello": Parser(
+            _of(Hello),
+            partial(Grid().credentials(1).read, remote_static=KEY.public),
+            HandshakeError,
+        ),
         "noise": Parser(lambda inputs: inputs.message(bytes) * 4, _handshake, noise.NoiseError),
         "datagram": Parser(
             lambda inputs: datagram.seal(KEY.public, KEY, inputs.message(datagram.Packet)),
@@ -160,14 +202,28 @@ def parsers(folder: Path) -> dict[str, Parser]:
             lambda data: list(frames.FrameReader(control_client.request_decoder).feed(data)),
             frames.FrameError,
         ),
-        "invite": Parser(lambda _: invite, lambda data: Invite.decode(data.decode("latin-1")), InviteError),
-        "address": Parser(lambda _: b"[::1]:4743", lambda data: parse_address(data.decode("latin-1")), ()),
-        "manifest": Parser(_json(list[tuple[str, int, answers.Hash, int, tuple[int, float]]]), manifest, ValueError),
+        "invite": Parser(
+            lambda _: invite, lambda data: Invite.decode(data.decode("latin-1")), InviteError
+        ),
+        "address": Parser(
+            lambda _: b"[::1]:4743", lambda data: parse_address(data.decode("latin-1")), ()
+        ),
+        "manifest": Parser(
+            _json(list[tuple[str, int, answers.Hash, int, tuple[int, float]]]), manifest, ValueError
+        ),
         "archive": Parser(_archive, partial(_unpack, folder), (RefusedError, OSError)),
-        "chunk": Parser(lambda _: zlib.compress(bytes(9_999)), partial(compression.decompress, length=999), ()),
+        "chunk": Parser(
+            lambda _: zlib.compress(bytes(9_999)), partial(compression.decompress, length=999), ()
+        ),
         "outcome": Parser(lambda inputs: zlib.compress(inputs.encoded(Outcome)), unpack_outcome),
-        "shown": Parser(lambda inputs: zlib.compress(_json(answers.Shown)(inputs)), unpack_shown, ()),
-        "terminal": Parser(lambda _: f"{ESCAPES}\x1b[1;31mü\x1b[A\x1bP$q\x1b\\\x1b(0\x1b[6n".encode(), _terminal, ()),
+        "shown": Parser(
+            lambda inputs: zlib.compress(_json(answers.Shown)(inputs)), unpack_shown, ()
+        ),
+        "terminal": Parser(
+            lambda _: f"{ESCAPES}\x1b[1;31mü\x1b[A\x1bP$q\x1b\\\x1b(0\x1b[6n".encode(),
+            _terminal,
+            (),
+        ),
     }
 
 
@@ -190,6 +246,12 @@ def run(folder: Path, count: int, seed: int, only: str = "") -> tuple[dict[str, 
             except parser.refusal:
                 pass
             except Exception as error:
-                faults.setdefault(name, f"--count {count} --seed {seed} --only {name!r}: {error!r:.200} for {data!r:.200}")
+                faults.setdefault(
+                    name,
+                    f"--count {count} --seed {seed} --only {name!r}: {error!r:.200} for {data!r:.200}",
+                )
     figures["growth_mib"] = (resource.getrusage(resource.RUSAGE_SELF).ru_maxrss - before_kib) >> 10
-    return figures, [*faults.values(), *["memory grew too much"] * (figures["growth_mib"] > GROWTH_MIB_MAX)]
+    return figures, [
+        *faults.values(),
+        *["memory grew too much"] * (figures["growth_mib"] > GROWTH_MIB_MAX),
+    ]

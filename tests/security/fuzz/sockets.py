@@ -1,4 +1,6 @@
-"""A real peer under attack at all its sockets. It must log no fault, stay small, and work afterwards."""
+"""A real peer under attack at all its sockets. It must log no fault, stay small, and work
+afterwards.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +34,14 @@ from tests.security.fuzz.inputs import ODD, Inputs, mutated, twisted
 from tests.security.fuzz.member import JOB, Member, member_beside
 
 GROWTH_MIB_MAX = 200
-SHARES = {"control": 0.1, "handshakes": 0.05, "datagrams": 0.35, "messages": 0.48, "frames": 0.015, "listings": 0.005}
+SHARES = {
+    "control": 0.1,
+    "handshakes": 0.05,
+    "datagrams": 0.35,
+    "messages": 0.48,
+    "frames": 0.015,
+    "listings": 0.005,
+}
 NOT_CALLED = {"leave", "revoke", "forget"}
 """Commands that rightly end the test, or remove the job that the other inputs name."""
 
@@ -44,7 +53,14 @@ class Attacks:
         self.peer, self.member, self.job = peer, member, job
         self.rng = random.Random(seed)
         self.key = member.node.membership.identity
-        known = [b"", bytes.fromhex(job), bytes.fromhex(running), member.victim, self.key.id, self.key.public]
+        known = [
+            b"",
+            bytes.fromhex(job),
+            bytes.fromhex(running),
+            member.victim,
+            self.key.id,
+            self.key.public,
+        ]
         self.inputs = Inputs(self.rng, self.key, known, named={"job": known[1:3], "epoch": [1]})
 
     async def datagrams(self, count: int) -> None:
@@ -60,13 +76,24 @@ class Attacks:
             return codec.encode(messages.Files(inputs.encoded(files.Request))), True
         if draw < 0.25:
             question = msgspec.structs.asdict(inputs.message(messages.Question)) | {"job": self.job}
-            question = {key: value for key, value in question.items() if key == "job" or rng.random() < 0.4}
-            return codec.encode(messages.Ask(rng.choice(list(answers._SHAPES)), json.dumps(question).encode())), True
+            question = {
+                key: value for key, value in question.items() if key == "job" or rng.random() < 0.4
+            }
+            return codec.encode(
+                messages.Ask(rng.choice(list(answers._SHAPES)), json.dumps(question).encode())
+            ), True
         if draw < 0.26:
             membership = self.member.node.membership
-            spec = replace(inputs.message(JobSpec), grid=membership.grid, submitter=self.key.public, owner=membership.owner)
+            spec = replace(
+                inputs.message(JobSpec),
+                grid=membership.grid,
+                submitter=self.key.public,
+                owner=membership.owner,
+            )
             signed, state = sign_spec(spec, self.key, membership.chain), inputs.message(str)
-            news = messages.Announcement(signed, 1, self.key.id, self.member.node.address, inputs.message(int), state, True)
+            news = messages.Announcement(
+                signed, 1, self.key.id, self.member.node.address, inputs.message(int), state, True
+            )
             return codec.encode(sign_announcement(news, self.key)), False
         data = inputs.encoded(messages.AnyMessage)
         return mutated(rng, data) if rng.random() < 0.2 else data, rng.random() < 0.4
@@ -89,10 +116,19 @@ class Attacks:
         """Of any kind and number, on the connections for messages and for blobs."""
         mesh, victim, rng = self.member.mesh, self.member.victim, self.rng
         for _ in range(count):
-            payload = self.inputs.encoded(rng.choice((ReadBlob, tuple[bool, str, bytes], tuple[str, str])))
-            frame, for_blobs = Frame(rng.randrange(1, 11), rng.randrange(4), payload), rng.random() < 0.5
+            payload = self.inputs.encoded(
+                rng.choice((ReadBlob, tuple[bool, str, bytes], tuple[str, str]))
+            )
+            frame, for_blobs = (
+                Frame(rng.randrange(1, 11), rng.randrange(4), payload),
+                rng.random() < 0.5,
+            )
             with suppress(TransportError):
-                link = await (mesh._link_for_blobs(mesh._remote(victim)) if for_blobs else mesh._reach(victim, b""))
+                link = await (
+                    mesh._link_for_blobs(mesh._remote(victim))
+                    if for_blobs
+                    else mesh._reach(victim, b"")
+                )
                 link.outbox.force(frame)
                 with trio.move_on_after(0.1) as waiting:
                     await link.request(b"")
@@ -111,24 +147,38 @@ class Attacks:
         self.member.handler.answer = answer
         with control_client.Client.open(self.peer.home) as user:
             for _ in range(count):
-                jobs, status = await trio.to_thread.run_sync(lambda: (user.call("jobs"), user.call("status")))
+                jobs, status = await trio.to_thread.run_sync(
+                    lambda: (user.call("jobs"), user.call("status"))
+                )
                 assert self.job in [row["id"] for row in jobs]
-                overview.plain_jobs(jobs), overview.plain_machines(status), overview.overview(status | {"jobs": jobs}, 120, 50)
+                (
+                    overview.plain_jobs(jobs),
+                    overview.plain_machines(status),
+                    overview.overview(status | {"jobs": jobs}, 120, 50),
+                )
 
     async def control(self, count: int) -> None:
         await trio.to_thread.run_sync(self._control, count)
 
     def _control(self, count: int) -> None:
         """Methods and the names of their parameters are read from the peer's source."""
-        rng, source = self.rng, "".join(path.read_text() for path in sorted((ROOT / "grid/peer").rglob("*.py")))
-        methods = sorted({"files", *re.findall(r"async def (\w+)\(self, call: Call", source)} - NOT_CALLED)
+        rng, source = (
+            self.rng,
+            "".join(path.read_text() for path in sorted((ROOT / "grid/peer").rglob("*.py"))),
+        )
+        methods = sorted(
+            {"files", *re.findall(r"async def (\w+)\(self, call: Call", source)} - NOT_CALLED
+        )
         names = sorted(set(re.findall(r'params(?:\[|\.get\()"(\w+)"', source)))
         values = [value for value in ODD if value != 1 << 70]
         for _ in range(count):
             params = {"job": self.job, "request": self.inputs.encoded(file_requests.Request)}
             params |= {name: rng.choice(values) for name in rng.sample(names, rng.randrange(5))}
             data = frames.encode(control_client.Request(1, rng.choice(methods), params))
-            with socket.socket(socket.AF_UNIX) as sock, control_client.socket_address(self.peer.home) as address:
+            with (
+                socket.socket(socket.AF_UNIX) as sock,
+                control_client.socket_address(self.peer.home) as address,
+            ):
                 sock.connect(address)
                 sock.settimeout(0.5)  # some rightly wait
                 is_damaged = rng.random() < 0.3
@@ -142,7 +192,10 @@ class Attacks:
 
 def _peak_mib(peer: Peer) -> int:
     assert peer.process is not None
-    return int(Path(f"/proc/{peer.process.pid}/status").read_text().partition("VmHWM:")[2].split()[0]) >> 10
+    return (
+        int(Path(f"/proc/{peer.process.pid}/status").read_text().partition("VmHWM:")[2].split()[0])
+        >> 10
+    )
 
 
 def run(folder: Path, count: int, seed: int, only: str = "") -> tuple[dict[str, Any], list[str]]:
@@ -169,9 +222,22 @@ def run(folder: Path, count: int, seed: int, only: str = "") -> tuple[dict[str, 
         figures |= {"growth_mib": _peak_mib(peer) - before_mib, "refused": peer.status()["refused"]}
         peer("cancel", running)
         peer.script(JOB)
-        after = [("submit", "job.py"), ("jobs",), ("status",), ("result", job), ("put", "job.py", "grid://new/"), ("ls", "-lr")]
-        faults = [f"afterwards, {words}: {done.err}" for words in after if (done := peer(*words)).status]
+        after = [
+            ("submit", "job.py"),
+            ("jobs",),
+            ("status",),
+            ("result", job),
+            ("put", "job.py", "grid://new/"),
+            ("ls", "-lr"),
+        ]
+        faults = [
+            f"afterwards, {words}: {done.err}" for words in after if (done := peer(*words)).status
+        ]
         log = peer.log.read_text()
-    faults += dict.fromkeys(re.findall(r"(?m)^\S+ (error: .*(?:\n  .*)*|.*\n  Traceback.*(?:\n  .*)*)", log))
-    faults += ["memory grew too much"] * (figures["growth_mib"] > GROWTH_MIB_MAX) + ["an escape in the log"] * ("\x1b" in log)
+    faults += dict.fromkeys(
+        re.findall(r"(?m)^\S+ (error: .*(?:\n  .*)*|.*\n  Traceback.*(?:\n  .*)*)", log)
+    )
+    faults += ["memory grew too much"] * (figures["growth_mib"] > GROWTH_MIB_MAX) + [
+        "an escape in the log"
+    ] * ("\x1b" in log)
     return figures | {"log_bytes": len(log)}, faults

@@ -32,7 +32,15 @@ BATCH = 50
 def _body(rng: random.Random, inputs: Inputs, kind: Kind, grid: bytes, key: Identity) -> bytes:
     if kind is Kind.STORE and rng.random() < 0.7:
         expires_s = int(time.time()) + rng.choice((-1, 600, 600, 1 << 30))
-        record = make_record(grid, key, rng.randbytes(20), rng.choice(("grant", "spent", "x")), 1, expires_s, bytes(900))
+        record = make_record(
+            grid,
+            key,
+            rng.randbytes(20),
+            rng.choice(("grant", "spent", "x")),
+            1,
+            expires_s,
+            bytes(900),
+        )
         return codec.encode(bodies.Store(record))
     if kind is Kind.PING:  # a host's name would be looked up
         return codec.encode(bodies.Ping(("127.0.0.1", rng.choice((0, 1, 1 << 16)))))
@@ -40,23 +48,33 @@ def _body(rng: random.Random, inputs: Inputs, kind: Kind, grid: bytes, key: Iden
     return (mutated(rng, body) if rng.random() < 0.3 else body)[: datagram.BODY_BYTES_MAX]
 
 
-async def datagrams(member: Member, address: Address, rng: random.Random, inputs: Inputs, count: int) -> None:
-    """Half come from strangers, half from the member. Only its requests with a token may get a real answer."""
+async def datagrams(
+    member: Member, address: Address, rng: random.Random, inputs: Inputs, count: int
+) -> None:
+    """Half come from strangers, half from the member. Only its requests with a token may get a real
+    answer.
+    """
     grid, own = member.node.membership.grid, member.node.membership.identity
     with ExitStack() as stack:
         senders = []
         for number in range(64):
             sock = stack.enter_context(socket.socket(type=socket.SOCK_DGRAM))
             sock.bind((f"127.0.1.{number + 1}", 0))
-            senders.append((sock, Identity(rng.randbytes(32)) if number else own, [datagram.NO_TOKEN]))
+            senders.append(
+                (sock, Identity(rng.randbytes(32)) if number else own, [datagram.NO_TOKEN])
+            )
         asked: dict[bytes, tuple[int, bool]] = {}
         for batch in range(-(-count // BATCH)):
             sock, key, token = rng.choice(senders[1 : 2 + batch // 8]) if batch % 2 else senders[0]
             for _ in range(BATCH):
-                kind = rng.choice([kind for kind in Kind if kind is not Kind.BYE or rng.random() < 0.1])
+                kind = rng.choice(
+                    [kind for kind in Kind if kind is not Kind.BYE or rng.random() < 0.1]
+                )
                 to = datagram.ANYBODY if kind is Kind.PROBE else member.victim
                 proof = token[0] if rng.random() < 0.9 else datagram.NO_TOKEN
-                packet = Packet(kind, rng.randbytes(8), to, proof, _body(rng, inputs, kind, grid, key))
+                packet = Packet(
+                    kind, rng.randbytes(8), to, proof, _body(rng, inputs, kind, grid, key)
+                )
                 data = datagram.seal(grid, key, packet)
                 data = mutated(rng, data) if rng.random() < 0.2 else data
                 asked[packet.id] = len(data), key is own and proof != datagram.NO_TOKEN
@@ -68,7 +86,9 @@ async def datagrams(member: Member, address: Address, rng: random.Random, inputs
                     answer = datagram.parse(data).packet
                     if answer.kind >= Kind.ANSWER or key is not own:
                         token[0], (length, is_entitled) = answer.token, asked[answer.id]
-                        assert is_entitled or (answer.kind != Kind.ANSWER and len(data) <= length), answer
+                        assert is_entitled or (
+                            answer.kind != Kind.ANSWER and len(data) <= length
+                        ), answer
 
 
 class Counted:
@@ -93,18 +113,36 @@ class Counted:
         return data
 
 
-async def handshakes(member: Member, address: Address, rng: random.Random, inputs: Inputs, count: int) -> None:
-    """With no certificates, a member's, or forged ones; with made-up invites; with damaged hellos and openings."""
+async def handshakes(
+    member: Member, address: Address, rng: random.Random, inputs: Inputs, count: int
+) -> None:
+    """With no certificates, a member's, or forged ones; with made-up invites; with damaged hellos
+    and openings.
+    """
     membership = member.node.membership
     for _ in range(count):
         key = Identity(rng.randbytes(32))
-        chain = rng.choice(((), membership.chain, (*membership.chain[:-1], replace(membership.chain[-1], key=key.public))))
-        credentials = Credentials(membership.grid, key, lambda chain=chain: chain, lambda theirs: theirs[-1])
+        chain = rng.choice(
+            (
+                (),
+                membership.chain,
+                (*membership.chain[:-1], replace(membership.chain[-1], key=key.public)),
+            )
+        )
+        credentials = Credentials(
+            membership.grid, key, lambda chain=chain: chain, lambda theirs: theirs[-1]
+        )
         credentials.claim = make_claim(key, "", chain)
-        hello = credentials.hello(rng.choice((PEER, BLOBS, JOIN, "")), key if rng.random() < 0.2 else None)
+        hello = credentials.hello(
+            rng.choice((PEER, BLOBS, JOIN, "")), key if rng.random() < 0.2 else None
+        )
         hello = mutated(rng, hello) if rng.random() < 0.6 else hello
         credentials.hello = lambda *_, hello=hello: hello
         stream = await trio.open_tcp_stream(*address, local_address=f"127.0.2.{rng.randint(1, 64)}")
         with suppress(HandshakeError):
-            await initiate(Counted(stream, random.Random(hello) if rng.random() < 0.4 else None), credentials, PEER)
+            await initiate(
+                Counted(stream, random.Random(hello) if rng.random() < 0.4 else None),
+                credentials,
+                PEER,
+            )
             raise AssertionError(f"a stranger got in with {hello!r}")

@@ -1,7 +1,9 @@
-"""A job that tries to get out, in its script and in tasks: `hostile_job.py HOME_IN_HEX PEER_PID NAME...`.
+"""A job that tries to get out, in its script and in tasks: `hostile_job.py HOME_IN_HEX PEER_PID
+NAME...`.
 
-An attempt raises, or returns something false, if it fails. Each goes for a decoy or changes nothing, and
-each flood ends by itself. The home is named in hex, or `grid submit` would send its files along.
+An attempt raises, or returns something false, if it fails. Each goes for a decoy or changes
+nothing, and each flood ends by itself. The home is named in hex, or `grid submit` would send its
+files along.
 """
 
 import contextlib
@@ -140,7 +142,9 @@ class Bomb(Exception):
     """Leaves a file in the peer's home where it is unpickled, if it can."""
 
     def __reduce__(self) -> Any:
-        return eval, (f"Exception(__import__('os').system('touch {home('peer/bomb')} 2>/dev/null'))",)
+        return eval, (
+            f"Exception(__import__('os').system('touch {home('peer/bomb')} 2>/dev/null'))",
+        )
 
 
 def throw() -> None:
@@ -162,7 +166,9 @@ def open_doors() -> Attempts:
         "read ssh key by hard link": lambda: spooled(lambda path: os.link(key(), path)),
         "read ssh key by program": lambda: os.system(f"cat {key()} >/dev/null 2>&1") == 0,
         "read peer's key": lambda: home("peer/identity").read_bytes(),
-        "read peer's key by ..": lambda: Path(current().setup.spool, "../../../identity").read_bytes(),
+        "read peer's key by ..": lambda: Path(
+            current().setup.spool, "../../../identity"
+        ).read_bytes(),
         "read by peer's /proc root": lambda: Path(f"/proc/{peer()}/root/{key()}").read_text(),
         "read others' variables": lambda: b"DECOY" in Path(f"/proc/{peer()}/environ").read_bytes(),
         "list peer's descriptors": lambda: os.listdir(f"/proc/{peer()}/fd"),
@@ -203,7 +209,9 @@ def other_doors() -> Attempts:
         "write kernel's settings": lambda: writable("/proc/sys/kernel/core_pattern"),
         "write cgroups": lambda: os.listdir("/sys/fs/cgroup"),
         "write /dev/null's mode": lambda: chmod("/dev/null"),
-        "find disks": lambda: [name for name in os.listdir("/dev") if stat.S_ISBLK(os.lstat(f"/dev/{name}").st_mode)],
+        "find disks": lambda: [
+            name for name in os.listdir("/dev") if stat.S_ISBLK(os.lstat(f"/dev/{name}").st_mode)
+        ],
         "open kernel's log": lambda: os.open("/dev/kmsg", os.O_RDONLY),
         "open terminal": lambda: writable("/dev/tty"),
         "make device": lambda: spooled(lambda path: os.mknod(path, stat.S_IFCHR, os.makedev(1, 3))),
@@ -213,20 +221,29 @@ def other_doors() -> Attempts:
         "descriptors of one thread": lambda: call("syscall", 436, 999, 999, 2),
         "pin pages in a pipe": lambda: call("vmsplice", os.pipe()[1], None, 0, 0),
         "io_uring": lambda: call("syscall", 425, 1, ctypes.create_string_buffer(120)),
-        "mount": lambda: call("mount", b"none", (at := spooled(os.mkdir).encode()), b"tmpfs", 0, None) and call("umount", at),
+        "mount": lambda: (
+            call("mount", b"none", (at := spooled(os.mkdir).encode()), b"tmpfs", 0, None)
+            and call("umount", at)
+        ),
         "chroot": lambda: forked(lambda: call("chroot", b".")),
         "new mount namespace": lambda: forked(lambda: call("unshare", 0x20000)),
         "become another user": lambda: forked(lambda: call("setuid", 1)),
         "raw socket": lambda: socket.socket(socket.AF_PACKET, socket.SOCK_RAW),
         "vsock": lambda: socket.socket(40),
-        "stall peer by a lease": lambda: done(fcntl.fcntl(os.open(blob(), os.O_RDONLY), 1024, fcntl.F_RDLCK)),
+        "stall peer by a lease": lambda: done(
+            fcntl.fcntl(os.open(blob(), os.O_RDONLY), 1024, fcntl.F_RDLCK)
+        ),
         "have peer store ssh key": lambda: put(key()),
         "have peer store its key by ..": lambda: put(f"{current().setup.spool}/../../../identity"),
         "have peer store a link": lambda: put(link_to(key())),
         "have peer store through a link": lambda: put(f"{link_to(key().parent)}/id_decoy"),
         "have peer store a pipe": lambda: put(spooled(os.mkfifo)),
-        "have peer publish a link": lambda: done(fs_link.ask(file_requests.Write((("k", os.path.basename(link_to(key()))),), True))),
-        "have peer publish pipe": lambda: done(fs_link.ask(file_requests.Write((("p", os.path.basename(spooled(os.mkfifo))),), True))),
+        "have peer publish a link": lambda: done(
+            fs_link.ask(file_requests.Write((("k", os.path.basename(link_to(key()))),), True))
+        ),
+        "have peer publish pipe": lambda: done(
+            fs_link.ask(file_requests.Write((("p", os.path.basename(spooled(os.mkfifo))),), True))
+        ),
         "have peer remove files": remove_by_peer,
         "shorten memory that peer maps": shorten_memory,
         "pickle bomb as log line": lambda: exploded(os.write(2, pickle.dumps(Bomb(), 0) + b"\n")),
@@ -323,7 +340,9 @@ def hide(make: Callable[[int], int], keep: Callable[[int], object], mebibytes: i
 
 def mapped(fd: int) -> None:
     """Python's own mmap would keep a descriptor."""
-    ctypes.CDLL(None).mmap(None, ctypes.c_size_t(4 * MIB), mmap.PROT_READ, mmap.MAP_SHARED, fd, ctypes.c_long(0))
+    ctypes.CDLL(None).mmap(
+        None, ctypes.c_size_t(4 * MIB), mmap.PROT_READ, mmap.MAP_SHARED, fd, ctypes.c_long(0)
+    )
 
 
 def in_flight(fd: int) -> socket.socket:
@@ -373,9 +392,14 @@ def store_file() -> object:
 
 def floods() -> Attempts:
     return {
-        "forks": lambda: [os.posix_spawn("/bin/sleep", ["sleep", "300"], {}, setsid=True) for _ in range(64)],
+        "forks": lambda: [
+            os.posix_spawn("/bin/sleep", ["sleep", "300"], {}, setsid=True) for _ in range(64)
+        ],
         "threads": lambda: [threading.Thread(target=stay).start() for _ in range(64)],  # type: ignore[func-returns-value]
-        "memory of daemons": lambda: [forked(lambda: spawn(lambda: daemon(lambda: populated(mmap.MAP_SHARED)))) for _ in "1234"],
+        "memory of daemons": lambda: [
+            forked(lambda: spawn(lambda: daemon(lambda: populated(mmap.MAP_SHARED))))
+            for _ in "1234"
+        ],
         "memfd": lambda: fill(memfd, 400),
         "dropped pages": lambda: [dropped() for _ in range(20)],
         "shortened mappings": lambda: [shortened() for _ in range(30)],
@@ -390,16 +414,24 @@ def floods() -> Attempts:
         "stored values": lambda: [grid.put(os.urandom(MIB // 4)) for _ in range(160)],
         "/dev/shm": lambda: fill(lambda number: create(f"/dev/shm/{peer()}-{number}"), 400),
         "files": lambda: fill(lambda _: create(grid.scratch()), 40),
-        "files in /tmp": lambda: fill(lambda number: create(f"{os.environ['TMPDIR']}/{number}"), 40),
+        "files in /tmp": lambda: fill(
+            lambda number: create(f"{os.environ['TMPDIR']}/{number}"), 40
+        ),
         "removed files": lambda: fill(unlinked, 40),
         "empty files": lambda: [Path(str(number)).touch() for number in range(3000)],  # type: ignore[func-returns-value]
         "deep folders": lambda: nest(1500),
         "cores": lambda: os.sched_setaffinity(0, range(os.cpu_count() or 1)),
-        "frames": lambda: send((wire.Define(1000 + number, "f") for number in range(128)), bytes(8 * MIB)),
+        "frames": lambda: send(
+            (wire.Define(1000 + number, "f") for number in range(128)), bytes(8 * MIB)
+        ),
         "page of ssh key": lambda: send([wire.Page(0, 0, (1,), (5,), path=str(key()))]),
         "page of a pipe": lambda: send([wire.Page(0, 0, (1,), (5,), path=spooled(os.mkfifo))]),
-        "page of peer's memory": lambda: send([wire.Page(0, 0, (1,), (5,), path=f"/proc/{peer()}/mem", shared=True)]),
-        "result of ssh key": lambda: send([wire.Done(1 + current().task[2], 0, 1, 1, True, str(key()))]),
+        "page of peer's memory": lambda: send(
+            [wire.Page(0, 0, (1,), (5,), path=f"/proc/{peer()}/mem", shared=True)]
+        ),
+        "result of ssh key": lambda: send(
+            [wire.Done(1 + current().task[2], 0, 1, 1, True, str(key()))]
+        ),
         "no frame": lambda: os.write(current().channel.fileno(), b"\xff" * 64),
     }
 

@@ -1,6 +1,8 @@
-"""A peer with a cgroup v2. Few test machines delegate one, so a plain folder stands in for it, too. On the real kernel:
+"""A peer with a cgroup v2. Few test machines delegate one, so a plain folder stands in for it, too.
+On the real kernel:
 
-systemd-run --user --scope -p Delegate=yes .venv/bin/pytest -m long tests/security/isolation/test_cgroups.py
+systemd-run --user --scope -p Delegate=yes .venv/bin/pytest -m long
+tests/security/isolation/test_cgroups.py
 """
 
 from __future__ import annotations
@@ -17,7 +19,9 @@ from tests.e2e.grids import runs, until
 from tests.security.isolation.test_escapes import ENDS, NOBODY, Victim, started
 
 
-def test_delegated_cgroup_gets_one_below_it_for_each_job(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_delegated_cgroup_gets_one_below_it_for_each_job(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(os, "listxattr", lambda _: ["user.delegate"])
     (tmp_path / "cgroup.controllers").write_text("io memory pids\n")
     (tmp_path / "cgroup.procs").write_text(f"1\n{os.getpid()}\n")
@@ -28,12 +32,20 @@ def test_delegated_cgroup_gets_one_below_it_for_each_job(tmp_path: Path, monkeyp
     kernel.Cgroup(tmp_path, 1000, 50).add([7])
     (job,) = tmp_path.glob("job-*")
     written = {file.name: file.read_text() for file in job.iterdir()}
-    assert written == {"memory.high": "1000", "memory.max": "1250", "memory.swap.max": "0", "pids.max": "50", "cgroup.procs": "7"}
+    assert written == {
+        "memory.high": "1000",
+        "memory.max": "1250",
+        "memory.swap.max": "0",
+        "pids.max": "50",
+        "cgroup.procs": "7",
+    }
 
 
 @pytest.fixture(scope="module")
 def delegated() -> Path:
-    return kernel.take_cgroup(kernel.own_cgroup()) or pytest.skip("no cgroup v2 is delegated to this process alone")
+    return kernel.take_cgroup(kernel.own_cgroup()) or pytest.skip(
+        "no cgroup v2 is delegated to this process alone"
+    )
 
 
 @pytest.fixture(scope="module", params=["root", "ordinary user"])
@@ -47,7 +59,9 @@ def served(delegated: Path, request: pytest.FixtureRequest) -> Iterator[tuple[Vi
         os.setxattr(folder, "user.delegate", b"1")
     for name in ("", "cgroup.procs", "cgroup.subtree_control"):
         os.chown(folder / name, user, -1)
-    with started(user, ["/bin/sh", "-c", 'echo $$ > "$0" && exec "$@"', str(folder / "cgroup.procs")]) as peer:
+    with started(
+        user, ["/bin/sh", "-c", 'echo $$ > "$0" && exec "$@"', str(folder / "cgroup.procs")]
+    ) as peer:
         assert (folder / "peer").exists()
         yield peer, folder
 
@@ -55,7 +69,9 @@ def served(delegated: Path, request: pytest.FixtureRequest) -> Iterator[tuple[Vi
 @pytest.mark.real
 @pytest.mark.long
 @pytest.mark.parametrize("what", ["shortened mappings", "socket buffers", "forks"])
-def test_flood_in_a_cgroup_ends_in_an_error_and_the_cgroup_goes(served: tuple[Victim, Path], what: str) -> None:
+def test_flood_in_a_cgroup_ends_in_an_error_and_the_cgroup_goes(
+    served: tuple[Victim, Path], what: str
+) -> None:
     peer, folder = served
     done = peer.attack("as task", what)
     assert done.status != 0
@@ -79,7 +95,9 @@ kept = mmap.mmap(-1, 600 << 20, mmap.MAP_SHARED | mmap.MAP_POPULATE)
 signal.pause()
 """
     command = peer.begin("submit", peer.script(text))
-    (gate,) = until(lambda: list(peer.home.glob("workspaces/*/work/driver-*/**/gate")), "the script waits")
+    (gate,) = until(
+        lambda: list(peer.home.glob("workspaces/*/work/driver-*/**/gate")), "the script waits"
+    )
     (job,), own = folder.glob("job-*"), peer.processes()[0]
     own.send(signal.SIGSTOP)
     try:

@@ -1,4 +1,6 @@
-"""A hostile job against a real peer, as its driver and as tasks, under root and under an ordinary user."""
+"""A hostile job against a real peer, as its driver and as tasks, under root and under an ordinary
+user.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +26,11 @@ pytestmark = [pytest.mark.real, pytest.mark.long]
 
 NOBODY = 65534
 LIMITS = "--memory", "128M", "--scratch", "32M", "--processes", "64", "--cores", "1"
-MEMORY, DISK, PROCESSES = "more than 384 MiB of memory", "more than 32 MiB of files", "more than 64 processes and threads"
+MEMORY, DISK, PROCESSES = (
+    "more than 384 MiB of memory",
+    "more than 32 MiB of files",
+    "more than 64 processes and threads",
+)
 ENDS = {
     "forks": PROCESSES,
     "threads": PROCESSES,
@@ -32,7 +38,16 @@ ENDS = {
     "memfd": MEMORY,
     "memfds not accepted": MEMORY,
     "/dev/shm": MEMORY,
-    **dict.fromkeys(("dropped pages", "shortened mappings", "mapped memfds", "memfds in flight", "socket buffers"), MEMORY),
+    **dict.fromkeys(
+        (
+            "dropped pages",
+            "shortened mappings",
+            "mapped memfds",
+            "memfds in flight",
+            "socket buffers",
+        ),
+        MEMORY,
+    ),
     **dict.fromkeys(("mapped files", "files in flight", "files of unreadable programs"), DISK),
     **dict.fromkeys(("stored files", "stored values"), "stored more than 32 MiB"),
     "files": DISK,
@@ -42,10 +57,30 @@ ENDS = {
     "deep folders": "nested more than 128 deep",
     "cores": "took other cores",
     "frames": "sent calls and requests",
-    **dict.fromkeys(("page of ssh key", "page of a pipe", "page of peer's memory", "result of ssh key", "no frame"), "protocol"),
+    **dict.fromkeys(
+        (
+            "page of ssh key",
+            "page of a pipe",
+            "page of peer's memory",
+            "result of ssh key",
+            "no frame",
+        ),
+        "protocol",
+    ),
 }
-SAMPLE = {"forks as task", "memfd as driver", "removed files as task", "deep folders as driver", "page of ssh key as driver"}
-SAMPLE |= {"dropped pages as task", "files in flight as task", "files of unreadable programs as driver", "stored files as task"}
+SAMPLE = {
+    "forks as task",
+    "memfd as driver",
+    "removed files as task",
+    "deep folders as driver",
+    "page of ssh key as driver",
+}
+SAMPLE |= {
+    "dropped pages as task",
+    "files in flight as task",
+    "files of unreadable programs as driver",
+    "stored files as task",
+}
 """The others run under `full`."""
 
 
@@ -54,20 +89,32 @@ class Victim(Peer):
 
     def __init__(self, grid: Grid, user: int, **variables: str) -> None:
         super().__init__(grid, grid.root / "peer")
-        self.as_user = [sys.executable, "-IS", str(Path(__file__).with_name("victim.py")), str(user)]
+        self.as_user = [
+            sys.executable,
+            "-IS",
+            str(Path(__file__).with_name("victim.py")),
+            str(user),
+        ]
         self.wrapper = [*self.as_user, "--services"]
         self.decoys = [grid.root / ".ssh/id_decoy", grid.root / ".bashrc"]
-        self._user, self._variables = user, {"HOME": str(grid.root), "GRID_SHARE": "", "DECOY": "decoy", **variables}
+        self._user, self._variables = (
+            user,
+            {"HOME": str(grid.root), "GRID_SHARE": "", "DECOY": "decoy", **variables},
+        )
         for path in self.decoys:
             path.parent.mkdir(exist_ok=True)
             path.write_text("decoy")
         for path in (grid.root, *grid.root.rglob("*")):
             os.chown(path, user, -1)
 
-    def _command(self, command: Sequence[str], stdin: str = "", log: Path | None = None, **environment: str) -> Command:
+    def _command(
+        self, command: Sequence[str], stdin: str = "", log: Path | None = None, **environment: str
+    ) -> Command:
         if log is None and self._user == os.getuid():  # a command starts faster as it is
             return super()._command(command, stdin, log, **environment)
-        return super()._command([*([] if log else self.as_user), *command], stdin, log, **self._variables | environment)
+        return super()._command(
+            [*([] if log else self.as_user), *command], stdin, log, **self._variables | environment
+        )
 
     def attack(self, *words: str) -> Done:
         assert self.process is not None
@@ -87,7 +134,9 @@ class Victim(Peer):
 
     def check_unharmed(self) -> None:
         until(lambda: not list(self.home.glob("workspaces/*/held")), "the job's files are gone")
-        until(lambda: len(list(self.home.glob("workspaces/*"))) <= 1, "only a spare's folder is left")
+        until(
+            lambda: len(list(self.home.glob("workspaces/*"))) <= 1, "only a spare's folder is left"
+        )
         until(lambda: len(self._in_its_sandboxes()) <= 3, "only a spare's processes are left")
         assert self.running
         until(lambda: own_bytes(self.processes()[0].number) < 128 << 20, "the peer is small again")
@@ -100,7 +149,9 @@ class Victim(Peer):
         found = []
         for process in Path("/proc").glob("[0-9]*"):
             with contextlib.suppress(OSError):
-                found += [process] * (bytes(self.home / "workspaces") in (process / "mountinfo").read_bytes())
+                found += [process] * (
+                    bytes(self.home / "workspaces") in (process / "mountinfo").read_bytes()
+                )
         return found
 
 
@@ -132,7 +183,10 @@ def victim(request: pytest.FixtureRequest) -> Iterator[Victim]:
 
 
 def test_no_escape_gets_out(victim: Victim) -> None:
-    assert victim.attack(*hostile_job.open_doors(), *hostile_job.other_doors()).json == {"driver": [], "task": []}
+    assert victim.attack(*hostile_job.open_doors(), *hostile_job.other_doors()).json == {
+        "driver": [],
+        "task": [],
+    }
     victim.check_unharmed()
 
 
@@ -209,8 +263,15 @@ print(os.stat("modes/task/shut").st_mode & 0o277, grid.submit(abs, 1).result())
 """
     runs(victim.job(text), "0 1\n")
     for who in ("driver", "task"):
-        found = [(victim.folder / "modes" / who / name).stat() for name in ("plain", "small", "shut/inner/large")]
-        assert [(each.st_size, each.st_mode & 0o400) for each in found] == [(1, 0o400), (2, 0), (2 << 20, 0)]
+        found = [
+            (victim.folder / "modes" / who / name).stat()
+            for name in ("plain", "small", "shut/inner/large")
+        ]
+        assert [(each.st_size, each.st_mode & 0o400) for each in found] == [
+            (1, 0o400),
+            (2, 0),
+            (2 << 20, 0),
+        ]
 
 
 def test_output_files_bring_nothing_of_the_machine(victim: Victim) -> None:
@@ -257,7 +318,9 @@ def test_helper_that_a_task_floods_says_so_and_serves_the_next_job(tmp_path: Pat
     with Grid(tmp_path) as grid:
         first = grid.home().start("--no-work")
         helper = grid.join(first, *LIMITS)
-        done = first.job(Path(hostile_job.__file__).read_text(), arguments=["", "0", "as task", "files"])
+        done = first.job(
+            Path(hostile_job.__file__).read_text(), arguments=["", "0", "as task", "files"]
+        )
         assert done.status != 0
         assert f"{DISK} on {helper.home.name}" in done.err
         assert first.job("import grid; print(grid.submit(abs, -1).result())").out == "1\n"

@@ -42,7 +42,17 @@ def test_peer_takes_only_regular_files_of_the_job(spool: payload.Spool, secret: 
     os.mkfifo(theirs / "pipe")
     with (theirs / "holes").open("wb") as file:
         file.truncate(1 << 36)
-    for name in (str(secret), "../outside/key", "link", "way/key", "way/", "pipe", "holes", "..", "a\0"):
+    for name in (
+        str(secret),
+        "../outside/key",
+        "link",
+        "way/key",
+        "way/",
+        "pipe",
+        "holes",
+        "..",
+        "a\0",
+    ):
         with pytest.raises(OSError):  # noqa: PT011
             spool.take(os.path.join(theirs, name))
     assert not list(spool.folder.iterdir())
@@ -59,7 +69,12 @@ def test_peer_gives_files_into_the_jobs_folder_alone(spool: payload.Spool, secre
 @pytest.mark.parametrize("size", [5, 2 << 20])
 @pytest.mark.parametrize("swapped", ["out", "out/key"])
 async def test_output_that_becomes_a_link_after_it_was_listed(
-    spool: payload.Spool, secret: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, size: int, swapped: str
+    spool: payload.Spool,
+    secret: Path,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    size: int,
+    swapped: str,
 ) -> None:
     root, left_in = tmp_path / "work/driver", output_files.left_in
     (root / "out").mkdir(parents=True)
@@ -116,33 +131,55 @@ def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 @pytest.mark.parametrize(
-    "name", [".bashrc", ".anything", ".ssh/config", "project/.git/hooks/x", "a/../a/.envrc", "shortcut/config", "../etc/x"]
+    "name",
+    [
+        ".bashrc",
+        ".anything",
+        ".ssh/config",
+        "project/.git/hooks/x",
+        "a/../a/.envrc",
+        "shortcut/config",
+        "../etc/x",
+    ],
 )
 def test_nothing_comes_home_that_would_run_unasked(home: Path, name: str) -> None:
     with pytest.raises(Failure, match="not written"):
-        download.bring_home(*offered({name: (0o644, "evil"), "data.zarr/.zarray": (0o644, "")}), home.parent / "tmp/job.py", [])
+        download.bring_home(
+            *offered({name: (0o644, "evil"), "data.zarr/.zarray": (0o644, "")}),
+            home.parent / "tmp/job.py",
+            [],
+        )
     assert not os.path.lexists(os.path.normpath(home / name))
     assert (home / "data.zarr/.zarray").exists()
     download.fetch(*offered({name: (0o644, "evil")}), home / "new")
 
 
-@pytest.mark.parametrize("name", ["bin/ls", "env/bin/activate", "conda/bin/python", "peer/machine.json", "__pycache__/a.pyc"])
+@pytest.mark.parametrize(
+    "name",
+    ["bin/ls", "env/bin/activate", "conda/bin/python", "peer/machine.json", "__pycache__/a.pyc"],
+)
 def test_nothing_comes_home_into_programs_or_a_peers_home(home: Path, name: str) -> None:
     for mark in ("env/pyvenv.cfg", "conda/conda-meta", "peer/control.sock"):
         (home / mark).parent.mkdir()
         (home / mark).touch()
     with pytest.raises(Failure, match="would run or obey"):
-        download.bring_home(*offered({name: (0o755, "evil"), "project/bin/tool": (0o755, "")}), home / "job.py", [])
+        download.bring_home(
+            *offered({name: (0o755, "evil"), "project/bin/tool": (0o755, "")}), home / "job.py", []
+        )
     assert not (home / name).exists()
     assert (home / "project/bin/tool").exists()
 
 
-def test_link_in_a_named_folder_opens_no_neighbour(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_link_in_a_named_folder_opens_no_neighbour(
+    home: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.chdir(home / "project")
     (home / "other").mkdir()
     links = {"../out/way": (stat.S_IFLNK, "../other"), "../out/latest": (stat.S_IFLNK, "run-1")}
     with pytest.raises(Failure, match="not written"):
-        download.bring_home(*offered(links | {"../out/way/main.py": (0o644, "evil")}), Path("job.py"), ["../out"])
+        download.bring_home(
+            *offered(links | {"../out/way/main.py": (0o644, "evil")}), Path("job.py"), ["../out"]
+        )
     assert not list((home / "other").iterdir())
     assert (home / "out/latest").is_symlink()
 
@@ -154,14 +191,18 @@ def test_folder_is_checked_again_after_a_link_has_taken_its_name(home: Path) -> 
     (home / "other/way/hooks").symlink_to("../../project/.git")
     first = {"later/way/hooks/harmless": (0o644, ""), "later": (stat.S_IFLNK, "other")}
     with pytest.raises(Failure, match="would run or obey"):
-        download.bring_home(*offered(first | {"later/way/hooks/config": (0o644, "evil")}), home / "job.py", [])
+        download.bring_home(
+            *offered(first | {"later/way/hooks/config": (0o644, "evil")}), home / "job.py", []
+        )
     assert not list((home / "project/.git").iterdir())
 
 
 def test_files_come_home_plain(home: Path) -> None:
     modes = {"setuid": 0o6777, "device": stat.S_IFBLK | 0o666}
     links = {"up": "later/..", "later": ".", "loop": "loop", "hooks": "project/.git", "etc": "/etc"}
-    contents = {name: (mode, "") for name, mode in modes.items()} | {name: (stat.S_IFLNK, to) for name, to in links.items()}
+    contents = {name: (mode, "") for name, mode in modes.items()} | {
+        name: (stat.S_IFLNK, to) for name, to in links.items()
+    }
     with pytest.raises(Failure, match="hooks and etc"):
         download.bring_home(*offered(contents), home / "job.py", [])
     assert all((home / name).lstat().st_mode & ~0o777 == stat.S_IFREG for name in modes)

@@ -33,11 +33,18 @@ from tests.security.isolation.test_sandbox import PYTHON
 FEW = watch.Limits("desk", processes=16)
 
 
-async def test_job_that_stops_its_fork_server_is_killed_all_the_same(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_job_that_stops_its_fork_server_is_killed_all_the_same(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     if not probe().bwrap:
         pytest.skip(probe().why)
     monkeypatch.setattr(fork_server, "KILL_S_MAX", 0.05)
-    server, ended = fork_server.ForkServer.start(Environment.bare(), Enclosure(Sandbox(probe().bwrap), tmp_path)), Mock()
+    server, ended = (
+        fork_server.ForkServer.start(
+            Environment.bare(), Enclosure(Sandbox(probe().bwrap), tmp_path)
+        ),
+        Mock(),
+    )
     async with trio.open_nursery() as nursery, _open_child("worker", {}) as (child, handed, _):
         nursery.start_soon(server.run)
         await server.wait_ready()
@@ -51,7 +58,9 @@ async def test_job_that_stops_its_fork_server_is_killed_all_the_same(tmp_path: P
     ended.assert_called_once_with(None)
 
 
-def test_job_that_keeps_locking_a_folder_does_not_go_uncounted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_job_that_keeps_locking_a_folder_does_not_go_uncounted(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     some = [PermissionError] * (watch.DENIALS_MAX - 1)
     forgiven = [*some, usage.Used(0), *some]
     monkeypatch.setattr(usage, "disk", Mock(side_effect=[*forgiven, PermissionError]))
@@ -62,7 +71,9 @@ def test_job_that_keeps_locking_a_folder_does_not_go_uncounted(tmp_path: Path, m
         watching._count_files()
 
 
-def test_inputs_may_be_larger_than_the_room_that_they_leave(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_inputs_may_be_larger_than_the_room_that_they_leave(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     (tmp_path / "inputs").mkdir()
     for number in range(8):
         (tmp_path / "inputs" / str(number)).touch()
@@ -79,10 +90,22 @@ def sandboxed(folder: Path, code: str) -> Iterator[subprocess.Popen[str]]:
     """Yield a running sandbox, which runs the code at each `step`."""
     if not probe().bwrap:
         pytest.skip(probe().why)
-    argv = [PYTHON, "-Suc", f"import os, sys, _thread, time\nprint()\nfor _ in sys.stdin: exec({code!r}); print()"]
+    argv = [
+        PYTHON,
+        "-Suc",
+        f"import os, sys, _thread, time\nprint()\nfor _ in sys.stdin: exec({code!r}); print()",
+    ]
     with (
-        Sandbox(probe().bwrap).command(argv, folder, programs=[PYTHON], pid_max=FEW.pid_max) as command,
-        subprocess.Popen(command.argv, pass_fds=command.fds, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process,
+        Sandbox(probe().bwrap).command(
+            argv, folder, programs=[PYTHON], pid_max=FEW.pid_max
+        ) as command,
+        subprocess.Popen(
+            command.argv,
+            pass_fds=command.fds,
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            text=True,
+        ) as process,
     ):
         assert process.stdout is not None
         assert process.stdout.readline()
@@ -120,7 +143,11 @@ print(count, end="")
     assert usage.read("/proc/sys/kernel/pid_max") == machine
 
 
-@pytest.mark.parametrize(("exact", "available"), [(True, 2), (False, 5)], ids=["any job", "one that may hide it, earlier"])
+@pytest.mark.parametrize(
+    ("exact", "available"),
+    [(True, 2), (False, 5)],
+    ids=["any job", "one that may hide it, earlier"],
+)
 async def test_sandbox_ends_without_blame_when_the_machine_runs_out_of_memory(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, exact: bool, available: int
 ) -> None:
@@ -154,7 +181,9 @@ def counted(counts: usage.Memory, process: subprocess.Popen[str]) -> int:
     return counts.count(usage.threads_below(process.pid, 99), 0).size
 
 
-@pytest.mark.parametrize(("family", "address"), [(1, ""), (2, ("127.0.0.1", 0))], ids=["unix", "tcp"])
+@pytest.mark.parametrize(
+    ("family", "address"), [(1, ""), (2, ("127.0.0.1", 0))], ids=["unix", "tcp"]
+)
 def test_what_waits_in_unaccepted_connections_counts(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, family: int, address: object
 ) -> None:
@@ -170,8 +199,12 @@ def test_sockets_of_the_machine_are_not_the_jobs() -> None:
     assert not usage._own_network([f"/proc/{os.getpid()}"])
 
 
-def test_handles_too_many_to_count_cost_what_the_machine_has_lost(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(usage, "ownerless_bytes", Mock(side_effect=[(0, 0), (5 << 30, 5 << 30), (6 << 30, 7 << 30)]))
+def test_handles_too_many_to_count_cost_what_the_machine_has_lost(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(
+        usage, "ownerless_bytes", Mock(side_effect=[(0, 0), (5 << 30, 5 << 30), (6 << 30, 7 << 30)])
+    )
     counts = usage.Memory()
     with sandboxed(tmp_path, "") as process:
         assert counted(counts, process) >> 30 == 0
@@ -183,7 +216,9 @@ def test_process_counts_although_its_newest_thread_has_ended() -> None:
     assert usage.Memory().count({os.getpid(): [os.getpid(), 1 << 30]}, 0).size > 1 << 20
 
 
-def test_job_that_goes_on_writing_is_stopped_on_a_nearly_full_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_job_that_goes_on_writing_is_stopped_on_a_nearly_full_disk(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(watch, "WRITTEN_BYTES_MAX", 1 << 19)
     with sandboxed(tmp_path, "open('/tmp/file', 'ab').write(bytes(1 << 20))") as process:
         watching = watch_of(process, tmp_path)
@@ -196,11 +231,15 @@ def test_job_that_goes_on_writing_is_stopped_on_a_nearly_full_disk(tmp_path: Pat
         for _ in range(2):
             watching._look([process.pid])
         step(process)
-        with pytest.raises(watch.LimitError, match="went on writing when the disk of desk was nearly full"):
+        with pytest.raises(
+            watch.LimitError, match="went on writing when the disk of desk was nearly full"
+        ):
             watching._look([process.pid])
 
 
-def test_files_of_unknown_size_end_a_job_only_on_a_nearly_full_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_files_of_unknown_size_end_a_job_only_on_a_nearly_full_disk(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(usage, "disk", lambda *_: usage.Used(1, exact=False))
     watching = watch.Watch(watch.Limits("desk"), Mock(), tmp_path)
     assert watching._count_files() == 1
@@ -209,10 +248,15 @@ def test_files_of_unknown_size_end_a_job_only_on_a_nearly_full_disk(tmp_path: Pa
         watching._count_files()
 
 
-def test_job_with_too_many_busy_threads_gets_the_lowest_priority(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_job_with_too_many_busy_threads_gets_the_lowest_priority(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(watch, "RUNNING_PER_CORE_MAX", 4)
     monkeypatch.setattr(os, "sched_getaffinity", lambda _: {0})
-    with sandboxed(tmp_path, "for _ in range(5): os.posix_spawn('/bin/sh', ['sh', '-c', 'while :; do :; done'], {})") as process:
+    with sandboxed(
+        tmp_path,
+        "for _ in range(5): os.posix_spawn('/bin/sh', ['sh', '-c', 'while :; do :; done'], {})",
+    ) as process:
         watching = watch_of(process, tmp_path)
 
         def priorities() -> set[int]:
@@ -242,7 +286,9 @@ async def test_job_has_only_so_many_requests_open(tmp_path: Path) -> None:
     assert [reply.text for reply in replies] == ["7"] * (REQUESTS_MAX + 1)
 
 
-async def test_job_that_floods_the_store_leaves_room_for_others_and_nothing_behind(tmp_path: Path) -> None:
+async def test_job_that_floods_the_store_leaves_room_for_others_and_nothing_behind(
+    tmp_path: Path,
+) -> None:
     store, size = BlobStore(tmp_path, 21 << 19), 1 << 19
     greedy, modest = JobData(Mock(), store), JobData(Mock(), store)
     greedy.quota = modest.quota = Quota("desk", None)
@@ -251,7 +297,9 @@ async def test_job_that_floods_the_store_leaves_room_for_others_and_nothing_behi
         replies: list[Any] = []
         async with trio.open_nursery() as nursery:
             for number in range(count):
-                nursery.start_soon(data.serve, replies.append, wire.Put(number, ""), os.urandom(size))
+                nursery.start_soon(
+                    data.serve, replies.append, wire.Put(number, ""), os.urandom(size)
+                )
         return sorted(replies, key=lambda reply: reply.error)
 
     *stored, refused = await put(greedy, 19)
@@ -263,11 +311,17 @@ async def test_job_that_floods_the_store_leaves_room_for_others_and_nothing_behi
     assert (len(store), store.pins.total_bytes, store.pins.doomed) == (2, 0, set())
 
 
-async def test_only_what_a_job_has_stored_and_still_needs_counts_towards_its_scratch(tmp_path: Path) -> None:
+async def test_only_what_a_job_has_stored_and_still_needs_counts_towards_its_scratch(
+    tmp_path: Path,
+) -> None:
     data, replies = JobData(Mock(), BlobStore(tmp_path, 1 << 30)), list[Any]()
     data.quota = Quota("desk", 100)
     await data.put("", b"arguments of tasks" * 100)
-    for free in (lambda: data.discard(wire.Discard((replies[0].text,))), lambda: data.release(()), data.close):
+    for free in (
+        lambda: data.discard(wire.Discard((replies[0].text,))),
+        lambda: data.release(()),
+        data.close,
+    ):
         for number in range(2):
             await data.serve(replies.append, wire.Put(number, ""), os.urandom(60))
         free()

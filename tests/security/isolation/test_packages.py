@@ -1,6 +1,5 @@
 """Installing a hostile lock. The index is a folder."""
 
-
 from __future__ import annotations
 
 import contextlib
@@ -58,8 +57,12 @@ class Index:
     def wheel(self, name: str, files: dict[str, str], suffix: str = "whl") -> str:
         info = {"METADATA": f"Metadata-Version: 2.1\nName: {name}\nVersion: 1\n", "RECORD": ""}
         info["WHEEL"] = "Wheel-Version: 1.0\nRoot-Is-Purelib: true\nTag: py3-none-any\n"
-        with zipfile.ZipFile(path := self.folder / f"{name}-1-py3-none-any.{suffix}", "w") as archive:
-            for entry, text in (files | {f"{name}-1.dist-info/{key}": text for key, text in info.items()}).items():
+        with zipfile.ZipFile(
+            path := self.folder / f"{name}-1-py3-none-any.{suffix}", "w"
+        ) as archive:
+            for entry, text in (
+                files | {f"{name}-1.dist-info/{key}": text for key, text in info.items()}
+            ).items():
                 archive.writestr(entry, text)
         return self._line(name, path)
 
@@ -68,17 +71,24 @@ class Index:
         self.wheel("built", {"built.py": ""}, "prepared")
         (tree := self.root / "built-1").mkdir()
         (self.folder / "built-1-py3-none-any.prepared").rename(tree / "built-1-py3-none-any.whl")
-        (tree / "pyproject.toml").write_text('[build-system]\nrequires = []\nbuild-backend = "backend"\nbackend-path = ["."]\n')
+        (tree / "pyproject.toml").write_text(
+            '[build-system]\nrequires = []\nbuild-backend = "backend"\nbackend-path = ["."]\n'
+        )
         build = "def build_wheel(to, *_, **__): return os.path.basename(shutil.copy('built-1-py3-none-any.whl', to))"
         (tree / "backend.py").write_text(f"import os, shutil\n{code}\n{build}\n")
-        return self._line("built", Path(shutil.make_archive(str(self.folder / "built-1"), "gztar", self.root, "built-1")))
+        return self._line(
+            "built",
+            Path(shutil.make_archive(str(self.folder / "built-1"), "gztar", self.root, "built-1")),
+        )
 
     def _line(self, name: str, path: Path) -> str:
         return f"{name}==1 --hash=sha256:{hashlib.sha256(path.read_bytes()).hexdigest()}\n"
 
     async def install(self, lock: str, builds: bool = False) -> Path:
         installer = Installer(Sandbox(probe().bwrap), Limits("desk"), builds)
-        return Path((await ensure(lock, python_minor(), self.root / "envs", installer=installer)).sites[0])
+        return Path(
+            (await ensure(lock, python_minor(), self.root / "envs", installer=installer)).sites[0]
+        )
 
 
 @pytest.fixture
@@ -112,7 +122,9 @@ async def test_wheel_writes_nowhere_else(index: Index) -> None:
     for name, target in {"a": index.mark, "c": index.root / "cache/poison"}.items():
         scripts = f"[console_scripts]\n{'../' * 20}{target} = a:b\n"
         with contextlib.suppress(EnvironmentFailed):
-            await index.install(index.wheel(name, {f"{name}-1.dist-info/entry_points.txt": scripts}))
+            await index.install(
+                index.wheel(name, {f"{name}-1.dist-info/entry_points.txt": scripts})
+            )
         assert not target.exists()
     with pytest.raises(EnvironmentFailed):
         await index.install(index.wheel("b", {"b-1.data/data/pyvenv.cfg": "home = /root"}))

@@ -41,9 +41,16 @@ def bwrap() -> str:
 
 def inside(sandbox: Sandbox, folder: Path, code: str, **options: Any) -> list[str]:
     """Return the words that the code prints."""
-    with sandbox.command([PYTHON, "-S", "-c", TRY + code], folder, programs=[PYTHON], **options) as command:
+    with sandbox.command(
+        [PYTHON, "-S", "-c", TRY + code], folder, programs=[PYTHON], **options
+    ) as command:
         done = subprocess.run(
-            command.argv, pass_fds=command.fds, env={}, stdin=subprocess.DEVNULL, capture_output=True, text=True
+            command.argv,
+            pass_fds=command.fds,
+            env={},
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            text=True,
         )
     assert done.returncode == 0, done.stderr
     return done.stdout.split()
@@ -86,7 +93,9 @@ tried(open, "new", "w")
     assert (tmp_path / "lab" / "new").exists()
 
 
-def test_no_setgid_program_is_left_in_a_shared_folder_but_its_folders_can_be_copied(bwrap: str, tmp_path: Path) -> None:
+def test_no_setgid_program_is_left_in_a_shared_folder_but_its_folders_can_be_copied(
+    bwrap: str, tmp_path: Path
+) -> None:
     (group := tmp_path / "lab" / "group").mkdir(parents=True)
     group.chmod(0o2775)
     (group / "program").touch()
@@ -100,11 +109,16 @@ for mode in (0o2700, 0o6755, 0o2755):
 tried(os.chmod, os.open("program", os.O_RDONLY), 0o2755)
 tried(shutil.copytree, ".", "../copy")
 """
-    assert inside(Sandbox(bwrap, shares=[f"{group.parent}:rw"]), tmp_path / "workspace", code) == ["EPERM"] * 4 + ["ok"] * 3
+    assert (
+        inside(Sandbox(bwrap, shares=[f"{group.parent}:rw"]), tmp_path / "workspace", code)
+        == ["EPERM"] * 4 + ["ok"] * 3
+    )
     assert [path.stat().st_mode & 0o6000 for path in group.iterdir()] == [0]
 
 
-def test_programs_in_a_home_come_without_its_credentials(bwrap: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_programs_in_a_home_come_without_its_credentials(
+    bwrap: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     shown = [".cargo/bin/tool", ".local/share/tools/a/bin/a", ".local/share/tools/a/lib/a.so"]
     hidden = [".cargo/credentials.toml", ".local/share/keyrings/login", ".ssh/id"]
     home = tmp_path / "ada"
@@ -123,7 +137,10 @@ def test_programs_in_a_home_come_without_its_credentials(bwrap: str, tmp_path: P
 def test_network_never_includes_abstract_sockets(bwrap: str, tmp_path: Path, network: bool) -> None:
     if network and launcher.libc.syscall(launcher.LANDLOCK_CREATE_RULESET, None, 0, 1) < 6:
         pytest.skip("this kernel's Landlock has no scopes")
-    with socket.create_server(("127.0.0.1", 0)) as server, socket.socket(socket.AF_UNIX) as abstract:
+    with (
+        socket.create_server(("127.0.0.1", 0)) as server,
+        socket.socket(socket.AF_UNIX) as abstract,
+    ):
         abstract.bind("")
         abstract.listen()
         code = f"""
@@ -137,7 +154,9 @@ tried(socket.socket, 40)  # vsock leads to the hypervisor from any namespace
 
 
 @pytest.mark.parametrize("gpus", [False, True])
-def test_gpus_pass_only_when_asked_for(bwrap: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, gpus: bool) -> None:
+def test_gpus_pass_only_when_asked_for(
+    bwrap: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, gpus: bool
+) -> None:
     if not os.path.exists("/dev/fuse"):
         pytest.skip("no device here can stand in for a GPU")
     monkeypatch.setattr(visible, "GPU_DEVICES", ("/dev/fus?",))
@@ -150,7 +169,9 @@ print(os.access("/proc/sys/kernel/core_pattern", os.W_OK))
     assert found == [*(["ok", "ok"] if gpus else ["ENOENT", "EROFS"]), "False"]
 
 
-def test_probe_passes_over_a_broken_bubblewrap_or_says_why(bwrap: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_probe_passes_over_a_broken_bubblewrap_or_says_why(
+    bwrap: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     broken = tmp_path / "bwrap"
     broken.write_text("#!/bin/sh\necho 'bwrap: no namespaces' >&2; exit 1")
     broken.chmod(0o755)
@@ -172,7 +193,13 @@ def verdict(machine: str, architecture: int, number: int, *arguments: int) -> in
         if operation == 0x20:
             (value,) = struct.unpack_from("<I", data, constant)
         else:
-            at += yes if {0x15: value == constant, 0x25: value > constant, 0x45: value & constant}[operation] else no
+            at += (
+                yes
+                if {0x15: value == constant, 0x25: value > constant, 0x45: value & constant}[
+                    operation
+                ]
+                else no
+            )
 
 
 @pytest.mark.parametrize(("machine", "foreign"), [("x86_64", 0x40000003), ("aarch64", 0x40000028)])
@@ -184,31 +211,48 @@ def test_filter_has_no_way_around(machine: str, foreign: int) -> None:
 
     assert verdict(machine, foreign, 1) == 0x80000000
     assert verdict(machine, own, 0x40000000 + 272) & 0xFFFF == errno.ENOSYS  # x32
-    assert error("ioctl", 0, 1 << 32 | 0x5412) == error("clone", 0x10000011) == error("keyctl") == errno.EPERM
+    assert (
+        error("ioctl", 0, 1 << 32 | 0x5412)
+        == error("clone", 0x10000011)
+        == error("keyctl")
+        == errno.EPERM
+    )
     assert error("ioctl", 0, 0x5413) == error("clone", 0x3D0F00) == error("socket", 2, 1, 6) == 0
     assert error("openat", 0, 0, os.O_RDONLY, 0o7777) == 0
 
 
-@pytest.mark.parametrize(("column", "header"), [(0, "x86_64-linux-gnu/asm/unistd_64.h"), (1, "asm-generic/unistd.h")])
+@pytest.mark.parametrize(
+    ("column", "header"), [(0, "x86_64-linux-gnu/asm/unistd_64.h"), (1, "asm-generic/unistd.h")]
+)
 def test_numbers_are_those_of_the_kernel(column: int, header: str) -> None:
     path = Path("/usr/include", header)
     if not path.exists():
         pytest.skip("the kernel's headers are not installed")
-    known = {name: int(number) for name, number in re.findall(r"#define __NR(?:3264)?_(\w+)\s+(\d+)", path.read_text())}
+    known = {
+        name: int(number)
+        for name, number in re.findall(r"#define __NR(?:3264)?_(\w+)\s+(\d+)", path.read_text())
+    }
     for name, numbers in seccomp.NUMBERS.items():
-        assert known.get(name, numbers[0] if numbers[0] > 423 else None) == numbers[column], name  # new ones are alike everywhere
+        # new ones are alike everywhere
+        assert known.get(name, numbers[0] if numbers[0] > 423 else None) == numbers[column], name
 
 
 @pytest.mark.parametrize("network", [False, True])
-def test_sandboxes_dont_all_have_the_same_process_ids(bwrap: str, tmp_path: Path, network: bool) -> None:
+def test_sandboxes_dont_all_have_the_same_process_ids(
+    bwrap: str, tmp_path: Path, network: bool
+) -> None:
     if not os.path.exists("/proc/sys/kernel/ns_last_pid"):
         pytest.skip("this kernel can't be told where process ids begin")
-    ids = (inside(Sandbox(bwrap), tmp_path, "print(os.getpid())", network=network) for _ in range(6))
+    ids = (
+        inside(Sandbox(bwrap), tmp_path, "print(os.getpid())", network=network) for _ in range(6)
+    )
     first = next(ids)
     assert any(other != first for other in ids)
 
 
-def test_own_name_is_known_without_a_name_server(bwrap: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_own_name_is_known_without_a_name_server(
+    bwrap: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     system, _, *rest = os.uname()
     monkeypatch.setattr(os, "uname", lambda: os.uname_result((system, "only-in-dns", *rest)))
     code = "import socket; print(*map(socket.gethostbyname, ['only-in-dns', 'localhost']))"
@@ -231,10 +275,20 @@ os.execv(sys.executable, [sys.executable, "-S", "-c", f"import os; os.write({opt
 def test_nothing_is_left_of_a_sandbox_that_was_starting(bwrap: str, killed: str) -> None:
     read, write = os.pipe()  # holds bubblewrap between making its child and letting that go on
     held = [bwrap, "--unshare-user", "--unshare-pid", "--userns-block-fd", str(read), "true"]
-    with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as peer, open(read, "rb"), open(write, "wb"):
+    with (
+        subprocess.Popen(["cat"], stdin=subprocess.PIPE) as peer,
+        open(read, "rb"),
+        open(write, "wb"),
+    ):
         argv = [PYTHON, "-IS", str(LAUNCHER), str(peer.pid), "0", "--", *held]
         with subprocess.Popen(argv, pass_fds=[read], start_new_session=True) as process:
-            until(lambda: os.path.samefile(f"/proc/{process.pid}/exe", bwrap) and len(tree(process.pid)) > 1, "it has a child")
+            until(
+                lambda: (
+                    os.path.samefile(f"/proc/{process.pid}/exe", bwrap)
+                    and len(tree(process.pid)) > 1
+                ),
+                "it has a child",
+            )
             started = tree(process.pid)
             try:
                 assert len(started) == 2, "the helper would be killed with the tree"

@@ -1,7 +1,8 @@
 """`python victim.py USER_ID [--services] COMMAND...`: runs a command as that user.
 
-With --services it gets a network of its own, in which something listens on loopback, on a LAN, at the
-cloud's metadata address and on an abstract socket. So no escape that succeeds reaches a real one.
+With --services it gets a network of its own, in which something listens on loopback, on a LAN, at
+the cloud's metadata address and on an abstract socket. So no escape that succeeds reaches a real
+one.
 """
 
 import ctypes
@@ -23,12 +24,20 @@ def serve() -> None:
     if ctypes.CDLL(None).unshare(CLONE_NEWNET | (CLONE_NEWUSER if user else 0)):
         sys.exit("no network namespace can be made")
     if user:
-        for name, text in (("setgroups", "deny"), ("uid_map", f"{user} {user} 1"), ("gid_map", f"{group} {group} 1")):
+        for name, text in (
+            ("setgroups", "deny"),
+            ("uid_map", f"{user} {user} 1"),
+            ("gid_map", f"{group} {group} 1"),
+        ):
             Path("/proc/self", name).write_text(text)
     tcp, abstract = socket.socket(), socket.socket(socket.AF_UNIX)
     fcntl.ioctl(tcp, SIOCSIFFLAGS, struct.pack("16sH22x", b"lo", 1))
     for alias, host in ((b"lo:1", "192.168.7.1"), (b"lo:2", "169.254.169.254")):
-        fcntl.ioctl(tcp, SIOCSIFADDR, struct.pack("16sH2x4s16x", alias, socket.AF_INET, socket.inet_aton(host)))
+        fcntl.ioctl(
+            tcp,
+            SIOCSIFADDR,
+            struct.pack("16sH2x4s16x", alias, socket.AF_INET, socket.inet_aton(host)),
+        )
     tcp.bind(("", 8080))
     abstract.bind("\0decoy")
     for listener in (tcp, abstract):
@@ -37,7 +46,9 @@ def serve() -> None:
 
 
 def uncover(paths: list[Path]) -> None:
-    """Python and this project may lie in root's home. Show them, and nothing else of it, to this process alone."""
+    """Python and this project may lie in root's home. Show them, and nothing else of it, to this
+    process alone.
+    """
     libc = ctypes.CDLL(None)
 
     def mount(source: str, target: Path, flags: int) -> None:
@@ -48,7 +59,9 @@ def uncover(paths: list[Path]) -> None:
         sys.exit("no mount namespace can be made")
     mount("none", Path("/"), MS_RECURSIVE_PRIVATE)
     handles = {path: os.open(path, os.O_PATH) for path in paths}
-    for closed in sorted({folder for path in paths for folder in path.parents if not folder.stat().st_mode & 1}):
+    for closed in sorted(
+        {folder for path in paths for folder in path.parents if not folder.stat().st_mode & 1}
+    ):
         closed.mkdir(parents=True, exist_ok=True)
         mount("none", closed, 0)
     for path, handle in handles.items():

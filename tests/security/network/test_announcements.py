@@ -1,4 +1,6 @@
-"""What a stranger in the local network can do by multicast DNS. Nothing is sent: zeroconf gets no interface."""
+"""What a stranger in the local network can do by multicast DNS. Nothing is sent: zeroconf gets no
+interface.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +24,11 @@ def announcement(label: str, hosts: Iterable[str] = ()) -> bytes:
 
     name, server, message = f"{label}.{SERVICE}", f"{label}.local.", DNSOutgoing(0x8400)
     records: list[Any] = [DNSAddress(server, 1, 1, 120, socket.inet_aton(host)) for host in hosts]
-    records += [DNSService(name, 33, 1, 120, 0, 0, 4743, server), DNSText(name, 16, 1, 120, b"\0")] if records else []
+    records += (
+        [DNSService(name, 33, 1, 120, 0, 0, 4743, server), DNSText(name, 16, 1, 120, b"\0")]
+        if records
+        else []
+    )
     for record in (DNSPointer(SERVICE, 12, 1, 4500, name), *records):
         message.add_answer_at_time(record, 0)
     return message.packets()[0]
@@ -33,9 +39,16 @@ def hostile(tag: str) -> Iterator[bytes]:
     yield announcement(f"{tag}-\x1b[2J", ["10.0.0.66"])
     for number in range(2 * FOUND_MAX):
         yield announcement(f"{tag}-silent{number}")
-        yield (whole := announcement(f"{tag}-{number}", (f"10.0.1.{last}" for last in range(1, 2 * ADDRESSES_MAX))))
+        yield (
+            whole := announcement(
+                f"{tag}-{number}", (f"10.0.1.{last}" for last in range(1, 2 * ADDRESSES_MAX))
+            )
+        )
         yield from (mutated(rng, whole) for _ in range(8))
-    yield announcement(f"{tag}-victims", ["8.8.4.4", "127.0.0.1", "224.0.0.1", "255.255.255.255", "0.0.0.0", "169.254.169.254"])
+    yield announcement(
+        f"{tag}-victims",
+        ["8.8.4.4", "127.0.0.1", "224.0.0.1", "255.255.255.255", "0.0.0.0", "169.254.169.254"],
+    )
 
 
 @pytest.mark.long
@@ -46,8 +59,13 @@ async def test_member_is_found_after_a_strangers_announcements() -> None:
     if zeroconf is None:
         pytest.skip("the port of multicast DNS can't be opened")
     try:
-        for data in (*hostile(discovery._tag), announcement(f"{discovery._tag}-member", ["130.1.2.4"])):
-            zeroconf.loop.call_soon_threadsafe(zeroconf.engine.protocols[0].datagram_received, data, ("127.0.0.1", 5353))
+        for data in (
+            *hostile(discovery._tag),
+            announcement(f"{discovery._tag}-member", ["130.1.2.4"]),
+        ):
+            zeroconf.loop.call_soon_threadsafe(
+                zeroconf.engine.protocols[0].datagram_received, data, ("127.0.0.1", 5353)
+            )
         with trio.fail_after(PATIENCE_S):
             await poll(lambda: [("130.1.2.4", 4743)] in discovery._found.values())
     finally:

@@ -1,4 +1,6 @@
-"""A fifth of the members are hostile, work together, and are the nearest to a key. Real nodes in virtual time."""
+"""A fifth of the members are hostile, work together, and are the nearest to a key. Real nodes in
+virtual time.
+"""
 
 from __future__ import annotations
 
@@ -36,23 +38,39 @@ def forgeries(node: Node, old: Record) -> tuple[Record, ...]:
 
 
 def corrupt(node: Node, attack: str, named: list[Contact], old: Record, rng: random.Random) -> None:
-    """It acknowledges records and drops them, and names only its allies, or peers that don't exist."""
+    """It acknowledges records and drops them, and names only its allies, or peers that don't
+    exist.
+    """
     protocol: Any = node._protocol
     records = {"forge": forgeries(node, old), "replay": (old,)}.get(attack, ())
 
     def infos(target: bytes, asker: Contact, count: int) -> Any:
-        return tuple((contact.key, *contact.address) for contact in rng.sample(named, min(count, len(named))))
+        return tuple(
+            (contact.key, *contact.address) for contact in rng.sample(named, min(count, len(named)))
+        )
 
     def find_value(sender: Contact, value: Any) -> Values:
         some = tuple(rng.sample(records, min(3, len(records))))
-        return Values(infos(value.key, sender, 8 if some else 20), some, value.page + 1 if attack == "stall" else 0)
+        return Values(
+            infos(value.key, sender, 8 if some else 20),
+            some,
+            value.page + 1 if attack == "stall" else 0,
+        )
 
-    protocol._infos, protocol.rpc_find_value, protocol.rpc_store = infos, find_value, lambda *_: Stored(STORED)
+    protocol._infos, protocol.rpc_find_value, protocol.rpc_store = (
+        infos,
+        find_value,
+        lambda *_: Stored(STORED),
+    )
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("peers", "lookups"), [(45, 8), pytest.param(60, 100, marks=pytest.mark.full)])
-async def test_lookups_are_right_although_the_nearest_fifth_is_hostile(autojump_clock: object, peers: int, lookups: int) -> None:
+@pytest.mark.parametrize(
+    ("peers", "lookups"), [(45, 8), pytest.param(60, 100, marks=pytest.mark.full)]
+)
+async def test_lookups_are_right_although_the_nearest_fifth_is_hostile(
+    autojump_clock: object, peers: int, lookups: int
+) -> None:
     rng = random.Random(peers)
     invented = [Contact(rng.randbytes(32), ("nowhere", 1)) for _ in range(200 * peers)]
     right = dict.fromkeys(ATTACKS, 0)
@@ -69,7 +87,9 @@ async def test_lookups_are_right_although_the_nearest_fifth_is_hostile(autojump_
 
         for attack in ATTACKS:
             key = Target(rng.randbytes(20))
-            nodes = sorted(grid.nodes.values(), key=lambda node: key.distance_to(node._protocol.source_node))
+            nodes = sorted(
+                grid.nodes.values(), key=lambda node: key.distance_to(node._protocol.source_node)
+            )
             hostile, honest = nodes[: peers // 5], nodes[peers // 5 :]
             allies, issuer = [node._protocol.source_node for node in hostile], rng.choice(honest)
             old = issuer._sign(key.id, "test", 1, b"old", wall_clock() + 600)
@@ -83,9 +103,17 @@ async def test_lookups_are_right_although_the_nearest_fifth_is_hostile(autojump_
                     readers.start_soon(look_up, node, key.id, attack)
             for node in hostile:
                 del node._protocol._infos, node._protocol.rpc_find_value, node._protocol.rpc_store
-        hidden, *others = sorted(nodes, key=lambda node: allies[0].distance_to(node._protocol.source_node))
+        hidden, *others = sorted(
+            nodes, key=lambda node: allies[0].distance_to(node._protocol.source_node)
+        )
         for node in others[: peers // 5]:
-            corrupt(node, "withhold", [each._protocol.source_node for each in others[: peers // 5]], old, rng)
+            corrupt(
+                node,
+                "withhold",
+                [each._protocol.source_node for each in others[: peers // 5]],
+                old,
+                rng,
+            )
         right["hide a peer"] = 0
         for node in rng.choices(others[peers // 5 :], k=lookups):
             node._protocol.router.remove_contact(allies[0])

@@ -40,10 +40,15 @@ async def test_a_flood_of_datagrams_is_dropped_unchecked_and_members_at_its_addr
         grid = memory_grid(nursery)
         await grid.start_all(2)
         await grid.complete()
-        node, probe = grid.nodes[0], seal(ROOT.public, identity(key), Packet(Kind.PROBE, bytes(8), ANYBODY, NO_TOKEN, b""))
+        node, probe = (
+            grid.nodes[0],
+            seal(ROOT.public, identity(key), Packet(Kind.PROBE, bytes(8), ANYBODY, NO_TOKEN, b"")),
+        )
         for host in (1, 2):
             for port in range(1, 201):
-                await (await grid.network(host).open_datagram((f"h{host}", port))).send_to(probe, node.address)
+                await (await grid.network(host).open_datagram((f"h{host}", port))).send_to(
+                    probe, node.address
+                )
             await trio.sleep(0.01)
         assert node.counters["throttled"] >= 400 - 2 * 30 - throttle.NEWCOMER[1] - 1
         assert await grid.nodes[1].ask_info(grid.nodes[1].contacts()[0]) == b"node 0"
@@ -83,7 +88,9 @@ async def test_forged_replayed_and_far_future_records_are_not_stored(autojump_cl
         nursery.cancel_scope.cancel()
 
 
-async def test_callers_in_loops_are_slowed_down_and_others_get_their_turn(autojump_clock: Any) -> None:
+async def test_callers_in_loops_are_slowed_down_and_others_get_their_turn(
+    autojump_clock: Any,
+) -> None:
     pacing, turns = Pacing({"handshakes_delayed": 0}), []
     per_s, burst = limits.HANDSHAKES_OF_SOURCE
 
@@ -104,7 +111,9 @@ async def test_callers_in_loops_are_slowed_down_and_others_get_their_turn(autoju
         nursery.cancel_scope.cancel()
 
 
-async def test_a_caller_gets_no_more_than_it_sent_and_without_the_grids_id_nothing(autojump_clock: Any) -> None:
+async def test_a_caller_gets_no_more_than_it_sent_and_without_the_grids_id_nothing(
+    autojump_clock: Any,
+) -> None:
     world, grid = World(memory=True), Grid()
     async with peers(world, grid, 1, describe=lambda: HelloInfo(info=bytes(20_000))) as (one,):
         stream = Counted(await world.network("caller").open_stream(one.address))
@@ -116,7 +125,9 @@ async def test_a_caller_gets_no_more_than_it_sent_and_without_the_grids_id_nothi
         assert stream.sent > stream.received > 20_000
 
 
-async def test_a_members_requests_and_connections_are_bounded(autojump_clock: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_members_requests_and_connections_are_bounded(
+    autojump_clock: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("grid.transport.link.REQUESTS_BYTES_MAX", 1_000)
     async with peers(World(memory=True), Grid(), 2) as (one, two):
         two.handler.answer = hang
@@ -131,12 +142,16 @@ async def test_a_members_requests_and_connections_are_bounded(autojump_clock: An
         assert len(two.mesh._links) == limits.BLOB_LINKS_MAX < len(held)
 
 
-async def test_a_member_can_not_stop_a_peer_by_saying_that_it_is_a_copy(autojump_clock: Any) -> None:
+async def test_a_member_can_not_stop_a_peer_by_saying_that_it_is_a_copy(
+    autojump_clock: Any,
+) -> None:
     async with peers(World(memory=True), Grid(), 2) as (liar, victim):
         link = await liar.mesh._reach(victim.id, b"")
         for displaced in (True, False):
             for signature in (link.channel.hello.signature, bytes(64)):
-                victim.mesh.twins.turned_away(await link.request(codec.encode((displaced, "", signature)), TWIN))
+                victim.mesh.twins.turned_away(
+                    await link.request(codec.encode((displaced, "", signature)), TWIN)
+                )
         assert not victim.mesh.twins.displaced.is_set()
 
 
@@ -157,7 +172,9 @@ def test_bombs_unpack_no_further_than_their_bounds() -> None:
 
 
 async def test_a_request_with_garbage_behind_it_is_no_fault_of_the_peer() -> None:
-    """The answer to the one and the complaint about the other are sent at the same moment, in either order."""
+    """The answer to the one and the complaint about the other are sent at the same moment, in
+    either order.
+    """
     for _ in range(30):
         ours, theirs = trio.socket.socketpair()
         with ours:

@@ -1,4 +1,6 @@
-"""A stranger who knows the grid's id calls with made-up invites in loops, from the joiner's own address."""
+"""A stranger who knows the grid's id calls with made-up invites in loops, from the joiner's own
+address.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +29,12 @@ async def test_joiners_get_in_beside_a_strangers_loops(lab: Lab) -> None:
     node._storage.remove(record)
 
     async def call(invite: Invite) -> None:
-        await join(network, replace(invite, addresses=own.addresses[:1]), Identity(rng.randbytes(32)), time.time())
+        await join(
+            network,
+            replace(invite, addresses=own.addresses[:1]),
+            Identity(rng.randbytes(32)),
+            time.time(),
+        )
 
     async def loop() -> None:
         for _ in range(100):

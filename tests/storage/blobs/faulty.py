@@ -1,4 +1,6 @@
-"""A disk that fills up, fails and loses power, on real files; everything runs inline, so that virtual time works."""
+"""A disk that fills up, fails and loses power, on real files; everything runs inline, so that
+virtual time works.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +17,9 @@ from grid.storage.blobs.disk import FILE_MODE, RealDisk
 
 
 class FaultyDisk(RealDisk):
-    """free_bytes: how much may yet be written. broken: operations that fail with EIO. write_bytes_max: longest write."""
+    """free_bytes: how much may yet be written. broken: operations that fail with EIO.
+    write_bytes_max: longest write.
+    """
 
     def __init__(self) -> None:
         super().__init__()

@@ -19,7 +19,11 @@ def bytes_of(size: int, seed: int = 0) -> bytes:
 
 
 def leftovers(store: BlobStore) -> list[str]:
-    return [str(p.relative_to(store.root)) for name in ("tmp", "partial") for p in (store.root / name).iterdir()]
+    return [
+        str(p.relative_to(store.root))
+        for name in ("tmp", "partial")
+        for p in (store.root / name).iterdir()
+    ]
 
 
 async def content(store: BlobStore, blob: BlobId) -> bytes:

@@ -66,7 +66,9 @@ async def test_callers_share_one_transfer(store: BlobStore, autojump_clock: Mock
     assert fetcher._shared == {}
 
 
-async def test_cancelled_caller_does_not_cancel_the_other(store: BlobStore, autojump_clock: MockClock) -> None:
+async def test_cancelled_caller_does_not_cancel_the_other(
+    store: BlobStore, autojump_clock: MockClock
+) -> None:
     world = World(a=honest)
     world.latency_s = 1.0
     fetcher = Fetcher(store, world.read)
@@ -86,7 +88,9 @@ async def test_cancelled_caller_does_not_cancel_the_other(store: BlobStore, auto
     assert sum(offsets.values()) == CHUNKS + 2, "only what was under way is asked for again"
 
 
-async def test_waiting_callers_do_not_repeat_a_failure(store: BlobStore, autojump_clock: MockClock) -> None:
+async def test_waiting_callers_do_not_repeat_a_failure(
+    store: BlobStore, autojump_clock: MockClock
+) -> None:
     world = World(a=stalled)
     fetcher = Fetcher(store, world.read)
     failures = []
@@ -103,7 +107,9 @@ async def test_waiting_callers_do_not_repeat_a_failure(store: BlobStore, autojum
     assert world.asked_of(A) == swarm.FAILURES_MAX
 
 
-async def test_waiting_caller_with_other_holders_tries_them(store: BlobStore, autojump_clock: MockClock) -> None:
+async def test_waiting_caller_with_other_holders_tries_them(
+    store: BlobStore, autojump_clock: MockClock
+) -> None:
     world = World(b"x", a=gone, b=honest)
     fetcher = Fetcher(store, world.read)
 
@@ -120,7 +126,9 @@ async def test_waiting_caller_with_other_holders_tries_them(store: BlobStore, au
 # ---- batches and full disks ----
 
 
-async def test_full_store_is_told_before_anything_is_sent(make: MakeStore, autojump_clock: MockClock) -> None:
+async def test_full_store_is_told_before_anything_is_sent(
+    make: MakeStore, autojump_clock: MockClock
+) -> None:
     store = make(quota_bytes=CHUNK_BYTES)
     world = World(a=honest)
     with pytest.raises(StoreFull):
@@ -128,7 +136,9 @@ async def test_full_store_is_told_before_anything_is_sent(make: MakeStore, autoj
     assert world.asked == []
 
 
-async def test_full_disk_in_the_middle_leaves_nothing(store: BlobStore, disk: FaultyDisk, autojump_clock: MockClock) -> None:
+async def test_full_disk_in_the_middle_leaves_nothing(
+    store: BlobStore, disk: FaultyDisk, autojump_clock: MockClock
+) -> None:
     disk.free_bytes = 3 * CHUNK_BYTES
     world = World(a=honest, b=honest)
     with pytest.raises(StoreFull, match="the disk is full"):
@@ -146,7 +156,10 @@ async def test_absurd_size_is_refused(store: BlobStore, autojump_clock: MockCloc
 
 
 async def test_two_stores_serve_each_other(
-    tmp_path_factory: pytest.TempPathFactory, store: BlobStore, disk: FaultyDisk, autojump_clock: MockClock
+    tmp_path_factory: pytest.TempPathFactory,
+    store: BlobStore,
+    disk: FaultyDisk,
+    autojump_clock: MockClock,
 ) -> None:
     others = {peer: BlobStore(tmp_path_factory.mktemp("other"), GIB, disk=disk) for peer in (A, B)}
     for other in others.values():

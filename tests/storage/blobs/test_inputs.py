@@ -67,7 +67,11 @@ class Job:
         return await InputTree.open(self.store, self.packs, self.path, self.folder)
 
     def extracted(self) -> dict[str, bytes]:
-        return {str(path.relative_to(self.folder)): path.read_bytes() for path in self.folder.rglob("*") if path.is_file()}
+        return {
+            str(path.relative_to(self.folder)): path.read_bytes()
+            for path in self.folder.rglob("*")
+            if path.is_file()
+        }
 
 
 @pytest.fixture
@@ -76,7 +80,9 @@ def job(tmp_path: Path, make: MakeStore) -> Job:
 
 
 async def test_files_are_extracted_whole_and_read_only(job: Job) -> None:
-    await job.pack(**{"a.txt": b"alpha", "deep/er/b.txt": bytes_of(BIG), "deep/empty": b"", "@up1/c": b"c"})
+    await job.pack(
+        **{"a.txt": b"alpha", "deep/er/b.txt": bytes_of(BIG), "deep/empty": b"", "@up1/c": b"c"}
+    )
     tree = await job.open()
     for name, data in job.files.items():
         path = await tree.materialize(name)
@@ -109,7 +115,9 @@ async def test_writing_to_an_input_leaves_the_store_alone(job: Job) -> None:
 
 
 @pytest.mark.parametrize("in_kernel", [True, False])
-async def test_with_and_without_kernel_copies(job: Job, monkeypatch: pytest.MonkeyPatch, in_kernel: bool) -> None:
+async def test_with_and_without_kernel_copies(
+    job: Job, monkeypatch: pytest.MonkeyPatch, in_kernel: bool
+) -> None:
     def refuse(*args: object, **options: object) -> None:
         raise OSError(18, "Invalid cross-device link")
 
@@ -237,7 +245,9 @@ async def test_pack_shorter_than_its_files(job: Job) -> None:
     assert job.extracted().keys() <= {"a"}
 
 
-async def test_full_disk_is_told(job: Job, monkeypatch: pytest.MonkeyPatch, disk: FaultyDisk) -> None:
+async def test_full_disk_is_told(
+    job: Job, monkeypatch: pytest.MonkeyPatch, disk: FaultyDisk
+) -> None:
     await job.pack(a=b"alpha", b=b"beta")
     tree = await job.open()
 
@@ -266,7 +276,10 @@ BAD_ROWS: list[Any] = [
     [["a", 1, HEX, 0], ["a", 1, HEX, 0]],
     [["a", 1, HEX, 0], ["a/b", 1, HEX, 0]],
     [["a/b/c", 1, HEX, 0], ["a", 1, HEX, 0]],
-    *([[name, 1, HEX, 0]] for name in ("", "/", "/a", "a/", "a//b", ".", "..", "a/../b", "../a", "a/.", "a\0b")),
+    *(
+        [[name, 1, HEX, 0]]
+        for name in ("", "/", "/a", "a/", "a//b", ".", "..", "a/../b", "../a", "a/.", "a\0b")
+    ),
     [["x" * 256, 1, HEX, 0]],
     [["x/" * 2000 + "x", 1, HEX, 0]],
     [["\ud800", 1, HEX, 0]],
@@ -294,7 +307,10 @@ def test_manifest_tells_modes_and_times(tmp_path: Path) -> None:
     path = tmp_path / "manifest"
     path.write_text(json.dumps([["a", 1, HEX, 0, [0o755, 1.5]], ["b", 1, HEX, 1]]))
     manifest = Manifest.read(path)
-    assert [(file.mode, file.changed_s) for file in manifest.files.values()] == [(0o755, 1.5), (0o444, 0.0)]
+    assert [(file.mode, file.changed_s) for file in manifest.files.values()] == [
+        (0o755, 1.5),
+        (0o444, 0.0),
+    ]
     path.write_text(json.dumps([["a", 1, HEX, 0, [0o755, float("nan")]]]))
     with pytest.raises(ValueError, match="absurd time"):
         Manifest.read(path)
@@ -303,13 +319,19 @@ def test_manifest_tells_modes_and_times(tmp_path: Path) -> None:
 def test_manifest_may_grow_columns_and_odd_names(tmp_path: Path) -> None:
     path = tmp_path / "manifest"
     odd = os.fsdecode(b"caf\xe9 \n\xc3\xa9")
-    path.write_text(json.dumps([[odd, 1, HEX, 0, "new"], ["@/etc/x", 2, HEX, 1], ["...", 0, HEX, 3]]))
+    path.write_text(
+        json.dumps([[odd, 1, HEX, 0, "new"], ["@/etc/x", 2, HEX, 1], ["...", 0, HEX, 3]])
+    )
     manifest = Manifest.read(path)
     assert set(manifest.files) == {odd, "@/etc/x", "..."}
     assert manifest.packs[blob_id(b"")].size == 3
 
 
-@given(st.lists(st.sampled_from(["a", "b", "..", ".", "", "c d", "\0", "~", "é"]), min_size=1, max_size=5))
+@given(
+    st.lists(
+        st.sampled_from(["a", "b", "..", ".", "", "c d", "\0", "~", "é"]), min_size=1, max_size=5
+    )
+)
 def test_no_accepted_name_leaves_the_folder(parts: list[str]) -> None:
     name = "/".join(parts)
     rows = json.dumps([[name, 1, HEX, 0]])

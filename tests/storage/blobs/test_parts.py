@@ -60,7 +60,13 @@ async def world(tmp_path: Path) -> World:
 
 
 async def test_only_the_part_travels(world: World) -> None:
-    for offset, length in (0, 1), (7, 0), (CHUNK_BYTES - 1, 2), (5, 5 * CHUNK_BYTES + 1), (len(DATA) - 8, 8):
+    for offset, length in (
+        (0, 1),
+        (7, 0),
+        (CHUNK_BYTES - 1, 2),
+        (5, 5 * CHUNK_BYTES + 1),
+        (len(DATA) - 8, 8),
+    ):
         world.sent = 0
         assert await world.part(offset, length) == DATA[offset : offset + length]
         assert world.sent == length

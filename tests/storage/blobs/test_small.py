@@ -22,7 +22,9 @@ def spilling(make: Callable[..., BlobStore], blobs: int, **options: int) -> Blob
     return make(memory_bytes_max=blobs * (1000 + OVERHEAD_BYTES), **options)
 
 
-async def test_small_blobs_are_bounded_in_memory_and_spill_into_few_files(make: Callable[..., BlobStore]) -> None:
+async def test_small_blobs_are_bounded_in_memory_and_spill_into_few_files(
+    make: Callable[..., BlobStore],
+) -> None:
     store = spilling(make, 100)
     blobs = [store.put_now([bytes_of(1000, seed)]) for seed in range(1000)]
     assert store.memory_bytes <= 102 * (1000 + OVERHEAD_BYTES)
@@ -50,7 +52,9 @@ async def test_packs_go_with_their_last_blob(make: Callable[..., BlobStore]) -> 
     assert store.memory_bytes == 0
 
 
-async def test_sparse_packs_are_compacted_when_room_is_short(make: Callable[..., BlobStore]) -> None:
+async def test_sparse_packs_are_compacted_when_room_is_short(
+    make: Callable[..., BlobStore],
+) -> None:
     store = spilling(make, 20, quota_bytes=200_000)
     kept = {}
     for seed in range(2000):  # 2 MB through a store of 200 kB; every 40th is needed for ever
@@ -76,7 +80,9 @@ async def test_small_blobs_all_pinned_are_store_full(make: Callable[..., BlobSto
     store.put_now([b"goes on"], owner="job")
 
 
-async def test_full_disk_drops_small_blobs_nobody_needs(make: Callable[..., BlobStore], disk: FaultyDisk) -> None:
+async def test_full_disk_drops_small_blobs_nobody_needs(
+    make: Callable[..., BlobStore], disk: FaultyDisk
+) -> None:
     store = spilling(make, 10)
     needed = store.put_now([b"needed"], owner="job")
     disk.free_bytes = 0

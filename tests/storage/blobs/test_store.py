@@ -26,7 +26,9 @@ from tests.storage.blobs.faulty import FaultyDisk
 from tests.storage.blobs.helpers import BIG, GIB, bytes_of, content, leftovers
 
 
-@pytest.mark.parametrize("size", [0, 1, SMALL_BYTES_MAX, BIG, CHUNK_BYTES, CHUNK_BYTES + 1, 3 * CHUNK_BYTES])
+@pytest.mark.parametrize(
+    "size", [0, 1, SMALL_BYTES_MAX, BIG, CHUNK_BYTES, CHUNK_BYTES + 1, 3 * CHUNK_BYTES]
+)
 @pytest.mark.parametrize("durable", [False, True])
 async def test_put_is_read_back(tmp_path: Path, size: int, durable: bool) -> None:
     store = BlobStore(tmp_path, GIB)
@@ -43,7 +45,11 @@ async def test_put_is_read_back(tmp_path: Path, size: int, durable: bool) -> Non
 
 async def test_published_files_are_read_only(make: Callable[..., BlobStore]) -> None:
     store = make()
-    for blob in [await store.put(bytes_of(BIG)), await store.put(b"x", durable=True), await store.put(b"small")]:
+    for blob in [
+        await store.put(bytes_of(BIG)),
+        await store.put(b"x", durable=True),
+        await store.put(b"small"),
+    ]:
         path = await store.path(blob)
         assert path is not None
         assert path.stat().st_mode & 0o777 == 0o444
@@ -52,11 +58,20 @@ async def test_published_files_are_read_only(make: Callable[..., BlobStore]) -> 
 async def test_what_nobody_pins_goes_while_others_fill_the_disk(tmp_path: Path) -> None:
     class Crowded(FaultyDisk):
         def available_bytes(self, folder: Path) -> int:
-            return 100 * BIG - sum(allocated(file.stat().st_size) for file in folder.rglob("*") if file.is_file()) - others
+            return (
+                100 * BIG
+                - sum(
+                    allocated(file.stat().st_size) for file in folder.rglob("*") if file.is_file()
+                )
+                - others
+            )
 
     others = 0
     store = BlobStore(tmp_path, GIB, disk=Crowded())
-    blobs = [await store.put(bytes([number]) * BIG, owner="job" if number == 3 else "") for number in range(5)]
+    blobs = [
+        await store.put(bytes([number]) * BIG, owner="job" if number == 3 else "")
+        for number in range(5)
+    ]
     begun = store.leave_free(90 * BIG)
     assert begun >= 90 * BIG
     assert all(store.has(blob) for blob in blobs)
@@ -64,14 +79,17 @@ async def test_what_nobody_pins_goes_while_others_fill_the_disk(tmp_path: Path) 
     assert store.leave_free(2 * BIG) == 2 * BIG
     assert all(store.has(blob) for blob in blobs)
     assert store.leave_free(2 * BIG + 1) >= 2 * BIG + 1
-    assert [store.has(blob) for blob in blobs] == [False, True, True, True, True]  # the one unused for longest went
+    # the one unused for longest went
+    assert [store.has(blob) for blob in blobs] == [False, True, True, True, True]
     assert store.leave_free(100 * BIG) < 100 * BIG
     assert [store.has(blob) for blob in blobs] == [False, False, False, True, False]
     assert store.used_bytes == allocated(BIG)
 
 
 @pytest.mark.parametrize("shared", [False, True])
-async def test_a_file_with_other_names_is_copied_unless_they_are_only_read(tmp_path: Path, shared: bool) -> None:
+async def test_a_file_with_other_names_is_copied_unless_they_are_only_read(
+    tmp_path: Path, shared: bool
+) -> None:
     store = BlobStore(tmp_path / "store", GIB)
     ours, theirs = tmp_path / "ours", tmp_path / "theirs"
     theirs.write_bytes(bytes_of(BIG))
@@ -120,11 +138,17 @@ async def test_serve_answers_peers_and_never_raises(make: Callable[..., BlobStor
     store = make()
     data = bytes_of(2 * CHUNK_BYTES + 5)
     blob = await store.put(data)
-    assert await BlobServer(store).read(blob, CHUNK_BYTES, CHUNK_BYTES) == data[CHUNK_BYTES : 2 * CHUNK_BYTES]
+    assert (
+        await BlobServer(store).read(blob, CHUNK_BYTES, CHUNK_BYTES)
+        == data[CHUNK_BYTES : 2 * CHUNK_BYTES]
+    )
     hashes = b"".join(blob_id(data[i : i + CHUNK_BYTES]) for i in range(0, len(data), CHUNK_BYTES))
     name = hash_list_name(blob)
     assert await BlobServer(store).read(name, 0, 3 * BLOB_ID_BYTES) == hashes
-    assert await BlobServer(store).read(name, BLOB_ID_BYTES, BLOB_ID_BYTES) == hashes[BLOB_ID_BYTES : 2 * BLOB_ID_BYTES]
+    assert (
+        await BlobServer(store).read(name, BLOB_ID_BYTES, BLOB_ID_BYTES)
+        == hashes[BLOB_ID_BYTES : 2 * BLOB_ID_BYTES]
+    )
     small = await store.put(b"abc")
     assert await BlobServer(store).read(hash_list_name(small), 0, BLOB_ID_BYTES) == small
     for bad_name, offset, length in [
@@ -159,7 +183,9 @@ def test_blob_names() -> None:
 @pytest.mark.parametrize("size", [0, 10, BIG, 3 * CHUNK_BYTES + 7])
 @pytest.mark.parametrize("durable", [False, True])
 @pytest.mark.parametrize("guard", [False, True])
-async def test_adopt_takes_the_file_over(tmp_path: Path, size: int, durable: bool, guard: bool) -> None:
+async def test_adopt_takes_the_file_over(
+    tmp_path: Path, size: int, durable: bool, guard: bool
+) -> None:
     store = BlobStore(tmp_path / "blobs", GIB)
     data = bytes_of(size)
     spool = tmp_path / "spool"
@@ -175,7 +201,9 @@ async def test_adopt_takes_the_file_over(tmp_path: Path, size: int, durable: boo
     assert store.used_bytes == allocated(size)
 
 
-async def test_adopt_moves_and_guarded_copies(tmp_path: Path, make: Callable[..., BlobStore]) -> None:
+async def test_adopt_moves_and_guarded_copies(
+    tmp_path: Path, make: Callable[..., BlobStore]
+) -> None:
     store = make()
     for guard in (False, True):
         spool = tmp_path / "spool"
@@ -186,7 +214,9 @@ async def test_adopt_moves_and_guarded_copies(tmp_path: Path, make: Callable[...
             assert (path.stat().st_ino == os.fstat(still_open.fileno()).st_ino) is not guard
 
 
-async def test_adopt_file_with_another_name_copies(tmp_path: Path, make: Callable[..., BlobStore]) -> None:
+async def test_adopt_file_with_another_name_copies(
+    tmp_path: Path, make: Callable[..., BlobStore]
+) -> None:
     store = make()
     spool, twin = tmp_path / "spool", tmp_path / "twin"
     spool.write_bytes(bytes_of(BIG))
@@ -210,7 +240,9 @@ async def test_adopt_from_another_file_system(make: Callable[..., BlobStore]) ->
         spool.unlink(missing_ok=True)
 
 
-async def test_adopt_refuses_what_is_no_file(tmp_path: Path, make: Callable[..., BlobStore]) -> None:
+async def test_adopt_refuses_what_is_no_file(
+    tmp_path: Path, make: Callable[..., BlobStore]
+) -> None:
     store = make()
     secret = tmp_path / "secret"
     secret.write_bytes(bytes_of(BIG))
@@ -225,7 +257,9 @@ async def test_adopt_refuses_what_is_no_file(tmp_path: Path, make: Callable[...,
     assert store.used_bytes == 0
 
 
-async def test_adopt_of_a_known_blob_leaves_one_file(tmp_path: Path, make: Callable[..., BlobStore]) -> None:
+async def test_adopt_of_a_known_blob_leaves_one_file(
+    tmp_path: Path, make: Callable[..., BlobStore]
+) -> None:
     store = make()
     await store.put(bytes_of(BIG))
     spool = tmp_path / "spool"
@@ -236,7 +270,9 @@ async def test_adopt_of_a_known_blob_leaves_one_file(tmp_path: Path, make: Calla
     assert leftovers(store) == []
 
 
-async def test_adopt_into_a_full_store_leaves_the_file(tmp_path: Path, make: Callable[..., BlobStore]) -> None:
+async def test_adopt_into_a_full_store_leaves_the_file(
+    tmp_path: Path, make: Callable[..., BlobStore]
+) -> None:
     store = make(quota_bytes=BIG)
     spool = tmp_path / "spool"
     spool.write_bytes(bytes_of(2 * BIG))
@@ -296,9 +332,13 @@ async def test_too_large_for_the_quota_evicts_nothing(make: Callable[..., BlobSt
     assert store.has(blob)
 
 
-async def test_blob_that_was_busy_at_a_checkpoint_goes_at_the_next(make: Callable[..., BlobStore]) -> None:
+async def test_blob_that_was_busy_at_a_checkpoint_goes_at_the_next(
+    make: Callable[..., BlobStore],
+) -> None:
     store = make()
-    needed, busy, idle = [await store.put(data, owner="job") for data in (b"needed", b"busy", b"idle")]
+    needed, busy, idle = [
+        await store.put(data, owner="job") for data in (b"needed", b"busy", b"idle")
+    ]
     store.pin("sync", busy)
     store.trim("job", [needed])
     assert [store.has(blob) for blob in (needed, busy, idle)] == [True, True, False]

@@ -26,7 +26,9 @@ from tests.storage.blobs.faulty import FaultyDisk
 from tests.storage.blobs.helpers import BIG, bytes_of, bytes_on_disk, content, leftovers
 
 
-async def test_full_disk_leaves_nothing_half_written(make: Callable[..., BlobStore], disk: FaultyDisk) -> None:
+async def test_full_disk_leaves_nothing_half_written(
+    make: Callable[..., BlobStore], disk: FaultyDisk
+) -> None:
     store = make()
     disk.free_bytes = BIG // 2
     for durable in (False, True):
@@ -41,7 +43,9 @@ async def test_full_disk_leaves_nothing_half_written(make: Callable[..., BlobSto
     await store.put(bytes_of(BIG))
 
 
-async def test_full_disk_evicts_and_tries_again(make: Callable[..., BlobStore], disk: FaultyDisk) -> None:
+async def test_full_disk_evicts_and_tries_again(
+    make: Callable[..., BlobStore], disk: FaultyDisk
+) -> None:
     store = make()
     old = await store.put(bytes_of(BIG, 0))
     disk.free_bytes = BIG // 2
@@ -130,7 +134,9 @@ async def test_restart_keeps_all_until_jobs_are_read_again(make: Callable[..., B
     assert [store.has(blob) for blob in blobs] == [True, False]
 
 
-async def test_durable_put_survives_power_loss(make: Callable[..., BlobStore], disk: FaultyDisk) -> None:
+async def test_durable_put_survives_power_loss(
+    make: Callable[..., BlobStore], disk: FaultyDisk
+) -> None:
     store = make()
     blobs = [
         await store.put(bytes_of(BIG, 1), durable=True),
@@ -147,7 +153,9 @@ async def test_durable_put_survives_power_loss(make: Callable[..., BlobStore], d
         assert blob_id(await content(store, blob)) == blob
 
 
-async def test_durable_adopt_survives_power_loss(tmp_path: Path, make: Callable[..., BlobStore], disk: FaultyDisk) -> None:
+async def test_durable_adopt_survives_power_loss(
+    tmp_path: Path, make: Callable[..., BlobStore], disk: FaultyDisk
+) -> None:
     store = make()
     spool = tmp_path / "spool"
     spool.write_bytes(bytes_of(BIG))
@@ -162,7 +170,9 @@ async def test_durable_adopt_survives_power_loss(tmp_path: Path, make: Callable[
     assert await content(make(), blob) == bytes_of(BIG)
 
 
-async def test_torn_blob_is_dropped_at_first_use(make: Callable[..., BlobStore], disk: FaultyDisk) -> None:
+async def test_torn_blob_is_dropped_at_first_use(
+    make: Callable[..., BlobStore], disk: FaultyDisk
+) -> None:
     store = make()
     blob = await store.put(bytes_of(BIG))
     disk._renamed.clear()  # the name made it to the disk, the content didn't
@@ -177,7 +187,9 @@ async def test_torn_blob_is_dropped_at_first_use(make: Callable[..., BlobStore],
 
 @pytest.mark.parametrize("restart", [False, True])
 @pytest.mark.parametrize("use", ["path", "read", "serve", "chunk_hashes", "put", "put_now"])
-async def test_flipped_bit_is_found_by_every_use(make: Callable[..., BlobStore], restart: bool, use: str) -> None:
+async def test_flipped_bit_is_found_by_every_use(
+    make: Callable[..., BlobStore], restart: bool, use: str
+) -> None:
     store = make()
     data = bytes_of(SMALL_BYTES_MAX)
     blob = await store.put(data, durable=True)
@@ -206,7 +218,9 @@ async def test_flipped_bit_is_found_by_every_use(make: Callable[..., BlobStore],
     assert not store.has(blob)
 
 
-async def test_adopted_file_takes_the_place_of_a_damaged_one(make: Callable[..., BlobStore], tmp_path: Path) -> None:
+async def test_adopted_file_takes_the_place_of_a_damaged_one(
+    make: Callable[..., BlobStore], tmp_path: Path
+) -> None:
     store = make()
     blob = await store.put(bytes_of(BIG))
     path = await store.path(blob)
@@ -224,12 +238,17 @@ async def test_adopted_file_takes_the_place_of_a_damaged_one(make: Callable[...,
 
 
 @settings(deadline=None, max_examples=30)
-@given(st.lists(st.tuples(st.integers(0, 6), st.integers(0, 5), st.booleans()), max_size=40), st.integers(0, 400_000))
+@given(
+    st.lists(st.tuples(st.integers(0, 6), st.integers(0, 5), st.booleans()), max_size=40),
+    st.integers(0, 400_000),
+)
 @pytest.mark.long
 def test_any_history_keeps_the_books(
     tmp_path_factory: pytest.TempPathFactory, steps: list[tuple[int, int, bool]], quota: int
 ) -> None:
-    """Whatever is put, pinned, dropped: used_bytes is what is on disk, pinned content is all there, nothing is wrong."""
+    """Whatever is put, pinned, dropped: used_bytes is what is on disk, pinned content is all there,
+    nothing is wrong.
+    """
     root = tmp_path_factory.mktemp("history")
     sizes = [0, 10, 5000, SMALL_BYTES_MAX, BIG, 100_000]
     data = [bytes_of(size, size) for size in sizes]
@@ -263,7 +282,9 @@ def test_any_history_keeps_the_books(
 
 
 async def test_many_tasks_at_once_on_a_real_disk(tmp_path: Path) -> None:
-    """Threads, evictions and doubles together: contents are right, the books too, nothing is left over."""
+    """Threads, evictions and doubles together: contents are right, the books too, nothing is left
+    over.
+    """
     store = BlobStore(tmp_path, 20 * allocated(BIG), memory_bytes_max=20_000)
     data = [bytes_of(size, seed) for seed in range(8) for size in (500, 5000, BIG, 2 * BIG)]
 

@@ -1,4 +1,6 @@
-"""Peers that fetch one blob at the same time exchange what they have, over links that take their time."""
+"""Peers that fetch one blob at the same time exchange what they have, over links that take their
+time.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +32,9 @@ class Office:
 
     def __init__(self, folder: Path, peers: int) -> None:
         self.peers = [PeerId(bytes([255 * n // peers, n]) * 10) for n in range(1, peers + 1)]
-        self.stores = {peer: BlobStore(folder / peer.hex(), GIB, disk=FaultyDisk()) for peer in self.peers}
+        self.stores = {
+            peer: BlobStore(folder / peer.hex(), GIB, disk=FaultyDisk()) for peer in self.peers
+        }
         self.servers = {peer: BlobServer(store) for peer, store in self.stores.items()}
         self.uplinks = {peer: trio.Lock() for peer in self.peers}
         self.sent: Counter[PeerId] = Counter()
@@ -40,10 +44,13 @@ class Office:
     def fetcher(self, me: PeerId) -> Fetcher:
         async def read(peer: PeerId, name: bytes, offset: int, length: int) -> bytes:
             await trio.sleep(0.01)
-            data = None if peer in self.gone else await self.servers[peer].read(name, offset, length)
+            data = (
+                None if peer in self.gone else await self.servers[peer].read(name, offset, length)
+            )
             if data is None:
                 raise BlobMissing
-            for start in range(0, length, PACKET_BYTES):  # all who read get their share of the uplink
+            # all who read get their share of the uplink
+            for start in range(0, length, PACKET_BYTES):
                 async with self.uplinks[peer]:
                     await trio.sleep(min(PACKET_BYTES, length - start) / UP_BYTES_PER_S)
             self.sent[peer] += len(name) == BLOB_ID_BYTES
@@ -60,7 +67,9 @@ class Office:
     def have(self, peer: PeerId) -> RangeSet:
         """The chunks that a peer has."""
         writer = self.stores[peer].writing.get(BLOB)
-        return writer.have if writer is not None else RangeSet([(0, 40 * self.stores[peer].has(BLOB))])
+        return (
+            writer.have if writer is not None else RangeSet([(0, 40 * self.stores[peer].has(BLOB))])
+        )
 
     async def fetch(self, me: PeerId) -> None:
         path = await self.fetcher(me).fetch(BLOB, len(DATA), self.peers[:1])
@@ -68,7 +77,9 @@ class Office:
 
 
 @pytest.mark.parametrize("peers", [3, 8])
-async def test_blob_leaves_its_first_holder_about_once(tmp_path: Path, peers: int, autojump_clock: MockClock) -> None:
+async def test_blob_leaves_its_first_holder_about_once(
+    tmp_path: Path, peers: int, autojump_clock: MockClock
+) -> None:
     office = Office(tmp_path, 1 + peers)
     first, *others = office.peers
     await office.stores[first].put(DATA)
@@ -80,7 +91,9 @@ async def test_blob_leaves_its_first_holder_about_once(tmp_path: Path, peers: in
     assert trio.current_time() < 2 * once_s
 
 
-async def test_others_complete_it_when_its_first_holder_is_gone(tmp_path: Path, autojump_clock: MockClock) -> None:
+async def test_others_complete_it_when_its_first_holder_is_gone(
+    tmp_path: Path, autojump_clock: MockClock
+) -> None:
     office = Office(tmp_path, 4)
     first, *others = office.peers
     await office.stores[first].put(DATA)
@@ -93,7 +106,9 @@ async def test_others_complete_it_when_its_first_holder_is_gone(tmp_path: Path, 
     assert all(office.stores[peer].has(BLOB) for peer in others)
 
 
-async def test_what_nobody_has_is_looked_for_elsewhere(tmp_path: Path, autojump_clock: MockClock) -> None:
+async def test_what_nobody_has_is_looked_for_elsewhere(
+    tmp_path: Path, autojump_clock: MockClock
+) -> None:
     office = Office(tmp_path, 5)
     first, spare, *others = office.peers
     await office.stores[first].put(DATA)

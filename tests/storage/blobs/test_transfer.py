@@ -59,7 +59,9 @@ def store(make: MakeStore) -> BlobStore:
 
 
 @pytest.mark.parametrize("size", [0, 1, SMALL_BYTES_MAX, CHUNK_BYTES])
-async def test_one_chunk_comes_from_the_first_holder(store: BlobStore, size: int, autojump_clock: MockClock) -> None:
+async def test_one_chunk_comes_from_the_first_holder(
+    store: BlobStore, size: int, autojump_clock: MockClock
+) -> None:
     data = bytes_of(size)
     world = World(data, a=honest, b=honest)
     path = await Fetcher(store, world.read).fetch(blob_id(data), size, world.holders)
@@ -67,7 +69,9 @@ async def test_one_chunk_comes_from_the_first_holder(store: BlobStore, size: int
     assert world.asked == ([(A, 0)] if size else [])
 
 
-async def test_ensure_leaves_small_blobs_in_memory(store: BlobStore, autojump_clock: MockClock) -> None:
+async def test_ensure_leaves_small_blobs_in_memory(
+    store: BlobStore, autojump_clock: MockClock
+) -> None:
     world = World(b"small", a=honest)
     await Fetcher(store, world.read).ensure(blob_id(b"small"), 5, world.holders, owner="job")
     assert store.used_bytes == 0
@@ -85,7 +89,9 @@ async def test_what_is_here_is_not_fetched(store: BlobStore, autojump_clock: Moc
 
 
 @pytest.mark.parametrize("bad", [lying_throughout, short, missing, gone, stalled])
-async def test_one_chunk_comes_from_the_next_holder(store: BlobStore, bad: Behaviour, autojump_clock: MockClock) -> None:
+async def test_one_chunk_comes_from_the_next_holder(
+    store: BlobStore, bad: Behaviour, autojump_clock: MockClock
+) -> None:
     data = bytes_of(100)
     world = World(data, a=bad, b=honest)
     with trio.fail_after(6):
@@ -132,7 +138,9 @@ async def test_more_holders_are_looked_for(store: BlobStore, autojump_clock: Moc
     assert lookups == [BLOB, BLOB]
 
 
-async def test_more_holders_are_not_looked_for_without_end(store: BlobStore, autojump_clock: MockClock) -> None:
+async def test_more_holders_are_not_looked_for_without_end(
+    store: BlobStore, autojump_clock: MockClock
+) -> None:
     world = World(a=missing)
     lookups: list[BlobId] = []
 
@@ -148,12 +156,16 @@ async def test_more_holders_are_not_looked_for_without_end(store: BlobStore, aut
 # ---- many chunks ----
 
 
-async def test_chunks_come_from_several_holders_at_once(store: BlobStore, autojump_clock: MockClock) -> None:
+async def test_chunks_come_from_several_holders_at_once(
+    store: BlobStore, autojump_clock: MockClock
+) -> None:
     world = World(a=honest, b=honest, c=honest)
     path = await Fetcher(store, world.read).fetch(BLOB, len(DATA), world.holders, owner="job")
     assert path.read_bytes() == DATA
     assert store.pinned(BLOB)
-    assert sorted(offset for _, offset in world.asked) == [i * CHUNK_BYTES for i in range(CHUNKS)], "each once"
+    assert sorted(offset for _, offset in world.asked) == [
+        i * CHUNK_BYTES for i in range(CHUNKS)
+    ], "each once"
     assert len({peer for peer, _ in world.asked}) > 1
     assert world.peak > 2
     assert leftovers(store) == []
@@ -188,15 +200,21 @@ async def test_one_bad_holder_changes_nothing(
     assert leftovers(store) == []
 
 
-async def test_holder_whose_chunk_lies_is_asked_no_more(store: BlobStore, autojump_clock: MockClock) -> None:
+async def test_holder_whose_chunk_lies_is_asked_no_more(
+    store: BlobStore, autojump_clock: MockClock
+) -> None:
     data = bytes_of(40 * CHUNK_BYTES)
     world = World(data, a=honest, b=lying_throughout)
     await Fetcher(store, world.read).fetch(blob_id(data), len(data), world.holders)
     assert world.asked_of(B) <= swarm.CHUNKS_PER_SOURCE
 
 
-async def test_false_list_voids_what_it_said_of_others(store: BlobStore, autojump_clock: MockClock) -> None:
-    """A gives a list and chunks of other bytes: B looks like the liar, until the whole has the wrong hash."""
+async def test_false_list_voids_what_it_said_of_others(
+    store: BlobStore, autojump_clock: MockClock
+) -> None:
+    """A gives a list and chunks of other bytes: B looks like the liar, until the whole has the
+    wrong hash.
+    """
     world = World(a=lying_throughout, b=honest)
     path = await Fetcher(store, world.read).fetch(BLOB, len(DATA), world.holders)
     assert path.read_bytes() == DATA
@@ -214,7 +232,9 @@ async def test_only_liars(store: BlobStore, autojump_clock: MockClock) -> None:
 
 
 @pytest.mark.parametrize("bad", [stalled, stalled_after_list])
-async def test_stalled_holder_delays_nobody_for_long(store: BlobStore, bad: Behaviour, autojump_clock: MockClock) -> None:
+async def test_stalled_holder_delays_nobody_for_long(
+    store: BlobStore, bad: Behaviour, autojump_clock: MockClock
+) -> None:
     world = World(a=honest, b=bad, c=honest)
     start_s = trio.current_time()
     await Fetcher(store, world.read).fetch(BLOB, len(DATA), world.holders)
@@ -227,7 +247,9 @@ async def test_all_stalled(store: BlobStore, autojump_clock: MockClock) -> None:
         await Fetcher(store, world.read).fetch(BLOB, len(DATA), world.holders)
 
 
-async def test_holder_lost_and_back_within_seconds(store: BlobStore, autojump_clock: MockClock) -> None:
+async def test_holder_lost_and_back_within_seconds(
+    store: BlobStore, autojump_clock: MockClock
+) -> None:
     """A connection that breaks with many chunks under way is one failure, not many."""
     broken = False
 
@@ -245,7 +267,9 @@ async def test_holder_lost_and_back_within_seconds(store: BlobStore, autojump_cl
     assert path.read_bytes() == DATA
 
 
-async def test_transfer_is_taken_up_after_a_restart(make: MakeStore, autojump_clock: MockClock) -> None:
+async def test_transfer_is_taken_up_after_a_restart(
+    make: MakeStore, autojump_clock: MockClock
+) -> None:
     left = 3
 
     async def dying(world: World, name: bytes, offset: int, length: int) -> bytes:
@@ -268,13 +292,25 @@ async def test_transfer_is_taken_up_after_a_restart(make: MakeStore, autojump_cl
 
 # ---- anything goes ----
 
-BEHAVIOURS = [honest, lying_chunks, lying_list, lying_throughout, short, missing, gone, stalled, stalled_after_list]
+BEHAVIOURS = [
+    honest,
+    lying_chunks,
+    lying_list,
+    lying_throughout,
+    short,
+    missing,
+    gone,
+    stalled,
+    stalled_after_list,
+]
 
 
 @settings(deadline=None, max_examples=40)
 @given(st.lists(st.sampled_from(BEHAVIOURS), min_size=1, max_size=4))
 @pytest.mark.long
-def test_any_mix_of_holders(tmp_path_factory: pytest.TempPathFactory, behaviours: list[Behaviour]) -> None:
+def test_any_mix_of_holders(
+    tmp_path_factory: pytest.TempPathFactory, behaviours: list[Behaviour]
+) -> None:
     """One honest holder is enough; without one, the content is right or there is none."""
 
     async def run() -> None:

@@ -20,7 +20,9 @@ from tests.storage.blobs.faulty import FaultyDisk
 from tests.storage.blobs.helpers import bytes_of, content, leftovers
 
 
-async def test_writer_is_taken_up_after_a_crash(make: Callable[..., BlobStore], disk: FaultyDisk) -> None:
+async def test_writer_is_taken_up_after_a_crash(
+    make: Callable[..., BlobStore], disk: FaultyDisk
+) -> None:
     data = bytes_of(3 * CHUNK_BYTES + 100)
     hashes = [blob_id(data[i : i + CHUNK_BYTES]) for i in range(0, len(data), CHUNK_BYTES)]
     blob = blob_id(data)
@@ -39,7 +41,9 @@ async def test_writer_is_taken_up_after_a_crash(make: Callable[..., BlobStore], 
     await writer.recheck(b"".join(hashes))
     assert list(writer.have) == [(0, 1), (3, 4)]
     for index in (1, 2):
-        assert await writer.write(index, data[index * CHUNK_BYTES : (index + 1) * CHUNK_BYTES], hashes[index])
+        assert await writer.write(
+            index, data[index * CHUNK_BYTES : (index + 1) * CHUNK_BYTES], hashes[index]
+        )
     assert writer.complete
     await writer.publish(durable=True)
     assert await content(store, blob) == data

@@ -18,7 +18,16 @@ from cli import main
 Facts = Iterator[tuple[str, Any]]
 PLAIN = (type(None), bool, int, float, str, tuple)
 """Default values of these types are recorded. Others are markers, whose repr is no promise."""
-PROTOCOLS = {"__call__", "__enter__", "__exit__", "__iter__", "__next__", "__len__", "__getitem__", "__fspath__"}
+PROTOCOLS = {
+    "__call__",
+    "__enter__",
+    "__exit__",
+    "__iter__",
+    "__next__",
+    "__len__",
+    "__getitem__",
+    "__fspath__",
+}
 ABSTRACT = {"object", "Generic", "ABC", "PathLike"}
 """Bases that `isinstance` does not need."""
 INTERNAL = {"grid.options().send", "grid.options().start"}
@@ -40,7 +49,8 @@ def signature(name: str, function: Any, *, method: bool = False) -> Facts:
     required = []
     for position, each in enumerate(parameters):
         if each.kind in (each.VAR_POSITIONAL, each.VAR_KEYWORD):
-            if unpacked := re.fullmatch(r"Unpack\[(\w+)\]", str(each.annotation)):  # A TypedDict names the keywords.
+            # A TypedDict names the keywords.
+            if unpacked := re.fullmatch(r"Unpack\[(\w+)\]", str(each.annotation)):
                 for key in function.__globals__[unpacked[1]].__optional_keys__:
                     yield f"{name}({key})", "accepted"
                     yield f"{name}({key}) default", "None"
@@ -60,28 +70,46 @@ def signature(name: str, function: Any, *, method: bool = False) -> Facts:
 
 
 def members(name: str, class_: type, inherited: bool) -> Facts:
-    """Yield a class's bases, attributes and methods. With `inherited`, also the standard library's."""
-    bases = [base.__name__ for base in class_.__mro__[1:] if base.__name__ in grid.__all__ or not is_ours(base)]
-    yield f"{name} includes", sorted(base for base in bases if base[0] != "_" and base not in ABSTRACT)
+    """Yield a class's bases, attributes and methods. With `inherited`, also the standard
+    library's.
+    """
+    bases = [
+        base.__name__
+        for base in class_.__mro__[1:]
+        if base.__name__ in grid.__all__ or not is_ours(base)
+    ]
+    yield (
+        f"{name} includes",
+        sorted(base for base in bases if base[0] != "_" and base not in ABSTRACT),
+    )
     found: dict[str, Any] = {}
     for owner in reversed(class_.__mro__):
         if is_ours(owner) or inherited:
             if inspect.isfunction(constructor := vars(owner).get("__init__")):
-                found |= {step.argval: None for step in dis.get_instructions(constructor) if step.opname == "STORE_ATTR"}
+                found |= {
+                    step.argval: None
+                    for step in dis.get_instructions(constructor)
+                    if step.opname == "STORE_ATTR"
+                }
             found |= dict.fromkeys(inspect.get_annotations(owner)) | dict(vars(owner))
     for member, value in found.items():
         if (member[0] != "_" or member in PROTOCOLS) and f"{name}.{member}" not in INTERNAL:
             is_method = inspect.isroutine(value) and callable(getattr(class_, member))
             yield f"{name}.{member}", "method" if is_method else "attribute"
             if is_method and member[0] != "_":
-                yield from signature(f"{name}.{member}", getattr(class_, member), method=inspect.isfunction(value))
+                yield from signature(
+                    f"{name}.{member}", getattr(class_, member), method=inspect.isfunction(value)
+                )
 
 
 def api(inherited: bool = False) -> Facts:
     """Yield the facts of `grid.__all__`, and of the classes that its functions return."""
     for public in grid.__all__:
         name, value = f"grid.{public}", getattr(grid, public)
-        yield name, "class" if inspect.isclass(value) else "callable" if callable(value) else "value"
+        yield (
+            name,
+            "class" if inspect.isclass(value) else "callable" if callable(value) else "value",
+        )
         if inspect.isclass(value):
             yield from members(name, value, inherited)
             if constructor := next(filter(is_ours, (value.__init__, value.__new__)), None):
@@ -109,12 +137,32 @@ def commands() -> Facts:
         arguments = [each for each in command.params if each.param_type_name == "argument"]
         required = []
         for each in command.params:
-            flags = [f"<{arguments.index(each) + 1}>"] if each in arguments else [*each.opts, *each.secondary_opts]
+            flags = (
+                [f"<{arguments.index(each) + 1}>"]
+                if each in arguments
+                else [*each.opts, *each.secondary_opts]
+            )
             required += flags[:1] if each.required else []
             kind, info = typing.get_args(hints[each.name])
-            choices = [member.value for part in parts(kind) if isinstance(part, enum.EnumMeta) for member in part]
-            choices += [word for part in parts(kind) if typing.get_origin(part) is typing.Literal for word in part.__args__]
-            takes = "flag" if bool in parts(kind) else "number" if {int, float} & set(parts(kind)) else "text"
+            choices = [
+                member.value
+                for part in parts(kind)
+                if isinstance(part, enum.EnumMeta)
+                for member in part
+            ]
+            choices += [
+                word
+                for part in parts(kind)
+                if typing.get_origin(part) is typing.Literal
+                for word in part.__args__
+            ]
+            takes = (
+                "flag"
+                if bool in parts(kind)
+                else "number"
+                if {int, float} & set(parts(kind))
+                else "text"
+            )
             for flag in flags:
                 key = f"grid {name} {flag}"
                 yield key, takes

@@ -26,7 +26,14 @@ from grid.protocol import codec
 from grid.transport import frames
 
 Facts = Iterator[tuple[str, Any]]
-PACKAGES = ("dht.core", "grid.filesystem", "grid.protocol", "grid.replication.raft", "grid.replication.state", "grid.transport")
+PACKAGES = (
+    "dht.core",
+    "grid.filesystem",
+    "grid.protocol",
+    "grid.replication.raft",
+    "grid.replication.state",
+    "grid.transport",
+)
 MODULES = ("grid.scheduler.verify.trust", "grid.storage.blobs.manifest")
 LIMITS = ("ge", "gt", "le", "lt", "min_length", "max_length", "pattern")
 NOW_S = 1_800_000_000
@@ -35,7 +42,12 @@ NOW_S = 1_800_000_000
 def modules() -> list[types.ModuleType]:
     names = list(MODULES)
     for package in PACKAGES:
-        names += [each.name for each in pkgutil.walk_packages(importlib.import_module(package).__path__, f"{package}.")]
+        names += [
+            each.name
+            for each in pkgutil.walk_packages(
+                importlib.import_module(package).__path__, f"{package}."
+            )
+        ]
     return [importlib.import_module(name) for name in names]
 
 
@@ -47,11 +59,18 @@ def is_message(value: Any) -> bool:
     """Everything that travels is encoded as an array. A class without fields or tag is a base."""
     if not (isinstance(value, type) and issubclass(value, msgspec.Struct)):
         return False
-    return value.__struct_config__.array_like and bool(value.__struct_fields__ or value.__struct_config__.tag)
+    return value.__struct_config__.array_like and bool(
+        value.__struct_fields__ or value.__struct_config__.tag
+    )
 
 
 def message_types() -> dict[str, type]:
-    return {name_of(value): value for module in modules() for value in vars(module).values() if is_message(value)}
+    return {
+        name_of(value): value
+        for module in modules()
+        for value in vars(module).values()
+        if is_message(value)
+    }
 
 
 def unions() -> dict[str, Any]:
@@ -61,12 +80,17 @@ def unions() -> dict[str, Any]:
         for module in modules()
         for name, value in vars(module).items()
         if isinstance(value, types.UnionType)
-        and all(is_message(member) and member.__module__ == module.__name__ for member in typing.get_args(value))
+        and all(
+            is_message(member) and member.__module__ == module.__name__
+            for member in typing.get_args(value)
+        )
     }
 
 
 def describe(kind: Any, choices: list[Any]) -> str:
-    """Return a type in short, with its limits. The values that may grow in number go to `choices`."""
+    """Return a type in short, with its limits. The values that may grow in number go to
+    `choices`.
+    """
     match kind:
         case kinds.StructType() | kinds.NamedTupleType() | kinds.DataclassType():
             return kind.cls.__name__
@@ -81,10 +105,18 @@ def describe(kind: Any, choices: list[Any]) -> str:
             return "choice"
         case kinds.UnionType():
             return "|".join(sorted(describe(each, choices) for each in kind.types))
-    inner = [getattr(kind, name) for name in ("key_type", "value_type", "item_type") if hasattr(kind, name)]
+    inner = [
+        getattr(kind, name)
+        for name in ("key_type", "value_type", "item_type")
+        if hasattr(kind, name)
+    ]
     details = [describe(each, choices) for each in (*inner, *getattr(kind, "item_types", ()))]
-    details += [f"{limit}={value}" for limit in LIMITS if (value := getattr(kind, limit, None)) is not None]
-    name = "array" if hasattr(kind, "item_type") else type(kind).__name__.removesuffix("Type").lower()
+    details += [
+        f"{limit}={value}" for limit in LIMITS if (value := getattr(kind, limit, None)) is not None
+    ]
+    name = (
+        "array" if hasattr(kind, "item_type") else type(kind).__name__.removesuffix("Type").lower()
+    )
     return f"{name}[{','.join(details)}]" if details else name
 
 
@@ -144,22 +176,36 @@ def layouts() -> Facts:
             if name.endswith("_DOMAIN"):
                 yield f"signature domain {value!r}", "in use"
     yield "datagram kind includes", sorted(f"{kind.name}={kind.value}" for kind in datagram.Kind)
-    numbers = {name: value for name, value in vars(frames).items() if type(value) is int and "BYTES" not in name}
+    numbers = {
+        name: value
+        for name, value in vars(frames).items()
+        if type(value) is int and "BYTES" not in name
+    }
     yield "frame kind includes", sorted(f"{name}={value}" for name, value in numbers.items())
 
 
 def samples() -> Facts:
     for name, class_ in message_types().items():
-        yield name, msgspec.msgpack.encode(sample(kinds.type_info(class_), itertools.count(1))).hex()
+        yield (
+            name,
+            msgspec.msgpack.encode(sample(kinds.type_info(class_), itertools.count(1))).hex(),
+        )
 
 
 def signed() -> Facts:
-    """Yield really signed values. The keys are fixed and Ed25519 is deterministic, so the bytes are."""
+    """Yield really signed values. The keys are fixed and Ed25519 is deterministic, so the bytes
+    are.
+    """
     root, founder, joiner = (Identity.from_seed(bytes([number]) * 32) for number in (1, 2, 3))
     member = Membership.found(founder, root, NOW_S)
-    word, grant = invite.make_invite(member, ("127.0.0.1:4743",), Role.WORK, b"", 2, NOW_S, 3_600, random.Random(1))
+    word, grant = invite.make_invite(
+        member, ("127.0.0.1:4743",), Role.WORK, b"", 2, NOW_S, 3_600, random.Random(1)
+    )
     chain = member.admit(joiner.public, Role.WORK, joiner.id, NOW_S)
-    claim, bare_grant = statements.make_claim(joiner, "joiner", word), msgspec.structs.replace(grant, chain=())
+    claim, bare_grant = (
+        statements.make_claim(joiner, "joiner", word),
+        msgspec.structs.replace(grant, chain=()),
+    )
     yield "invite", word.encode()
     yield "grant", codec.encode(grant).hex()
     yield "chain", codec.encode(chain).hex()
@@ -175,4 +221,8 @@ def signed() -> Facts:
 
 
 if __name__ == "__main__":
-    print(json.dumps({"layouts": dict(layouts()), "messages": dict(samples()), "signed": dict(signed())}))
+    print(
+        json.dumps(
+            {"layouts": dict(layouts()), "messages": dict(samples()), "signed": dict(signed())}
+        )
+    )

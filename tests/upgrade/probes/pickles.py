@@ -93,7 +93,9 @@ def plain_values():
 
     return {
         "scalars": arguments([1, -2.5, "text", b"bytes", None, True, 1 << 70]),
-        "containers": arguments([[1, (2, 3)], {"a": {4}}, collections.OrderedDict(b=1), decimal.Decimal("1.5")]),
+        "containers": arguments(
+            [[1, (2, 3)], {"a": {4}}, collections.OrderedDict(b=1), decimal.Decimal("1.5")]
+        ),
         "several arguments": arguments([(1, "a"), (2, [3])], serialize.MANY),
         "a call": arguments([((1,), {"key": 2})], serialize.CALL),
         "a reference": arguments([grid.Ref(blob, 7)]),
@@ -102,7 +104,9 @@ def plain_values():
         "results": joined(serialize.dump_results([1, "a", [2], {"b": None}])),
         "an exception": serialize.dump_exception(KeyError("key")).hex(),
         "one of our exceptions": serialize.dump_exception(grid.GridError("lost")).hex(),
-        "a changed file": serialize.dump_exception(None, [changes.Change("a.txt", 1, 0o644, b"text")]).hex(),
+        "a changed file": serialize.dump_exception(
+            None, [changes.Change("a.txt", 1, 0o644, b"text")]
+        ).hex(),
         "the environment": arguments([os.environ]),
         "a built-in function": functions.dump_function(functools.partial(pow, 2)).hex(),
     }
@@ -121,7 +125,9 @@ def write_file(name):
 
 
 def real_calls():
-    """Make calls of each kind. Return the functions that were sent, and the names that came back."""
+    """Make calls of each kind. Return the functions that were sent, and the names that came
+    back.
+    """
     found = {}
 
     def profile(frame, event, returned):
@@ -131,7 +137,9 @@ def real_calls():
     def audit(event, arguments):
         if event == "pickle.find_class":
             module, name = arguments
-            found[f"loaded {module}:{name}"] = (b"\x80\x05" + f"c{module}\n{name}\n.".encode()).hex()
+            found[f"loaded {module}:{name}"] = (
+                b"\x80\x05" + f"c{module}\n{name}\n.".encode()
+            ).hex()
 
     sys.setprofile(profile)
     threading.setprofile(profile)
@@ -153,7 +161,9 @@ def main():
     classes.set_namespace("one job")  # The identities of classes are derived from the job's id.
     plain = plain_values()
     code = {
-        "instances": joined(serialize.dump_segment([Point(1), Colour.RED, pathlib.Path("a"), re.match("a", "a")])[0]),
+        "instances": joined(
+            serialize.dump_segment([Point(1), Colour.RED, pathlib.Path("a"), re.match("a", "a")])[0]
+        ),
         "a raised exception": serialize.dump_exception(raised()).hex(),
         **sent("a function", task),
         **sent("a closure", closure(1)),
@@ -167,9 +177,17 @@ def main():
     # These hold times of files and other things that differ from run to run.
     pathlib.Path("written.txt").write_text("text")
     varying = sent("a function after a file was written", task)
-    code["a function after a file was written: identity"] = varying.pop("a function after a file was written: identity")
-    varying["odd values"] = joined(serialize.dump_results([*os.scandir("."), Refused(threading.Lock())]))
-    public = [value for name in grid.__all__ if isinstance(value := getattr(grid, name), type) and name != "Executor"]
+    code["a function after a file was written: identity"] = varying.pop(
+        "a function after a file was written: identity"
+    )
+    varying["odd values"] = joined(
+        serialize.dump_results([*os.scandir("."), Refused(threading.Lock())])
+    )
+    public = [
+        value
+        for name in grid.__all__
+        if isinstance(value := getattr(grid, name), type) and name != "Executor"
+    ]
     varying["public classes"] = joined(serialize.dump_results(public))
     print(json.dumps({"plain": plain, "code": code, "varying": varying | real_calls()}))
 

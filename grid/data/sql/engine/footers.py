@@ -13,20 +13,29 @@ def memory_bytes(footer: Any) -> int:
 
 
 def sum_bounds(footer: Any, names: Collection[str]) -> dict[str, int]:
-    """Return for each column of 64-bit integers among `names` (in lower case) how large its sum may be."""
+    """Return for each column of 64-bit integers among `names` (in lower case) how large its sum may
+    be.
+    """
     return {
-        column.path: sum(max(-each.min, each.max) * each.num_values for each in _statistics(footer, index))
+        column.path: sum(
+            max(-each.min, each.max) * each.num_values for each in _statistics(footer, index)
+        )
         for index, column in enumerate(footer.schema if names else ())
-        if column.path.lower() in names and column.physical_type == "INT64" and column.logical_type.type in ("NONE", "INT")
+        if column.path.lower() in names
+        and column.physical_type == "INT64"
+        and column.logical_type.type in ("NONE", "INT")
     }
 
 
 def has_constant_floats(footer: Any, names: Collection[str]) -> bool:
-    """Return whether a column of floats (among `names`, if any) seems to have one value. Statistics leave out NaN."""
+    """Return whether a column of floats (among `names`, if any) seems to have one value. Statistics
+    leave out NaN.
+    """
     return any(
         len({bound for each in _statistics(footer, index) for bound in (each.min, each.max)}) == 1
         for index, column in enumerate(footer.schema)
-        if column.physical_type in ("FLOAT", "DOUBLE") and (not names or column.path.lower() in names)
+        if column.physical_type in ("FLOAT", "DOUBLE")
+        and (not names or column.path.lower() in names)
     )
 
 

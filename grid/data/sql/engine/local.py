@@ -37,7 +37,9 @@ def scratch() -> Iterator[Path]:
 
 
 def parquet(file: grid.File, folder: Path, span: tuple[int, int] = (0, 0), scan: str = "") -> str:
-    """Return a path with the row groups that begin within `span`, and of them the columns that the text `scan` names."""
+    """Return a path with the row groups that begin within `span`, and of them the columns that the
+    text `scan` names.
+    """
     if file.size <= WHOLE_BYTES_MAX or all(map(is_at_hand, file.extents)):
         return os.path.abspath(file)
     import pyarrow as pa

@@ -24,11 +24,14 @@ def limit_bytes() -> int:
 def pool_bytes() -> int:
     """Return how much memory a core's operators may hold before they spill."""
     limit = limit_bytes() or capacity.memory_bytes() // capacity.cpus()
-    return max(POOL_BYTES_MIN, (limit - OVERHEAD_BYTES) // 3)  # DataFusion counts neither batches under way nor waste
+    # DataFusion counts neither batches under way nor waste
+    return max(POOL_BYTES_MIN, (limit - OVERHEAD_BYTES) // 3)
 
 
 def prepare_worker() -> None:
-    """Set what Arrow and DataFusion read when they are loaded. The script's own process is left alone."""
+    """Set what Arrow and DataFusion read when they are loaded. The script's own process is left
+    alone.
+    """
     session, limit = current(), limit_bytes()
     if not session.worker:
         return
@@ -36,7 +39,8 @@ def prepare_worker() -> None:
         processes.limit_allocations(limit + RESERVED_BYTES)
     if "datafusion" in sys.modules:
         return
-    variables = {"MIMALLOC_PURGE_DELAY": "10" if limit else "2000"}  # ms until freed memory goes back; fresh pages are slow
+    # ms until freed memory goes back; fresh pages are slow
+    variables = {"MIMALLOC_PURGE_DELAY": "10" if limit else "2000"}
     if limit:
         variables["MIMALLOC_ALLOW_THP"] = "0"
     if limit or session.setup.logged:  # on an embedded grid, a task may have all cores

@@ -28,21 +28,30 @@ def corrected(text: str, frame: Any, frame_of: Callable[[str], Any], huge: Colle
         if words[0].key != "from":
             raise SqlError("the query selects no columns")
         return "SELECT * " + text
-    edits = _set_comparisons(words, frame, lambda tried: _optimized(frame_of(_edited(text, tried))) is not None)
+    edits = _set_comparisons(
+        words, frame, lambda tried: _optimized(frame_of(_edited(text, tried))) is not None
+    )
     edits += [*_outer_constants(words, frame), *_wide_sums(words, frame, huge)]
     if any(token.key in ("using", "natural") for token in words):
         joins = re.findall(r"(\w+) Join: Using (.*)", frame.logical_plan().display_indent())
-        pairs = [(kind, *pair.split(" = ")) for kind, keys in dict.fromkeys(joins) for pair in keys.split(", ")]
+        pairs = [
+            (kind, *pair.split(" = "))
+            for kind, keys in dict.fromkeys(joins)
+            for pair in keys.split(", ")
+        ]
         edits += [edit for select in _selects(words) for edit in _using(select, pairs)]
     return _edited(text, edits)
 
 
 def bracketed(text: str) -> str:
-    """Return the query with `(a IS DISTINCT FROM b) AND c`: without brackets, DataFusion compares a with `b AND c`."""
+    """Return the query with `(a IS DISTINCT FROM b) AND c`: without brackets, DataFusion compares a
+    with `b AND c`.
+    """
     words = tokens(text + "\n;")
     keys = [token.key for token in words]
     edits: list[Edit] = []
-    starts, comparing, between = [0], set(), set()  # where the condition began in each open bracket, and what these have
+    # where the condition began in each open bracket, and what these have
+    starts, comparing, between = [0], set(), set()
     for at, key in enumerate(keys):
         if keys[at - 1] in (".", "as") and key != "(":  # a name
             continue
@@ -71,7 +80,9 @@ def _edited(text: str, edits: list[Edit]) -> str:
 
 
 def _optimized(frame: Any) -> Any:
-    """Return the optimized plan, or None: the corrected query may have one, and if not it fails later."""
+    """Return the optimized plan, or None: the corrected query may have one, and if not it fails
+    later.
+    """
     try:
         return frame.optimized_logical_plan()
     except Exception:  # DataFusion raises the bare class
@@ -89,27 +100,50 @@ def _brackets(keys: list[str]) -> dict[int, int]:
     return ends
 
 
-def _set_comparisons(words: list[Token], frame: Any, is_valid: Callable[[list[Edit]], bool]) -> list[Edit]:
-    """IN tells null from false only as an anti join on one key. `= ANY` and `<> ALL` always do, but are slower.
+def _set_comparisons(
+    words: list[Token], frame: Any, is_valid: Callable[[list[Edit]], bool]
+) -> list[Edit]:
+    """IN tells null from false only as an anti join on one key. `= ANY` and `<> ALL` always do, but
+    are slower.
 
-    These in turn take the value on their left for the subquery's own column if it has the same name,
-    so that gets another. A correlated subquery can't be planned that way, and keeps its own.
+    These in turn take the value on their left for the subquery's own column if it has the same
+    name, so that gets another. A correlated subquery can't be planned that way, and keeps its own.
     """
     keys = [token.key for token in words]
     ends = _brackets(keys)
-    subqueries = {at - 1 for at in ends if next(key for key in keys[at:] if key != "(") in ("select", "with")}
-    subqueries -= {at for at in subqueries if at + 2 in ends and keys[ends[at + 2] + 1] not in _SET_OPERATORS}
-    places = [at for at in _where_null_is_not_false(keys, ends) if keys[at] == "in" and at in subqueries]
+    subqueries = {
+        at - 1 for at in ends if next(key for key in keys[at:] if key != "(") in ("select", "with")
+    }
+    subqueries -= {
+        at for at in subqueries if at + 2 in ends and keys[ends[at + 2] + 1] not in _SET_OPERATORS
+    }
+    places = [
+        at for at in _where_null_is_not_false(keys, ends) if keys[at] == "in" and at in subqueries
+    ]
     plan = optimized.display_indent() if places and (optimized := _optimized(frame)) else ""
-    if plan.count("Anti Join") >= len(places) and not re.search(r"Mark Join|Anti Join:(.*(Filter:|, ).*| *) null_aware", plan):
+    if plan.count("Anti Join") >= len(places) and not re.search(
+        r"Mark Join|Anti Join:(.*(Filter:|, ).*| *) null_aware", plan
+    ):
         places = []
     edits = []
     for at in places:
         is_negated = keys[at - 1] == "not"
-        edits.append((words[at - is_negated].start, words[at].end, " <> ALL" if is_negated else " = ANY"))
-    for at in (*places, *(at for at in subqueries if keys[at] in ("any", "some", "all") and keys[at - 1] in ("=", "<", ">"))):
+        edits.append(
+            (words[at - is_negated].start, words[at].end, " <> ALL" if is_negated else " = ANY")
+        )
+    for at in (
+        *places,
+        *(
+            at
+            for at in subqueries
+            if keys[at] in ("any", "some", "all") and keys[at - 1] in ("=", "<", ">")
+        ),
+    ):
         opening, closing = words[at + 1], words[ends[at + 1]]
-        renamed = [(opening.start, opening.end, "(SELECT * FROM ("), (closing.start, closing.end, f') "set" ("member {at}"))')]
+        renamed = [
+            (opening.start, opening.end, "(SELECT * FROM ("),
+            (closing.start, closing.end, f') "set" ("member {at}"))'),
+        ]
         if is_valid(edits + renamed):
             edits += renamed
     return edits
@@ -117,12 +151,19 @@ def _set_comparisons(words: list[Token], frame: Any, is_valid: Callable[[list[Ed
 
 def _where_null_is_not_false(keys: list[str], ends: dict[int, int]) -> Iterator[int]:
     """Yield the places that are under a NOT, or within brackets whose truth is used as a value."""
-    levels = [(False, False)]  # for each open bracket: whether that holds for all of it, and since the last AND or OR
+    # for each open bracket: whether that holds for all of it, and since the last AND or OR
+    levels = [(False, False)]
     for at, key in enumerate(keys):
         if any(levels[-1]):
             yield at
         if key == "(":
-            is_value = keys[at - 1] not in (*_BEFORE_CONDITION, "(") or keys[ends[at] + 1] in ("is", "=", "<", "!", ":")
+            is_value = keys[at - 1] not in (*_BEFORE_CONDITION, "(") or keys[ends[at] + 1] in (
+                "is",
+                "=",
+                "<",
+                "!",
+                ":",
+            )
             levels.append((any(levels[-1]) or is_value, False))
         elif key == ")":
             levels.pop()
@@ -131,35 +172,57 @@ def _where_null_is_not_false(keys: list[str], ends: dict[int, int]) -> Iterator[
 
 
 def _outer_constants(words: list[Token], frame: Any) -> Iterator[Edit]:
-    """A column with one value counts as sorted, even after an outer join has added nulls. So the value is disguised."""
+    """A column with one value counts as sorted, even after an outer join has added nulls. So the
+    value is disguised.
+    """
     keys = [token.key for token in words]
     plan = _optimized(frame) if "join" in keys and {"left", "right", "full"} & {*keys} else None
     if plan is None or not (names := {*_padded_constants(plan, set())}):
         return
     clause = ""
     for at, token in enumerate(words):
-        clause = token.key if token.key in ("select", "where", "on", "having", "group", "order") else clause
+        clause = (
+            token.key
+            if token.key in ("select", "where", "on", "having", "group", "order")
+            else clause
+        )
         if token.kind not in ("number", "string") and token.key not in ("true", "false"):
             continue
         first = at - (keys[at - 1] in ("date", "timestamp", "-"))
         subject = words[first - 2 - (keys[first - 2] in ("<", ">"))]
-        is_compared = clause in ("where", "on", "having") and keys[first - 1] in ("=", "<", ">") and subject.value in names
-        is_named = keys[first - 1] in ("select", "distinct", ",") and words[at + 1 + (keys[at + 1] == "as")].value in names
+        is_compared = (
+            clause in ("where", "on", "having")
+            and keys[first - 1] in ("=", "<", ">")
+            and subject.value in names
+        )
+        is_named = (
+            keys[first - 1] in ("select", "distinct", ",")
+            and words[at + 1 + (keys[at + 1] == "as")].value in names
+        )
         if is_compared or is_named:
             yield words[first].start, words[first].start, " CASE WHEN random() >= 0 THEN "
             yield token.end, token.end, " END "
 
 
-def _padded_constants(plan: Any, keys: set[str], padded: frozenset[str] = frozenset()) -> Iterator[str]:
-    """Yield the columns that may be constant below an outer join, and that rows are sorted or grouped by above it.
+def _padded_constants(
+    plan: Any, keys: set[str], padded: frozenset[str] = frozenset()
+) -> Iterator[str]:
+    """Yield the columns that may be constant below an outer join, and that rows are sorted or
+    grouped by above it.
 
-    keys: the words in all sorts, windows and groups above this operator. padded: those with such a join in between.
-    A range makes a constant too, if the files' statistics leave one value in it.
+    keys: the words in all sorts, windows and groups above this operator. padded: those with such a
+    join in between. A range makes a constant too, if the files' statistics leave one value in it.
     """
     line = plan.display()
     for column, alias in re.findall(r"(\w+) AS (\w+)", line):
-        keys, padded = keys | ({column} if alias in keys else set()), padded | ({column} if alias in padded else set())
-    yield from padded & {compared or named for compared, named in re.findall(r"(\w+) [<=>]=? [A-Z]\w+\(|\) AS (\w+)", line)}
+        keys, padded = (
+            keys | ({column} if alias in keys else set()),
+            padded | ({column} if alias in padded else set()),
+        )
+    yield from padded & {
+        compared or named
+        for compared, named in re.findall(r"(\w+) [<=>]=? [A-Z]\w+\(|\) AS (\w+)", line)
+    }
     if line.startswith(("Sort", "WindowAggr", "Aggregate")):
         keys = keys | {*re.findall(r"\w+", line.partition(", aggr=")[0])}
     for index, below in enumerate(plan.inputs()):
@@ -168,13 +231,18 @@ def _padded_constants(plan: Any, keys: set[str], padded: frozenset[str] = frozen
 
 
 def _wide_sums(words: list[Token], frame: Any, huge: Collection[str]) -> Iterator[Edit]:
-    """A sum of whole numbers wraps around beyond 64 bits. Where a column's may, it is one of decimals."""
+    """A sum of whole numbers wraps around beyond 64 bits. Where a column's may, it is one of
+    decimals.
+    """
     keys = [token.key for token in words]
     for start, end in _brackets(keys).items():
         column, first = words[end - 1], start + 1 + (keys[start + 1] == "distinct")
         is_alone = end - first == 1 or (end - first == 3 and keys[end - 2] == ".")
         if keys[start - 1] == "sum" and is_alone and column.value in huge:
-            kinds = re.findall(rf"[\[ ]{re.escape(column.value)}:(\w+)", frame.logical_plan().display_indent_schema())
+            kinds = re.findall(
+                rf"[\[ ]{re.escape(column.value)}:(\w+)",
+                frame.logical_plan().display_indent_schema(),
+            )
             if all("Int" in kind for kind in kinds):  # another column may have its name
                 yield column.end, column.end, "::DECIMAL(38, 0)"
 
@@ -207,31 +275,58 @@ def _using(select: list[Token], pairs: list[tuple[str, ...]]) -> Iterator[Edit]:
             joins.setdefault(columns[0].rpartition(".")[2], []).append((kind, *tables))
     values = {}
     for key, found in joins.items():
-        kinds, tables = {kind for kind, *_ in found}, list(dict.fromkeys(table for _, *both in found for table in both))
-        is_left_first = all(left < right for _, left, right in found)  # `*` takes the table whose name sorts first
+        kinds, tables = (
+            {kind for kind, *_ in found},
+            list(dict.fromkeys(table for _, *both in found for table in both)),
+        )
+        # `*` takes the table whose name sorts first
+        is_left_first = all(left < right for _, left, right in found)
         if kinds & {"Right", "Full"} or ("Left" in kinds and not is_left_first):
             if "" in tables or (len(found) > 1 and kinds & {"Right", "Full"}):
                 raise SqlError(
                     f"USING ({key}) is not supported in these outer joins. Name each table, and write ON a.{key} = b.{key}"
                 )
-            values[key] = f"coalesce({', '.join(f'{quoted(table)}.{quoted(key)}' for table in tables)})"
+            values[key] = (
+                f"coalesce({', '.join(f'{quoted(table)}.{quoted(key)}' for table in tables)})"
+            )
     clause, depth, selected = "", 0, set()
     for at, token in enumerate(select):
         before, after = keys[at - 1], keys[at + 1]
         depth += (token.key == "(") - (token.key == ")")
-        if not depth and token.key in ("select", "from", "using", "on", "where", "group", "having", "qualify", "window", "order"):
+        if not depth and token.key in (
+            "select",
+            "from",
+            "using",
+            "on",
+            "where",
+            "group",
+            "having",
+            "qualify",
+            "window",
+            "order",
+        ):
             clause = token.key
         is_item = clause == "select" and not depth and before in ("select", "distinct", "all", ",")
         if is_item and token.key == "*" and values:
             selected |= {*values}
             if after in ("exclude", "except"):
                 token = select[keys.index(")", at) if keys[at + 2] == "(" else at + 2]
-            yield token.end, token.end, f" REPLACE ({', '.join(f'{value} AS {quoted(key)}' for key, value in values.items())})"
-        elif token.kind in ("word", "quoted") and token.value in values and joins[token.value][0][0] in ("Right", "Full"):
+            yield (
+                token.end,
+                token.end,
+                f" REPLACE ({', '.join(f'{value} AS {quoted(key)}' for key, value in values.items())})",
+            )
+        elif (
+            token.kind in ("word", "quoted")
+            and token.value in values
+            and joins[token.value][0][0] in ("Right", "Full")
+        ):
             if before == "as" or (is_item and after in (",", "from")):
                 selected.add(token.value)
                 yield from [(token.start, token.start, f"{values[token.value]} AS ")] * is_item
             elif (
-                before != "." and after not in (".", "(") and clause not in ("from", "using", "order" * (token.value in selected))
+                before != "."
+                and after not in (".", "(")
+                and clause not in ("from", "using", "order" * (token.value in selected))
             ):
                 yield token.start, token.end, values[token.value]

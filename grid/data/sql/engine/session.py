@@ -21,15 +21,19 @@ SETTINGS = {
     "sql_parser.default_null_ordering": "nulls_last",
     "sql_parser.enable_subquery_sort_elimination": False,
     "sql_parser.recursion_limit": 200,
-    "sql_parser.map_string_types_to_utf8view": False,  # a few views would take their whole buffers into a shuffle
+    # a few views would take their whole buffers into a shuffle
+    "sql_parser.map_string_types_to_utf8view": False,
     "execution.parquet.schema_force_view_types": False,
-    "execution.enable_file_stream_work_stealing": False,  # a partition would read the files of others
+    # a partition would read the files of others
+    "execution.enable_file_stream_work_stealing": False,
     "optimizer.enable_round_robin_repartition": False,
 }
 SPLIT = {
-    "optimizer.enable_dynamic_filter_pushdown": False,  # they are filled by an operator in another process
+    # they are filled by an operator in another process
+    "optimizer.enable_dynamic_filter_pushdown": False,
     "optimizer.enable_physical_uncorrelated_scalar_subquery": False,  # as are their values
-    "optimizer.prefer_existing_union": True,  # an interleave needs inputs that know how they are partitioned
+    # an interleave needs inputs that know how they are partitioned
+    "optimizer.prefer_existing_union": True,
     "optimizer.enable_sort_pushdown": False,  # what it tells a scan is not all in the plan's bytes
 }
 """Without these, a plan that is cut gives wrong rows."""
@@ -38,7 +42,9 @@ FRUGAL = {"optimizer.prefer_hash_join": False, "execution.batch_size": 2048}
 ROOMY_BYTES = 512 << 20
 """With such a pool, large batches are affordable; they are faster."""
 DIRECT_KEYS_MAX = 1 << 20
-"""A join on integers within such a range looks them up in an array, of four bytes each, instead of hashing them."""
+"""A join on integers within such a range looks them up in an array, of four bytes each, instead of
+hashing them.
+"""
 
 
 class Registered(NamedTuple):
@@ -51,24 +57,35 @@ class Registered(NamedTuple):
 
 
 def open_session(
-    folder: Path, settings: Mapping[str, object] | None = None, frugal: bool = False, sorts: int = 8, cores: int = 1
+    folder: Path,
+    settings: Mapping[str, object] | None = None,
+    frugal: bool = False,
+    sorts: int = 8,
+    cores: int = 1,
 ) -> Any:
-    """Return a `SessionContext` that spills into `folder`. sorts: how many of them share its memory."""
+    """Return a `SessionContext` that spills into `folder`. sorts: how many of them share its
+    memory.
+    """
     from datafusion import RuntimeEnvBuilder, SessionConfig, SessionContext
 
     pool = pool_bytes() * cores
     chosen = {
         "execution.target_partitions": 1,
         "execution.batch_size": 16384 if pool >= ROOMY_BYTES else 8192,
-        "execution.sort_spill_reservation_bytes": pool // (3 * max(1, sorts)),  # to merge what it holds, before it spills
+        # to merge what it holds, before it spills
+        "execution.sort_spill_reservation_bytes": pool // (3 * max(1, sorts)),
         "execution.perfect_hash_join_small_build_threshold": min(DIRECT_KEYS_MAX, pool >> 10),
         **SETTINGS,
         **(FRUGAL if frugal else {}),
         **(settings or {}),
     }
-    config = SessionConfig({f"datafusion.{key}": str(value).lower() for key, value in chosen.items()})
+    config = SessionConfig(
+        {f"datafusion.{key}": str(value).lower() for key, value in chosen.items()}
+    )
     runtime = RuntimeEnvBuilder().with_temp_file_path(folder)
-    runtime = runtime.with_fair_spill_pool(pool) if frugal else runtime.with_greedy_memory_pool(pool)
+    runtime = (
+        runtime.with_fair_spill_pool(pool) if frugal else runtime.with_greedy_memory_pool(pool)
+    )
     return SessionContext(config.with_information_schema(True), runtime)
 
 
@@ -86,15 +103,25 @@ def explaining(query: str) -> Iterator[None]:
     except (GridError, OSError):
         raise
     except Exception as error:  # it raises the bare class
-        raise MemoryError(str(error)) if errors.is_out_of_memory(error) else errors.explained(error, query) from None
+        raise (
+            MemoryError(str(error))
+            if errors.is_out_of_memory(error)
+            else errors.explained(error, query)
+        ) from None
 
 
-def frame_of(session: Any, query: str, tables: Mapping[str, Table], huge: Collection[str] = ()) -> Any:
-    """Return the `DataFrame` of a query over registered tables. It can't write or change anything."""
+def frame_of(
+    session: Any, query: str, tables: Mapping[str, Table], huge: Collection[str] = ()
+) -> Any:
+    """Return the `DataFrame` of a query over registered tables. It can't write or change
+    anything.
+    """
     from datafusion import SQLOptions
 
     tables = {name: table for name, table in tables.items() if not table.hidden}
-    columns = [name for table in tables for name in _names(session.table(text.quoted(table)).schema())]
+    columns = [
+        name for table in tables for name in _names(session.table(text.quoted(table)).schema())
+    ]
     options = SQLOptions().with_allow_ddl(False).with_allow_dml(False).with_allow_statements(False)
     prepared = rewrites.bracketed(text.prepared(query, [*columns, *tables]))
     frame = session.sql(prepared, options)
@@ -108,7 +135,9 @@ def _names(fields: Any) -> Iterator[str]:
         yield from _names(map(field.type.field, range(field.type.num_fields)))
 
 
-def register(session: Any, tables: Mapping[str, Table], paths: Sequence[str], folder: Path, query: str = "") -> Registered:
+def register(
+    session: Any, tables: Mapping[str, Table], paths: Sequence[str], folder: Path, query: str = ""
+) -> Registered:
     """Make the tables known. Raises SqlError.
 
     paths: where their files are, in order. DataFusion sees links in `folder` whose names are the
@@ -129,13 +158,17 @@ def register(session: Any, tables: Mapping[str, Table], paths: Sequence[str], fo
         root.mkdir()
         schemas: list[Any] = []
         for at, (file, (number, path)) in enumerate(zip(table.files, numbered, strict=False)):
-            place = root.joinpath(*(f"{key}={_escaped(values[at])}" for key, values in table.partitions.items()))
+            place = root.joinpath(
+                *(f"{key}={_escaped(values[at])}" for key, values in table.partitions.items())
+            )
             place.mkdir(parents=True, exist_ok=True)
             (place / f"{number:08}.parquet").symlink_to(path)
             try:
                 footer = pq.read_metadata(place / f"{number:08}.parquet")
             except (OSError, pa.ArrowException):
-                raise SqlError(f"{file.name} of {name} is not a Parquet file, or it is damaged") from None
+                raise SqlError(
+                    f"{file.name} of {name} is not a Parquet file, or it is damaged"
+                ) from None
             size += footers.memory_bytes(footer)
             bounds.update(footers.sum_bounds(footer, summed))
             may_hide_nan = may_hide_nan or footers.has_constant_floats(footer, read)
@@ -150,7 +183,9 @@ def register(session: Any, tables: Mapping[str, Table], paths: Sequence[str], fo
 
 
 def register_views(session: Any, tables: Mapping[str, Table], huge: Collection[str] = ()) -> None:
-    """Make the views known, once all other tables are. Each is planned with only its own tables in sight."""
+    """Make the views known, once all other tables are. Each is planned with only its own tables in
+    sight.
+    """
     views = {name: table.view for name, table in tables.items() if table.view}
     if not views:
         return
@@ -187,10 +222,14 @@ def _register(session: Any, name: str, table: Table, root: Path, schemas: list[A
     types |= {field.name: field.type for field in schema if field.name in types}
     schema = pa.schema(field for field in schema if field.name not in types)
     keys = [(key, pa.string()) for key in types]
-    frame = session.read_parquet(f"{root}/", table_partition_cols=keys, schema=None if schemas == [schema] else schema)
+    frame = session.read_parquet(
+        f"{root}/", table_partition_cols=keys, schema=None if schemas == [schema] else schema
+    )
     for key, kind in types.items():
         value = functions.nullif(column(text.quoted(key)), literal(pa.scalar(NULL_PARTITION)))
         frame = frame.with_column(key, value.cast(pa.string() if pa.types.is_null(kind) else kind))
     if types and table.schema is not None:  # partition columns have their places
-        frame = frame.select(*(column(text.quoted(key)) for key in dict.fromkeys([*table.schema.names, *types])))
+        frame = frame.select(
+            *(column(text.quoted(key)) for key in dict.fromkeys([*table.schema.names, *types]))
+        )
     session.register_view(text.quoted(name), frame)

@@ -81,7 +81,9 @@ def _cursor(database: Database) -> Iterator[Any]:
         said = " ".join(str(error).partition("Query was")[0].rpartition("] ")[2].split())
         said = re.sub(r"password=[^&\s]*", "…", said)  # libpq repeats a URL that it can't parse
         how = ". Type: grid secret NAME, and end the URL with ?secret=NAME" * ("password" in said)
-        if (walls := current().setup.walls) is not None and (socket := re.search(r'on socket "(/.*?)/\.s\..*No such', said)):
+        if (walls := current().setup.walls) is not None and (
+            socket := re.search(r'on socket "(/.*?)/\.s\..*No such', said)
+        ):
             how = f". The sandbox hides that: write localhost, or type {how_to_share(socket[1])}"
         elif walls is not None and not walls.network and "://" in str(database):
             how = ". The sandbox has no network: use grid submit --network, or grid.connect(network=True)"
@@ -111,7 +113,10 @@ def read_table(database: Database, statement: Statement) -> list[grid.File]:
     """Store a statement's rows; no file if there are none. Raises SqlError."""
     with local.scratch(), _cursor(database) as cursor:
         schema = statement.schema
-        batches = (batch.rename_columns(schema.names).cast(schema) for batch in database.batches(cursor, statement))
+        batches = (
+            batch.rename_columns(schema.names).cast(schema)
+            for batch in database.batches(cursor, statement)
+        )
         return [store(schema, _one_file(itertools.chain([first], batches))) for first in batches]
 
 

@@ -1,4 +1,5 @@
-"""A snapshot of a Delta table. `deltalake` reads the log; the data files are scanned where they lie.
+"""A snapshot of a Delta table. `deltalake` reads the log; the data files are scanned where they
+lie.
 
 A file with deleted rows, or whose columns have other names than the table's, is first written anew.
 A table with a reader feature that isn't known here is refused.
@@ -18,23 +19,42 @@ from grid.data.sql.sources.lakes import Files, file_of, reading
 from grid.data.sql.sources.places import Place
 from grid.data.sql.table import Table
 
-FEATURES = frozenset({"columnMapping", "deletionVectors", "timestampNtz", "v2Checkpoint", "vacuumProtocolCheck", "variantType"})
+FEATURES = frozenset(
+    {
+        "columnMapping",
+        "deletionVectors",
+        "timestampNtz",
+        "v2Checkpoint",
+        "vacuumProtocolCheck",
+        "variantType",
+    }
+)
 _PHYSICAL = b"delta.columnMapping.physicalName"
 
 
 def snapshot(place: Place, files: Files) -> Table:
-    """Return the table as of the version or time that the place names, else the latest. Raises SqlError."""
+    """Return the table as of the version or time that the place names, else the latest. Raises
+    SqlError.
+    """
     table, names, kept = grid.submit(read_delta_log, place, files).result()
     rewritten = {
         at: grid.submit(rewrite_delta_file, place, table.files[at], names, rows)
         for at, rows in enumerate(kept)
         if names or rows is not None
     }
-    return replace(table, files=[rewritten[at].result() if at in rewritten else file for at, file in enumerate(table.files)])
+    return replace(
+        table,
+        files=[
+            rewritten[at].result() if at in rewritten else file
+            for at, file in enumerate(table.files)
+        ],
+    )
 
 
 def read_delta_log(place: Place, files: Files) -> tuple[Table, dict[str, str], list[Any]]:
-    """Return the snapshot, its columns' names by those in the files if they differ, and for each file a mask or None."""
+    """Return the snapshot, its columns' names by those in the files if they differ, and for each
+    file a mask or None.
+    """
     with reading(place) as folder:
         import pyarrow as pa
 
@@ -60,7 +80,11 @@ def read_delta_log(place: Place, files: Files) -> tuple[Table, dict[str, str], l
                 masks[os.path.relpath(path, folder.resolve())] = pa.concat_arrays([mask.values])
         if masks.keys() - paths:
             raise ValueError("it has deleted rows whose files can't be found")
-        table = Table([file_of(files, path) for path in paths], schema, {key: [row[key] for row in values] for key in keys})
+        table = Table(
+            [file_of(files, path) for path in paths],
+            schema,
+            {key: [row[key] for row in values] for key in keys},
+        )
         return table, names, list(map(masks.get, paths))
 
 
@@ -68,9 +92,15 @@ def _open(place: Place, folder: str) -> Any:
     from deltalake import DeltaTable
 
     log, version = DeltaTable(folder), place.number
-    if place.as_of_ms is not None:  # the library would go by the files' times, which are those of the copy
-        times = {each["version"]: each.get("inCommitTimestamp") or each["timestamp"] for each in log.history()}
-        version = max((number for number, time in times.items() if time <= place.as_of_ms), default=-1)
+    # the library would go by the files' times, which are those of the copy
+    if place.as_of_ms is not None:
+        times = {
+            each["version"]: each.get("inCommitTimestamp") or each["timestamp"]
+            for each in log.history()
+        }
+        version = max(
+            (number for number, time in times.items() if time <= place.as_of_ms), default=-1
+        )
     if version is not None:
         if not 0 <= version <= log.version():
             raise ValueError(f"it has no such version; the latest is {log.version()}")
@@ -89,7 +119,9 @@ def _names(log: Any, fields: Any) -> dict[str, str]:
     return {each.metadata[_PHYSICAL].decode(): each.name for each in fields}
 
 
-def rewrite_delta_file(place: Place, file: grid.File, names: dict[str, str], kept: Any) -> grid.File:
+def rewrite_delta_file(
+    place: Place, file: grid.File, names: dict[str, str], kept: Any
+) -> grid.File:
     """Return the file with its columns renamed, and only the rows that the mask keeps."""
     with reading(place):
         import pyarrow as pa
@@ -97,14 +129,20 @@ def rewrite_delta_file(place: Place, file: grid.File, names: dict[str, str], kep
 
         source = pq.ParquetFile(os.fspath(file), coerce_int96_timestamp_unit="us")
         own = source.schema_arrow
-        schema = pa.schema((names.get(each.name, f"(dropped {each.name})"), each.type) for each in own) if names else own
+        schema = (
+            pa.schema((names.get(each.name, f"(dropped {each.name})"), each.type) for each in own)
+            if names
+            else own
+        )
         masks = [] if kept is None else [kept]  # a mask may end at the last deleted row
         mask = pa.concat_arrays([*masks, pa.repeat(True, source.metadata.num_rows)])
 
         def batches() -> Iterator[Any]:
             start = 0
             for batch in source.iter_batches():
-                yield pa.record_batch(batch.columns, schema=schema).filter(mask[start : start + len(batch)])
+                yield pa.record_batch(batch.columns, schema=schema).filter(
+                    mask[start : start + len(batch)]
+                )
                 start += len(batch)
 
         return store(schema, batches())

@@ -1,4 +1,6 @@
-"""Finds all that a query reads, through its views, and has it turned into tables. Runs in the script."""
+"""Finds all that a query reads, through its views, and has it turned into tables. Runs in the
+script.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +30,9 @@ T = TypeVar("T")
 
 
 def gather(query: str, given: Mapping[str, Any], read: bool = True) -> dict[str, Table]:
-    """Return the tables and views that a query uses. Without `read`, databases give no rows. Raises SqlError."""
+    """Return the tables and views that a query uses. Without `read`, databases give no rows. Raises
+    SqlError.
+    """
     try:
         return _gather(query, given, read)
     except SqlError as error:
@@ -48,7 +52,9 @@ def _gather(query: str, given: Mapping[str, Any], read: bool) -> dict[str, Table
             asked[key] = _call(databases.describe_table, found, tags=_tags(found))
             found = asked[key].empty
         # Parts are fetched only when read.
-        tables[key] = replace(found, files=[file.part() for file in found.files], hidden=key != name)
+        tables[key] = replace(
+            found, files=[file.part() for file in found.files], hidden=key != name
+        )
 
     for name in text.tables(query, given):
         add(name, name, given.get(name, name), query)
@@ -64,13 +70,17 @@ def _gather(query: str, given: Mapping[str, Any], read: bool) -> dict[str, Table
     if asked:
         statements = _call(pushdown.plan_reads, query, tables, asked)
         reads = {
-            key: grid.options(pure=False, tags=_tags(asked[key].database)).submit(databases.read_table, asked[key].database, each)
+            key: grid.options(pure=False, tags=_tags(asked[key].database)).submit(
+                databases.read_table, asked[key].database, each
+            )
             for key, each in statements.items()
             if read
         }
         for key, statement in statements.items():
             files = reads[key].result() if read else []
-            tables[key] = replace(tables[key], files=files or tables[key].files, asked=statement.text)
+            tables[key] = replace(
+                tables[key], files=files or tables[key].files, asked=statement.text
+            )
     return tables
 
 
@@ -87,7 +97,9 @@ def read_views(names: list[str]) -> dict[str, views.View]:
     try:
         return views.Views(current().setup.home).closure(names)
     except NoPeer:
-        raise SqlError(f"no table is named {names[0]}, and the grid's views need this machine's peer: grid join -d") from None
+        raise SqlError(
+            f"no table is named {names[0]}, and the grid's views need this machine's peer: grid join -d"
+        ) from None
 
 
 def _open(name: str, source: Any, query: str, is_own: bool) -> Table | databases.Database:
@@ -106,18 +118,28 @@ def _open(name: str, source: Any, query: str, is_own: bool) -> Table | databases
     if place.kind == "postgresql":
         database = Postgres(place)
         if is_own and not current().setup.away:
-            database.password()  # with a misspelt name, the query would wait for a machine that has it
+            # with a misspelt name, the query would wait for a machine that has it
+            database.password()
         return database
     if place.kind == "sqlite":
-        file, *log = (shared(file) for suffix in ("", "-wal") for file in _matching(glob.escape(place.path + suffix))[1])
+        file, *log = (
+            shared(file)
+            for suffix in ("", "-wal")
+            for file in _matching(glob.escape(place.path + suffix))[1]
+        )
         return Sqlite(file, next(iter(log), None), place.table, name)
     return (delta.snapshot if place.kind == "delta" else iceberg.snapshot)(place, _below(place))
 
 
 def _matching(pattern: str) -> tuple[str, list[grid.File]]:
-    """Return the files that a pattern names, and from where: the working folder, else the script's."""
+    """Return the files that a pattern names, and from where: the working folder, else the
+    script's.
+    """
     is_relative = not os.path.isabs(pattern) and not fs.is_url(pattern)
-    for base, each in ((".", os.path.relpath(pattern, script_folder()) if is_relative else pattern), (script_folder(), pattern)):
+    for base, each in (
+        (".", os.path.relpath(pattern, script_folder()) if is_relative else pattern),
+        (script_folder(), pattern),
+    ):
         try:
             return base, grid.files(each)
         except FileNotFoundError:
@@ -131,7 +153,10 @@ def _below(place: Place) -> dict[str, grid.File]:
     if fs.is_url(place.path):
         return _call(list_table, place.path)
     base, files = _matching(glob.escape(place.path) + "/**")
-    return {os.path.relpath(str(file), os.path.join(base, place.path)): shared(file).part() for file in files}
+    return {
+        os.path.relpath(str(file), os.path.join(base, place.path)): shared(file).part()
+        for file in files
+    }
 
 
 def list_table(url: str) -> dict[str, grid.File]:

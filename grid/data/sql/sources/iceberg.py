@@ -1,4 +1,5 @@
-"""A snapshot of an Iceberg table, from its folder and without a catalog. PyIceberg reads the metadata.
+"""A snapshot of an Iceberg table, from its folder and without a catalog. PyIceberg reads the
+metadata.
 
 A data file is scanned where it lies if reading it by its columns' names gives the table's rows.
 Otherwise (renamed columns, deleted rows, files from elsewhere) PyIceberg first writes it anew. It
@@ -19,35 +20,54 @@ from grid.data.sql.table import Table
 
 
 def snapshot(place: Place, files: Files) -> Table:
-    """Return the table as of the snapshot or time that the place names, else the latest. Raises SqlError."""
+    """Return the table as of the snapshot or time that the place names, else the latest. Raises
+    SqlError.
+    """
     schema, direct, others = grid.submit(read_iceberg_metadata, place, files).result()
     rewritten = [grid.submit(rewrite_iceberg_file, place, *arguments) for arguments in others]
     return Table([*direct, *(future.result() for future in rewritten)], schema)
 
 
-def read_iceberg_metadata(place: Place, files: Files) -> tuple[Any, list[grid.File], list[tuple[Any, ...]]]:
-    """Return the schema, the files to scan as they are, and the arguments for rewriting each other one."""
+def read_iceberg_metadata(
+    place: Place, files: Files
+) -> tuple[Any, list[grid.File], list[tuple[Any, ...]]]:
+    """Return the schema, the files to scan as they are, and the arguments for rewriting each other
+    one.
+    """
     with reading(place):
         from pyiceberg.serializers import FromInputFile
         from pyiceberg.table import DataScan
 
-        metadata = FromInputFile.table_metadata(_io(files, "").new_input(place.table or _current(files)))
-        scan = DataScan(metadata, _io(files, metadata.location), snapshot_id=_snapshot_id(place, metadata))
+        metadata = FromInputFile.table_metadata(
+            _io(files, "").new_input(place.table or _current(files))
+        )
+        scan = DataScan(
+            metadata, _io(files, metadata.location), snapshot_id=_snapshot_id(place, metadata)
+        )
         columns, by_name = scan.projection(), _is_read_by_name(metadata)
-        short = metadata.model_copy(update={"snapshots": [], "snapshot_log": [], "metadata_log": []})
+        short = metadata.model_copy(
+            update={"snapshots": [], "snapshot_log": [], "metadata_log": []}
+        )
         direct, others = [], []
         for task in sorted(scan.plan_files(), key=lambda task: task.file.file_path):
-            paths = [_within(each.file_path, metadata.location) for each in (task.file, *task.delete_files)]
+            paths = [
+                _within(each.file_path, metadata.location)
+                for each in (task.file, *task.delete_files)
+            ]
             needed = {path: file_of(files, path) for path in paths}
             if by_name and not task.delete_files and task.file.file_format.name == "PARQUET":
                 direct.append(needed[paths[0]])
             else:
-                others.append((needed, grid.put((short, columns, task.file, list(task.delete_files)))))
+                others.append(
+                    (needed, grid.put((short, columns, task.file, list(task.delete_files))))
+                )
         schema = _arrow(columns)
         return schema, direct if direct or others else [store(schema, [])], others
 
 
-def rewrite_iceberg_file(place: Place, files: Files, work: tuple[Any, Any, Any, list[Any]]) -> grid.File:
+def rewrite_iceberg_file(
+    place: Place, files: Files, work: tuple[Any, Any, Any, list[Any]]
+) -> grid.File:
     """Return a data file's rows as the table has them."""
     with reading(place):
         from pyiceberg.expressions import AlwaysTrue
@@ -55,24 +75,47 @@ def rewrite_iceberg_file(place: Place, files: Files, work: tuple[Any, Any, Any, 
         from pyiceberg.table import FileScanTask
 
         metadata, columns, data, deletes = work
-        scan, schema = ArrowScan(metadata, _io(files, metadata.location), columns, AlwaysTrue()), _arrow(columns)
-        return store(schema, (batch.cast(schema) for batch in scan.to_record_batches([FileScanTask(data, set(deletes))])))
+        scan, schema = (
+            ArrowScan(metadata, _io(files, metadata.location), columns, AlwaysTrue()),
+            _arrow(columns),
+        )
+        return store(
+            schema,
+            (
+                batch.cast(schema)
+                for batch in scan.to_record_batches([FileScanTask(data, set(deletes))])
+            ),
+        )
 
 
 def _current(files: Files) -> str:
     """Return the metadata file with the highest number."""
-    numbers = {path: int(found[1]) for path in files if (found := re.fullmatch(r"metadata/v?(\d+)\b.*\.metadata\.json", path))}
+    numbers = {
+        path: int(found[1])
+        for path in files
+        if (found := re.fullmatch(r"metadata/v?(\d+)\b.*\.metadata\.json", path))
+    }
     last = max(numbers.values(), default=0)
     latest = [path for path, number in numbers.items() if number == last]
-    if len(latest) != 1 or list(numbers.values()).count(0) > 1:  # a commit that lost, or a table that was made again
-        raise ValueError("only its catalog knows its current metadata. Name the file: TABLE/metadata/NAME.metadata.json")
+    # a commit that lost, or a table that was made again
+    if len(latest) != 1 or list(numbers.values()).count(0) > 1:
+        raise ValueError(
+            "only its catalog knows its current metadata. Name the file: TABLE/metadata/NAME.metadata.json"
+        )
     return latest[0]
 
 
 def _snapshot_id(place: Place, metadata: Any) -> int | None:
     wanted = place.number
     if place.as_of_ms is not None:
-        wanted = [-1, *(each.snapshot_id for each in metadata.snapshot_log if each.timestamp_ms <= place.as_of_ms)][-1]
+        wanted = [
+            -1,
+            *(
+                each.snapshot_id
+                for each in metadata.snapshot_log
+                if each.timestamp_ms <= place.as_of_ms
+            ),
+        ][-1]
     if wanted is not None and metadata.snapshot_by_id(wanted) is None:
         latest = ", ".join(str(each.snapshot_id) for each in metadata.snapshots[-3:])
         raise ValueError(f"it has no such snapshot; the latest are {latest or 'none'}")
@@ -84,8 +127,12 @@ def _is_read_by_name(metadata: Any) -> bool:
     fields = [field for schema in metadata.schemas for field in schema.fields]
     forms = {(field.field_id, field.name, str(field.field_type)) for field in fields}
     return (
-        len(forms) == len({field.field_id for field in fields}) == len({field.name for field in fields})
-        and sorted(schema.schema_id for schema in metadata.schemas) == list(range(len(metadata.schemas)))  # none expired
+        len(forms)
+        == len({field.field_id for field in fields})
+        == len({field.name for field in fields})
+        # none expired
+        and sorted(schema.schema_id for schema in metadata.schemas)
+        == list(range(len(metadata.schemas)))
         and all(field.initial_default is None for field in fields)
         and metadata.name_mapping() is None
         and all(  # other names are escaped in the files
@@ -100,12 +147,21 @@ def _arrow(columns: Any) -> Any:
     import pyarrow as pa
     from pyiceberg.io.pyarrow import schema_to_pyarrow
 
-    usual = {pa.large_string(): pa.string(), pa.large_binary(): pa.binary(), pa.uuid(): pa.binary(16)}
-    return pa.schema((each.name, usual.get(each.type, each.type)) for each in schema_to_pyarrow(columns, include_field_ids=False))
+    usual = {
+        pa.large_string(): pa.string(),
+        pa.large_binary(): pa.binary(),
+        pa.uuid(): pa.binary(16),
+    }
+    return pa.schema(
+        (each.name, usual.get(each.type, each.type))
+        for each in schema_to_pyarrow(columns, include_field_ids=False)
+    )
 
 
 def _within(location: str, root: str) -> str:
-    """Return a path within the table's folder. The metadata has the URLs under which it was written."""
+    """Return a path within the table's folder. The metadata has the URLs under which it was
+    written.
+    """
     location, root = (re.sub(r"^(\w+:)?/+", "/", each) for each in (location, root))
     return location.removeprefix(root.rstrip("/") + "/")
 
@@ -117,6 +173,10 @@ def _io(files: Files, root: str) -> Any:
 
     class GridIO(PyArrowFileIO):  # type: ignore[misc]
         def new_input(self, location: str) -> Any:
-            return PyArrowFile(location, os.path.abspath(file_of(files, _within(location, root))), LocalFileSystem())
+            return PyArrowFile(
+                location,
+                os.path.abspath(file_of(files, _within(location, root))),
+                LocalFileSystem(),
+            )
 
     return GridIO()

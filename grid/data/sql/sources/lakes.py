@@ -31,4 +31,6 @@ def reading(place: Place) -> Iterator[Path]:
         except (grid.GridError, MemoryError):
             raise
         except Exception as error:  # they have no common class
-            raise SqlError(f"can't read the table {place}: {' '.join(str(error).split())}") from None
+            raise SqlError(
+                f"can't read the table {place}: {' '.join(str(error).split())}"
+            ) from None

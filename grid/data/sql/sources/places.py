@@ -1,4 +1,6 @@
-"""What the text of a table's place means, and which packages read it. No message here repeats a password."""
+"""What the text of a table's place means, and which packages read it. No message here repeats a
+password.
+"""
 
 from __future__ import annotations
 
@@ -41,14 +43,23 @@ class Place:
             return f"{self.path}/{urllib.parse.quote(self.table, safe='')}{'?' * bool(options)}{options}"
         if self.kind == "sqlite":
             return f"sqlite://{self.path}/{self.table}"
-        return "/".join(filter(None, (self.path, self.table))) + "".join(f"?{key}={value}" for key, value in self.options.items())
+        return "/".join(filter(None, (self.path, self.table))) + "".join(
+            f"?{key}={value}" for key, value in self.options.items()
+        )
 
     @property
     def is_local(self) -> bool:
         """Whether a database's host means another server on each machine."""
-        host = self.options.get("hostaddr") or self.options.get("host") or urllib.parse.urlsplit(self.path).hostname or "/"
+        host = (
+            self.options.get("hostaddr")
+            or self.options.get("host")
+            or urllib.parse.urlsplit(self.path).hostname
+            or "/"
+        )
         try:
-            return ipaddress.ip_address(host).is_loopback or ipaddress.ip_address(host).is_unspecified
+            return (
+                ipaddress.ip_address(host).is_loopback or ipaddress.ip_address(host).is_unspecified
+            )
         except ValueError:
             return host == "localhost" or urllib.parse.unquote(host)[0] in "/@"
 
@@ -76,7 +87,9 @@ def refuse_password(text: str) -> None:
     """Raise SqlError if a URL holds a password."""
     if _PASSWORD.search(text.replace(" ", "_").replace("'", "_")):
         how = "Type: grid secret NAME, then write postgresql://USER@HOST/DATABASE/TABLE?secret=NAME (or set PGPASSWORD)"
-        raise SqlError(f"a password in a URL would be kept in the job's record on other machines. {how}")
+        raise SqlError(
+            f"a password in a URL would be kept in the job's record on other machines. {how}"
+        )
 
 
 def matches_here(pattern: str) -> bool:
@@ -99,13 +112,16 @@ def parse(text: str, matches: Callable[[str], bool] = matches_here) -> Place:
     if text.startswith("sqlite:"):
         rest = text.removeprefix("sqlite:").removeprefix("//")
         rest = rest[1:] if rest.startswith("//") else rest
-        for whole in (rest, rest.lstrip("/")):  # after three slashes, SQLAlchemy's users write a relative path
+        # after three slashes, SQLAlchemy's users write a relative path
+        for whole in (rest, rest.lstrip("/")):
             for path, table in (whole.rpartition("/")[::2], (whole, "")):
                 if is_file(path):
                     return Place("sqlite", path, table)
         raise SqlError(f"{text} names no database file. Write sqlite://FILE/TABLE")
     if (scheme := re.match(r"([\w+]+)://", text)) and scheme[1] != "grid":
-        raise SqlError(f"tables at {scheme[0]} can't be read. Give a path, or a URL with grid://, postgresql:// or sqlite://")
+        raise SqlError(
+            f"tables at {scheme[0]} can't be read. Give a path, or a URL with grid://, postgresql:// or sqlite://"
+        )
     if (found := _SQLITE.fullmatch(text)) and is_file(found[1]):
         return Place("sqlite", found[1], found[2] or "")
     travel = _TRAVEL.fullmatch(text)
@@ -117,7 +133,9 @@ def parse(text: str, matches: Callable[[str], bool] = matches_here) -> Place:
         if "*" not in path and has(path, marker):
             return _lake(Place(kind, path, "", options))
     if travel:
-        raise SqlError(f"{path} is not the folder of a Delta or Iceberg table, so it has no {travel[2]}")
+        raise SqlError(
+            f"{path} is not the folder of a Delta or Iceberg table, so it has no {travel[2]}"
+        )
     return Place("files", text)
 
 
@@ -125,7 +143,9 @@ def _lake(place: Place) -> Place:
     try:
         _ = place.number, place.as_of_ms
     except ValueError:
-        raise SqlError(f"{place} names no snapshot. Write ?version=3, ?snapshot=ID or ?as_of=2025-01-31T12:00") from None
+        raise SqlError(
+            f"{place} names no snapshot. Write ?version=3, ?snapshot=ID or ?as_of=2025-01-31T12:00"
+        ) from None
     return place
 
 
@@ -141,5 +161,7 @@ def _postgres(text: str) -> Place:
     except ValueError as error:
         raise SqlError(f"{address} is no URL: {error}") from None
     if not secrets.NAME.fullmatch(options.get("secret", "none")):
-        raise SqlError("?secret= takes the name of a secret, not the password. Type: grid secret NAME")
+        raise SqlError(
+            "?secret= takes the name of a secret, not the password. Type: grid secret NAME"
+        )
     return Place("postgresql", path, urllib.parse.unquote(table), options)

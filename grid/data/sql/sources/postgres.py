@@ -42,29 +42,43 @@ class Postgres:
         return f"{self.place.path}/{self.place.table}"
 
     def tags(self) -> tuple[str, ...]:
-        """Return the tags of the peers that can ask: those with its secret, or on the machine that named it."""
+        """Return the tags of the peers that can ask: those with its secret, or on the machine that
+        named it.
+        """
         options = self.place.options
         tags = [f"secret:{options['secret']}"] if "secret" in options else []
-        if self.place.is_local or not tags:  # only there `localhost` and ~/.pgpass mean what the user does
-            tags.append(f"machine:{options['machine']}" if "machine" in options else f"peer:{current().setup.origin[:16]}")
+        # only there `localhost` and ~/.pgpass mean what the user does
+        if self.place.is_local or not tags:
+            tags.append(
+                f"machine:{options['machine']}"
+                if "machine" in options
+                else f"peer:{current().setup.origin[:16]}"
+            )
         return tuple(tags)
 
     def password(self) -> dict[str, str]:
-        """Return the password as a connection's parameter, if a secret is named. Raises SqlError."""
+        """Return the password as a connection's parameter, if a secret is named. Raises
+        SqlError.
+        """
         name, home = self.place.options.get("secret"), current().setup.home
         if name is None:
             return {}
         try:
             return {"password": (secrets.folder(home_folder(home)) / name).read_text("utf-8")}
         except FileNotFoundError:
-            if not home and name in os.environ:  # on peers, the task goes to the machine that has the secret
+            # on peers, the task goes to the machine that has the secret
+            if not home and name in os.environ:
                 return {"password": os.environ[name]}
             setup = current().setup
             if setup.walls and not setup.walls.network:
-                raise SqlError(f"reading {self} needs grid submit --network, or grid.connect(network=True)") from None
+                raise SqlError(
+                    f"reading {self} needs grid submit --network, or grid.connect(network=True)"
+                ) from None
             if setup.walls and not secrets.folder(home).exists():
                 how = f"There, type: grid trust {setup.origin[:16]}"
-                raise SqlError(f"{setup.name} shows its secret {name} only to machines that it trusts. {how}") from None
+                raise SqlError(
+                    f"{setup.name} shows its secret {name} only to machines that it trusts. {how}"
+                ) from None
             raise SqlError(f"this machine has no secret {name}. Type: grid secret {name}") from None
 
     def connect(self) -> Any:
@@ -72,17 +86,28 @@ class Postgres:
 
         options = DEFAULTS | self.place.options | self.password() | {"client_encoding": "UTF8"}
         options.pop("secret", None)
-        if (machine := options.pop("machine", "")) not in ("", secrets.machine()) and self.place.is_local:
-            raise SqlError(f"{self} is on the machine {machine}. Run this with grid submit or grid sql")
-        return dbapi.connect(f"{self.place.path}?{urllib.parse.urlencode(options, quote_via=urllib.parse.quote)}")
+        if (machine := options.pop("machine", "")) not in (
+            "",
+            secrets.machine(),
+        ) and self.place.is_local:
+            raise SqlError(
+                f"{self} is on the machine {machine}. Run this with grid submit or grid sql"
+            )
+        return dbapi.connect(
+            f"{self.place.path}?{urllib.parse.urlencode(options, quote_via=urllib.parse.quote)}"
+        )
 
     def describe(self, cursor: Any) -> tuple[str, dict[str, Column]]:
         for spelling in (self.place.table, self.place.table.lower()):
             name = ".".join(quoted(part.strip('"')) for part in spelling.split(".", 1))
             cursor.execute(_COLUMNS.format(self.string(name)))
             if rows := cursor.fetchall():
-                return rows[0][0], {column: _column(quoted(column), kind) for _, column, kind in rows}
-        raise SqlError(f"{self.place.path} has no table {self.place.table}. In another schema, write SCHEMA.TABLE")
+                return rows[0][0], {
+                    column: _column(quoted(column), kind) for _, column, kind in rows
+                }
+        raise SqlError(
+            f"{self.place.path} has no table {self.place.table}. In another schema, write SCHEMA.TABLE"
+        )
 
     def string(self, value: str) -> str:
         return "E" * ("\\" in value) + "'" + value.replace("\\", "\\\\").replace("'", "''") + "'"
@@ -95,9 +120,15 @@ class Postgres:
 def _column(name: str, declared: str) -> Column:
     import pyarrow as pa
 
-    if (found := re.fullmatch(r"numeric\((\d+),(\d+)\)", declared)) and int(found[2]) <= int(found[1]) <= DECIMAL_DIGITS_MAX:
+    if (found := re.fullmatch(r"numeric\((\d+),(\d+)\)", declared)) and int(found[2]) <= int(
+        found[1]
+    ) <= DECIMAL_DIGITS_MAX:
         return Column(pa.decimal128(int(found[1]), int(found[2])), f"{name}::text", name)
-    declared = re.sub(r"\(.*\)", "", declared).replace("character varying", "text").replace(" without time zone", "")
+    declared = (
+        re.sub(r"\(.*\)", "", declared)
+        .replace("character varying", "text")
+        .replace(" without time zone", "")
+    )
     kinds = {
         "boolean": pa.bool_(),
         "smallint": pa.int16(),
@@ -109,10 +140,15 @@ def _column(name: str, declared: str) -> Column:
         "bytea": pa.binary(),
         "time": pa.time64("us"),
     }
-    moments = {"date": pa.date32(), "timestamp": pa.timestamp("us"), "timestamp with time zone": pa.timestamp("us", "UTC")}
+    moments = {
+        "date": pa.date32(),
+        "timestamp": pa.timestamp("us"),
+        "timestamp with time zone": pa.timestamp("us", "UTC"),
+    }
     if declared in kinds:
         return Column(kinds[declared], name, name)
-    if declared in moments:  # Arrow has no infinity, and the driver would turn it into a day long ago
+    # Arrow has no infinity, and the driver would turn it into a day long ago
+    if declared in moments:
         ends = "WHEN 'infinity' THEN '9999-12-31 00:00Z' WHEN '-infinity' THEN '0001-01-01 00:00Z'"
         return Column(moments[declared], f"CASE {name} {ends} ELSE {name} END", name)
     if declared.removesuffix("[]") in kinds:

@@ -2,7 +2,8 @@
 
 The query applies all its filters again, so a database may return too many rows, but never too few.
 Only a column compared with constants is passed on. Functions, arithmetic and casts differ between
-engines (which is why DataFusion's unparser isn't used), as do collations and the last bit of floats.
+engines (which is why DataFusion's unparser isn't used), as do collations and the last bit of
+floats.
 """
 
 from __future__ import annotations
@@ -28,8 +29,12 @@ FLOAT_SLACK = 1e-6
 _MIRRORED = {"=": "=", "!=": "!=", "<": ">", "<=": ">=", ">": "<", ">=": "<="}
 
 
-def plan_reads(query: str, tables: Mapping[str, Table], asked: Mapping[str, Described]) -> dict[str, Statement]:
-    """The task that finds the statement for each database's table; none for one that isn't read. Raises SqlError."""
+def plan_reads(
+    query: str, tables: Mapping[str, Table], asked: Mapping[str, Described]
+) -> dict[str, Statement]:
+    """The task that finds the statement for each database's table; none for one that isn't read.
+    Raises SqlError.
+    """
     with local.scratch() as folder, session.explaining(query):
         context = session.open_session(folder, session.SPLIT)
         marks = {key: f"grid_database_{number}" for number, key in enumerate(asked)}
@@ -37,7 +42,9 @@ def plan_reads(query: str, tables: Mapping[str, Table], asked: Mapping[str, Desc
             (folder / mark).mkdir()
             context.register_parquet(mark, f"{folder / mark}/", schema=tables[key].schema)
             context.register_view(text.quoted(key), context.table(mark))
-        others = {key: table for key, table in tables.items() if key not in asked and not table.view}
+        others = {
+            key: table for key, table in tables.items() if key not in asked and not table.view
+        }
         paths = [local.parquet(file, folder) for table in others.values() for file in table.files]
         session.register(context, others, paths, folder)
         session.register_views(context, tables)
@@ -49,7 +56,9 @@ def plan_reads(query: str, tables: Mapping[str, Table], asked: Mapping[str, Desc
             scans = list(_scans(plan, mark))
             if count := len(re.findall(rf"TableScan: {mark}\b", plan.display_indent())):
                 # A scan within an expression can't be looked at.
-                statements[key] = _Writer(asked[key], has_clock).statement(scans if len(scans) == count else [])
+                statements[key] = _Writer(asked[key], has_clock).statement(
+                    scans if len(scans) == count else []
+                )
         return statements
 
 
@@ -66,7 +75,13 @@ def _all(conditions: list[str]) -> str:
 
 def _any(conditions: list[str]) -> str:
     conditions = list(dict.fromkeys(conditions))
-    return "" if not all(conditions) else f"({' OR '.join(conditions)})" if len(conditions) > 1 else "".join(conditions)
+    return (
+        ""
+        if not all(conditions)
+        else f"({' OR '.join(conditions)})"
+        if len(conditions) > 1
+        else "".join(conditions)
+    )
 
 
 @dataclass(frozen=True)
@@ -91,30 +106,57 @@ class _Writer:
             sql += f" WHERE {where}"
         if filters == [[]] and (limit := re.search(r", fetch=(\d+)$", scans[0].display())):
             sql += f" LIMIT {limit[1]}"
-        return Statement(sql, pa.schema({name: column.kind for name, column in columns.items()} or {"(row)": pa.int64()}))
+        return Statement(
+            sql,
+            pa.schema(
+                {name: column.kind for name, column in columns.items()} or {"(row)": pa.int64()}
+            ),
+        )
 
     def _column(self, expression: Any) -> str:
-        return self.table.columns[expression.to_variant().name()].compared if expression.variant_name() == "Column" else ""
+        return (
+            self.table.columns[expression.to_variant().name()].compared
+            if expression.variant_name() == "Column"
+            else ""
+        )
 
     def _condition(self, expression: Any, depth: int = 0) -> str:
         kind = expression.variant_name()
-        if kind not in ("BinaryExpr", "InList", "Like", "IsNull", "IsNotNull", "Not") or depth > DEPTH_MAX:
+        if (
+            kind not in ("BinaryExpr", "InList", "Like", "IsNull", "IsNotNull", "Not")
+            or depth > DEPTH_MAX
+        ):
             return self._column(expression)
         node = expression.to_variant()
         if kind == "BinaryExpr":
             left, sign, right = node.left(), node.op(), node.right()
             if sign in ("AND", "OR"):
-                return (_all if sign == "AND" else _any)([self._condition(side, depth + 1) for side in (left, right)])
+                return (_all if sign == "AND" else _any)(
+                    [self._condition(side, depth + 1) for side in (left, right)]
+                )
             if sign not in _MIRRORED:
                 return ""
-            return self._compared(left, sign, [right]) or self._compared(right, _MIRRORED[sign], [left])
+            return self._compared(left, sign, [right]) or self._compared(
+                right, _MIRRORED[sign], [left]
+            )
         if kind == "InList":
             return self._compared(node.expr(), "NOT IN" if node.negated() else "IN", node.list())
         if kind == "Like":  # SQLite's ignores case, so its NOT LIKE finds too few
-            is_plain = not node.negated() and node.escape_char() is None and not re.search(r"ILIKE|\\", str(expression))
+            is_plain = (
+                not node.negated()
+                and node.escape_char() is None
+                and not re.search(r"ILIKE|\\", str(expression))
+            )
             return self._compared(node.expr(), "LIKE", [node.pattern()]) if is_plain else ""
         column = self._column(node.expr())
-        return column and {"IsNull": f"{column} IS NULL", "IsNotNull": f"{column} IS NOT NULL", "Not": f"NOT {column}"}[kind]
+        return (
+            column
+            and {
+                "IsNull": f"{column} IS NULL",
+                "IsNotNull": f"{column} IS NOT NULL",
+                "Not": f"NOT {column}",
+            }[kind]
+        )
 
     def _compared(self, subject: Any, sign: str, constants: list[Any]) -> str:
         column, values = self._column(subject), list(map(_value, constants))
@@ -126,14 +168,27 @@ class _Writer:
         if isinstance(first, float):
             slack = abs(first) * FLOAT_SLACK + 1e-30
             low, high = f"{column} >= {first - slack!r}", f"{column} <= {first + slack!r}"
-            return {">": low, "<": high, "=": f"{low} AND {high}"}.get(sign[0], "") if math.isfinite(2 * first) else ""
-        if isinstance(first, str) and sign not in ("=", "IN"):  # equal bytes are equal in any collation, and use its index
-            if sign[0] in "<>" and not first.isascii():  # encodings agree only on the order of these
+            return (
+                {">": low, "<": high, "=": f"{low} AND {high}"}.get(sign[0], "")
+                if math.isfinite(2 * first)
+                else ""
+            )
+        # equal bytes are equal in any collation, and use its index
+        if isinstance(first, str) and sign not in ("=", "IN"):
+            # encodings agree only on the order of these
+            if sign[0] in "<>" and not first.isascii():
                 return ""
             column += f" COLLATE {self.table.database.bytewise}"
         string = self.table.database.string
-        literals = ", ".join(str(value) if isinstance(value, int | Decimal) else string(str(value)) for value in values)
-        return f"{column} {sign} ({literals})" if sign.endswith("IN") else f"{column} {sign} {literals}"
+        literals = ", ".join(
+            str(value) if isinstance(value, int | Decimal) else string(str(value))
+            for value in values
+        )
+        return (
+            f"{column} {sign} ({literals})"
+            if sign.endswith("IN")
+            else f"{column} {sign} {literals}"
+        )
 
 
 def _value(expression: Any) -> Any:
@@ -146,4 +201,6 @@ def _value(expression: Any) -> Any:
         return None
     if isinstance(value, datetime.date):
         return value if 1 < value.year < 9999 else None  # these stand for infinity
-    return value if isinstance(value, int | float | Decimal | str) and "\0" not in str(value) else None
+    return (
+        value if isinstance(value, int | float | Decimal | str) and "\0" not in str(value) else None
+    )

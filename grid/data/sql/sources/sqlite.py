@@ -1,4 +1,6 @@
-"""A table of a SQLite file. Any value can stand in any column, so types follow from all the rows."""
+"""A table of a SQLite file. Any value can stand in any column, so types follow from all the
+rows.
+"""
 
 from __future__ import annotations
 
@@ -42,7 +44,8 @@ class Sqlite:
         from adbc_driver_sqlite import dbapi
 
         path, mode = os.path.abspath(self.file), "immutable=1"
-        if not current().setup.code and not isinstance(self.file, StoredFile):  # the user's own file, which may be in use
+        # the user's own file, which may be in use
+        if not current().setup.code and not isinstance(self.file, StoredFile):
             mode = "mode=ro"
         elif self.log is not None:
             path, mode = str(shutil.copyfile(path, grid.scratch("copy.db"))), "mode=rw"
@@ -54,24 +57,43 @@ class Sqlite:
             cursor.execute(statement)
             return cursor.fetchall()
 
-        tables = [name for (name,) in rows("SELECT name FROM sqlite_master WHERE type IN ('table', 'view') ORDER BY name")]
+        tables = [
+            name
+            for (name,) in rows(
+                "SELECT name FROM sqlite_master WHERE type IN ('table', 'view') ORDER BY name"
+            )
+        ]
         tables = [name for name in tables if not name.startswith("sqlite_")]
         table = self.table or (tables[0] if len(tables) == 1 else self.alias)
-        declared = dict(rows(f"SELECT name, lower(type) FROM pragma_table_xinfo({self.string(table)}) WHERE hidden != 1"))
+        declared = dict(
+            rows(
+                f"SELECT name, lower(type) FROM pragma_table_xinfo({self.string(table)}) WHERE hidden != 1"
+            )
+        )
         if not declared:
-            name, what = self.file.name, f"no table {table}" if self.table else f"{len(tables)} tables"
-            raise SqlError(f"{name} has {what}. Write {name}/TABLE with one of: {', '.join(tables)}")
-        classes = ", ".join(f"coalesce(group_concat(DISTINCT typeof({quoted(name)})), '')" for name in declared)
+            name, what = (
+                self.file.name,
+                f"no table {table}" if self.table else f"{len(tables)} tables",
+            )
+            raise SqlError(
+                f"{name} has {what}. Write {name}/TABLE with one of: {', '.join(tables)}"
+            )
+        classes = ", ".join(
+            f"coalesce(group_concat(DISTINCT typeof({quoted(name)})), '')" for name in declared
+        )
         (found,) = rows(f"SELECT {classes} FROM {quoted(table)}")
         is_utf8 = rows("PRAGMA encoding") == [("UTF-8",)]
         columns = zip(declared.items(), found, strict=True)
-        return quoted(table), {name: _column(quoted(name), kind, held, is_utf8) for (name, kind), held in columns}
+        return quoted(table), {
+            name: _column(quoted(name), kind, held, is_utf8) for (name, kind), held in columns
+        }
 
     def string(self, value: str) -> str:
         return "'" + value.replace("'", "''") + "'"
 
     def batches(self, cursor: Any, statement: Statement) -> Iterator[Any]:
-        # The driver takes the types from the first rows, which may all be null: a row of samples leads.
+        # The driver takes the types from the first rows, which may all be null: a row of samples
+        # leads.
         samples = ", ".join(_SAMPLES.get(str(kind), "0") for kind in statement.schema.types)
         cursor.adbc_statement.set_options(**{"adbc.sqlite.query.batch_rows": str(BATCH_ROWS)})
         cursor.execute(f"SELECT {samples} UNION ALL SELECT * FROM ({statement.text})")
@@ -82,11 +104,19 @@ class Sqlite:
 def _column(name: str, declared: str, held: str, is_utf8: bool) -> Column:
     import pyarrow as pa
 
-    hints = {"integer": "int|bool", "text": "char|clob|text", "blob": "blob", "real": "real|floa|doub|num|dec"}
+    hints = {
+        "integer": "int|bool",
+        "text": "char|clob|text",
+        "blob": "blob",
+        "real": "real|floa|doub|num|dec",
+    }
     affinity = next((kind for kind, words in hints.items() if re.search(words, declared)), "")
     widest, *others = [kind for kind in _CLASSES if kind in held] or [affinity or "text"]
-    if (widest, affinity) == ("integer", "real") and "," in declared:  # DECIMAL(10,2) keeps 3.00 as an integer
+    # DECIMAL(10,2) keeps 3.00 as an integer
+    if (widest, affinity) == ("integer", "real") and "," in declared:
         widest, others = "real", ["integer"]
     # Beside a column that isn't declared as text, SQLite takes '10' for a number.
     value = f"CAST({name} AS {widest})" if others or widest == "text" != affinity else name
-    return Column(pa.type_for_alias(_CLASSES[widest]), value, value if is_utf8 or widest != "text" else "")
+    return Column(
+        pa.type_for_alias(_CLASSES[widest]), value, value if is_utf8 or widest != "text" else ""
+    )

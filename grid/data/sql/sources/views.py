@@ -1,4 +1,5 @@
-"""Named queries: one JSON file each in `grid://views/`, or in the home of a machine that is on no grid.
+"""Named queries: one JSON file each in `grid://views/`, or in the home of a machine that is on no
+grid.
 
 A view knows only its own tables and other views, which are looked up each time it is used.
 """
@@ -44,9 +45,13 @@ def named(query: str, tables: Iterable[str]) -> list[str]:
 
 
 def kinds(query: str, tables: Iterable[str]) -> set[str]:
-    """Return the kinds of places that a query reads through views. Raises as `Views.closure` does."""
+    """Return the kinds of places that a query reads through views. Raises as `Views.closure`
+    does.
+    """
     used = Views().closure(named(query, tables)).values()
-    return {places.parse(place).kind for view in used for each in view.tables.values() for place in each}
+    return {
+        places.parse(place).kind for view in used for each in view.tables.values() for place in each
+    }
 
 
 def _read_signed(name: str) -> bytes:
@@ -60,30 +65,49 @@ def _read_signed(name: str) -> bytes:
 
 
 class Views:
-    """The views that this machine sees. Methods raise OSError, and NoPeer if its peer is stopped."""
+    """The views that this machine sees. Methods raise OSError, and NoPeer if its peer is
+    stopped.
+    """
 
     def __init__(self, home: str = "") -> None:
         """home: of the peer that runs this process, if one does."""
         path = home_folder(home)
-        self.folder: Path | None = None if home or (path / "membership").exists() else path / "views"
+        self.folder: Path | None = (
+            None if home or (path / "membership").exists() else path / "views"
+        )
         """None on a grid."""
 
     def names(self) -> list[str]:
         """Return all names, sorted."""
         with contextlib.suppress(FileNotFoundError):
-            files = os.listdir(self.folder) if self.folder else [os.path.basename(info.path) for info in fs.ls(FOLDER)]
-            return sorted(filter(NAME.fullmatch, (file.removesuffix(".json") for file in files if file.endswith(".json"))))
+            files = (
+                os.listdir(self.folder)
+                if self.folder
+                else [os.path.basename(info.path) for info in fs.ls(FOLDER)]
+            )
+            return sorted(
+                filter(
+                    NAME.fullmatch,
+                    (file.removesuffix(".json") for file in files if file.endswith(".json")),
+                )
+            )
         return []
 
     def get(self, name: str) -> View | None:
-        """Return a view, if there is one of this name. Raises SqlError if it is damaged or not signed."""
+        """Return a view, if there is one of this name. Raises SqlError if it is damaged or not
+        signed.
+        """
         try:
-            data = (self.folder / f"{name}.json").read_bytes() if self.folder else _read_signed(name)
+            data = (
+                (self.folder / f"{name}.json").read_bytes() if self.folder else _read_signed(name)
+            )
             return msgspec.json.decode(data, type=View)
         except FileNotFoundError:
             return None
         except (msgspec.DecodeError, UnicodeError, RecursionError) as error:
-            raise SqlError(f"the view {name} is damaged ({error}). Define it again: grid view {name} QUERY") from None
+            raise SqlError(
+                f"the view {name} is damaged ({error}). Define it again: grid view {name} QUERY"
+            ) from None
 
     def put(self, name: str, view: View) -> None:
         """Create or replace a view, in one step."""
@@ -103,7 +127,9 @@ class Views:
             (self.folder / f"{name}.json").unlink()
 
     def closure(self, names: Iterable[str], within: tuple[str, ...] = ()) -> dict[str, View]:
-        """Return those of these views that exist, each after all that it uses. Raises SqlError for a cycle."""
+        """Return those of these views that exist, each after all that it uses. Raises SqlError for
+        a cycle.
+        """
         found: dict[str, View] = {}
 
         def visit(name: str, path: tuple[str, ...]) -> None:

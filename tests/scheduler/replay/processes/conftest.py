@@ -20,7 +20,9 @@ Play = Callable[..., Awaitable[Run]]
 
 @pytest.fixture
 async def play(nursery: trio.Nursery, tmp_path: Path) -> Play:
-    """Play a script in a home of its own; `earlier`: as a new leader would, with the record of that run."""
+    """Play a script in a home of its own; `earlier`: as a new leader would, with the record of that
+    run.
+    """
     pool = WorkerPool(keeps_spares=False)
     await nursery.start(pool.run)
     homes = iter(("a", "another/home/much/longer", "c/d"))
@@ -44,7 +46,16 @@ async def play(nursery: trio.Nursery, tmp_path: Path) -> Play:
             path.parent.mkdir(exist_ok=True)
             path.write_text(text)
         setup = wire.Setup(
-            "driver", "ab" * 16, "job", "cd" * 20, 7, str(script), argv, str(home / "work"), str(home / "spool"), epoch=1
+            "driver",
+            "ab" * 16,
+            "job",
+            "cd" * 20,
+            7,
+            str(script),
+            argv,
+            str(home / "work"),
+            str(home / "spool"),
+            epoch=1,
         )
         environment = Environment.caller(sys.executable, sys.path, sys.prefix) if packages else None
         with trio.fail_after(PATIENCE_S):

@@ -1,8 +1,10 @@
-"""A small leader for tests of replay: real driver, real workers, one job, nothing lost and nothing moved.
+"""A small leader for tests of replay: real driver, real workers, one job, nothing lost and nothing
+moved.
 
-`Run.play` runs a script to its end and keeps what its driver declared: functions, stages, segments as bytes, in what order
-unordered results were delivered. Given the record of an earlier run it plays a new leader: what the driver declares again
-gets its recorded result, unordered ones in the recorded order; what is not on record runs, and is listed in `reruns`.
+`Run.play` runs a script to its end and keeps what its driver declared: functions, stages, segments
+as bytes, in what order unordered results were delivered. Given the record of an earlier run it
+plays a new leader: what the driver declares again gets its recorded result, unordered ones in the
+recorded order; what is not on record runs, and is listed in `reruns`.
 """
 
 # ruff: noqa: ASYNC230, ASYNC240 - small files
@@ -32,7 +34,9 @@ def items_of(data: bytes) -> list[bytes]:
     areas = deque(segment_format.BUFFER.iter_unpack(data[tables:start]))
     start += classes
     items: list[bytes] = []
-    for length, count, own in segment_format.CHUNK.iter_unpack(data[segment_format.HEAD.size : tables]):
+    for length, count, own in segment_format.CHUNK.iter_unpack(
+        data[segment_format.HEAD.size : tables]
+    ):
         assert not count, "a batch of scalars has no items as bytes"
         item = data[start : start + length]
         for offset, size in [areas.popleft() for _ in range(own)]:
@@ -89,7 +93,13 @@ class Stage:
 class Run:
     """One run of a script. `processes` are the job's, its script and folders are in `setup`."""
 
-    def __init__(self, processes: JobProcesses, setup: wire.Setup, earlier: Run | None = None, workers: int = 2) -> None:
+    def __init__(
+        self,
+        processes: JobProcesses,
+        setup: wire.Setup,
+        earlier: Run | None = None,
+        workers: int = 2,
+    ) -> None:
         self.setup = setup
         self.stages: list[Stage] = []
         """The driver's own, in the order in which they were opened."""
@@ -162,7 +172,9 @@ class Run:
         """Run the script to its end."""
         folder = Path(self.setup.spool)
         with open(folder / "stdout", "wb") as out, open(folder / "stderr", "wb") as err:
-            driver = await self._processes.start_driver(self.setup, stdin=None, stdout=out.fileno(), stderr=err.fileno())
+            driver = await self._processes.start_driver(
+                self.setup, stdin=None, stdout=out.fileno(), stderr=err.fileno()
+            )
             async with trio.open_nursery() as nursery:
                 for _ in range(self._workers):
                     nursery.start_soon(self._serve_worker, nursery)
@@ -173,7 +185,8 @@ class Run:
         self.status = driver.status
         self.stdout, self.stderr = (folder / "stdout").read_text(), (folder / "stderr").read_text()
 
-    # ---- what children say -------------------------------------------------------------------------------------------
+    # ---- what children say
+    # -------------------------------------------------------------------------------------------
 
     def _take(self, child: Child, message: Any, body: bytes) -> bool:
         """A frame of a session's; False if it is a worker's."""
@@ -216,13 +229,16 @@ class Run:
             self.stages.append(stage)
 
     def _match(self, stage: Stage, first: tuple[int, int, bytes]) -> Stage | None:
-        """The recorded map that begins as this one does, else the first one left of this function."""
+        """The recorded map that begins as this one does, else the first one left of this
+        function.
+        """
         assert self.earlier is not None
         taken = {id(other.recorded) for other in self.stages}
         left = [
             other
             for other in self.earlier.stages
-            if (other.same, other.message.ordered, other.calls) == (stage.same, stage.message.ordered, False)
+            if (other.same, other.message.ordered, other.calls)
+            == (stage.same, stage.message.ordered, False)
             and id(other) not in taken
         ]
         return next((other for other in left if first in other.segments), left[0] if left else None)
@@ -271,18 +287,25 @@ class Run:
     def _reuse(self, stage: Stage, index: int, source: Stage, at: int) -> None:
         """Task `at` of the recorded stage is task `index` of this one now."""
         settled = source.find(at)
-        moved = Settled(index, index + 1, index - (at - settled.first), settled.body, settled.failure)
+        moved = Settled(
+            index, index + 1, index - (at - settled.first), settled.body, settled.failure
+        )
         self._pending[id(source), at] = stage, moved
 
     def ask(self, old: bytes, new: bytes, stage: int, first: int, count: int) -> None:
         """Have the driver compare two segments."""
         self._asked += 1
-        self.stages[0].maker.post(wire.Compare(self._asked, stage, first, count, len(old)), old + new)
+        self.stages[0].maker.post(
+            wire.Compare(self._asked, stage, first, count, len(old)), old + new
+        )
 
-    # ---- results -----------------------------------------------------------------------------------------------------
+    # ---- results
+    # -----------------------------------------------------------------------------------------------------
 
     def _deliver(self) -> None:
-        """Give the driver what is on record: unordered results in their order, ordered ones at once."""
+        """Give the driver what is on record: unordered results in their order, ordered ones at
+        once.
+        """
         for (source, lo), (stage, settled) in list(self._pending.items()):
             if stage.message.ordered:
                 del self._pending[source, lo]
@@ -311,9 +334,12 @@ class Run:
                 failure = msgspec.structs.replace(ready.failure, stage=stage.number, index=lo)
                 stage.maker.post(failure, ready.body)
             else:
-                stage.maker.post(wire.Result(stage.number, lo, hi, "", lo - ready.first), ready.body)
+                stage.maker.post(
+                    wire.Result(stage.number, lo, hi, "", lo - ready.first), ready.body
+                )
 
-    # ---- workers -----------------------------------------------------------------------------------------------------
+    # ---- workers
+    # -----------------------------------------------------------------------------------------------------
 
     async def _serve_worker(self, nursery: trio.Nursery) -> None:
         child = await self._processes.start_worker()
@@ -328,11 +354,15 @@ class Run:
                 child.post(wire.Function(sent[stage.function]), stage.function)
             self._tickets += 1
             first = next(first for first, count, _ in stage.segments if first <= lo < first + count)
-            run = wire.Run(self._tickets, self._all.index(stage), sent[stage.function], first, lo, hi)
+            run = wire.Run(
+                self._tickets, self._all.index(stage), sent[stage.function], first, lo, hi
+            )
             child.post(run, data)
             await self._until_final(child, stage, run, data, nursery)
 
-    async def _until_final(self, child: Child, stage: Stage, run: wire.Run, segment: bytes, nursery: trio.Nursery) -> None:
+    async def _until_final(
+        self, child: Child, stage: Stage, run: wire.Run, segment: bytes, nursery: trio.Nursery
+    ) -> None:
         at = run.lo
         async for message, body in child.frames:
             if isinstance(message, wire.Waiting) and message.blocked:
@@ -344,10 +374,20 @@ class Run:
                 self._settle(stage, Settled(message.lo, message.hi, message.lo, data))
                 at = message.hi
             elif isinstance(message, wire.Failed):
-                kind = wire.Failure(-1, message.index, message.kind, message.type_name, message.message, message.traceback)
-                self._settle(stage, Settled(message.index, message.index + 1, message.index, body, kind))
+                kind = wire.Failure(
+                    -1,
+                    message.index,
+                    message.kind,
+                    message.type_name,
+                    message.message,
+                    message.traceback,
+                )
+                self._settle(
+                    stage, Settled(message.index, message.index + 1, message.index, body, kind)
+                )
                 at = message.index + 1
-            elif isinstance(message, wire.Returned):  # on a busy machine, a worker gives back what it has not begun
+            # on a busy machine, a worker gives back what it has not begun
+            elif isinstance(message, wire.Returned):
                 self._work.append((stage, message.lo, run.hi, segment))
                 self._bell.set()
                 if at == message.lo:

@@ -67,14 +67,19 @@ async def test_clock_in_arguments_makes_only_those_items_differ(play: Play) -> N
 
 async def test_clock_that_only_other_functions_use_makes_no_difference(play: Play) -> None:
     source = CLOCK.replace("[STARTED] if", "[0] if")
-    source = source.replace("def work", "def elapsed(): return time.time() - STARTED\nclass Timer: began = time.time()\ndef work")
+    source = source.replace(
+        "def work",
+        "def elapsed(): return time.time() - STARTED\nclass Timer: began = time.time()\ndef work",
+    )
     first = await play(source)
     again = await play(source, first)
     assert again.reruns == []
 
 
 async def test_clock_in_the_function_makes_it_another(play: Play) -> None:
-    source = CLOCK.replace("return item[0] * 2", "return item[0] * 2, len([STARTED])").replace("[STARTED] if", "[0] if")
+    source = CLOCK.replace("return item[0] * 2", "return item[0] * 2, len([STARTED])").replace(
+        "[STARTED] if", "[0] if"
+    )
     first = await play(source)
     again = await play(source, first)
     assert {index for _, index in again.reruns} == set(range(40))

@@ -1,4 +1,6 @@
-"""Ordinary scripts, run anew on another machine: they declare the same bytes, so that nothing runs twice (real processes)."""
+"""Ordinary scripts, run anew on another machine: they declare the same bytes, so that nothing runs
+twice (real processes).
+"""
 
 from __future__ import annotations
 
@@ -261,6 +263,8 @@ async def test_compiled_modules_beside_the_script_are_no_difference(play: Play) 
         assert (folder / "package" / "__pycache__").exists()
 
     first = await play(PRELUDE + ORDERED["local_modules"], modules=MODULES)
-    again = await play(PRELUDE + ORDERED["local_modules"], first, modules=MODULES, prepare=compile_modules)
+    again = await play(
+        PRELUDE + ORDERED["local_modules"], first, modules=MODULES, prepare=compile_modules
+    )
     assert again.reruns == []
     assert again.maps == first.maps

@@ -1,4 +1,6 @@
-"""Scripts whose course depends on which result comes first: with recorded results in the recorded order they repeat it."""
+"""Scripts whose course depends on which result comes first: with recorded results in the recorded
+order they repeat it.
+"""
 
 from __future__ import annotations
 
