@@ -1,7 +1,7 @@
 """The registry of all functions that the grid replaces in users' processes.
 
-docs/patches.md lists the patches and their reasons, and a test compares that list with real
-processes. No other module assigns to a function of the standard library or of a package.
+docs/reference/patches.md lists the patches and their reasons, and a test compares that list with
+real processes. No other module assigns to a function of the standard library or of a package.
 
 A function gets one wrapper, however many parts of the grid are interested in it. They register
 with `notify`, `observe` or `replace`. The wrapper is meant to pass for the original:

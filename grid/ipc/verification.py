@@ -1,4 +1,4 @@
-"""What command line, peers and workers have to agree on for `--verify` (docs/verify.md)."""
+"""Definitions for `--verify` that commands, peers and workers share (docs/use/verification.md)."""
 
 from __future__ import annotations
 

@@ -44,7 +44,7 @@ class Stage(TypedDict):
 
 
 class Verified(TypedDict, total=False):
-    """What `--verify` has found: see docs/verify.md."""
+    """What `--verify` has found: see docs/use/verification.md."""
 
     mode: Annotated[str, msgspec.Meta(max_length=32)]
     checked: Count

@@ -85,9 +85,10 @@ def replaced(found: dict[str, list[str]], script: Path) -> set[str]:
 
 
 def documented(*places: str) -> set[str]:
-    """Return the functions that docs/patches.md lists under these headings."""
+    """Return the functions that docs/reference/patches.md lists under these headings."""
     sections = dict(
-        part.split("\n", 1) for part in (ROOT / "docs/patches.md").read_text().split("\n### ")[1:]
+        part.split("\n", 1)
+        for part in (ROOT / "docs/reference/patches.md").read_text().split("\n### ")[1:]
     )
     rows = [
         line

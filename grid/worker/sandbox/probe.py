@@ -104,5 +104,8 @@ def _hint() -> str:
     for name, forbids, allows in SWITCHES:
         with contextlib.suppress(OSError):
             if Path("/proc/sys", *name.split(".")).read_text("ascii").strip() == forbids:
-                return f"allow user namespaces: sudo sysctl {name}={allows} (other ways: docs/sandbox.md)"
-    return "it needs user namespaces; for containers see docs/sandbox.md"
+                return (
+                    f"allow user namespaces: sudo sysctl {name}={allows} "
+                    "(other ways: docs/use/sandbox.md)"
+                )
+    return "it needs user namespaces; for containers see docs/use/sandbox.md"
