@@ -75,9 +75,9 @@ from grid.storage.copies import KEPT_SHARE, CopyHolder
 from grid.transport.hello import Hello
 from grid.transport.mesh import Mesh
 from grid.transport.outgoing import OutgoingQueue
-from grid.worker.helper import Helper
 from grid.worker.processes.watch import Limits
 from grid.worker.slots import Slots
+from grid.worker.stealing.helper import Helper
 from grid.worker.workspace import Services
 
 STORE_SHARE = 0.5

@@ -57,7 +57,7 @@ if TYPE_CHECKING:
     from grid.peer.members.admission import Admission
     from grid.storage.blobs.store import BlobStore
     from grid.transport.outgoing import OutgoingQueue
-    from grid.worker.helper import Helper
+    from grid.worker.stealing.helper import Helper
 
 ABOUT_JOBS = (
     Accepted,

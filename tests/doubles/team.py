@@ -19,7 +19,7 @@ from grid.scheduler.helpers.helpers import Helpers
 from grid.scheduler.producer import Producer
 from grid.scheduler.scheduler import Scheduler
 from grid.storage import payload as payloads
-from grid.worker.remote_scheduler import RemoteScheduler
+from grid.worker.stealing.remote_scheduler import RemoteScheduler
 from tests.doubles.fakes import FUNCTION, JOB, FakeData, FakeQueue, Place, segment_bytes
 from tests.doubles.material import LEADER, OTHER, THIEF
 from tests.scheduler.test_scheduler import Driver

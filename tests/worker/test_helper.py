@@ -25,10 +25,10 @@ from grid.protocol.messages import Claims, GrantTaken, Nothing, decode, encode
 from grid.protocol.signed import COMPLETION_DOMAIN, Completion, open_signed
 from grid.scheduler.waiting import explain
 from grid.storage.blobs.store import BlobStore
-from grid.worker import helper as helping_module
-from grid.worker.helper import Helper, Unfit
 from grid.worker.processes.environment import python_minor
 from grid.worker.slots import Slots
+from grid.worker.stealing import helper as helping_module
+from grid.worker.stealing.helper import Helper, Unfit
 from tests.doubles.fakes import JOB, FakeQueue, Place, result_bytes, settle
 from tests.doubles.material import LEADER, OTHER, THIEF, announcement, signed_spec, spec
 from tests.doubles.team import Team

@@ -14,7 +14,7 @@ from dht.core.identity import PeerId
 from grid.protocol import limits
 from grid.protocol.job import JobId
 from grid.scheduler.helpers.referrals import Referrals
-from grid.worker.steal_policy import Ask, StealPolicy, Wait
+from grid.worker.stealing.steal_policy import Ask, StealPolicy, Wait
 
 J, K = JobId(b"j" * 32), JobId(b"k" * 32)
 LEADER, A, B, C = (PeerId(name * 20) for name in (b"l", b"a", b"b", b"c"))

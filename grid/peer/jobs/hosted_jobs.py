@@ -63,7 +63,7 @@ if TYPE_CHECKING:
     from grid.storage.blobs.store import BlobStore
     from grid.storage.copies import CopyHolder
     from grid.storage.job_output import JobOutput
-    from grid.worker.helper import Helper
+    from grid.worker.stealing.helper import Helper
 
 FILL_AGAIN_S: Final = 1.0
 FILLS_MAX: Final = 10_000

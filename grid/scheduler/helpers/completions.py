@@ -36,7 +36,7 @@ from grid.scheduler.tasks.speculation import Arrival
 from grid.storage import payload as payloads
 from grid.storage.blobs.blob import CHUNK_BYTES
 from grid.storage.payload import Payload
-from grid.worker.completions import UNACKNOWLEDGED_MAX
+from grid.worker.stealing.completions import UNACKNOWLEDGED_MAX
 
 if TYPE_CHECKING:
     from dht.core.identity import PeerId

@@ -61,7 +61,7 @@ from grid.storage import payload as payloads
 from grid.storage.job_blobs import JobData, relayed
 from grid.storage.nested_calls import Relays
 from grid.storage.payload import Payload
-from grid.worker.grants import Granter, declaration_of
+from grid.worker.stealing.grants import Granter, declaration_of
 
 if TYPE_CHECKING:
     from grid.scheduler.verify.verifier import Verifier

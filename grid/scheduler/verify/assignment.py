@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from grid.protocol.messages import Give, Steal
     from grid.scheduler.tasks.dispatcher import Dispatcher
     from grid.scheduler.verify.verifier import Verifier
-    from grid.worker.grants import Granter
+    from grid.worker.stealing.grants import Granter
 
 GRANT_S: Final = 0.5
 """Work for each slot in one grant."""

@@ -49,7 +49,7 @@ from grid.protocol.signed import (
     open_signed,
     sign,
 )
-from grid.worker import grants
+from grid.worker.stealing import grants
 from grid.worker.worker_handle import WorkerHandle
 from tests.doubles.fakes import (
     DIGEST,

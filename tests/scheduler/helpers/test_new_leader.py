@@ -30,7 +30,7 @@ from grid.protocol.messages import (
 )
 from grid.protocol.ranges import TaskRange
 from grid.protocol.signed import COMPLETION_DOMAIN, Completion, open_signed, segment_name
-from grid.worker.completions import UNACKNOWLEDGED_MAX
+from grid.worker.stealing.completions import UNACKNOWLEDGED_MAX
 from grid.worker.worker_handle import WorkerHandle
 from tests.doubles.fakes import DIGEST, JOB, FakeChild, result_bytes, segment_bytes, settle
 from tests.doubles.material import LEADER, OTHER

@@ -30,7 +30,7 @@ from grid.scheduler.recorder import EventRecorder
 from grid.scheduler.replay.replayer import Recorded, Replayer
 from grid.scheduler.scheduler import Scheduler
 from grid.storage import payload as payloads
-from grid.worker.remote_scheduler import RemoteScheduler
+from grid.worker.stealing.remote_scheduler import RemoteScheduler
 from tests import seeds
 from tests.doubles.fakes import (
     FUNCTION,

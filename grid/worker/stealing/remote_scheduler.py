@@ -50,10 +50,10 @@ from grid.storage.job_blobs import JobData, Task, relayed
 from grid.storage.needed import Needed
 from grid.storage.nested_calls import Relays
 from grid.storage.payload import Payload
-from grid.worker.completions import CompletionQueue
-from grid.worker.grants import Granter
-from grid.worker.intake import GrantIntake
 from grid.worker.runner import TaskRunner
+from grid.worker.stealing.completions import CompletionQueue
+from grid.worker.stealing.grants import Granter
+from grid.worker.stealing.intake import GrantIntake
 from grid.worker.worker_handle import WorkerHandle
 
 if TYPE_CHECKING:

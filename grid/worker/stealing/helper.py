@@ -47,8 +47,8 @@ from grid.protocol.signed import Signed, check_grant
 from grid.storage.job_blobs import JobData, Task
 from grid.transport.errors import TransportError
 from grid.worker.processes.watch import LimitError
-from grid.worker.remote_scheduler import RemoteScheduler
-from grid.worker.steal_policy import Ask, StealPolicy
+from grid.worker.stealing.remote_scheduler import RemoteScheduler
+from grid.worker.stealing.steal_policy import Ask, StealPolicy
 from grid.worker.workspace import Services, open_workspace
 
 if TYPE_CHECKING:

@@ -1,0 +1,1 @@
+"""Work stealing: how an idle peer gets tasks of a job that another peer leads."""
