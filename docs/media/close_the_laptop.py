@@ -1,6 +1,6 @@
-"""Records docs/close-the-laptop.gif: a laptop submits a job, is unplugged, and the job finishes.
+"""Records docs/media/close-the-laptop.gif: a laptop submits a job, is unplugged, and the job finishes.
 
-    uv run docs/close_the_laptop.py
+    uv run docs/media/close_the_laptop.py
 
 Nothing in the recording is staged but the names: three peers run on this machine, the "laptop" among
 them is killed in the middle of the job, and both panes show real terminals. Time is shown as it
@@ -29,7 +29,7 @@ import matplotlib
 import pyte
 from PIL import Image, ImageDraw, ImageFont
 
-ROOT = Path(__file__).resolve().parent.parent
+ROOT = Path(__file__).resolve().parents[2]
 GRID = ROOT / ".venv" / "bin" / "grid"
 FRAMES_PER_S = 4
 COLUMNS, LAPTOP_LINES, DESK_LINES = 92, 6, 13
