@@ -1,0 +1,1 @@
+"""Records the text and the files that a job's script produces."""

@@ -1,0 +1,84 @@
+"""The script's stdout and stderr, from their pipes into the job's log.
+
+What an earlier run has written is left out (`replay/output.py`). Bytes go from a pipe to the
+recorder without a pause, so that two readers can't change their order.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Final
+
+import trio
+
+from grid.scheduler.replay.output import ReplayedOutput
+
+if TYPE_CHECKING:
+    from grid.replication.state.job_state import JobState
+    from grid.scheduler.recorder import EventRecorder
+    from grid.storage.job_output import JobOutput
+
+READ_BYTES: Final = 64 << 10
+PIPE_BYTES_MAX: Final = 1 << 20
+"""The most that a process can make a pipe hold."""
+
+
+class DriverOutput:
+    """That of one run of a script."""
+
+    def __init__(
+        self,
+        pipes: list[int],
+        recorder: EventRecorder,
+        job_state: JobState,
+        shown: JobOutput,
+        disk_failed: Callable[[OSError], None],
+    ) -> None:
+        self._pipes = {fd: trio.lowlevel.FdStream(pipe) for fd, pipe in enumerate(pipes, start=1)}
+        self._recorder = recorder
+        self._disk_failed = disk_failed
+        self._replayed = {
+            1: ReplayedOutput(recorder.length[1], shown.log(1).read),
+            2: ReplayedOutput(recorder.length[2], shown.log(2).read, job_state.told.values()),
+        }
+
+    async def copy(self, fd: int) -> None:
+        """Record stdout (1) or stderr (2) until it ends."""
+        async with self._pipes[fd] as pipe:
+            while data := await pipe.receive_some(READ_BYTES):
+                await self._record(fd, bytes(data))
+        self._replayed[fd].end()
+        self._tell_difference()
+
+    async def drain(self) -> None:
+        """Record all that the script has written by now."""
+        for fd, pipe in self._pipes.items():
+            with contextlib.suppress(OSError):  # it is empty, or closed
+                await self._record(fd, os.read(pipe.fileno(), PIPE_BYTES_MAX))
+
+    @property
+    def behind(self) -> bool:
+        """Whether the script repeats an earlier run's stdout and is not through with it."""
+        stdout = self._replayed[1]
+        return stdout.at < stdout.length and not stdout.differs
+
+    def skip_to(self, lengths: tuple[int, int]) -> None:
+        """The script goes on where stdout and stderr had these lengths."""
+        self._tell_difference()
+        for replayed, length in zip(self._replayed.values(), lengths, strict=True):
+            replayed.skip_to(length)
+
+    async def _record(self, fd: int, data: bytes) -> None:
+        try:
+            await self._recorder.output(fd, self._replayed[fd].feed(data))
+        except OSError as error:
+            self._disk_failed(error)
+
+    def _tell_difference(self) -> None:
+        if self._replayed[1].differs:
+            self._recorder.tell(
+                "stdout",
+                "the script wrote something else when it was run again after its leader was lost",
+            )
