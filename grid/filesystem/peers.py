@@ -11,7 +11,7 @@ import trio
 from dht.core.identity import PeerId
 from grid.filesystem.messages import Request, Standing, Status, Survey
 from grid.protocol import codec, messages
-from grid.protocol.errors import GridError
+from grid.protocol.errors import PeerError
 from grid.replication.replica import boot_time_s
 from grid.transport.errors import TransportError
 
@@ -32,7 +32,7 @@ AT_ONCE: Final = 32
 """Peers that are asked at a time."""
 
 
-class NoAnswer(GridError):
+class NoAnswer(PeerError):
     """The peer can't be reached, or isn't the one to ask any more."""
 
 

@@ -22,6 +22,7 @@ import msgspec
 from grid import msgpack
 from grid.ipc import frames, release
 from grid.ipc.channel import Channel, ChannelClosed
+from grid.ipc.errors import CodedError
 from grid.platform.host import machine_id
 from grid.platform.sockets import short_address
 
@@ -36,14 +37,12 @@ REQUEST_BYTES_MAX = 1 << 20
 """What a request's params may take; large things are staged as files and named."""
 
 
-class ControlError(Exception):
+class ControlError(CodedError):
     """An error for people: `message` says what is wrong, `hint` what to do. `code` is stable."""
 
     def __init__(self, code: str, message: str, hint: str = "") -> None:
-        super().__init__(message)
+        super().__init__(message, hint)
         self.code = code
-        self.message = message
-        self.hint = hint
 
 
 class NoPeer(ControlError):

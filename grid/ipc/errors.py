@@ -1,12 +1,31 @@
-"""Errors that both the peer and users' processes raise."""
+"""Exceptions shared by the peer (each machine's daemon), the command line and users' programs.
+
+`CodedError` is the base of three families of errors that are reported to users:
+
+- `PackError`, below: a script can't be prepared for the grid.
+- `grid.ipc.control_client.ControlError`: a request to the peer, or a command, failed.
+- `grid.protocol.errors.PeerError`: something failed inside the peer while it worked on a job.
+
+The exceptions that a job's script sees are separate. They are in `grid.api.errors`.
+"""
 
 
-class PackError(Exception):
-    """A script can't be run as it is: `message` says what is wrong, `hint` what to do."""
+class CodedError(Exception):
+    """An error with a stable code for programs, and a message and a hint for people.
 
-    code = "pack"
+    `message` says in one line what is wrong. `hint` says what to do about it, and may be empty.
+    Programs may rely on `code`, which the command line prints with `--json`.
+    """
+
+    code: str
 
     def __init__(self, message: str, hint: str = "") -> None:
         super().__init__(message)
         self.message = message
         self.hint = hint
+
+
+class PackError(CodedError):
+    """A script can't run as a job because its header, imports, packages or inputs are wrong."""
+
+    code = "pack"

@@ -23,7 +23,7 @@ from dht.supervision import log_fault
 from grid.ipc.control_client import ControlError
 from grid.protocol import codec
 from grid.protocol.codec import CodecError
-from grid.protocol.errors import GridError, RefusedError
+from grid.protocol.errors import PeerError, RefusedError
 from grid.protocol.job import JobId
 from grid.protocol.messages import (
     Accepted,
@@ -74,7 +74,7 @@ ABOUT_JOBS = (
     RelayClosed,
 )
 """The messages that `JobMessages` delivers."""
-BAD = (RefusedError, BadSignature, CodecError, MembershipError, GridError)
+BAD = (RefusedError, BadSignature, CodecError, MembershipError, PeerError)
 Handler: TypeAlias = Callable[[PeerId, Any], Any]
 """Takes the sender and the message; may be a coroutine function. Returns the answer to a request.
 """

@@ -1,23 +1,24 @@
 """Errors of the job layer: a stable code for programs, one line for people, perhaps a hint."""
 
+from grid.ipc.errors import CodedError
 
-class GridError(Exception):
-    """Base. `code` is stable, `str(error)` is one line, `hint` may be empty."""
+
+class PeerError(CodedError):
+    """The base of the errors that the peer expects while it runs, stores or replicates a job."""
 
     code = "failed"
 
-    def __init__(self, message: str, hint: str = "") -> None:
-        super().__init__(message)
-        self.hint = hint
+
+GridError = PeerError
 
 
-class RefusedError(GridError):
+class RefusedError(PeerError):
     """A message broke a rule, or names something its sender may not touch. Nothing changed."""
 
     code = "refused"
 
 
-class BlobLostError(GridError):
+class BlobLostError(PeerError):
     """A blob can't be had now: no peer that answers holds it, or there is no room for it."""
 
     code = "blob_lost"
@@ -29,13 +30,13 @@ class FencedError(RefusedError):
     code = "fenced"
 
 
-class NotLeadingError(GridError):
+class NotLeadingError(PeerError):
     """This peer does not lead the job's log any more; a proposed event may still be committed."""
 
     code = "not-leader"
 
 
-class IllegalTransitionError(GridError):
+class IllegalTransitionError(PeerError):
     """A job or stage was asked to go where its state table has no way."""
 
     code = "illegal_transition"

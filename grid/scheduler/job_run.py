@@ -25,7 +25,7 @@ from dht.core.identity import BadSignature, PeerId
 from grid.ipc import segment_hints
 from grid.protocol import codec, limits
 from grid.protocol.codec import CodecError
-from grid.protocol.errors import GridError, NotLeadingError, cause_of, in_one_line
+from grid.protocol.errors import NotLeadingError, PeerError, cause_of, in_one_line
 from grid.protocol.job import (
     FAILED,
     FINISHED,
@@ -85,7 +85,7 @@ log = logging.getLogger(__name__)
 def reason_for(job: JobId, error: Exception) -> str:
     """Return the text that users see for an error of a job. An unexpected error is also logged."""
     cause = cause_of(error)
-    if isinstance(cause, GridError | OSError):
+    if isinstance(cause, PeerError | OSError):
         return str(cause)
     log.error("job %s", job.hex()[:8], exc_info=error)
     return in_one_line(error)
@@ -355,7 +355,7 @@ class JobRun:
             finally:
                 nursery.cancel_scope.cancel()
 
-    def _exceeded(self, error: GridError) -> None:
+    def _exceeded(self, error: PeerError) -> None:
         """End the job, whose processes were killed for taking more than this machine allows."""
         self.end(FAILED, None, str(error), error.code)
 
@@ -413,7 +413,7 @@ class JobRun:
             peer, message = self.early.popleft()
             try:
                 helpers.handle(peer, message)
-            except (GridError, BadSignature, CodecError) as error:
+            except (PeerError, BadSignature, CodecError) as error:
                 log.debug("job %s: an early message is of no use: %s", self.job.hex()[:8], error)
 
     async def find(self, blob: bytes) -> list[PeerId]:

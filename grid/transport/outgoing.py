@@ -16,7 +16,7 @@ import trio
 
 from dht.core.identity import PeerId
 from dht.supervision import Nursery
-from grid.protocol.errors import GridError
+from grid.protocol.errors import PeerError
 from grid.protocol.messages import Message, encode
 from grid.transport.errors import TransportError
 
@@ -65,7 +65,7 @@ class OutgoingQueue:
                     message = item if isinstance(item, Message) else await item()
                     with trio.fail_after(SEND_TIMEOUT_S):
                         await self._mesh.send(peer, encode(message))
-                except (TransportError, GridError, OSError, trio.TooSlowError) as error:
+                except (TransportError, PeerError, OSError, trio.TooSlowError) as error:
                     log.debug("peer %s can't be reached: %s", peer.hex()[:8], error)
                     queue.clear()
                     self._lost(peer)

@@ -166,7 +166,7 @@ async def open_workspace(
     """Set a job up here; on exit the workspace's folder and processes are gone.
 
     leads: its driver runs here, too, so all its inputs lie at their places. key: the job's.
-    Raises EnvironmentFailed, WorkerStartError, GridError (a blob is not to be had), OSError.
+    Raises EnvironmentFailed, WorkerStartError, PeerError (a blob is not to be had), OSError.
     """
     if (refusal := services.refusal(spec)) and (caller is None or services.slots.total):
         raise RefusedError(refusal.reason)

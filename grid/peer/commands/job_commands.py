@@ -16,7 +16,7 @@ from grid.ipc.secrets import tags as own_tags
 from grid.peer.commands.follower import Follower
 from grid.peer.control import Call, Handler
 from grid.peer.takeover.standby import until_standby
-from grid.protocol.errors import GridError
+from grid.protocol.errors import PeerError
 from grid.protocol.job import FAILED, JobId
 from grid.storage.blobs.blob import BlobMissing, BlobUnavailable
 
@@ -83,7 +83,7 @@ class Commands:
             raise ControlError(
                 "disk", f"the job can't be kept on this peer's disk: {error.strerror}"
             ) from None
-        except GridError as error:
+        except PeerError as error:
             raise ControlError(
                 error.code, f"the job was not accepted: {error}", error.hint
             ) from None

@@ -25,7 +25,7 @@ from dht.core.identity import PeerId
 from grid.peer.takeover.detach_wait import DURABLE_S
 from grid.peer.takeover.readiness import PREPARING, READY, REASON_CHARS_MAX, Readiness, unable
 from grid.peer.takeover.successors import Candidates, Search
-from grid.protocol.errors import GridError, NotLeadingError, cause_of
+from grid.protocol.errors import NotLeadingError, PeerError, cause_of
 from grid.protocol.job import FAILED, RUNNING, Outcome
 from grid.protocol.messages import Claims, Completed, Message, Prepared
 from grid.replication.state.events import Noted
@@ -165,7 +165,7 @@ class ReplicatedRun(JobRun):
         note_startable(self.replica)
         return await super()._drive(place, scheduler, nursery)
 
-    def _exceeded(self, error: GridError) -> None:
+    def _exceeded(self, error: PeerError) -> None:
         if self._driver is None and self.place is not None:
             self.place.runner.fail(error)  # This machine's limits are too tight even for a start.
         else:

@@ -26,7 +26,7 @@ import trio
 from grid.protocol import codec
 from grid.protocol.branches import Branch
 from grid.protocol.codec import CodecError
-from grid.protocol.errors import GridError
+from grid.protocol.errors import PeerError
 from grid.protocol.job import SignedSpec
 from grid.protocol.lineage import Lineage
 from grid.replication.journal.format import Chain, Frames, pack_mark, unpack_mark
@@ -52,7 +52,7 @@ def no_fault(point: str) -> None:
     """The hook of those who want none."""
 
 
-class JournalDamaged(GridError):
+class JournalDamaged(PeerError):
     """What was acknowledged may be lost.
 
     The replica must not vote until it comes back under a new incarnation.
@@ -61,7 +61,7 @@ class JournalDamaged(GridError):
     code = "journal_damaged"
 
 
-class JournalTooNew(GridError):
+class JournalTooNew(PeerError):
     """A newer version of the program wrote this journal."""
 
 

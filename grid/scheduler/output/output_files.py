@@ -20,7 +20,7 @@ import trio
 
 from grid.ipc import frames
 from grid.protocol import codec, listing
-from grid.protocol.errors import GridError, in_one_line
+from grid.protocol.errors import PeerError, in_one_line
 from grid.protocol.job import BlobRef, OutputFile
 from grid.replication.raft.limits import ENTRY_BYTES_MAX
 from grid.scheduler.output.output_search import (
@@ -46,7 +46,7 @@ NAMED_FILES_MAX: Final = 10_000
 """An outcome names up to this many files itself, so that peers without `listing` can fetch them."""
 REST_OF_OUTCOME_BYTES: Final = 16 << 10
 """Room beside the list of files, in the log's last entry and in the answer to a command."""
-_TROUBLES: Final = (OSError, ValueError, GridError, StoreFull)
+_TROUBLES: Final = (OSError, ValueError, PeerError, StoreFull)
 
 
 async def keep_output(
@@ -58,7 +58,7 @@ async def keep_output(
     try:
         with trees.opened(place.folder, str(root.relative_to(place.folder))) as top:
             return await _keep(place, top, root, services, owner)
-    except (OSError, GridError, trees.TooDeepError) as error:
+    except (OSError, PeerError, trees.TooDeepError) as error:
         return (), f"the files that the script left can't be kept: {in_one_line(error)}"
 
 
@@ -92,7 +92,7 @@ async def _keep(
             )
             blob = BlobRef(bytes(stored), sum(file[2] for file in batch))
             if services.store.size(stored) != blob.size:
-                raise GridError(f"{batch[0][0]} was still written to when the script had ended")
+                raise PeerError(f"{batch[0][0]} was still written to when the script had ended")
             start = 0
             for name, mode, length, time_ns in batch:
                 relative = (
@@ -206,7 +206,7 @@ def _pack(top: int, root: Path, batch: list[Found], path: Path) -> None:
                         not stat.S_ISDIR(mode)
                         and pack.write(_content(folder, root, name, mode, length + 1)) != length
                     ):
-                        raise GridError(f"{name} was still written to when the script had ended")
+                        raise PeerError(f"{name} was still written to when the script had ended")
 
 
 def _content(folder: int, root: Path, name: str, mode: int, bytes_max: int) -> bytes:

@@ -20,7 +20,7 @@ import trio
 from grid.ipc import frames, wire
 from grid.platform import processes, resources
 from grid.platform.memory import anonymous_file
-from grid.protocol.errors import GridError
+from grid.protocol.errors import PeerError
 from grid.worker.child import orders
 from grid.worker.processes.enclosure import Enclosure, libraries
 from grid.worker.processes.environment import Environment
@@ -41,7 +41,7 @@ CHANNEL_BUFFER_BYTES = 1 << 20
 BOOTSTRAP = Path(__file__).parents[1] / "child" / "bootstrap.py"
 
 
-class WorkerStartError(GridError):
+class WorkerStartError(PeerError):
     """A job's process could not be started; one line that says why."""
 
 

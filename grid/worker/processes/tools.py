@@ -16,7 +16,7 @@ from typing import Final
 import trio
 
 from grid.platform.memory import anonymous_file
-from grid.protocol.errors import GridError
+from grid.protocol.errors import PeerError
 from grid.worker.processes.watch import LimitError, Limits, Watch
 
 MESSAGE_LINES_MAX: Final = 6
@@ -25,7 +25,7 @@ OUTPUT_BYTES_KEPT: Final = 64 << 10
 CANT_BUILD: Final = "the job's environment can't be built: "
 
 
-class EnvironmentFailed(GridError):
+class EnvironmentFailed(PeerError):
     """The environment can't be had; the text is for the job's author."""
 
 

@@ -23,7 +23,7 @@ from typing import Final, Protocol, TypeVar
 import trio
 
 from grid.platform import capacity, memory, resources
-from grid.protocol.errors import GridError
+from grid.protocol.errors import PeerError
 from grid.storage import trees
 from grid.worker.processes.process import Child
 from grid.worker.sandbox import kernel, usage
@@ -67,7 +67,7 @@ RUNNING_PER_CORE_MAX: Final = 16
 """A job with more busy threads gets the lowest priority, or the peer would miss its heartbeats."""
 
 
-class LimitError(GridError):
+class LimitError(PeerError):
     """A job took more of this machine than it may."""
 
     code = "limit"

@@ -24,7 +24,7 @@ from dht.core.identity import BadSignature, Identity, PeerId
 from dht.supervision import Nursery
 from grid.protocol import features, limits
 from grid.protocol.codec import CodecError
-from grid.protocol.errors import BlobLostError, GridError, RefusedError, cause_of, in_one_line
+from grid.protocol.errors import BlobLostError, PeerError, RefusedError, cause_of, in_one_line
 from grid.protocol.gossip.job_board import Entry, JobBoard
 from grid.protocol.job import JobId, first_leader
 from grid.protocol.messages import (
@@ -283,7 +283,7 @@ class Helper:
             answer = await self._steal(ask)
         except (
             TransportError,
-            GridError,
+            PeerError,
             BadSignature,
             CodecError,
             OSError,
@@ -402,7 +402,7 @@ class Helper:
                 "job %s can't run here: %s",
                 job.hex()[:8],
                 reason,
-                exc_info=not isinstance(cause_of(error), GridError),
+                exc_info=not isinstance(cause_of(error), PeerError),
             )
             if _passing(error):
                 self._refuse(job, entry, reason)
@@ -500,7 +500,7 @@ class Helper:
     async def _collect(self, remote: RemoteScheduler) -> list[Completed]:
         try:
             return await remote.completions.collect()
-        except (GridError, OSError) as error:  # a full disk: these tasks run again
+        except (PeerError, OSError) as error:  # a full disk: these tasks run again
             log.warning(
                 "finished results of job %s can't be kept: %s",
                 remote.job.hex()[:8],

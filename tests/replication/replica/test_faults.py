@@ -11,7 +11,7 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from grid.protocol.errors import GridError, NotLeadingError
+from grid.protocol.errors import NotLeadingError, PeerError
 from grid.protocol.job import JobId, job_id
 from grid.replication.raft.effects import Point
 from tests import seeds
@@ -64,7 +64,7 @@ class Story:
             try:
                 with trio.fail_after(30):
                     await replicas.found(spec, signed, replicas.choose(spec))
-            except (GridError, trio.TooSlowError):
+            except (PeerError, trio.TooSlowError):
                 continue
             return
         raise AssertionError("no founding ever returns")
