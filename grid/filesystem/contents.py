@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import errno
 import itertools
-import os
 import time
 from collections import OrderedDict
 from collections.abc import Sequence
@@ -30,7 +29,6 @@ from grid.filesystem.plan import COPIES, Plan
 from grid.filesystem.repair import hold
 from grid.replication.replica import boot_time_s
 from grid.storage.blobs.blob import CHUNK_BYTES, BlobId, BlobUnavailable
-from grid.storage.blobs.disk import write_all
 from grid.storage.blobs.transfer import READ_S_PER_BYTE
 
 CACHED_MAX: Final = 4_096
@@ -182,23 +180,9 @@ class Contents:
         into: Path | None,
         holders: list[PeerId],
     ) -> Path:
-        fetcher, disk = self._node.fetcher, self._store.disk
+        fetcher = self._node.fetcher
         holders = [peer for peer in holders if peer != self._node.peers.me]
         if into is None or size <= CHUNK_BYTES:
             return await fetcher.fetch(blob, size, holders)
-        fd = disk.open(into, os.O_WRONLY | os.O_CREAT | os.O_EXCL)
-        try:
-            await fetcher.read_part(
-                blob,
-                size,
-                holders,
-                offset,
-                length,
-                lambda data, at: disk.run(write_all, disk, fd, data, at),
-            )
-        except BaseException:
-            disk.unlink(into)
-            raise
-        finally:
-            disk.close(fd)
+        await fetcher.fetch_part(blob, size, holders, offset, length, into)
         return into

@@ -27,10 +27,9 @@ from grid.filesystem.peers import each
 from grid.platform.files import uncache
 from grid.replication.replica import boot_time_s
 from grid.storage.blobs import disk as files
-from grid.storage.blobs.blob import CHUNK_BYTES, BlobId, blob_id_from_hex, chunk_count
+from grid.storage.blobs.blob import BLOB_ERRORS, CHUNK_BYTES, BlobId, blob_id_from_hex, chunk_count
 from grid.storage.blobs.disk import allocated
 from grid.storage.blobs.fetch import Fetcher
-from grid.storage.job_blobs import BLOB_ERRORS
 
 OWNER: Final = "files"
 SHARE: Final = 0.4

@@ -18,7 +18,7 @@ from dht.core.identity import ID_BYTES, PeerId
 from grid.filesystem.messages import MEMBERS_MAX, Members, Standing, Status
 from grid.protocol import codec
 from grid.replication import aside
-from grid.storage.blobs.disk import Disk, sync_folder, unlink_quietly, write_file
+from grid.storage.blobs.disk import Disk, replace_file
 
 
 class Keepers:
@@ -42,15 +42,10 @@ class Keepers:
         if members != self._saved and not self._saving.locked():
             async with self._saving:
                 with suppress(OSError):
-                    await self._disk.run(self._save, members)
+                    await self._disk.run(
+                        replace_file, self._disk, self._path, codec.encode(members)
+                    )
                     self._saved = members
-
-    def _save(self, members: Members) -> None:
-        temp = self._path.with_suffix(".new")
-        unlink_quietly(self._disk, temp)
-        write_file(self._disk, temp, (codec.encode(members),), sync=True)
-        self._disk.replace(temp, self._path)
-        sync_folder(self._disk, self._path.parent)
 
 
 def are_back(awaited: Members, history: bytes, statuses: Mapping[PeerId, Status]) -> bool:

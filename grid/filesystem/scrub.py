@@ -23,8 +23,7 @@ from grid.filesystem.holdings import FETCHES_AT_ONCE, TRUST_S, Holdings
 from grid.filesystem.messages import Chunk, Locate
 from grid.filesystem.peers import NoAnswer, Peers, each
 from grid.replication.replica import boot_time_s
-from grid.storage.blobs.blob import BLOB_ID_BYTES, CHUNK_BYTES, BlobId, blob_id
-from grid.storage.job_blobs import BLOB_ERRORS
+from grid.storage.blobs.blob import BLOB_ERRORS, BLOB_ID_BYTES, CHUNK_BYTES, BlobId, blob_id
 
 SWEEP_S: Final = 10.0
 """Between looks at the copies' times: 50 ms for 20,000."""

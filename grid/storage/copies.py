@@ -27,12 +27,12 @@ from grid.protocol.messages import Have, Keep, Message, Release
 from grid.storage import copy_plan as core
 from grid.storage.blobs.blob import (
     BLOB_BYTES_MAX,
+    BLOB_ERRORS,
     CHUNK_BYTES,
     BadBlob,
     BlobId,
     BlobMissing,
     BlobUnavailable,
-    StoreFull,
 )
 from grid.storage.needed import PACKED_BYTES_MAX, Needed
 from grid.storage.payload import FileSlice, Payload, SpoolFile
@@ -62,7 +62,6 @@ SILENT_S: Final = 10.0
 """A peer that did not answer within ASK_S is asked last for so long."""
 READ_BYTES_MAX: Final = 1 << 20
 """Stored bytes up to this many are handed over in memory, more as a slice of the blob's file."""
-TROUBLES: Final = (BlobUnavailable, BlobMissing, BadBlob, StoreFull, OSError, ValueError)
 
 Post = Callable[[PeerId, Message], None]
 log = logging.getLogger(__name__)
@@ -155,7 +154,7 @@ class CopyHolder:
             try:
                 await self._have(name, size, sources, owner_of(job))
                 await trio.lowlevel.checkpoint_if_cancelled()
-            except TROUBLES as error:
+            except (*BLOB_ERRORS, OSError) as error:
                 log.debug(
                     "blob %s of job %s is not kept: %s", blob.hex()[:12], job.hex()[:8], error
                 )

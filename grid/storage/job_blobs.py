@@ -8,7 +8,6 @@ caller.
 from __future__ import annotations
 
 import math
-import os
 import re
 from collections.abc import Awaitable, Callable, Container, Iterable, Iterator, Sequence
 from contextlib import contextmanager
@@ -26,14 +25,13 @@ from grid.protocol.job import BlobRef, JobId
 from grid.protocol.messages import Relay
 from grid.storage import payload as payloads
 from grid.storage.blobs.blob import (
+    BLOB_ERRORS,
     CHUNK_BYTES,
-    BadBlob,
     BlobId,
     BlobMissing,
     BlobUnavailable,
     StoreFull,
 )
-from grid.storage.blobs.disk import unlink_quietly, write_all
 from grid.storage.exchange import Exchange
 from grid.storage.payload import Payload
 from grid.storage.stored_blobs import StoredBlobs
@@ -45,7 +43,6 @@ if TYPE_CHECKING:
     from grid.storage.blobs.store import BlobStore
     from grid.storage.loans import Loans
 
-BLOB_ERRORS = (BlobUnavailable, BlobMissing, BadBlob, StoreFull, ValueError)
 REQUESTS_MAX = 4096
 """Of one job, unanswered. A thread makes one at a time."""
 _NAMES = re.compile(f"([0-9a-f]{{64}}){re.escape(wire.NAMES_SUFFIX)}")
@@ -281,21 +278,13 @@ class JobData:
         if whole or self._fetcher is None or await self.store.intact(blob):
             return await self.path(blob, wanted.size, holders)
         assert self.exchange is not None
-        disk, path = self.store.disk, self.exchange.private_path()
-        fd = disk.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL)
-
-        async def write(data: bytes, offset: int) -> None:
-            await disk.run(write_all, disk, fd, data, offset)
-
+        path = self.exchange.private_path()
         try:
-            await self._fetcher.read_part(
-                blob, wanted.size, holders, wanted.offset, wanted.length, write, self._find
+            await self._fetcher.fetch_part(
+                blob, wanted.size, holders, wanted.offset, wanted.length, path, self._find
             )
         except (BlobUnavailable, OSError) as error:
-            unlink_quietly(disk, path)
             raise BlobLostError(str(error)) from error
-        finally:
-            disk.close(fd)
         return self.exchange.give(path, wanted.into)
 
     def relay(

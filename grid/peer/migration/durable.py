@@ -5,11 +5,10 @@ They go through a `Disk`, so that a test can cut the power at every write. All r
 
 from __future__ import annotations
 
-import os
 from pathlib import Path
 from typing import Final
 
-from grid.storage.blobs.disk import Disk, sync_folder, unlink_quietly, write_all
+from grid.storage.blobs.disk import Disk, replace_file, sync_folder
 
 FILE_MODE: Final = 0o600
 FOLDER_MODE: Final = 0o700
@@ -18,17 +17,7 @@ FOLDER_MODE: Final = 0o700
 def write(disk: Disk, path: Path, data: bytes) -> None:
     """Create or replace a file, and make its folder if that is missing."""
     _make_folder(disk, path.parent)
-    # The name is fixed, so that the next attempt removes what a killed one has left.
-    temporary = path.with_name(f"{path.name}.new")
-    unlink_quietly(disk, temporary)
-    fd = disk.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, FILE_MODE)
-    try:
-        write_all(disk, fd, data, 0)
-        disk.fsync(fd)
-    finally:
-        disk.close(fd)
-    disk.replace(temporary, path)
-    sync_folder(disk, path.parent)
+    replace_file(disk, path, data, FILE_MODE)
 
 
 def move(disk: Disk, source: Path, folder: Path) -> None:

@@ -58,6 +58,10 @@ class BlobUnavailable(Exception):
         )
 
 
+BLOB_ERRORS = (BlobUnavailable, BlobMissing, BadBlob, StoreFull, ValueError)
+"""The errors, besides OSError, with which fetching or storing a blob can fail."""
+
+
 def blob_id(*buffers: Buffer) -> BlobId:
     """Name of the concatenation of `buffers`."""
     hasher = blake3(

@@ -114,9 +114,11 @@ def write_all(disk: Disk, fd: int, data: Buffer, offset: int) -> int:
     return offset + done
 
 
-def write_file(disk: Disk, path: Path, buffers: tuple[Buffer, ...], *, sync: bool) -> None:
+def write_file(
+    disk: Disk, path: Path, buffers: tuple[Buffer, ...], *, sync: bool, mode: int = FILE_MODE
+) -> None:
     """Create `path` with this content; on any error it does not exist afterwards."""
-    fd = disk.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL)
+    fd = disk.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode)
     try:
         try:
             offset = 0
@@ -129,6 +131,16 @@ def write_file(disk: Disk, path: Path, buffers: tuple[Buffer, ...], *, sync: boo
     except BaseException:
         unlink_quietly(disk, path)
         raise
+
+
+def replace_file(disk: Disk, path: Path, data: bytes, mode: int = FILE_MODE) -> None:
+    """Create or replace a file atomically, and make the change survive a power cut."""
+    # The name is fixed, so that the next attempt removes the file that a killed one has left.
+    temporary = path.with_name(f"{path.name}.new")
+    unlink_quietly(disk, temporary)
+    write_file(disk, temporary, (data,), sync=True, mode=mode)
+    disk.replace(temporary, path)
+    sync_folder(disk, path.parent)
 
 
 def hash_file(disk: Disk, path: Path) -> BlobId:

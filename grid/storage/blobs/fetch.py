@@ -13,6 +13,7 @@ transfer.py has the protocol between several holders; here is who may ask.
 
 from __future__ import annotations
 
+import os
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from pathlib import Path
@@ -23,8 +24,9 @@ import trio
 from dht.core.identity import PeerId
 from grid.protocol.messages import Chunks, Fetching, decode, encode
 from grid.storage.blobs.blob import BLOB_BYTES_MAX, BlobId, BlobUnavailable
+from grid.storage.blobs.disk import unlink_quietly, write_all
 from grid.storage.blobs.store import BlobStore
-from grid.storage.blobs.transfer import Read, Transfer, Write
+from grid.storage.blobs.transfer import Read, Transfer
 from grid.transport.meter import Meter
 
 CHUNKS_IN_FLIGHT_MAX = 32
@@ -135,17 +137,17 @@ class Fetcher:
             if not shared.users:
                 del self._shared[blob]
 
-    async def read_part(
+    async def fetch_part(
         self,
         blob: BlobId,
         size: int,
         holders: Sequence[PeerId],
         offset: int,
         length: int,
-        write: Write,
+        into: Path,
         more_holders: MoreHolders | None = None,
     ) -> None:
-        """Hand a range of other peers' blob to `write`. Raises BlobUnavailable, OSError,
+        """Write a range of a blob to the new file `into`. Raises BlobUnavailable, OSError,
         ValueError.
         """
         if not 0 <= offset <= offset + length <= size <= BLOB_BYTES_MAX:
@@ -154,7 +156,17 @@ class Fetcher:
         transfer = Transfer(
             self.store, self._read, self._places, blob, size, holders, more_holders, "", look
         )
-        await transfer.read_part(offset, length, write)
+        disk = self.store.disk
+        fd = disk.open(into, os.O_WRONLY | os.O_CREAT | os.O_EXCL)
+        try:
+            await transfer.read_part(
+                offset, length, lambda data, at: disk.run(write_all, disk, fd, data, at)
+            )
+        except BaseException:
+            unlink_quietly(disk, into)
+            raise
+        finally:
+            disk.close(fd)
 
     async def _transfer(
         self,

@@ -33,13 +33,15 @@ class World:
         return data
 
     async def part(self, offset: int, length: int) -> bytes:
-        found = bytearray(length)
-
-        async def write(data: bytes, at: int) -> None:
-            found[at : at + len(data)] = data
-
-        await self.fetcher.read_part(BLOB, len(DATA), [A, B], offset, length, write)
-        return bytes(found)
+        path = self.fetcher.store.root / "part"
+        try:
+            await self.fetcher.fetch_part(BLOB, len(DATA), [A, B], offset, length, path)
+        except BaseException:
+            assert not path.exists()
+            raise
+        found = path.read_bytes()
+        path.unlink()
+        return found
 
     async def rot(self, peer: PeerId, offset: int) -> None:
         """As a disk does it: the file's time stays."""
