@@ -36,7 +36,7 @@ from grid.ipc.control_client import (
     socket_address,
 )
 from grid.peer.home import ConfigError, Home
-from grid.peer.params import Params
+from grid.peer.params import VERSION_HINT, Params
 from grid.platform.sockets import peer_uid
 
 CLIENTS_MAX = 64
@@ -157,9 +157,8 @@ class _Client:
     def _handler(self, method: str) -> Handler:
         handler = _release if method == "release" else self._handlers.get(method)
         if handler is None:
-            hint = "is it another version than this command? restart it: grid leave, grid join -d"
             raise ControlError(
-                "unknown-method", f"this machine's peer knows no {method[:100]!r}", hint
+                "unknown-method", f"this machine's peer knows no {method[:100]!r}", VERSION_HINT
             )
         return handler
 

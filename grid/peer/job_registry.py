@@ -56,7 +56,7 @@ class HostedJob:
         self.folder = folder
         self.output = JobOutput(folder)
         self.replica: Replica | None = None
-        self.history = _read(folder / HISTORY)
+        self.history = folders.read(folder / HISTORY, optional=True)
         """The branch whose output the files have."""
         self.shown: dict[str, Any] | None = None
         """How its leader described it at its end, as the log has it."""
@@ -146,7 +146,9 @@ class JobRegistry:
             job = folders.read_spec(str(folder))[0] if (folder / "spec").exists() else None
             if any(folder.glob(JOURNALS)):
                 return False  # its replica goes on, and has the spec, too
-            if folders.has_ended(folder) or (job is None and _read(folder / "stdout")):
+            if folders.has_ended(folder) or (
+                job is None and folders.read(folder / "stdout", optional=True)
+            ):
                 raise codec.CodecError(f"its {'spec' if job is None else 'outcome'} is missing")
         except (OSError, codec.CodecError) as error:
             damaged(folder, error)
@@ -239,7 +241,7 @@ class JobRegistry:
         ):
             return False
         end = codec.encode(entry.announcement)
-        if end == _read(folder / END):
+        if end == folders.read(folder / END, optional=True):
             return False
         with contextlib.suppress(OSError):
             write_file(folder / END, end)
@@ -295,9 +297,8 @@ class JobRegistry:
     def credentials(self, job: JobId) -> bytes:
         """Return the encoded pair of a job's SignedSpec and this peer's Lineage."""
         folder = self.folder / job.hex()
-        return codec.encode(
-            [msgspec.Raw(_read(folder / name) or codec.encode(())) for name in ("spec", LINEAGE)]
-        )
+        parts = (folders.read(folder / name, optional=True) for name in ("spec", LINEAGE))
+        return codec.encode([msgspec.Raw(part or codec.encode(())) for part in parts])
 
     def error_of(self, job: JobId, stage: int, index: int) -> str:
         """Return the traceback of a task that failed; "" if it didn't, or if that isn't known."""
@@ -389,13 +390,6 @@ class JobRegistry:
 
 def _text_of(failure: TaskFailed) -> str:
     return (failure.traceback or failure.message)[-ERROR_CHARS_MAX:]
-
-
-def _read(path: Path) -> bytes:
-    try:
-        return path.read_bytes()
-    except OSError:
-        return b""
 
 
 def _forget_records(folder: Path) -> None:

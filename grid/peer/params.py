@@ -10,6 +10,9 @@ from grid.ipc.control_client import ControlError
 from grid.protocol.answers import Count, Hash, Hex, Leadership, Position
 from grid.protocol.transcript import Span
 
+VERSION_HINT: Final = (
+    "is it another version than this command? restart it: grid leave, grid join -d"
+)
 _Seconds = Annotated[float, msgspec.Meta(ge=0)]
 TYPES: Final[dict[str, Any]] = {
     **dict.fromkeys(("job", "blob"), Hash),
@@ -46,5 +49,6 @@ class Params(dict[str, Any]):
 
 def bad_request(why: str) -> ControlError:
     """Return the error for a request that no command of this version makes."""
-    hint = "is it another version than this command? restart it: grid leave, grid join -d"
-    return ControlError("bad-request", f"this machine's peer can't read the request: {why}", hint)
+    return ControlError(
+        "bad-request", f"this machine's peer can't read the request: {why}", VERSION_HINT
+    )

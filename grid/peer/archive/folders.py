@@ -130,7 +130,12 @@ def has_ended(folder: Path) -> bool:
     return any(os.path.lexists(folder / name) for name in SIGNS_OF_AN_END)
 
 
-def read(path: str) -> bytes:
-    """Return a file's content. Raises OSError."""
-    with open(path, "rb", buffering=0) as file:
-        return file.readall()
+def read(path: str | Path, *, optional: bool = False) -> bytes:
+    """Return a file's content. If it can't be read, raise OSError, or return b"" if `optional`."""
+    try:
+        with open(path, "rb", buffering=0) as file:
+            return file.readall()
+    except OSError:
+        if optional:
+            return b""
+        raise

@@ -20,6 +20,7 @@ import trio
 from dht.core.identity import PeerId
 from dht.supervision import Nursery, contained
 from grid.ipc.control_client import ControlError
+from grid.peer.archive.archive import pins_of
 from grid.peer.jobs.queries import HOLDERS_ASKED
 from grid.peer.takeover.detach_wait import until_copied
 from grid.protocol import codec, limits
@@ -322,7 +323,7 @@ class HostedJobs:
         except OSError as error:
             log.warning("the outcome of %s can't be kept here: %s", replica.spec.name, error)
         for file in outcome.files:
-            self.store.pin(f"outcome:{replica.job.hex()}", file.blob.id)  # type: ignore[arg-type]
+            self.store.pin(pins_of(replica.job), file.blob.id)  # type: ignore[arg-type]
         output.finish(outcome)
         self.jobs.board.close(replica.job)
         self.helper.over(replica.job)

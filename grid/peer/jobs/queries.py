@@ -223,11 +223,7 @@ class _Question:
         """
         if self._jobs.archived.was_removed(self._job):
             return removed_error(self._jobs.archived, self._job, self._jobs.names([self._jobs.me]))
-        if (
-            entry is not None
-            and entry.live
-            and trio.current_time() - entry.heard_s < limits.JOB_FORGET_S
-        ):
+        if _recently_live(entry):
             return None
         if self._error.code == REMOVED:
             return self._error
@@ -300,11 +296,7 @@ class _Question:
     async def _unannounced(self) -> Reply | None:
         """Ask peers that may have become replicas unannounced."""
         entry, known = self._jobs.board.get(self._job), self._queries.replicas(self._job)
-        if (
-            entry is not None
-            and entry.live
-            and trio.current_time() - entry.heard_s < limits.JOB_FORGET_S
-        ):
+        if _recently_live(entry):
             return None
         return await self._holders(
             [peer for peer in self._queries.holders(self._job) if peer not in known][:HOLDERS_ASKED]
@@ -423,6 +415,13 @@ def _unknown(job: JobId) -> ControlError:
     return ControlError(
         "unknown-job", f"no job {job.hex()[:12]} is known here", "list jobs with: grid jobs"
     )
+
+
+def _recently_live(entry: Entry | None) -> bool:
+    """Return True if the job has not ended, and its leader has announced it recently."""
+    if entry is None or not entry.live:
+        return False
+    return trio.current_time() - entry.heard_s < limits.JOB_FORGET_S
 
 
 def _leadership(entry: Entry | None) -> tuple[Any, ...]:
