@@ -1,0 +1,70 @@
+"""Finds the project's Markdown files, and reads their code blocks, links and headings."""
+
+from __future__ import annotations
+
+import re
+import textwrap
+from collections import Counter
+from pathlib import Path
+from typing import NamedTuple
+
+ROOT = Path(__file__).resolve().parents[2]
+FENCE = re.compile(
+    r"^ *(?P<fence>`{3,})(?P<language>[^`\n]*)\n(?P<text>.*?)^ *(?P=fence) *$",
+    re.MULTILINE | re.DOTALL,
+)
+
+
+class Block(NamedTuple):
+    """A fenced block. `language` is all that follows its opening fence, as in "python fragment"."""
+
+    language: str
+    text: str
+    line: int
+
+
+def manual() -> list[Path]:
+    """Return the pages whose examples are tested."""
+    return [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
+
+
+def all_pages() -> list[Path]:
+    """Return all Markdown files, except those in hidden folders such as `.venv`."""
+    folders = [folder for folder in ROOT.glob("[!.]*") if folder.is_dir()]
+    return sorted([*ROOT.glob("*.md"), *(page for each in folders for page in each.rglob("*.md"))])
+
+
+def name(page: Path) -> str:
+    return page.relative_to(ROOT).as_posix()
+
+
+def read(page: Path) -> str:
+    return page.read_text(encoding="utf-8")
+
+
+def blocks(text: str) -> list[Block]:
+    return [
+        Block(
+            found["language"].strip(),
+            textwrap.dedent(found["text"]),
+            text.count("\n", 0, found.start()) + 1,
+        )
+        for found in FENCE.finditer(text)
+    ]
+
+
+def links(text: str) -> list[str]:
+    """Return the targets of all links and images that are not inside code."""
+    prose = re.sub(r"`[^`\n]*`", "", FENCE.sub("", text))
+    inline = re.findall(r"\]\(([^)\s]+)", prose)
+    return inline + re.findall(r"^\[[^\]^]+\]: +(\S+)", prose, re.MULTILINE)
+
+
+def anchors(text: str) -> set[str]:
+    """Return the anchors that GitHub gives to the headings. It numbers those that repeat."""
+    counts: Counter[str] = Counter()
+    for heading in re.findall(r"^#{1,6} +(.+)$", FENCE.sub("", text), re.MULTILINE):
+        words = re.sub(r"\]\([^)]*\)", "", heading.strip().lower())
+        counts[re.sub(r"[^\w -]", "", words).replace(" ", "-")] += 1
+    repeated = {f"{anchor}-{n}" for anchor, count in counts.items() for n in range(1, count)}
+    return {*counts, *repeated}
