@@ -51,7 +51,7 @@ class WorkerHandle:
         self.gone = False
         self.retired = False
         """It was ended because of the state of its process. No task is to blame for its end."""
-        self.nests = False
+        self.has_nested_calls = False
         """Its tasks have made calls of their own."""
         self.cpus = 1
         self.memory_bytes = 0

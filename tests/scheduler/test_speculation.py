@@ -422,7 +422,7 @@ class World:
         team.helpers._outgoing = team.helpers._completions._outgoing = cast(
             Any, Post(self, LEADER.id)
         )
-        team.runner._processes = cast(Any, Processes(self, LEADER.id))
+        team.runner.supervisor.processes = cast(Any, Processes(self, LEADER.id))
         if not speculates:
             assert team.scheduler.speculator is not None
             team.scheduler.speculator.sweep = lambda *_: False  # type: ignore[method-assign]
@@ -431,7 +431,7 @@ class World:
             helper = Helper(
                 team, Identity(bytes([100 + number]) * 32), folder / f"helper{number}", slots=1
             )
-            helper.runner._processes = cast(Any, Processes(self, helper.id))
+            helper.runner.supervisor.processes = cast(Any, Processes(self, helper.id))
             helper.remote._outgoing = cast(Any, Post(self, helper.id))
             self.peers[helper.id] = helper
             nursery.start_soon(helper.remote.run)

@@ -145,7 +145,7 @@ async def test_as_many_workers_as_tasks_and_slots_start_at_once(make: Make) -> N
     place.hold(0, 3)
     place.runner.push([TaskRange(0, 0, 3)])
     await settle()
-    assert place.runner.starting == {False: 3, True: 0}
+    assert place.runner.supervisor.starting == {False: 3, True: 0}
     place.processes.gate.set()
     await settle()
     assert sorted(run.lo for child in place.children for run in child.runs) == [0, 1, 2]
@@ -360,10 +360,10 @@ async def test_idle_workers_are_let_go_and_others_come_when_there_is_work(
     child = await started(place, 1)
     child.finish(child.runs[0])
     await settle()
-    place.runner.rest(trio.current_time())
+    place.runner.end_idle_workers(trio.current_time())
     assert not child.exited.is_set()
     await trio.sleep(limits.WORKER_IDLE_S)
-    place.runner.rest(trio.current_time())
+    place.runner.end_idle_workers(trio.current_time())
     place.hold(1, 1)
     place.runner.push([TaskRange(0, 1, 2)])
     await settle()
@@ -376,7 +376,7 @@ async def test_long_task_is_no_rest(make: Make, autojump_clock: trio.testing.Moc
     place = make()
     child = await started(place, 1)
     await trio.sleep(2 * limits.WORKER_IDLE_S)
-    place.runner.rest(trio.current_time())
+    place.runner.end_idle_workers(trio.current_time())
     assert not child.exited.is_set()
 
 

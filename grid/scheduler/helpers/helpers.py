@@ -347,7 +347,12 @@ class Helpers:
     def _copy_here(self) -> None:
         """Slots may have become free: run what is late elsewhere."""
         runner, slots = self.scheduler.runner, self.scheduler.runner.slots
-        if self._speculator.late and runner.quiet and slots.free > 0 and not slots.draining:
+        if (
+            self._speculator.late
+            and runner.has_no_backlog
+            and slots.free > 0
+            and not slots.draining
+        ):
             for work in self._speculator.copies(
                 self.scheduler.me, slots.tags, slots.memory_bytes, slots.free
             ):

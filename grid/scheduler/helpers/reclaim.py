@@ -57,9 +57,9 @@ class Reclaimer:
     def _wanting(self) -> bool:
         runner = self._scheduler.runner
         slots = runner.slots
-        if self._scheduler.unsettled <= runner.in_hand:  # all that is left runs here already
+        if self._scheduler.unsettled <= runner.assigned_tasks:  # all that is left runs here already
             return False
-        return not slots.draining and runner.quiet and slots.free > 0
+        return not slots.draining and runner.has_no_backlog and slots.free > 0
 
     async def run(self) -> None:
         """Ask while there is room, until cancelled."""

@@ -164,7 +164,7 @@ class RemoteScheduler:
     def disconnected(self) -> None:
         """The leader's connection has ended."""
         for worker in list(self.runner.workers):
-            if worker.nests:
+            if worker.has_nested_calls:
                 worker.end("dropped")
 
     # ---- ranges that come in ----
@@ -367,7 +367,7 @@ class RemoteScheduler:
 
     def _end_child(self, peer: PeerId, token: int, why: str) -> None:
         for worker in self.runner.workers:
-            if worker.token == token and worker.nests:
+            if worker.token == token and worker.has_nested_calls:
                 worker.end(why or "dropped")
 
     # ---- sending ----
@@ -378,7 +378,7 @@ class RemoteScheduler:
             nursery.start_soon(self._send_completions)
             nursery.start_soon(self._relays.run)
             while True:
-                self._tidy()
+                self._on_heartbeat()
                 if (
                     trio.current_time() - self._claimed_s
                     > self._interval_s - limits.HEARTBEAT_S / 2
@@ -386,7 +386,7 @@ class RemoteScheduler:
                     self._claim()
                 await trio.sleep(limits.HEARTBEAT_S)
 
-    def _tidy(self) -> None:
+    def _on_heartbeat(self) -> None:
         """Each heartbeat: repeat what was not answered, or take it back."""
         now_s = trio.current_time()
         self.granter.expire(now_s)

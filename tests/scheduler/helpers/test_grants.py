@@ -592,10 +592,10 @@ async def test_batch_that_was_lost_is_sent_again_after_a_while(
     await send_batch(thief)
     await team.deliver()
     assert thief.remote.completions._sent
-    thief.remote._tidy()
+    thief.remote._on_heartbeat()
     assert thief.outgoing.take(Completed) == []
     await trio.sleep(limits.RESEND_S + 0.1)
-    thief.remote._tidy()
+    thief.remote._on_heartbeat()
     await team.deliver()
     assert not thief.remote.completions._sent
     assert len(team.driver.values()) == 5
@@ -822,7 +822,7 @@ async def test_children_of_a_lost_peers_tasks_are_ended_at_both_ends(make: Make)
     thief = await stolen(team)
     child = FakeChild()
     worker = WorkerHandle(child, 3)  # type: ignore[arg-type]
-    worker.nests = True
+    worker.has_nested_calls = True
     thief.runner.workers.append(worker)
     for frame, body in (
         (wire.Define(0, "g"), FUNCTION),
@@ -842,7 +842,7 @@ async def test_child_that_breaks_the_protocol_at_another_peer_is_ended(make: Mak
     thief = await stolen(team)
     child = FakeChild()
     worker = WorkerHandle(child, 3)  # type: ignore[arg-type]
-    worker.nests = True
+    worker.has_nested_calls = True
     thief.runner.workers.append(worker)
     header = frames.encode(wire.Cancel(7))[frames.PREFIX.size :]
     team.helpers.handle(thief.id, Relay(JOB, 3, header))
@@ -870,7 +870,7 @@ async def test_lost_leader_ends_workers_that_wait_for_it(make: Make) -> None:
     children = [FakeChild(), FakeChild()]
     for token, child in enumerate(children):
         worker = WorkerHandle(child, token)  # type: ignore[arg-type]
-        worker.nests = token == 1
+        worker.has_nested_calls = token == 1
         thief.runner.workers.append(worker)
     thief.remote.disconnected()
     assert [child.why for child in children] == ["", "dropped"]

@@ -126,7 +126,7 @@ class World:
         self.team.helpers._outgoing = self.team.helpers._completions._outgoing = cast(
             Any, Post(self, LEADER.id)
         )
-        self.team.runner._processes = cast(Any, Processes(nursery, self.rng, self.dies))
+        self.team.runner.supervisor.processes = cast(Any, Processes(nursery, self.rng, self.dies))
         self.peers: dict[PeerId, Helper] = {}
         self.scopes: dict[PeerId, trio.CancelScope] = {}
         self.wires: dict[tuple[PeerId, PeerId], deque[Any]] = {}
@@ -199,7 +199,9 @@ class World:
                     finally:
                         team.nursery = outer
                     helper.place.slots.total = 1 + number
-                    helper.runner._processes = cast(Any, Processes(nursery, self.rng, self.dies))
+                    helper.runner.supervisor.processes = cast(
+                        Any, Processes(nursery, self.rng, self.dies)
+                    )
                     helper.remote._outgoing = cast(Any, Post(self, identity.id))
                     self.peers[identity.id] = helper
                     nursery.start_soon(helper.remote.run)

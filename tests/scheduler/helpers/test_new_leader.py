@@ -265,7 +265,7 @@ async def test_queue_and_running_bundles_go_on(job: Handover) -> None:
 async def test_worker_whose_task_waits_for_children_ends(job: Handover) -> None:
     child = FakeChild()
     worker = WorkerHandle(cast(Any, child), 1)
-    worker.nests = True
+    worker.has_nested_calls = True
     job.thief.runner.workers.append(worker)
     job.over()
     assert child.why == "dropped"

@@ -60,9 +60,9 @@ async def test_leader_runs_a_task_whose_holder_does_not_come(
 ) -> None:
     declare(team, 1)
     await trio.sleep(0.9 * MOVE_S)
-    assert team.runner.in_hand == 0
+    assert team.runner.assigned_tasks == 0
     await trio.sleep(0.2 * MOVE_S)
-    assert team.runner.in_hand == 1
+    assert team.runner.assigned_tasks == 1
 
 
 async def test_lost_holder_is_not_waited_for_nor_named_while_there_is_another(

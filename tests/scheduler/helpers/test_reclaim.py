@@ -117,7 +117,7 @@ async def test_leader_whose_own_workers_have_all_that_is_left_wants_nothing(
     team.open()
     team.page(1)
     await trio.testing.wait_all_tasks_blocked()
-    assert team.scheduler.unsettled == team.runner.in_hand == 1
+    assert team.scheduler.unsettled == team.runner.assigned_tasks == 1
     assert team.place.slots.free == 1
     assert not mine._wanting()
     team.place.slots.draining = True
@@ -160,6 +160,6 @@ async def test_tasks_whose_arguments_are_on_their_way_come_back_if_the_leader_ca
     if tags:
         assert len(thief.runner.fetches) == 2
         return
-    assert team.runner.in_hand == 2
+    assert team.runner.assigned_tasks == 2
     assert not thief.remote.held()
     assert not thief.runner.fetches, "nor does the link carry what nobody waits for"

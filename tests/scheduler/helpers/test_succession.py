@@ -164,7 +164,7 @@ class Leadership:
             next_stage=world.job_state.next_stage,
         )
         place = Place(nursery, folder / "spool", scheduler, slots=1)
-        place.runner._processes = cast(Any, Processes(world, nursery))
+        place.runner.supervisor.processes = cast(Any, Processes(world, nursery))
         scheduler.runner = place.runner
         data = cast(Any, FakeData(folder / "blobs", world.blobs))
         self.helpers = Helpers(
@@ -220,7 +220,7 @@ class Helper:
             JOB, lead.epoch, lead.identity.id, data, identity, identity.id, post
         )
         self.place = Place(nursery, folder / "spool", self.remote, slots)
-        self.place.runner._processes = cast(Any, Processes(world, nursery))
+        self.place.runner.supervisor.processes = cast(Any, Processes(world, nursery))
         self.remote.attach(self.place.runner)
         nursery.start_soon(self.remote.run)
 

@@ -1,0 +1,307 @@
+"""Starts one job's worker processes, handles their messages, and recovers from their deaths.
+
+This code runs in the peer, the daemon on one machine. A job's `TaskRunner` decides which tasks a
+worker gets, and sends them in batches called bundles. The supervisor handles everything that comes
+back. It passes results and failures to the job's scheduler, and it returns unfinished tasks to the
+runner's queue.
+
+- Workers run untrusted code, so a worker that violates the protocol is killed.
+- When a worker dies, the task that it was running has failed, unless this peer killed the worker
+  for a reason that is not the task's fault. The worker's other tasks are queued again.
+- A task may run out of memory only because earlier tasks leaked memory in the same worker. Such a
+  task keeps its slot (its share of the machine's capacity) and is rerun as the first task of a
+  fresh worker. It counts as failed only if it fails there too.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from typing import TYPE_CHECKING, Protocol
+
+import trio
+
+from grid.ipc import wire
+from grid.protocol import limits
+from grid.protocol.ranges import TaskRange
+from grid.storage.payload import Spool
+from grid.worker.processes.fork_server import WorkerStartError
+from grid.worker.scheduler_link import SchedulerLink
+from grid.worker.segment_store import SegmentStore
+from grid.worker.slots import Slots
+from grid.worker.task_queue import TaskQueue
+from grid.worker.worker_handle import Bundle, WorkerHandle
+
+if TYPE_CHECKING:
+    from grid.worker.processes.pool import Child, JobProcesses
+
+ServeRequest = Callable[
+    [Callable[[wire.ToChild], None], wire.Message, bytes, tuple[int, int] | None], Awaitable[None]
+]
+"""A function that answers a task's request to the peer. Its arguments are a function that sends the
+reply, the request, the request's body, and the task's (stage, index).
+"""
+
+ON_PURPOSE = frozenset({"dropped", "idle"})
+"""The reasons for killing a worker that are not the fault of its task."""
+
+
+class SupervisedRunner(Protocol):
+    """The part of `TaskRunner` that its supervisor uses."""
+
+    slots: Slots
+    scheduler: SchedulerLink
+    queue: TaskQueue
+    store: SegmentStore
+    spool: Spool
+    closed: bool
+
+    def put_back(self, work: TaskRange) -> None: ...
+    def rerun(self, work: TaskRange, worker: WorkerHandle | None) -> None: ...
+    def give_up(self, error: WorkerStartError) -> None: ...
+
+
+class WorkerSupervisor:
+    """The worker processes of one job on this machine, from their start to their exit."""
+
+    def __init__(
+        self,
+        runner: SupervisedRunner,
+        processes: JobProcesses,
+        nursery: trio.Nursery,
+        requests: ServeRequest,
+    ) -> None:
+        self.processes = processes
+        self.workers: list[WorkerHandle] = []
+        self.starting = {False: 0, True: 0}
+        """The number of workers that are starting, without GPUs (False) and with GPUs (True)."""
+        self.reruns: list[TaskRange] = []
+        """The tasks that are each waiting for a fresh worker after running out of memory."""
+        self.was_tainted = False
+        """True once a worker has reported that a task modified a stored object (`wire.Tainted`)."""
+        self.last_progress_s = trio.current_time()
+        """The time at which a worker last reported a task, on trio's clock."""
+        self._runner = runner
+        self._nursery = nursery
+        self._requests = requests
+        self._start_failures = 0
+        self._last_token = 0
+
+    # ---- starting workers ----
+
+    def start_worker(self, gpu: bool = False, rerun: TaskRange | None = None) -> None:
+        """Start a worker in the background. If `rerun` is given, the worker runs that task
+        first.
+        """
+        self.starting[gpu] += 1
+        self._nursery.start_soon(self._run_worker, gpu, rerun)
+
+    def _rerun_in_fresh_worker(self, worker: WorkerHandle, bundle: Bundle, index: int) -> None:
+        if bundle.dropped is None or not bundle.dropped.covers(index, index + 1):
+            self.reruns.append(work := TaskRange(bundle.stage, index, index + 1))
+            self.start_worker(worker.gpu, work)
+
+    def _start_rerun(self, work: TaskRange | None, worker: WorkerHandle | None) -> None:
+        # The task is missing from the list if it was dropped while its worker started.
+        if work is not None and work in self.reruns:
+            self.reruns.remove(work)
+            self._runner.rerun(work, worker)
+
+    async def _run_worker(self, gpu: bool, rerun: TaskRange | None) -> None:
+        """Start a worker and serve it until it exits. Give up after too many failed starts."""
+        child: Child | None = None
+        try:
+            start = self.processes.start_gpu_worker if gpu else self.processes.start_worker
+            child = await start()
+        except WorkerStartError as error:
+            self._start_failures += 1
+            if self._start_failures > limits.RETRIES_LOST_MAX:
+                self._runner.give_up(error)
+            await trio.sleep(limits.WORKER_RESTART_S)
+        finally:
+            self.starting[gpu] -= 1
+        if child is None:
+            self._start_rerun(rerun, None)
+        else:
+            await self._serve_worker(child, gpu, rerun)
+        self._runner.slots.fill()
+
+    async def _serve_worker(self, child: Child, gpu: bool, rerun: TaskRange | None) -> None:
+        """Handle a worker's messages until its channel closes, then clean up after it."""
+        self._last_token += 1
+        worker = WorkerHandle(child, self._last_token, gpu)
+        child.printed = self._runner.scheduler.printed
+        self.workers.append(worker)
+        self._start_rerun(rerun, worker)
+        self._runner.slots.fill()
+        try:
+            async for message, data in child.frames:
+                self._handle(worker, message, data)
+        finally:
+            worker.gone = True
+        # Let the process exit by itself first, so that we can report its real exit status.
+        with trio.move_on_after(limits.WORKER_EXIT_S):
+            await child.exited.wait()
+        worker.end("closed its channel")
+        await child.exited.wait()
+        self.workers.remove(worker)
+        self._ended(worker)
+
+    # ---- messages from workers ----
+
+    def _handle(self, worker: WorkerHandle, message: wire.Message, data: bytes) -> None:
+        match message:
+            case wire.Done():
+                self._done(worker, message, data)
+            case wire.Failed():
+                self._failed(worker, message, data)
+            case wire.Waiting():
+                worker.wait(message.blocked)
+                self._runner.slots.fill()
+            case wire.Returned():
+                self._returned(worker, message)
+            case wire.Unmapped(bundle=number, clean=clean):
+                worker.unmapped(number, clean)
+            case wire.Print():
+                self._runner.scheduler.printed(message, data)
+            case wire.Unlink():
+                self._runner.spool.unlink(message.path)
+            case wire.Tainted():
+                self.was_tainted = True
+                worker.retire()
+            case wire.Ready():
+                pass
+            case (
+                wire.Put()
+                | wire.Fetch()
+                | wire.OpenInput()
+                | wire.ListInputs()
+                | wire.CountSlots()
+                | wire.Files()
+            ):
+                self._nursery.start_soon(
+                    self._requests, worker.post, message, data, worker.child.running()
+                )
+            case _:
+                # Every other message is about calls that the task has made itself.
+                worker.has_nested_calls = True
+                body = (
+                    worker.adopt(self._runner.spool, message.path)
+                    if isinstance(message, wire.Page) and message.path
+                    else data
+                )
+                if body is not None:
+                    self._runner.scheduler.relay(worker, message, body)
+
+    def _done(self, worker: WorkerHandle, message: wire.Done, data: bytes) -> None:
+        """Pass results to the scheduler. They must continue where the bundle's last report
+        ended.
+        """
+        bundle = worker.bundles.get(message.bundle)
+        if bundle is None or message.lo != bundle.at or not bundle.at < message.hi <= bundle.hi:
+            worker.end("broke the protocol")
+            return
+        body = worker.adopt(self._runner.spool, message.path) if message.path else data
+        if body is None:
+            return
+        self._progress(worker, bundle, message.hi, message.elapsed_us, message.final)
+        self._runner.scheduler.result(
+            bundle.stage, message.lo, message.hi, body, message.elapsed_us
+        )
+        if message.final:
+            self._runner.slots.fill()
+
+    def _failed(self, worker: WorkerHandle, message: wire.Failed, data: bytes) -> None:
+        """Pass a task's failure to the scheduler, or rerun the task if a leak may be the cause."""
+        bundle = worker.bundles.get(message.bundle)
+        if bundle is None or message.index != bundle.at or bundle.at >= bundle.hi:
+            worker.end("broke the protocol")
+            return
+        self._progress(worker, bundle, message.index + 1, message.elapsed_us, message.final)
+        if not worker.may_blame_leak(bundle, message.index, message):
+            self._runner.scheduler.failure(bundle.stage, message, data)
+        # The worker was already being killed, but ran this task before the signal arrived. Its slot
+        # is reserved for the earlier task's rerun, so this task goes back to the queue.
+        elif worker.retired:
+            self._requeue(bundle, message.index, message.index + 1)
+        else:
+            worker.retire()
+            self._rerun_in_fresh_worker(worker, bundle, message.index)
+        if message.final:
+            self._runner.slots.fill()
+
+    def _returned(self, worker: WorkerHandle, message: wire.Returned) -> None:
+        """Queue the tasks that a worker has handed back without starting them."""
+        # A negative `lo` returns the whole bundle. A worker that keeps a part of the bundle still
+        # maps the arguments, and sends `wire.Unmapped` when it has finished.
+        if message.lo < 0:
+            worker.unmapped(message.bundle, clean=True)
+        bundle = worker.bundles.get(message.bundle)
+        if bundle is None:
+            return
+        lo, hi = max(message.lo, bundle.at), bundle.hi
+        bundle.hi = min(lo, hi)
+        if bundle.at == bundle.hi:
+            worker.close(bundle)
+        # The tasks are slower than expected. Record that now, to make the next bundles smaller.
+        elif message.lo >= 0:
+            self._runner.store.stages[bundle.stage].pace.record(
+                bundle.hi - bundle.at, max(0, message.elapsed_us) / 1e6
+            )
+        self._requeue(bundle, lo, hi)
+        self._runner.slots.fill()
+
+    def _progress(
+        self, worker: WorkerHandle, bundle: Bundle, at: int, elapsed_us: int, final: bool
+    ) -> None:
+        """Record that the bundle's tasks before index `at` are reported, and how long they took."""
+        stage = self._runner.store.stages[bundle.stage]
+        stage.pace.record(at - bundle.at, max(0, elapsed_us) / 1e6)
+        if stage.attempts:
+            stage.forget_attempts(bundle.at, at)
+        self._start_failures = 0
+        bundle.at = at
+        if final:
+            worker.close(bundle)
+        self.last_progress_s = trio.current_time()
+
+    def _requeue(self, bundle: Bundle, lo: int, hi: int) -> None:
+        """Queue the tasks [lo, hi) of a bundle again, except those that have been dropped."""
+        if lo < hi:
+            for part in bundle.dropped.gaps(lo, hi) if bundle.dropped else [(lo, hi)]:
+                self._runner.put_back(TaskRange(bundle.stage, *part))
+
+    def _ended(self, worker: WorkerHandle) -> None:
+        """Fail the task that a dead worker was running, if it is to blame, and queue the rest."""
+        for number in list(worker.lent):
+            # The memory is not clean, because processes that the worker forked may still map it.
+            worker.unmapped(number, clean=False)
+        if worker.has_nested_calls:
+            self._runner.scheduler.relay_closed(worker)
+        # In both cases this peer stops claiming the tasks, so the leader reassigns them.
+        if self._runner.closed or worker.child.why == "given back":
+            return
+        index, _ = worker.child.progress()
+        blamed = not worker.retired and worker.child.why not in ON_PURPOSE
+        bundles = list(worker.bundles.values())
+        culprit = next(
+            (bundle for bundle in bundles if blamed and bundle.at <= index < bundle.hi), None
+        )
+        for bundle in bundles:
+            worker.close(bundle)
+            if bundle is culprit:
+                self._requeue(bundle, bundle.at, index)
+                self._requeue(bundle, index + 1, bundle.hi)
+            else:
+                self._requeue(bundle, bundle.at, bundle.hi)
+        if culprit is not None and worker.may_blame_leak(culprit, index):
+            self._rerun_in_fresh_worker(worker, culprit, index)
+        elif culprit is not None:
+            self._runner.scheduler.failure(culprit.stage, worker.death(culprit, index), b"")
+        # The worker died outside any task. If that keeps happening, its first task must fail
+        # eventually, or the job would start new workers forever.
+        elif bundles and blamed:
+            self._start_failures += 1
+            if self._start_failures > limits.RETRIES_LOST_MAX:
+                first = bundles[0]
+                self._runner.queue.remove(first.stage, first.at, first.at + 1)
+                self._runner.scheduler.failure(first.stage, worker.death(first, first.at), b"")
