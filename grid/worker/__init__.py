@@ -1,7 +1,21 @@
-"""Running tasks on this machine, and asking other peers for more.
+"""Runs tasks on this machine, and gets more tasks from other machines.
 
-A `TaskRunner` doesn't know whether its job is led here or elsewhere. Start with `runner.py` (one
-job's tasks on this machine's processes), `slots.py` (how many run at a time, for all jobs) and
-`helper.py` (an idle peer that asks for work). `workspace.py` prepares a job's folder, packages and
-processes. `processes/` starts and watches the processes; `child/` is the code inside them.
+A task is one function call of a job. Apart from `child/` and the sandbox's launcher, this code runs
+in the peer, the daemon on each machine. It runs tasks in the same way whether this peer or another
+one leads the job. Start reading at `runner.py`.
+
+- `workspace.py` prepares a job's folder, packages and processes. `archive.py` unpacks its code.
+- `runner.py` gives one job's queued tasks to its worker processes.
+- `supervisor.py` starts those workers and handles their results and deaths. `worker_handle.py`
+  holds the state of one worker.
+- `slots.py` shares the machine's capacity between jobs.
+- `task_queue.py` is a job's queue, and `pace.py` decides how many tasks a worker gets at once.
+- `segment_store.py`, `segments.py` and `fetches.py` hold and download the tasks' functions and
+  arguments.
+- `scheduler_link.py` is the interface through which results reach the job's scheduler.
+- `result_hashes.py` hashes single results for jobs that run with `--verify`.
+- `stealing/` gets tasks from other peers and sends the results back.
+- `processes/` installs packages, and starts and monitors processes.
+- `sandbox/` isolates those processes from the rest of the machine.
+- `child/` is the code that runs inside them.
 """

@@ -1,7 +1,8 @@
-"""Lays out a job's archive, which may be hostile.
+"""Safely unpacks the tar archive that holds a job's code.
 
-No name leads out of the folder, no link or device is made, and the files hold no more bytes than
-the archive.
+The daemon unpacks the archive outside any sandbox, and the archive may be malicious. This module
+therefore guarantees three things. Nothing is written outside the target folder. Only regular files
+and folders are created, never links or devices. The files together are no larger than the archive.
 """
 
 from __future__ import annotations
@@ -16,12 +17,16 @@ from typing import Final
 from grid.protocol.errors import RefusedError
 
 READ_BYTES_MAX: Final = 16 << 10
-"""At once: enough for the header of any path. tarfile reads as much as a header says it is long,
-and before Python 3.11.10 takes quadratic time to parse that.
+"""The largest single read from the archive, which is enough for the header of any path.
+
+`tarfile` reads as many bytes as a header claims to have, and before Python 3.11.10 it takes
+quadratic time to parse them.
 """
 
 
 class _BoundedReader(io.BufferedReader):
+    """A file that raises ValueError for any read of more than `READ_BYTES_MAX` bytes."""
+
     def read(self, size: int | None = -1, /) -> bytes:
         if size is None or not 0 <= size <= READ_BYTES_MAX:
             raise ValueError("a header is too long")
@@ -29,7 +34,10 @@ class _BoundedReader(io.BufferedReader):
 
 
 def unpack(archive: Path, folder: Path) -> None:
-    """Lay the archive out, with modes and times. Raises RefusedError, OSError."""
+    """Replace `folder` with the archive's contents, keeping the files' modes and times.
+
+    Raises RefusedError if the archive is damaged or unsafe, and OSError if writing fails.
+    """
     shutil.rmtree(folder, ignore_errors=True)
     folder.mkdir(parents=True)
     try:
@@ -38,7 +46,8 @@ def unpack(archive: Path, folder: Path) -> None:
             tarfile.open(fileobj=source, mode="r:") as tar,
         ):
             for member in tar:
-                # Like compression, each of these would make much of few bytes.
+                # Sparse files, global pax headers and false sizes could each expand a small archive
+                # into a large amount of data.
                 if (
                     member.issparse()
                     or tar.pax_headers
@@ -53,7 +62,7 @@ def unpack(archive: Path, folder: Path) -> None:
 
 
 def below(folder: Path, name: str) -> Path:
-    """Return the path of a name from another machine. Raises RefusedError if it leads outside."""
+    """Return `folder / name` for an untrusted name. Raises RefusedError if it leaves `folder`."""
     if name.startswith("/") or ".." in name.split("/"):
         raise RefusedError(f"the job's archive has a path that leads out of it: {name!r}")
     return folder / name

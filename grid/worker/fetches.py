@@ -1,6 +1,8 @@
-"""Ranges whose arguments are still on their way to this machine.
+"""Tracks tasks that can't start until their arguments have been downloaded to this machine.
 
-A transfer goes on only as long as some task waits for it.
+The pickled arguments of consecutive tasks are stored together in a segment. When `TaskRunner` picks
+tasks whose segment is not available locally, it parks them here, and gets them back when the
+download has finished. A download is cancelled as soon as no task is waiting for it.
 """
 
 from __future__ import annotations
@@ -17,7 +19,10 @@ if TYPE_CHECKING:
 
 
 class Fetches:
-    """Those of one job. len(): how many segments are fetched."""
+    """The segment downloads of one job.
+
+    `len()` counts the downloads, and iteration yields the task ranges that are waiting.
+    """
 
     def __init__(
         self,
@@ -25,7 +30,11 @@ class Fetches:
         fetch: Callable[[HeldSegment], Awaitable[None]],
         done: Callable[[list[TaskRange]], None],
     ) -> None:
-        """fetch: gets a segment's bytes, if it can. done: takes what can be queued again."""
+        """Start with no downloads.
+
+        `fetch` downloads a segment and leaves its `body` None if that fails. `done` is called after
+        each download with the ranges that should be queued again.
+        """
         self._nursery = nursery
         self._fetch = fetch
         self._done = done
@@ -38,20 +47,24 @@ class Fetches:
         return (work for waiting in self._waiting.values() for work in waiting.works)
 
     def add(self, held: HeldSegment, work: TaskRange) -> None:
-        """Have a range wait for its segment."""
+        """Park a range until its segment is here, and start the download if it isn't running."""
         if held not in self._waiting:
             self._waiting[held] = _Waiting()
             self._nursery.start_soon(self._prepare, held)
         self._waiting[held].works.append(work)
 
     def remove(self, stage: int, lo: int, hi: int) -> None:
-        """Forget tasks that are settled or cancelled."""
+        """Discard the tasks [lo, hi) of a stage, because they finished elsewhere or were
+        cancelled.
+        """
         for waiting in self._waiting.values():
             waiting.remove(stage, lo, hi)
 
     def take(self, count: int, can_run: Callable[[int], bool]) -> list[TaskRange]:
-        """Take up to so many tasks, the latest first, for a peer that has their arguments. can_run:
-        whether it can run tasks of a stage."""
+        """Remove and return up to `count` waiting tasks, newest first, for another peer to run.
+
+        That peer already has their arguments. `can_run(stage)` says whether it can run a stage.
+        """
         taken: list[TaskRange] = []
         for waiting in reversed(self._waiting.values()):
             while waiting.works and count > 0 and can_run(waiting.works[-1].stage):
@@ -69,7 +82,8 @@ class Fetches:
                 held.ready = held.body is not None
         finally:
             del self._waiting[held]
-        # What can't be had is claimed by nobody any more, and runs elsewhere.
+        # If the download failed, the ranges are discarded. This peer then stops claiming them in
+        # its heartbeats, so the job's leader assigns them again.
         self._done(waiting.works if held.ready or waiting.scope.cancelled_caught else [])
 
 

@@ -1,8 +1,17 @@
-"""How many tasks a worker gets at once, from how long tasks of the stage have taken.
+"""Decides how many tasks a worker gets at once, based on how long similar tasks have taken.
 
-A bundle is to take GRAIN_S. While the pace is unknown it has one task, or as many as an earlier
-stage of the same function suggests; then it grows at most GROWTH-fold. Near the end of a stage
-every worker gets a share, unless that is too small to be worth a message. Durations are arguments.
+`TaskRunner` sends tasks to workers in batches called bundles. Large bundles save messages, but
+small bundles spread the work more evenly, so a bundle aims at `GRAIN_S` seconds of work. Each stage
+(one `map`, or the submitted calls of one function) has a `Pace` that estimates the duration of its
+tasks.
+
+- Before anything is measured, a bundle has one task. If an earlier stage called the same function,
+  that stage's estimate is used instead, for a smaller bundle of `EXPECTED_S`.
+- After that, bundles grow by at most a factor of `GROWTH` at a time.
+- Near the end of a stage, bundles shrink so that every worker gets a share, unless a share would be
+  too small to be worth its messages.
+
+This module reads no clock. The caller passes in all durations.
 """
 
 from __future__ import annotations
@@ -13,24 +22,26 @@ from typing import Final
 from grid.protocol import limits
 
 GROWTH: Final = 16
-"""A new bundle has at most so many times the tasks of the largest one measured."""
+"""A new bundle has at most this many times the tasks of the largest batch measured so far."""
 SHARE_S_MIN: Final = 0.0005
-"""A share near a stage's end is worth at least so much work: two processes wake up for it and two
-messages are sent, which costs about as much. Smaller ones balanced less than they cost."""
+"""The least work in a bundle near the end of a stage. A bundle wakes two processes and takes two
+messages, which costs about this much time, so smaller bundles would cost more than they save.
+"""
 EXPECTED_S: Final = 0.005
-"""Work in a bundle while all that is known is how long an earlier stage took. Where that misleads,
-the worker gives back what it has not begun (`Reporter.give_back`)."""
+"""The work in a bundle whose size is based only on an earlier stage. If the tasks turn out to be
+slower, the worker returns those that it has not started (see `Reporter.give_back`).
+"""
 DECAY: Final = 0.7
-"""What earlier measurements still count when a new one of GRAIN_S comes in."""
+"""The weight that older measurements keep each time another `GRAIN_S` of work is measured."""
 
 
 class Pace:
-    """Seconds a task of one stage, as a decaying ratio of work to tasks."""
+    """A moving average of the duration of one stage's tasks, which favours recent tasks."""
 
     __slots__ = ("_expected_s", "_seconds", "_tasks", "largest")
 
     def __init__(self, earlier: Pace | None = None) -> None:
-        """earlier: of a stage of the same function."""
+        """Start without measurements. `earlier` belongs to a stage with the same function."""
         self._expected_s: float | None = (
             None if earlier is None else earlier.per_task_s or earlier._expected_s
         )
@@ -39,16 +50,16 @@ class Pace:
         self.largest = 0
 
     def record(self, tasks: int, elapsed_s: float) -> None:
-        """`tasks` took `elapsed_s` of one worker's time."""
-        assert tasks > 0
-        assert elapsed_s >= 0
+        """Record that one worker took `elapsed_s` seconds to run `tasks` tasks."""
+        assert tasks > 0, f"a duration was measured for {tasks} tasks"
+        assert elapsed_s >= 0, f"tasks took {elapsed_s} seconds"
         weight = DECAY ** min(4.0, elapsed_s / limits.GRAIN_S + tasks / limits.GRAIN_TASKS_MAX)
         self._seconds = self._seconds * weight + elapsed_s
         self._tasks = self._tasks * weight + tasks
         self.largest = max(self.largest, tasks)
 
     def hint(self, per_task_s: float) -> None:
-        """What another peer measured; counts only until something is measured here."""
+        """Start from another peer's measurement, unless this peer already has an estimate."""
         if self._tasks == 0 and per_task_s > 0:
             self._tasks = 1.0
             self._seconds = per_task_s
@@ -56,14 +67,14 @@ class Pace:
 
     @property
     def per_task_s(self) -> float | None:
-        """None while nothing is known; never 0."""
+        """The estimated seconds per task, which is never 0, or None if there is no estimate yet."""
         if self._tasks == 0:
             return None
         return max(self._seconds / self._tasks, 1e-8)
 
     def grain(self, remaining: int, workers: int) -> int:
-        """Tasks for the next bundle, when `remaining` are queued for about `workers` workers."""
-        assert remaining > 0
+        """Return the size of the next bundle, when `workers` workers share `remaining` tasks."""
+        assert remaining > 0, f"a bundle was requested from {remaining} tasks"
         per_task_s = self.per_task_s
         known = per_task_s is not None
         per_task_s = per_task_s or self._expected_s

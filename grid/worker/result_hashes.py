@@ -1,8 +1,16 @@
-"""Cuts the results of a job with `--verify` into one segment per task, and hashes each.
+"""Splits and hashes task results, so that `--verify` can compare the results of different peers.
 
-Peers cut their bundles differently, so only single tasks can be compared. A worker therefore sends
-either one result, or several *plain* ones: small pickles that need nothing else of their segment
-(`child/separate.py`). A hash covers every byte that a reader will look at. Nothing is unpickled.
+Workers return the pickled results of consecutive tasks together, in a segment. Two peers that run
+the same tasks batch them differently, so their segments can't be compared directly. This module
+splits a segment into one segment per task and hashes each of them. Both the peer that ran the tasks
+and the job's leader use it.
+
+Splitting must not unpickle anything, because the daemon must not run a job's code. Under
+`--verify`, a worker therefore writes only two kinds of segment (see `child/separate.py`). The first
+kind holds a single result. The second holds several *plain* results, which are small,
+self-contained pickles.
+
+A hash covers every byte that is later used to load the result.
 """
 
 from __future__ import annotations
@@ -24,8 +32,10 @@ READ_BYTES: Final = 1 << 20
 
 
 def split(body: Payload, count: int) -> list[Payload]:
-    """Return a segment for each of `count` tasks; for one task, `body` itself. Raises
-    RefusedError.
+    """Split a segment with `count` results into one segment per result.
+
+    Raises RefusedError if there should be several results and `body` is not exactly that many plain
+    results.
     """
     if count == 1 and payloads.size_of(body) >= HEAD.size:
         return [body]
@@ -37,7 +47,7 @@ def split(body: Payload, count: int) -> list[Payload]:
 
 
 def plain(body: Payload) -> list[bytes]:
-    """Return the pickles in a segment of plain results, and none for any other bytes."""
+    """Return the pickles in a segment of plain results, or an empty list for any other bytes."""
     if not isinstance(body, bytes) or not HEAD.size <= len(body) <= limits.RESULT_INLINE_BYTES:
         return []
     magic, kind, flags, count, buffers, classes = HEAD.unpack_from(body)
@@ -62,19 +72,23 @@ def plain(body: Payload) -> list[bytes]:
 
 
 def join(pickles: Sequence[bytes], flags: int = 0) -> bytes:
-    """Return the segment of plain results, as a worker writes it."""
+    """Build a segment of plain results, byte for byte as a worker would write it."""
     rows = [CHUNK.pack(len(each), 0, 0) for each in pickles]
     data = b"".join((HEAD.pack(MAGIC, 0, flags, len(pickles), 0, 0), *rows, *pickles))
     return data + bytes(-len(data) % ALIGNMENT)
 
 
 def flags_of(body: Payload) -> int:
-    """Return a segment's flags."""
+    """Return the flags in a segment's header."""
     return _read(body, FLAGS_AT, 1)[0]
 
 
 def hash_of(body: Payload) -> bytes:
-    """Return the hash of one task's segment, without what a probe has added. Raises OSError."""
+    """Return the hash of one task's segment. Raises OSError if its file can't be read.
+
+    The probe flags are left out. They record which varying inputs the task read, such as the clock,
+    and are not part of its result.
+    """
     head = bytearray(_read(body, 0, HEAD.size))
     head[FLAGS_AT] &= ~PROBE_FLAGS
     hasher = blake3(bytes(head))

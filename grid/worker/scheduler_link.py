@@ -1,5 +1,8 @@
-"""What a `TaskRunner` tells its job's scheduler, which is on this peer or reached through a
-`RemoteScheduler`."""
+"""The interface through which a `TaskRunner` reports results and output to its job's scheduler.
+
+On the peer that leads the job, the scheduler itself receives these calls. On every other peer, a
+`RemoteScheduler` receives them and forwards them to the leader over the network.
+"""
 
 from __future__ import annotations
 
@@ -11,19 +14,19 @@ from grid.worker.worker_handle import WorkerHandle
 
 
 class SchedulerLink(Protocol):
-    """The job's scheduler, here or on another peer. Calls return at once and keep their order."""
+    """A receiver of task results. Its methods never block, and it handles calls in order."""
 
     def result(self, stage: int, lo: int, hi: int, body: Payload, elapsed_us: int) -> None:
-        """Tasks [lo, hi) are done; body: one result segment whose first value is task lo's."""
+        """Report that the tasks [lo, hi) have finished. `body` holds their pickled results."""
 
     def failure(self, stage: int, failure: wire.Failed, exception: bytes) -> None:
-        """A task failed; exception: pickled, or empty."""
+        """Report that a task has failed. `exception` is the pickled exception, or empty."""
 
     def printed(self, message: wire.Print, data: bytes) -> None:
-        """A task wrote something."""
+        """Report output that a task wrote to stdout or stderr."""
 
     def relay(self, worker: WorkerHandle, message: wire.Message, body: Payload) -> None:
-        """A frame about the calls that a task has made itself."""
+        """Forward a worker's message about grid calls that its task has made (nested calls)."""
 
     def relay_closed(self, worker: WorkerHandle) -> None:
-        """A worker whose tasks had made calls is gone."""
+        """Report that a worker whose tasks made nested calls has exited."""

@@ -1,6 +1,9 @@
-"""What one job's tasks need on this peer: their functions, and their pickled arguments in segments.
+"""Holds the functions and arguments that one job's tasks need on this machine.
 
-A segment's bytes are here, or its blob is named and fetched before a worker gets its tasks.
+Tasks are grouped into stages. A stage is one `map` or the submitted calls of one function. The
+pickled arguments of consecutive tasks are stored together in a segment. The store has either a
+segment's bytes or the hash of a blob (a content-addressed file) that holds them. In the second
+case, `TaskRunner` downloads the blob before it gives the tasks to a worker.
 """
 
 from __future__ import annotations
@@ -20,65 +23,67 @@ from grid.worker.pace import Pace
 from grid.worker.segments import Segment, SegmentTable
 
 UNUSED_FUNCTIONS_MAX = 8
-"""Functions that outlive their stages: a loop calls the same ones again, and they may have
-caches.
+"""The number of functions that are kept after their stages are removed. A script's loop usually
+calls the same functions again, and they may have built up caches in the workers.
 """
 
 
 @dataclass(slots=True, eq=False)
 class HeldSegment:
-    """A segment, and its bytes or where to fetch them."""
+    """A segment with either its bytes (`body`), or its blob and the peers that hold the blob."""
 
     segment: Segment
     body: Payload | None
     blob: bytes = b""
     holders: tuple[PeerId, ...] = ()
     ready: bool = False
-    """Its bytes are here, and so are the blobs that its tasks read."""
+    """True if the segment's bytes are on this machine and the inputs of its tasks are fetched."""
     digest: bytes = b""
-    """BLAKE3 of the bytes, if it is known already. `blob` only names what can be fetched."""
+    """The BLAKE3 hash of the bytes, if known. Unlike `blob`, it does not imply a stored file."""
 
 
 @dataclass(slots=True)
 class HeldFunction:
-    """A pickled function. Workers know it by its number."""
+    """A pickled function. Messages to workers refer to it by `number`."""
 
     number: int
     digest: bytes
     body: Payload | None
-    """None until it has arrived."""
+    """The pickle, or None until it has arrived on this machine."""
     pace: Pace | None = None
-    """Of the latest stage that calls it."""
+    """The estimated task duration of the latest stage that calls this function."""
 
 
 @dataclass(slots=True)
 class HeldStage:
-    """A stage of which tasks may be here."""
+    """The function, options and segments of a stage whose tasks may run on this machine."""
 
     index: int
     options: StageOptions
     function: HeldFunction
     pace: Pace
     held: dict[int, HeldSegment] = field(default_factory=dict)
-    """By first task."""
+    """The stage's segments, keyed by the index of their first task."""
     segments: SegmentTable = field(default_factory=SegmentTable)
     attempts: dict[int, int] = field(default_factory=dict)
-    """Of tasks here that have failed before."""
+    """The attempt number of each task that is being retried, by task index."""
     stays_until_s: float = -math.inf
-    """Its tasks were sent here because their data is: no other peer gets them before (trio's
-    time).
+    """The time, on trio's clock, before which no other peer may steal this stage's tasks. It is set
+    when the tasks were sent here because their data is here.
     """
     probed: RangeSet | None = None
-    """See `wire.Run.probe`."""
+    """The tasks whose results differed under `--verify`. Workers look for the cause when they run
+    these tasks (see `wire.Run.probe`).
+    """
 
     def forget_attempts(self, lo: int, hi: int) -> None:
-        """Tasks [lo, hi) are done here."""
+        """Discard the attempt numbers of the tasks [lo, hi), which will not run here again."""
         for index in range(lo, hi) if hi - lo < len(self.attempts) else list(self.attempts):
             if lo <= index < hi:
                 self.attempts.pop(index, None)
 
     def same_attempt(self, at: int, hi: int) -> int:
-        """Return where the tasks from `at` on end that are on the same attempt."""
+        """Return an `end` of at most `hi` such that the tasks [at, end) share an attempt number."""
         if not self.attempts:
             return hi
         return (
@@ -97,17 +102,21 @@ class SegmentStore:
         self._numbers = itertools.count()
 
     def add_function(self, digest: bytes, body: Payload | None) -> HeldFunction:
-        """Return the function with this BLAKE3 hash. `body` may be None, and given later."""
+        """Add or look up the function whose pickle has the BLAKE3 hash `digest`, and return it.
+
+        `body` may be None, in which case a later call can supply it.
+        """
         function = self.functions.pop(digest, None)
         if function is None:
             function = HeldFunction(next(self._numbers), digest, body)
         elif function.body is None:
             function.body = body
-        self.functions[digest] = function  # the one used last comes last
+        # Inserting the function again keeps the dictionary in order of last use.
+        self.functions[digest] = function
         return function
 
     def add_stage(self, index: int, options: StageOptions, function: HeldFunction) -> HeldStage:
-        """Return the stage, made if it is new. Its tasks may be queued from now on."""
+        """Add a stage if it is new, and return it. Call this before queueing any of its tasks."""
         stage = self.stages.get(index)
         if stage is None:
             stage = self.stages[index] = HeldStage(index, options, function, Pace(function.pace))
@@ -123,18 +132,19 @@ class SegmentStore:
         holders: tuple[PeerId, ...] = (),
         digest: bytes = b"",
     ) -> None:
-        """Add a segment: its bytes, or its blob and who has that."""
+        """Add a segment, given either its bytes or its blob and the peers that hold the blob."""
         held = self.stages[stage].held
         self.stages[stage].segments.add(segment)
         ready = body is not None and not segment.refs
         known = held.get(segment.first)
         if known is None:
             held[segment.first] = HeldSegment(segment, body, blob, holders, ready, digest or blob)
-        elif known.body is None:  # its earlier holders may be gone
+        # Prefer the new source, because the peers that were named before may have left.
+        elif known.body is None:
             known.body, known.blob, known.holders, known.ready = body, blob, holders, ready
 
     def forget(self, stage: int, lo: int, hi: int) -> None:
-        """Release the segments that lie in [lo, hi) as a whole."""
+        """Release the segments that lie entirely within the tasks [lo, hi)."""
         known = self.stages[stage]
         for segment in known.segments.overlapping(lo, hi):
             if lo <= segment.first and segment.end <= hi:
@@ -144,8 +154,8 @@ class SegmentStore:
                     payloads.release(held.body)
 
     def remove(self, stages: Iterable[int]) -> list[int]:
-        """Forget stages of which no task is here. Return the numbers of the functions that go,
-        too.
+        """Remove stages that have no tasks here, and return the numbers of the evicted
+        functions.
         """
         for index in stages:
             self.forget(index, 0, limits.TASKS_MAX)

@@ -1,7 +1,8 @@
-"""Segments of one stage, found by task number. No I/O.
+"""A sorted table that finds the segment holding a given task's arguments.
 
-A segment is what arguments are pickled, moved and released by; a range of tasks may begin or end
-inside one.
+A segment holds the pickled arguments of consecutive tasks. Arguments are pickled, transferred and
+released one segment at a time. Tasks are scheduled independently of that, so a range of tasks may
+begin or end in the middle of a segment. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -12,35 +13,40 @@ import msgspec
 
 
 class Segment(msgspec.Struct, frozen=True):
-    """Tasks [first, first + count): one piece of pickled arguments of `size` bytes."""
+    """A description of the `size` bytes of arguments of the tasks [first, first + count)."""
 
     first: int
     count: int
     size: int
     refs: tuple[bytes, ...] = ()
+    """The hashes of the stored files (blobs) that these tasks will read."""
 
     @property
     def end(self) -> int:
-        """One past its last task."""
+        """The index just after the segment's last task."""
         return self.first + self.count
 
 
 class SegmentTable:
-    """Sorted by first task; segments never overlap. A leader's table has no gaps, a thief's may."""
+    """The segments of one stage (one `map`, for example), sorted by their first task.
 
-    __slots__ = ("_firsts", "_gone", "_segments")
+    Segments never overlap. There may be gaps, because a peer may hold only some of the tasks.
+    """
+
+    __slots__ = ("_firsts", "_removed", "_segments")
 
     def __init__(self) -> None:
         self._firsts: list[int] = []
         self._segments: list[Segment] = []
-        # removed ones at the front, where deleting is slow: tasks end about in order
-        self._gone = 0
+        # Tasks finish roughly in order, and deleting from the front of a list is slow. This counts
+        # the leading entries that are removed but stay in the lists until `_compact` runs.
+        self._removed = 0
 
     def __len__(self) -> int:
-        return len(self._segments) - self._gone
+        return len(self._segments) - self._removed
 
     def fits(self, segment: Segment) -> bool:
-        """Whether `add` is allowed: the segment is here already, or overlaps none."""
+        """Return True if the segment may be added: it is already here, or it overlaps no other."""
         same = self.at(segment.first)
         if same is not None:
             return (same.first, same.count) == (segment.first, segment.count)
@@ -48,48 +54,52 @@ class SegmentTable:
 
     def add(self, segment: Segment) -> None:
         """Add a segment, which may be here already. It must not overlap another one."""
-        if self._gone == len(self._segments):
+        if self._removed == len(self._segments):
             self._compact()
         if not self._firsts or segment.first > self._firsts[-1]:
-            assert not self._segments or self._segments[-1].end <= segment.first
+            assert not self._segments or self._segments[-1].end <= segment.first, (
+                f"{segment} overlaps {self._segments[-1]}"
+            )
             self._firsts.append(segment.first)
             self._segments.append(segment)
             return
-        at = bisect_left(self._firsts, segment.first, self._gone)
+        at = bisect_left(self._firsts, segment.first, self._removed)
         if at < len(self._firsts) and self._firsts[at] == segment.first:
-            assert self._segments[at].count == segment.count
+            assert self._segments[at].count == segment.count, (
+                f"{segment} is not {self._segments[at]}"
+            )
             return
-        assert self.fits(segment)
+        assert self.fits(segment), f"{segment} overlaps another segment"
         self._firsts.insert(at, segment.first)
         self._segments.insert(at, segment)
 
     def remove(self, first: int) -> None:
-        """Forget the segment that begins at `first`, if it is here."""
-        at = bisect_left(self._firsts, first, self._gone)
+        """Remove the segment that begins at task `first`, if there is one."""
+        at = bisect_left(self._firsts, first, self._removed)
         if at == len(self._firsts) or self._firsts[at] != first:
             return
-        if at > self._gone:
+        if at > self._removed:
             del self._firsts[at], self._segments[at]
             return
-        self._gone += 1
-        if self._gone > 32 and 2 * self._gone > len(self._firsts):
+        self._removed += 1
+        if self._removed > 32 and 2 * self._removed > len(self._firsts):
             self._compact()
 
     def _compact(self) -> None:
-        del self._firsts[: self._gone], self._segments[: self._gone]
-        self._gone = 0
+        del self._firsts[: self._removed], self._segments[: self._removed]
+        self._removed = 0
 
     def at(self, index: int) -> Segment | None:
-        """The segment with task `index`, or None."""
-        position = bisect_right(self._firsts, index, self._gone) - 1
-        if position < self._gone or self._segments[position].end <= index:
+        """Return the segment that contains task `index`, or None."""
+        position = bisect_right(self._firsts, index, self._removed) - 1
+        if position < self._removed or self._segments[position].end <= index:
             return None
         return self._segments[position]
 
     def overlapping(self, lo: int, hi: int) -> list[Segment]:
-        """The segments that hold some task of [lo, hi), in order."""
-        start = max(self._gone, bisect_right(self._firsts, lo, self._gone) - 1)
-        end = bisect_left(self._firsts, hi, self._gone)
+        """Return the segments that contain any of the tasks [lo, hi), in order."""
+        start = max(self._removed, bisect_right(self._firsts, lo, self._removed) - 1)
+        end = bisect_left(self._firsts, hi, self._removed)
         if start < end and self._segments[start].end <= lo:
             start += 1
         return self._segments[start:end]

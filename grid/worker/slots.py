@@ -1,9 +1,15 @@
-"""This peer's slots, which its jobs share fairly.
+"""Shares this machine's capacity fairly between the jobs that run tasks on it.
 
-- `fill` is the only place from which workers get tasks. It never waits, and may be called from
-  anywhere at any time.
-- The job that uses the fewest slots goes first, of equals the one that has waited longest.
-- A fault in one job's runner ends that job's place here, not whoever called.
+A slot is a unit of capacity. A running task takes one slot, or as many as its `cpus` option asks
+for. The peer (the daemon on this machine) has one `Slots` object, and each job registers its
+`TaskRunner` there. Any code that queues a task or frees a slot then calls `Slots.fill`.
+
+- `fill` decides which job may start tasks. It never blocks, and it may be called from within
+  another call of `fill`.
+- The job that uses the fewest slots is served first. In a tie, the job that has waited longest
+  wins.
+- If a job's runner raises an exception, only that job stops on this machine. The exception does not
+  reach the caller of `fill`, which may be working for another job.
 """
 
 from __future__ import annotations
@@ -23,14 +29,14 @@ if TYPE_CHECKING:
 P = ParamSpec("P")
 
 TIMEOUT_CHECK_S = 0.05
-"""How late a task's time limit may be noticed."""
-REST_CHECK_S = 5.0
-"""How often idle workers are looked for."""
+"""The interval between checks of tasks' time limits. A task may overrun its limit by this much."""
+IDLE_CHECK_S = 5.0
+"""The interval between checks for workers that have been idle for too long."""
 _BUSY: Callable[[Runner], int] = attrgetter("busy")
 
 
 class Runner(Protocol):
-    """One job's `TaskRunner`, as far as its slots are concerned."""
+    """The part of a job's `TaskRunner` that `Slots` uses."""
 
     queue: TaskQueue
 
@@ -46,42 +52,45 @@ class Runner(Protocol):
 
 
 class Slots:
-    """How many tasks run at a time, and whose."""
+    """The slots of this machine, and the runners of the jobs that compete for them."""
 
     def __init__(
         self, pool: WorkerPool, total: int, tags: tuple[str, ...] = (), memory_bytes: int = 0
     ) -> None:
-        """memory_bytes: what tasks may use together; 0: no bound."""
-        assert total >= 0
+        """Create `total` slots on a machine with the given tags.
+
+        `memory_bytes` limits the total memory that running tasks may declare. Zero means no limit.
+        """
+        assert total >= 0, f"the number of slots is {total}"
         self.given_tags = self.tags = frozenset(tags)
         self.pool = pool
         self.total = total
         self.threads = max(1, capacity.cpus() // max(1, total))
-        """A slot's share of this machine's cores, for libraries that start threads of their own."""
+        """The number of cores per slot. It limits the thread pools of numerical libraries."""
         self.memory_bytes = memory_bytes
         self.runners: list[Runner] = []
-        """Those served last stand at the end."""
+        """The runners of all jobs, with the most recently served runner last."""
         self.on_free: list[Callable[[], None]] = []
-        """Called after each `fill`: slots may be free."""
+        """Callbacks that run after each `fill`, when slots may have become free."""
         self.timed = trio.Event()
-        """Set when a worker gets tasks with a time limit."""
+        """An event that is set when a worker receives tasks with a time limit."""
         self.draining = False
-        """Workers get no more tasks."""
+        """True if no further tasks may be given to workers."""
         self._filling = False
-        self._again = False
+        self._fill_again = False
 
     @property
     def busy(self) -> int:
-        """How many slots are in use."""
+        """The number of slots in use."""
         return sum(map(_BUSY, self.runners))
 
     @property
     def free(self) -> int:
-        """How many slots are free."""
+        """The number of slots not in use."""
         return max(0, self.total - self.busy)
 
     def room_for(self, memory_bytes: int) -> bool:
-        """Whether a task that may use so much memory can start beside those that run."""
+        """Return True if a task that declares `memory_bytes` fits beside the running tasks."""
         if not memory_bytes or not self.memory_bytes:
             return True
         return (
@@ -89,21 +98,22 @@ class Slots:
         )
 
     def fill(self) -> None:
-        """Give free slots the tasks that can start now."""
-        self._again = True
+        """Start queued tasks until no slot is free or no task can start."""
+        self._fill_again = True
         if self._filling:
             return
         self._filling = True
         try:
-            while self._again:
-                self._again = False
+            while self._fill_again:
+                self._fill_again = False
                 self._share()
         finally:
             self._filling = False
-        for tell in self.on_free:
-            tell()
+        for callback in self.on_free:
+            callback()
 
     def _share(self) -> None:
+        """Share out the free slots, then let busy workers queue their next batch of tasks."""
         waiting = [runner for runner in self.runners if runner.queue.total]
         if self.draining or not waiting:
             return
@@ -120,13 +130,14 @@ class Slots:
         waiting = [runner for runner in self.runners if runner.queue.total]
         least = min(map(_BUSY, waiting)) if waiting else 0
         for runner in waiting:
-            # else its slots would never come free for a job that has fewer
+            # A worker that always has its next batch queued never frees its slot. Only the jobs
+            # with the fewest slots may queue ahead, so that they can gain slots from the others.
             if runner.busy <= least:
                 _guarded(runner, runner.feed_ahead)
 
     async def watch(self) -> None:
-        """Enforce time limits and end idle workers, until cancelled."""
-        rested_s = trio.current_time()
+        """Enforce time limits and stop idle workers, until cancelled."""
+        idle_checked_s = trio.current_time()
         while True:
             if self.timed.is_set():
                 await trio.sleep(TIMEOUT_CHECK_S)
@@ -134,15 +145,15 @@ class Slots:
                 if not any(timed):
                     self.timed = trio.Event()
             else:
-                with trio.move_on_after(REST_CHECK_S):
+                with trio.move_on_after(IDLE_CHECK_S):
                     await self.timed.wait()
             now_s = trio.current_time()
-            if now_s - rested_s >= REST_CHECK_S:
-                rested_s = now_s
-                self._rest(now_s)
+            if now_s - idle_checked_s >= IDLE_CHECK_S:
+                idle_checked_s = now_s
+                self._end_idle_workers(now_s)
 
-    def _rest(self, now_s: float) -> None:
-        # as a variable of `watch`, it would keep the last job in memory
+    def _end_idle_workers(self, now_s: float) -> None:
+        # This loop is not part of `watch`, where its variable would keep the last job in memory.
         for runner in self.runners:
             _guarded(runner, runner.end_idle_workers, now_s)
 
@@ -150,7 +161,9 @@ class Slots:
 def _guarded(
     runner: Runner, work: Callable[P, int | None], *arguments: P.args, **options: P.kwargs
 ) -> int:
-    """Return what the runner's `work` does; 0 after a fault, which ends its job's place."""
+    """Call `work` and return its result, or 0 for None. If it raises, fail the runner and return
+    0.
+    """
     try:
         return work(*arguments, **options) or 0
     except Exception as error:

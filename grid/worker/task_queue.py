@@ -1,12 +1,18 @@
-"""The tasks that a peer holds for one job: its own workers take from the head, others steal from
-the tail.
+"""The queue of tasks that one machine holds for one job.
 
-- Stages stand in a row, and a stage's tasks in the order of their numbers. A stage that gets more
-  tasks goes to the end, so that an endless one holds no other up; one that a task has made goes to
-  the head, since that task waits for it.
-- A task is held at most once. Only declared tasks are, whose number is bounded where they are
-  declared.
-- It does no I/O: how long a task takes and where segments end is asked of the caller.
+The machine's own workers take tasks from the head of the queue, and idle peers (thieves) steal from
+the tail. Tasks are stored as ranges of indices within a stage, which is one `map` or the submitted
+calls of one function.
+
+- The queue is a sequence of stages. Within a stage, tasks are ordered by index.
+- A stage that receives more tasks moves to the tail, so that an endless stage can't starve the
+  others.
+- A stage that was created by a running task starts at the head, because that task is waiting for
+  its results.
+- A task is queued at most once. The queue has no size limit of its own, because the number of tasks
+  is limited where the script declares them.
+
+The queue does no I/O. Callers supply task durations and split points as functions.
 """
 
 from __future__ import annotations
@@ -17,24 +23,32 @@ from collections.abc import Callable, Iterable
 from grid.protocol.ranges import Range, RangeSet, TaskRange, joined, size_of
 
 STEAL_RANGES_MAX = 64
-"""Ranges in one answer to a thief: a signed message of about a kilobyte."""
+"""The most ranges that one steal takes. It keeps their signed list to about a kilobyte."""
 SECONDS_MIN = 1e-9
-"""A task is never counted as free. Without any estimate, half the time is half the tasks."""
+"""The least duration assumed for a task. If no stage has an estimate, all tasks get this duration,
+so that half of the time means half of the tasks.
+"""
 
 
 class TaskQueue:
-    """A queue of task ranges. It never awaits."""
+    """A queue of task ranges. None of its methods blocks."""
 
     def __init__(self) -> None:
         self.total = 0
-        """Tasks held."""
+        """The number of queued tasks."""
         self.placed: dict[int, Callable[[int, RangeSet, int], Range | None]] = {}
-        """Stages whose tasks go where their data is. None is stolen from the tail, and
-        `placed[stage](stage, queued, count)` says which ones come next here, if any."""
+        """A selection function for each stage whose tasks should run where their data is.
+
+        `steal_tail` skips these stages. `take_head` calls `placed[stage](stage, queued, count)`,
+        which returns the range to run next on this machine, or None.
+        """
         self._stages: OrderedDict[int, RangeSet] = OrderedDict()
 
     def push(self, work: TaskRange, first: bool = False) -> None:
-        """Add tasks. first: if nothing of their stage is here, it goes to the head."""
+        """Add tasks, and move their stage to the tail.
+
+        With `first`, a new stage is placed at the head instead, and a queued stage keeps its place.
+        """
         known = self._stages.get(work.stage)
         ranges = RangeSet() if known is None else known
         self.total += size_of(ranges.add(work.lo, work.hi))
@@ -43,10 +57,10 @@ class TaskQueue:
             self._stages.move_to_end(work.stage, last=not first)
 
     def take_head(self, count_of: Callable[[int], int]) -> TaskRange | None:
-        """Take up to count_of(stage) tasks of the first stage that may run now; None if there is
-        none.
+        """Remove and return a range of the first stage that can run, or None if no stage can.
 
-        0 or less means: not now (its function has not arrived, say), look further on.
+        `count_of(stage)` returns the most tasks to take from a stage. A count of 0 or less skips
+        the stage, for example because its function has not arrived yet.
         """
         for stage, ranges in self._stages.items():
             count = count_of(stage)
@@ -68,12 +82,12 @@ class TaskQueue:
         seconds_of: Callable[[int], float | None],
         boundary: Callable[[int, int], int],
     ) -> list[TaskRange]:
-        """Take about this share of the remaining time from the tail; at least one task if any is
-        held.
+        """Remove and return tasks from the tail that make up about `share` of the queued run time.
 
-        seconds_of: how long a task of a stage takes; None: the thief can't run it, so it neither
-        counts nor moves. boundary(stage, index) rounds a split point to a segment's edge nearby; an
-        answer that does not lie inside the range is ignored.
+        At least one task is taken if any can be stolen. `seconds_of(stage)` estimates the duration
+        of one task. It returns None if the thief can't run the stage, which is then ignored.
+        `boundary(stage, index)` moves a split point to a nearby edge of a segment (a block of
+        pickled arguments). Its answer is used only if it lies inside the range being split.
         """
         stages = (stage for stage in self._stages if stage not in self.placed)
         seconds = {
@@ -84,7 +98,8 @@ class TaskQueue:
         left_s = share * sum(
             self._stages[stage].count * each_s for stage, each_s in seconds.items()
         )
-        taken: list[TaskRange] = []  # tail first
+        # The ranges are collected from the tail backwards.
+        taken: list[TaskRange] = []
         for stage, each_s in reversed(seconds.items()):
             ranges = self._stages[stage]
             while ranges and left_s > 0 and len(taken) < STEAL_RANGES_MAX:
@@ -102,7 +117,7 @@ class TaskQueue:
         return joined(taken[::-1])
 
     def remove(self, stage: int, lo: int, hi: int) -> None:
-        """Forget tasks that are taken, done elsewhere or cancelled."""
+        """Remove the tasks [lo, hi) of a stage, as far as they are queued."""
         ranges = self._stages.get(stage)
         if ranges is not None:
             self.total -= size_of(ranges.remove(lo, hi))
@@ -113,20 +128,20 @@ class TaskQueue:
         return self.total > 0
 
     def count(self, stage: int) -> int:
-        """Tasks held of a stage."""
+        """Return the number of queued tasks of a stage."""
         ranges = self._stages.get(stage)
         return ranges.count if ranges is not None else 0
 
     def of(self, stage: int) -> RangeSet:
-        """The tasks held of a stage that has some; not to be changed."""
+        """Return the queued tasks of a stage, which must have some. Do not modify the result."""
         return self._stages[stage]
 
     def stages(self) -> Iterable[int]:
-        """Stages with tasks here, in their order."""
+        """Return the stages that have queued tasks, from head to tail."""
         return self._stages.keys()
 
     def ranges(self) -> list[TaskRange]:
-        """What heartbeats claim, by stage and number."""
+        """Return all queued ranges, sorted by stage and index."""
         return [
             TaskRange(stage, lo, hi)
             for stage in sorted(self._stages)

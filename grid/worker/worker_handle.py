@@ -1,8 +1,12 @@
-"""One worker process as its runner sees it: the bundles of tasks that it was given and has not
-reported yet.
+"""The daemon's record of one worker process: its state and the tasks that it has not reported.
 
-Rules: bundles are answered in the order in which they were given. A blocked worker, whose task
-waits for calls of its own, uses no slot, and what it has not begun is asked back.
+`TaskRunner` sends tasks to a worker through a `WorkerHandle`, in batches called bundles.
+`WorkerSupervisor` updates the handle as the worker's messages arrive.
+
+- A worker runs and reports its bundles in the order in which it received them.
+- A worker is blocked while its task waits for calls that the task has made itself. A blocked worker
+  uses no slot (a unit of the machine's capacity), so that those calls can run. It is also asked to
+  return any bundle that it has not started.
 """
 
 from __future__ import annotations
@@ -26,7 +30,7 @@ if TYPE_CHECKING:
 
 
 class Bundle(msgspec.Struct):
-    """Tasks [lo, hi) given to a worker; [lo, at) are reported."""
+    """The tasks [lo, hi) of one stage that a worker has received. [lo, at) are already reported."""
 
     number: int
     stage: int
@@ -34,7 +38,7 @@ class Bundle(msgspec.Struct):
     hi: int
     at: int
     dropped: RangeSet | None = None
-    """Of [lo, hi): settled elsewhere or cancelled, not to be run again."""
+    """The tasks that finished elsewhere or were cancelled, and so must not be queued again."""
 
 
 class WorkerHandle:
@@ -43,54 +47,59 @@ class WorkerHandle:
     def __init__(self, child: Child, token: int, gpu: bool = False) -> None:
         self.child = child
         self.gpu = gpu
-        """It runs in the job's second sandbox, the one with the GPUs."""
+        """True if the worker runs in the job's second sandbox, which has access to the GPUs."""
         self.token = token
-        """Names it in messages between peers."""
+        """The number that identifies this worker in messages between peers."""
         self.bundles: dict[int, Bundle] = {}
         self.blocked = False
         self.gone = False
         self.retired = False
-        """It was ended because of the state of its process. No task is to blame for its end."""
+        """True if the worker was killed for the state of its process, so no task is to blame."""
         self.has_nested_calls = False
-        """Its tasks have made calls of their own."""
+        """True once one of the worker's tasks has made grid calls of its own."""
         self.cpus = 1
         self.memory_bytes = 0
-        """What its task may use; 0: the peer's default."""
+        """The memory limit of the current task. Zero means that the peer's default applies."""
         self.lent: dict[int, SharedFile] = {}
-        """Shared memory that it maps, by bundle."""
+        """The shared memory that the worker has mapped, by bundle number."""
         self._functions: set[int] = set()
         self._first_task: tuple[int, int] | None = None
-        """The bundle's number and the index of the first task that it was given."""
+        """The bundle number and the index of the first task that the worker received."""
 
     @property
     def idle(self) -> bool:
-        """Whether it has nothing to run."""
+        """True if the worker is alive and has nothing to run."""
         return not self.bundles and not self.blocked and not self.gone
 
     @property
     def running(self) -> Bundle | None:
-        """The bundle it works on."""
+        """The bundle that the worker is running, which is the oldest one that it has."""
         return next(iter(self.bundles.values()), None)
 
     @property
     def slots(self) -> int:
-        """How many slots it uses."""
+        """The number of slots that the worker uses."""
         return 0 if self.blocked or not self.bundles else self.cpus
 
     def post(self, message: wire.ToChild, body: bytes = b"") -> None:
-        """Send without waiting. Its credit and its few bundles bound what is under way."""
+        """Send a message to the worker without waiting.
+
+        The send buffer stays small, because a worker has only a few bundles and a limited credit
+        for the results of its own calls.
+        """
         try:
             self.child.post(message, body)
         except ChildGone:
-            return  # the end of its frames tells
+            # The supervisor learns of the worker's death when its channel closes.
+            return
 
     def end(self, why: str) -> None:
-        """Kill it. What it had is dealt with when its frames have ended."""
+        """Kill the worker. The supervisor deals with its tasks once its channel has closed."""
         self.gone = True
         self.child.kill(why)
 
     def retire(self) -> None:
-        """Kill it, and have the tasks that it has not reported run again without a failure."""
+        """Kill the worker, and let its unreported tasks run again without counting a failure."""
         self.retired = True
         self.end("retired")
 
@@ -104,9 +113,10 @@ class WorkerHandle:
         threads: int,
         checks_late: bool,
     ) -> None:
-        """Give it a bundle, whose tasks take `cpus` slots and may start `threads` threads.
+        """Send the worker a bundle, preceded by the stage's function if the worker lacks it.
 
-        `checks_late` is passed on in `wire.Run`.
+        `held` is the segment that holds the tasks' pickled arguments. Each task takes `cpus` slots
+        and may start `threads` threads. `checks_late` is passed on in `wire.Run`.
         """
         function, options = stage.function, stage.options
         if not self.bundles:
@@ -119,7 +129,7 @@ class WorkerHandle:
         self.bundles[bundle.number] = bundle
         if function.number not in self._functions:
             self._functions.add(function.number)
-            assert function.body is not None
+            assert function.body is not None, f"stage {stage.index} has no function yet"
             self.post(wire.Function(function.number), payloads.read(function.body))
         path, data, shared = self._arguments(bundle, held, spool)
         attempt, timed = stage.attempts.get(bundle.lo, 0), bool(options.task_timeout_s)
@@ -149,16 +159,20 @@ class WorkerHandle:
     def _arguments(
         self, bundle: Bundle, held: HeldSegment, spool: Spool
     ) -> tuple[str, bytes, bool]:
-        """Return how it gets a segment: a path or bytes, and whether the file is shared memory."""
+        """Choose how to pass a bundle's arguments, and return (path, data, is_shared_memory).
+
+        Either the path names a file with the arguments, or the path is empty and the data has them.
+        """
         body = held.body
-        assert body is not None
+        assert body is not None, f"the arguments of stage {bundle.stage} were not fetched"
         if not isinstance(body, FileSlice):
             return "", body, False
         if not body.whole:
             if body.length <= wire.INLINE_BYTES_MAX:
                 return "", payloads.read(body), False
-            body = held.body = spool.own(body)  # once: each run of a part of it would need a copy
-        # the driver's memory can't be opened from another sandbox
+            # The worker needs a whole file. Keep the copy for the segment's later bundles.
+            body = held.body = spool.own(body)
+        # The driver's shared memory can't be opened from the GPU sandbox, so copy it to a file.
         if self.gpu and isinstance(body.file, SharedFile):
             body = held.body = spool.own(body)
         if not isinstance(body.file, SharedFile):
@@ -169,17 +183,22 @@ class WorkerHandle:
         return body.file.name, b"", True
 
     def forget(self, function: int) -> None:
-        """No stage has the function of this number any more."""
+        """Tell the worker to discard the function with this number, which no stage uses any
+        more.
+        """
         if function in self._functions:
             self._functions.remove(function)
             self.post(wire.Forget(function))
 
     def close(self, bundle: Bundle) -> None:
-        """It has answered the bundle, or is gone."""
+        """Remove a bundle, because the worker has reported all of its tasks or has died."""
         del self.bundles[bundle.number]
 
     def unmapped(self, number: int, clean: bool) -> None:
-        """It is through with shared memory. clean: it doesn't map it any more."""
+        """Release the shared memory that held the arguments of bundle `number`.
+
+        `clean` is True if the worker has really unmapped the memory, so that it can be reused.
+        """
         file = self.lent.pop(number, None)
         if file is None:
             return
@@ -188,14 +207,17 @@ class WorkerHandle:
         file.give_back(clean)
 
     def wait(self, blocked: bool) -> None:
-        """Its task began or ended a wait for calls of its own."""
+        """Record that the running task has started or stopped waiting for calls of its own."""
         self.blocked = blocked
         if blocked:
             for number in list(self.bundles)[1:]:
                 self.post(wire.Revoke(number))
 
     def adopt(self, spool: Spool, path: str) -> Payload | None:
-        """Return the file that it named as a body. If there is none, end it and return None."""
+        """Take ownership of a file that the worker has written as the body of a message.
+
+        If the file can't be taken, the worker has violated the protocol: kill it and return None.
+        """
         try:
             return spool.take(path)
         except OSError:
@@ -205,15 +227,14 @@ class WorkerHandle:
     def may_blame_leak(
         self, bundle: Bundle, index: int, failure: wire.Failed | None = None
     ) -> bool:
-        """Return True if a task may have run out of memory because earlier tasks left theirs
-        behind.
+        """Return True if a task may have run out of memory because earlier tasks leaked memory.
 
-        `failure` is what the task raised; None means that the worker died while it ran the task.
+        `failure` is the error that the task raised, or None if the worker died while running it.
         """
         if (bundle.number, index) == self._first_task:
             return False
-        # Allocations are refused only to tasks that name a size. C code often crashes when that
-        # happens.
+        # Allocations can be refused only if the task declares a memory size. Python code then
+        # raises an error, but C code often crashes, so any crash of such a task is suspect too.
         if failure is not None:
             is_refusal = (
                 failure.type_name.endswith("MemoryError")
@@ -222,11 +243,11 @@ class WorkerHandle:
             return is_refusal and self.memory_bytes > 0
         if self.child.why:
             return self.child.why == "memory"
-        # the kernel's OOM killer gives no reason
+        # An unexplained SIGKILL may have come from the kernel's out-of-memory killer.
         return self.memory_bytes > 0 or self.child.status == -signal.SIGKILL
 
     def death(self, bundle: Bundle, index: int) -> wire.Failed:
-        """Return the failure of the task that it ran when it ended."""
+        """Build the failure message for the task that the worker was running when it died."""
         status, why = self.child.status, self.child.why
         how = why or (
             f"signal {-status}" if status is not None and status < 0 else f"exit status {status}"

@@ -1,10 +1,14 @@
-"""What every peer that takes part in a job sets up for it: folder, code, environment, input files,
-processes and a `TaskRunner`.
+"""Sets up everything that a job needs on one machine, and removes it afterwards.
 
-Each workspace has a folder of its own, apart from the job's log and records: those may come and go
-meanwhile, and an earlier workspace of the job may still be closing. The job's archive is laid out
-in it, and no name leads out of that. Nothing of the archive runs in the peer itself. Closing the
-workspace ends every process of the job.
+Every peer (the daemon on a machine) that leads a job or runs its tasks calls `open_workspace`. The
+resulting workspace consists of a folder with the job's code and input files, a Python environment
+with its packages, its sandboxed processes, and a `TaskRunner` that feeds them tasks.
+
+- Each workspace gets a new folder, separate from the job's log and records. Those have a different
+  lifetime, and a previous workspace of the same job may still be closing.
+- Paths from the job are untrusted, and none of them may lead outside that folder.
+- The job's code never runs in the peer's own process.
+- Closing the workspace kills all of the job's processes on this machine.
 """
 
 from __future__ import annotations
@@ -57,12 +61,14 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 STAT_S_MAX = 10.0
-"""A shared folder's server may be down. The sandbox then doesn't start, which the job is told."""
+"""The time limit for looking up the folders that are shared with the sandbox. They may be on a file
+server that is down. The sandbox then fails to start, and the job reports that error.
+"""
 
 
 @dataclass(frozen=True)
 class Services:
-    """What a peer offers to its jobs."""
+    """The resources and settings of this peer that all of its jobs use."""
 
     me: PeerId
     name: str
@@ -73,39 +79,48 @@ class Services:
     fetcher: Fetcher | None
     slots: Slots
     nursery: Nursery
-    """The peer's: for what outlives the job that began it."""
+    """The peer's own nursery, for background work that may outlive the job that started it."""
     worker_bytes_max: int = 0
-    """Memory of a worker whose stage does not say how much it needs; 0: no limit."""
-    count_slots: Callable[[], Awaitable[int]] | None = None  # of the whole grid
+    """The memory limit of a worker whose tasks declare none. Zero means no limit."""
+    count_slots: Callable[[], Awaitable[int]] | None = None
+    """A function that returns the number of slots in the whole grid."""
     files: Callable[[JobId, Exchange, bytes], Awaitable[str]] | None = None
-    """Answers a job's requests about grid://, given its spool folder."""
+    """A function that answers a job's grid:// request, given the job's folder for large
+    messages.
+    """
     refusal: Callable[[JobSpec], Refusal | None] = lambda spec: None
-    """Why this peer doesn't run a job."""
+    """A function that returns the reason why this peer refuses a job, or None if it accepts it."""
     trusts: Callable[[JobSpec], bool] = lambda spec: False
-    """Whether a job may read this peer's secrets."""
+    """A function that returns True if a job may read this peer's secrets."""
     installing: dict[JobId, str] = field(default_factory=dict)
     """The names of the jobs whose packages are being installed here."""
     sandbox: Sandbox | None = None
     limits: Limits = field(default=Limits(""))
     allows_network: bool = False
     relinked: Callable[[bytes, int, int], None] = lambda blob, before_ns, after_ns: None
-    """See `Loans`."""
+    """A callback for a blob whose change time moved only because it was linked (see `Loans`)."""
     _numbers: Iterator[int] = field(default_factory=itertools.count)
     _stats: trio.CapacityLimiter = field(default_factory=lambda: trio.CapacityLimiter(1))
 
     def new_folder(self) -> Path:
-        """Return a name for a workspace's folder that no other one has."""
+        """Return an unused path for a workspace's folder, without creating the folder."""
         return self.workspaces / str(next(self._numbers))
 
     async def enclosure(
         self, network: bool = False, trusted: bool = False, readable: tuple[str, ...] = ()
     ) -> Enclosure | None:
-        """Return the sandbox for a new workspace, if this machine has one."""
+        """Return the sandbox settings for a new workspace, or None if this peer has no sandbox.
+
+        `network` allows network access, and `readable` lists additional paths that the job may
+        read. A job that is `trusted` and has the network may also read this peer's secrets.
+        """
         if self.sandbox is None:
             return None
-        if network and trusted:  # without the network, a database's password is of no honest use
+        # A job without network access has no legitimate use for secrets such as passwords.
+        if network and trusted:
             kept = secrets.folder(self.jobs.parent)
-            # so that the job sees those that are added while it waits
+            # Create the folder even if it is empty, so that the job sees secrets that are added
+            # later.
             kept.mkdir(mode=0o700, exist_ok=True)
             readable += (str(kept),)
         inodes: tuple[tuple[int, int], ...] = ()
@@ -118,7 +133,7 @@ class Services:
         )
 
     async def usual_enclosures(self) -> list[Enclosure | None]:
-        """Return one of each kind of sandbox that submitted jobs get here."""
+        """Return the settings of each kind of sandbox that a submitted job can get on this peer."""
         found = [await self.enclosure()]
         if self.allows_network:
             found += [
@@ -129,7 +144,7 @@ class Services:
 
 @dataclass
 class Workspace:
-    """One job on this peer, set up."""
+    """The folder, data and processes of one job on this peer."""
 
     job: JobId
     folder: Path
@@ -142,7 +157,10 @@ class Workspace:
 
 @dataclass(frozen=True)
 class Caller:
-    """A process of this machine that drives its job itself: workers here import what it does."""
+    """A process on this machine that runs its job's script itself, through `grid.connect`.
+
+    Workers on this machine use the caller's environment, so they import the same modules.
+    """
 
     environment: Environment
     script: str
@@ -163,10 +181,14 @@ async def open_workspace(
     leads: bool = False,
     key: bytes = b"",
 ) -> AsyncIterator[Workspace]:
-    """Set a job up here; on exit the workspace's folder and processes are gone.
+    """Set up a job on this machine. On exit, kill its processes and delete its folder.
 
-    leads: its driver runs here, too, so all its inputs lie at their places. key: the job's.
-    Raises EnvironmentFailed, WorkerStartError, PeerError (a blob is not to be had), OSError.
+    `leads` is True if the job's script runs here too. The script may open any input file, so all
+    inputs are then downloaded to their paths first. `key` decrypts the job's secret variables.
+
+    Raises RefusedError if this peer refuses the job, EnvironmentFailed if its packages can't be
+    installed, WorkerStartError if its processes can't start, GridError if a file can't be
+    downloaded, and OSError if the disk fails.
     """
     if (refusal := services.refusal(spec)) and (caller is None or services.slots.total):
         raise RefusedError(refusal.reason)
@@ -187,13 +209,14 @@ async def open_workspace(
         loans = data.loans = (
             None if enclosure is None else Loans(folder / "lent", services.relinked)
         )
-        # Modules that lie in the home itself are imported as on other machines: from the archive.
+        # The sandbox never shows a personal folder, such as the home folder itself. If the caller
+        # imports from one, use the job's archive instead, as other machines do.
         if enclosure is not None and any(map(visible.is_personal, environment.path)):
             caller = None
         code = folder / "code"
         await trio.to_thread.run_sync(unpack, await data.path(spec.code.id, spec.code.size), code)
         if enclosure is not None and enclosure.sandbox.has_gpus:
-            # all tasks of grid.connect get the GPUs
+            # A `grid.connect` session gives all of its tasks access to the GPUs.
             is_session = os.path.basename(spec.script) == "session"
             enclosure = replace(
                 enclosure, gpu=is_session or visible.asks_for_gpu(spec.options.tags)
@@ -276,13 +299,16 @@ async def open_workspace(
 
 
 async def _give_up(error: Exception) -> None:
-    """Close the workspace, once the leader has heard how its tasks died."""
+    """Raise `error` to close the workspace, after giving the leader time to hear why tasks died."""
     await trio.sleep(HEARTBEAT_S)
     raise error
 
 
 async def fetch_segment(data: JobData, held: HeldSegment) -> None:
-    """Get a segment's bytes and what its tasks read, or leave `held.body` None."""
+    """Download a segment of pickled arguments, and the input files that its tasks read.
+
+    Errors are only logged. If the segment itself can't be downloaded, `held.body` stays None.
+    """
     try:
         if held.body is None:
             path = await data.path(held.blob, held.segment.size, held.holders)
@@ -290,14 +316,18 @@ async def fetch_segment(data: JobData, held: HeldSegment) -> None:
         if data.inputs is not None:
             for ref in held.segment.refs:
                 await data.inputs.prefetch(ref)
-    except Exception as error:  # the ranges go back to the leader
+    # Without their arguments the tasks are dropped here, and the leader assigns them again.
+    except Exception as error:
         log.debug("job %s: a segment can't be fetched: %s", data.job.hex()[:8], error)
 
 
 async def _enclose(
     spec: JobSpec, services: Services, caller: Caller | None
 ) -> tuple[Enclosure | None, ForkServer | None]:
-    """Return the job's sandbox, and the fork server that waits in it if there is one."""
+    """Return the job's sandbox settings, and a prestarted fork server if a suitable one exists.
+
+    Prestarted servers use the peer's own Python, so they suit only jobs without extra packages.
+    """
     from grid.worker.processes.environment import python_minor
 
     enclosure = await services.enclosure(
@@ -314,6 +344,7 @@ async def _enclose(
 
 
 async def _environment(spec: JobSpec, services: Services, data: JobData) -> Environment:
+    """Return the job's Python environment, installing its packages first if necessary."""
     from grid.worker.processes import environment
     from grid.worker.processes.installer import Installer
 
@@ -338,6 +369,7 @@ async def _environment(spec: JobSpec, services: Services, data: JobData) -> Envi
 async def _inputs(
     spec: JobSpec, services: Services, data: JobData, folder: Path, leads: bool
 ) -> None:
+    """Open the job's input files, and place them where the script expects to find them."""
     if spec.inputs is None:
         return
     from grid.storage.blobs.inputs import InputTree
@@ -352,7 +384,7 @@ async def _inputs(
 
 
 def _place(code: Path, script_folder: str, name: str) -> Path | None:
-    """Return where the job's folders have the input of this name, if they do."""
+    """Return the path of an input file below `code`, or None if it belongs outside that folder."""
     plain = patterns.plain_name(name)
     place = os.path.normpath(os.path.join(script_folder, plain))
     return (

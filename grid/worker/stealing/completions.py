@@ -1,12 +1,16 @@
-"""What a helper of a job has finished, until the job's leader has taken it: results go in, signed
-batches come out.
+"""Batches and signs a helper's task results, and keeps them until the job's leader has them.
 
-- A batch is kept until the leader acknowledges it. Batches are numbered within a session. A new
-  leader gets everything that is unacknowledged in a new session, signed for its epoch.
-- Each result names the function and the segment of arguments that it was made from: a later leader
-  may have declared others.
-- What is finished and not acknowledged is still claimed (`ranges`). Large results are blobs of this
-  peer's store. There they stay until it needs the room, for later leaders.
+A helper is a peer that runs tasks for a job that another peer leads. Its `RemoteScheduler` adds
+results and failures to a `CompletionQueue`, and sends the batches that the queue produces.
+
+- A batch is kept until the leader acknowledges it. Until then, the helper's heartbeats still claim
+  its tasks (see `ranges`), so that the leader does not run them again.
+- Batches are numbered from 1 within a session. When the leader changes, a new session begins, and
+  all unacknowledged results are signed again for the new leader's term (its epoch).
+- A new leader runs the script again and may give a task different inputs. Each result therefore
+  identifies the function and the arguments from which it was computed.
+- Large results are sent by hash, and stored as blobs (content-addressed files) on this peer. After
+  the acknowledgement they stay until the space is needed, in case a later leader wants them.
 """
 
 from __future__ import annotations
@@ -34,11 +38,11 @@ if TYPE_CHECKING:
     from grid.storage.job_blobs import JobData
 
 UNACKNOWLEDGED_MAX: Final = 256
-"""Batches that the leader has not acknowledged; beyond that, results wait here."""
+"""The most batches that may await an acknowledgement. Further results wait in the queue."""
 RESULTS_MAX: Final = 4_096
-"""Ranges in one batch."""
+"""The most ranges of results in one batch."""
 FAILURES_MAX: Final = 64
-"""Failed tasks in one batch: each may carry a traceback."""
+"""The most failed tasks in one batch. The limit is low because each may include a traceback."""
 
 
 class _Result(NamedTuple):
@@ -59,36 +63,40 @@ class _Batch:
 
 
 class CompletionQueue:
-    """One job's finished tasks on a helper. Whoever owns it sends the batches that `next` makes."""
+    """The results of one job that this helper has produced and the leader has not acknowledged."""
 
     def __init__(
         self, job: JobId, epoch: int, data: JobData, identity: Identity, receipts: bool = False
     ) -> None:
-        """receipts: sign the hash of each result, for `--verify`."""
+        """Create an empty queue. `receipts` adds signed hashes of the results, for `--verify`."""
         self._receipts = receipts
         self.job = job
         self.epoch = epoch
         self.filled = trio.lowlevel.ParkingLot()
-        """Woken when there is something to send."""
+        """The place where the sender waits. It is woken when there may be something to send."""
         self.taken = trio.lowlevel.ParkingLot()
-        """Woken when the leader has acknowledged something."""
-        self.word_s = trio.current_time()
-        """When the leader last acknowledged something, or was sent it again."""
+        """The place to wait for the leader's next acknowledgement."""
+        self.last_exchange_s = trio.current_time()
+        """The start of the resend timeout: the time of the last acknowledgement or resend, or of
+        the first batch sent since everything was acknowledged.
+        """
         self._data = data
         self._identity = identity
         self._results: deque[_Result] = deque()
         self._failures: deque[TaskFailure] = deque()
         self._waiting: dict[int, RangeSet] = {}
         """The ranges in `_results` and `_failures`, by stage."""
-        self._again: deque[_Batch] = deque()
-        """What an earlier leader has not acknowledged."""
+        self._to_resend: deque[_Batch] = deque()
+        """The batches that a previous leader did not acknowledge."""
         self._sent: OrderedDict[int, _Batch] = OrderedDict()
         self._number = 0
         self._offered = 0
-        """An earlier leader had the batches up to this number, too."""
-        self._session = int(self.word_s * 1e6)
+        """The number of the last batch in this session that repeats results sent to a previous
+        leader.
+        """
+        self._session = int(self.last_exchange_s * 1e6)
 
-    # ---- in ----
+    # ---- adding results ----
 
     def result(
         self,
@@ -117,26 +125,29 @@ class CompletionQueue:
 
     @property
     def ready(self) -> bool:
-        """Whether there is something to send now."""
+        """True if a batch can be made and sent now."""
         return (
-            bool(self._results or self._failures or self._again)
+            bool(self._results or self._failures or self._to_resend)
             and len(self._sent) < UNACKNOWLEDGED_MAX
         )
 
     @property
     def settled(self) -> bool:
-        """Whether the leader has acknowledged everything."""
-        return not (self._waiting or self._again or self._sent)
+        """True if the leader has acknowledged everything."""
+        return not (self._waiting or self._to_resend or self._sent)
 
     def ranges(self) -> Iterator[tuple[int, int, int]]:
-        """Yield everything that is finished and not acknowledged."""
-        return self._ranges([*self._sent.values(), *self._again])
+        """Yield (stage, lo, hi) for all tasks that are finished but not acknowledged."""
+        return self._ranges([*self._sent.values(), *self._to_resend])
 
     def offered(self) -> Iterator[tuple[int, int, int]]:
-        """Yield what is finished and the present leader can't know yet."""
+        """Yield (stage, lo, hi) for finished tasks that the current leader may not know about.
+
+        These tasks are either not in a batch yet, or were first reported to a previous leader.
+        """
         return self._ranges(
             [
-                *self._again,
+                *self._to_resend,
                 *(batch for number, batch in self._sent.items() if number <= self._offered),
             ]
         )
@@ -149,57 +160,66 @@ class CompletionQueue:
             yield from batch.ranges
 
     def unacknowledged(self) -> list[Completed]:
-        """Return the batches that were sent and are kept, oldest first."""
+        """Return the batches that were sent but not acknowledged, oldest first."""
         return [batch.message for batch in self._sent.values()]
 
-    # ---- leaders ----
+    # ---- acknowledgements and changes of leader ----
 
     def accepted(self, number: int, session: int) -> None:
-        """The leader has taken the batches up to this number of this session."""
+        """Discard the batches up to `number` of `session`, which the leader has acknowledged."""
         if session != self._session:
             return
-        self.word_s = trio.current_time()
+        self.last_exchange_s = trio.current_time()
         for each in [known for known in self._sent if known <= number]:
             for blob in self._sent.pop(each).blobs:
                 self._data.store.unpin(self._data.owner, blob)  # type: ignore[arg-type]
         self.taken.unpark_all()
-        self.filled.unpark_all()  # there may be room for a batch
+        # The sender may have been waiting because too many batches were unacknowledged.
+        self.filled.unpark_all()
 
     def renew(self, epoch: int) -> None:
-        """Another peer leads: it is to get everything that no leader has acknowledged."""
-        self._again.extendleft(reversed(self._sent.values()))
+        """Begin a session for a new leader, which will be sent all unacknowledged results."""
+        self._to_resend.extendleft(reversed(self._sent.values()))
         self._sent.clear()
         self.epoch = epoch
         self._number = self._offered = 0
         self._session = max(self._session + 1, int(trio.current_time() * 1e6))
-        self.word_s = trio.current_time()
+        self.last_exchange_s = trio.current_time()
         self.filled.unpark_all()
 
-    # ---- out ----
+    # ---- making batches ----
 
     async def next(self) -> tuple[Completed, list[TaskRange]]:
-        """Return the next batch, signed, and its ranges. Only while `ready`; can't be cancelled."""
+        """Return the next signed batch and the task ranges in it.
+
+        Call this only when `ready` is true. It is shielded from cancellation, so no result is lost.
+        """
         with trio.CancelScope(shield=True):
-            batch = await (self._repeat() if self._again else self._gather())
+            batch = await (self._repeat() if self._to_resend else self._gather())
         return batch.message, batch.ranges
 
     async def collect(self) -> list[Completed]:
-        """Return everything that no leader has acknowledged, for one that leads on this peer."""
+        """Return all unacknowledged results as batches, because this peer is becoming the
+        leader.
+        """
         self.renew(self.epoch)
         collected: list[Completed] = []
-        while self._again or self._results or self._failures:
+        while self._to_resend or self._results or self._failures:
             collected.append((await self.next())[0])
         return collected
 
     async def _repeat(self) -> _Batch:
-        """Join batches of an earlier leader into few: a new leader waits for all of them."""
+        """Merge batches that were sent to a previous leader into one new batch, as far as they fit.
+
+        The new leader waits for all of these results, so fewer batches make the takeover faster.
+        """
         ranges: list[TaskRange] = []
         blobs: list[bytes] = []
         results: list[ResultRange] = []
         failures: list[TaskFailure] = []
         size = 0
-        while self._again:
-            payload = self._again[0].message.signed.payload
+        while self._to_resend:
+            payload = self._to_resend[0].message.signed.payload
             size += len(payload)
             if ranges and size > limits.COMPLETION_BYTES_MAX:
                 break
@@ -210,7 +230,7 @@ class CompletionQueue:
             )
             if ranges and not fits:
                 break
-            earlier = self._again.popleft()
+            earlier = self._to_resend.popleft()
             results += old.results
             failures += old.failures
             ranges += earlier.ranges
@@ -250,7 +270,9 @@ class CompletionQueue:
             )
             ranges.append(TaskRange(stage, lo, hi))
             if receipt and sum(work.size for work in ranges) >= BATCH_TASKS_MAX:
-                break  # each task is hashed, here and on the leader, while heartbeats wait
+                # Both this peer and the leader hash every result, which delays their heartbeats.
+                # Keep such batches small.
+                break
         while (
             self._failures
             and len(failures) < FAILURES_MAX
@@ -270,6 +292,7 @@ class CompletionQueue:
         return self._sign(results, failures, ranges, blobs)
 
     def _receipt(self, result: _Result) -> bytes:
+        """Return this peer's signature over the hashes of the individual results."""
         hashes = b"".join(
             map(result_hashes.hash_of, result_hashes.split(result.body, result.hi - result.lo))
         )
@@ -285,9 +308,9 @@ class CompletionQueue:
         ranges: list[TaskRange],
         blobs: list[bytes],
     ) -> _Batch:
-        """Return the next batch, which is kept from now on."""
+        """Number and sign a new batch, and keep it until it is acknowledged."""
         if not self._sent:
-            self.word_s = trio.current_time()
+            self.last_exchange_s = trio.current_time()
         self._number += 1
         completion = Completion(
             self.job, self.epoch, self._number, tuple(results), tuple(failures), self._session

@@ -1,13 +1,35 @@
-"""Helps with jobs that other peers lead: looks for work while slots are free, takes grants, keeps a
-workspace for each job.
+"""Finds work for this machine's spare capacity by stealing tasks of jobs that other machines lead.
 
-- A job's workspace is opened when its first grant arrives. It is kept until the job is over, or no
-  leader of it was heard for JOB_FORGET_S. When another peer leads, the workspace goes on as it is.
-- A job that can't run here, since its packages can't be installed for example, is left alone for a
-  while, longer each time: the disk may have room again, or the network be back. Each leader is told
-  why once.
-- When this peer comes to lead a job that it helps with, it closes the workspace and hands over what
-  it has finished.
+**The problem.** A job's tasks start out on its leader, the peer (daemon) that runs the script.
+Other peers differ in speed, serve several jobs, and may join or vanish at any time. The leader
+can't know in advance how much work each of them should get.
+
+**The approach.** Idle peers pull work. A peer learns of running jobs from their leaders'
+announcements. When it has free slots (units of capacity), it sends a `Steal` request to a job's
+leader. The answer is either a grant, which is a signed list of tasks, or `Nothing`. A leader that
+has nothing left names other peers that may still have queued tasks, and the peer asks those next.
+It asks again shortly before its own queue runs dry, which hides the round trip. Faster peers
+therefore simply ask more often.
+
+**The invariant.** A helper (a peer that runs tasks for another leader) keeps a grant only if it is
+ready to run the tasks. Preparing the job's workspace, meaning its code, packages and processes, can
+take minutes. If the workspace is not ready within `GRANT_AGE_S_MAX`, the helper declines the grant,
+so that other peers can run those tasks meanwhile.
+
+**An example.** Peer B is idle and hears of a job on peer A. It asks A, receives tasks 500 to 999,
+and starts to install the job's packages. After a second it declines the grant, and A queues the
+tasks again. When the installation ends, B asks again. A's queue is empty by then, so A refers B to
+peer C, which grants B half of its own queue.
+
+Further rules:
+
+- A workspace is opened when the job's first grant arrives. It stays open until the job ends, or
+  until no leader has been heard from for `JOB_FORGET_S`. It survives a change of leader.
+- A job may be unable to run here, for example because its packages can't be installed. The cause
+  may be temporary, so the job is retried with exponential backoff. Each leader receives the reason
+  once.
+- If this peer becomes the leader of a job that it helps, it closes the workspace and passes the
+  finished results to its own scheduler.
 """
 
 from __future__ import annotations
@@ -56,29 +78,34 @@ if TYPE_CHECKING:
     from grid.transport.outgoing import OutgoingQueue
 
 GRANT_AGE_S_MAX = 1.0
-"""A grant waits so long for its workspace. Then it is declined: while files or packages are on
-their way here, others can run its tasks.
+"""The longest time that a grant waits for its workspace before it is declined. Other peers can then
+run its tasks while this peer is still downloading files or packages.
 """
 RETRY_LIMIT_S = 4.0
-"""After a job took too much here. A task that no other machine takes fails at its fourth try."""
+"""The first pause after a job has exceeded a resource limit here. It is short because a task that
+no other machine takes must be tried four times before it fails for good.
+"""
 RETRY_S_MIN = 30.0
+"""The first pause after a job has proved unable to run here for any other reason."""
 RETRY_S_MAX = 3600.0
-"""A job that can't run here is tried again after the one, then twice as long, up to the other."""
-INSTALLING_TOLD_S = limits.LEASE_S - GRANT_AGE_S_MAX
-"""How often a leader is told that its job's packages are being installed here."""
+"""The longest pause before a job is tried again. The pause doubles with each failure."""
+INSTALLING_REPORT_S = limits.LEASE_S - GRANT_AGE_S_MAX
+"""The interval at which a leader is notified that its job's packages are still being installed."""
 log = logging.getLogger(__name__)
 
 
 class _Answer(NamedTuple):
+    """The outcome of one request for work."""
+
     granted: bool = False
     hints: tuple[PeerId, ...] = ()
-    """Who may have work."""
+    """Other peers that may have work, according to the peer that was asked."""
     parked: bool = False
-    """Whether the peer will say so when it has work."""
+    """True if the peer that was asked has promised to notify this peer when it has work."""
 
 
 class Unfit(NamedTuple):
-    """Why a job can't run here, and when to try again."""
+    """The reason why a job can't run on this machine, and the time at which to try again."""
 
     reason: str
     pause_s: float
@@ -86,7 +113,7 @@ class Unfit(NamedTuple):
 
 
 class HelpedJob:
-    """One job helped here."""
+    """The state of one job that this peer helps with."""
 
     leader: PeerId
     branch: bytes
@@ -103,7 +130,7 @@ class HelpedJob:
         self.collected: list[Message] = []
 
     def follow(self, entry: Entry) -> None:
-        """Work for the peer that leads now."""
+        """Switch to the leader that the job's latest announcement names."""
         self.leader, self.branch, self.epoch = (
             entry.leader,
             entry.announcement.branch.name,
@@ -114,7 +141,7 @@ class HelpedJob:
 
 
 class Helper:
-    """All jobs helped here."""
+    """The part of a peer that asks other peers for work and runs their jobs' tasks."""
 
     def __init__(
         self,
@@ -137,18 +164,18 @@ class Helper:
         self._nursery = nursery
         self._leads = leads
         self._retired: set[JobId] = set()
-        """Jobs that this peer leads, or is about to."""
-        self._told: dict[JobId, tuple[PeerId, bytes, int]] = {}
-        """The last leadership that was told that a job can't run here."""
+        """The jobs that this peer leads or is about to lead, and therefore does not help with."""
+        self._unfit_reported_to: dict[JobId, tuple[PeerId, bytes, int]] = {}
+        """The (leader, branch, epoch) that was last notified that a job can't run here, by job."""
         self._rng = rng
         self._policy = StealPolicy(rng)
         self._wake = trio.lowlevel.ParkingLot()
         services.slots.on_free.append(self._slots_free)
 
-    # ---- news ----
+    # ---- events from other peers ----
 
     def heard(self, job: JobId, entry: Entry) -> None:
-        """Take in news of a job that another peer leads."""
+        """Handle a job's announcement, and start asking for its tasks if the job can run here."""
         if not entry.live:
             self.over(job)
             return
@@ -158,7 +185,7 @@ class Helper:
             self.over(job)
             return
         if job in self.unfit and trio.current_time() < self.unfit[job].until_s:
-            self._tell_unfit(job, entry)
+            self._report_unfit(job, entry)
             return
         helped = self.jobs.get(job)
         if helped is not None:
@@ -167,7 +194,10 @@ class Helper:
         self._wake.unpark_all()
 
     def needed(self, peer: PeerId, message: Needs) -> None:
-        """Take in a job's needs, and stop helping if this peer lacks one. Raises RefusedError."""
+        """Record the features that a job needs, and stop helping if this peer lacks any of them.
+
+        Raises RefusedError if `peer` is not the job's leader.
+        """
         entry = self._board.get(JobId(message.job))
         if entry is None or entry.leader != peer:
             raise RefusedError("only a job's leader may say what it needs")
@@ -176,12 +206,12 @@ class Helper:
             self.over(JobId(message.job))
 
     def grants(self, job: bytes) -> tuple[Signed, ...]:
-        """Return a chain of grants that shows that this peer works for a job; () if it doesn't."""
+        """Return a chain of grants that proves that this peer helps with a job, or () if none."""
         helped = self.jobs.get(JobId(job))
         return helped.remote.intake.chains.show(self._rng) if helped and helped.remote else ()
 
     def idle_because(self) -> str:
-        """Return why this peer runs no tasks of a job that others run; "" if it can."""
+        """Return the reason why this peer is not helping with some running job, or "" if none."""
         for name in self._services.installing.values():
             return f"installing the packages of {name}"
         for job, unfit in reversed(self.unfit.items()):
@@ -191,7 +221,7 @@ class Helper:
         return ""
 
     def over(self, job: JobId) -> None:
-        """The job has ended: close its workspace."""
+        """Stop helping with a job, and close its workspace."""
         self._retired.discard(job)
         self._policy.job_gone(job)
         helped = self.jobs.get(job)
@@ -199,36 +229,40 @@ class Helper:
             helped.scope.cancel()
 
     def poked(self, job: JobId, by: PeerId) -> None:
-        """A peer has work of this job again."""
+        """Handle a notification from peer `by` that it has tasks of this job again."""
         self._policy.poked(job, by, trio.current_time())
         self._wake.unpark_all()
 
     def up(self, peer: PeerId) -> None:
-        """A connection stands."""
+        """Handle a new connection: resend unacknowledged results of the jobs that `peer` leads."""
         for helped in self.jobs.values():
             if helped.leader == peer and helped.remote is not None:
                 helped.remote.reconnected()
 
     def down(self, peer: PeerId) -> None:
-        """A connection has ended."""
+        """Handle a lost connection: take back the grants that `peer` has not acknowledged.
+
+        If `peer` leads a job, also stop the workers whose nested calls depended on the connection.
+        """
         for helped in self.jobs.values():
             if helped.remote is not None:
                 helped.remote.granter.lost(peer)
                 if helped.leader == peer:
                     helped.remote.disconnected()
 
-    # ---- leading instead ----
+    # ---- becoming the leader ----
 
     def retire(self, job: JobId) -> None:
-        """This peer is about to lead the job: don't help with it until `resume`."""
+        """Stop asking for a job's tasks until `resume`, because this peer is about to lead it."""
         self._retired.add(job)
         self._policy.job_gone(job)
 
     async def hand_over(self, job: JobId) -> list[Message]:
-        """Retire, and close the job's workspace. Return all that was finished and no leader has
-        acknowledged, signed, and before it what tells of the blobs that tasks stored.
+        """Stop helping with a job that this peer will lead, and return its unacknowledged work.
 
-        Large results in it are blobs of this peer's store.
+        The job's workspace is closed. The result is a list of messages for this peer's own
+        scheduler. The first messages list the blobs (stored files) that tasks created here, and the
+        rest are signed batches of results. Large results refer to blobs in this peer's store.
         """
         self.retire(job)
         helped = self.jobs.get(job)
@@ -236,12 +270,13 @@ class Helper:
             return []
         helped.leaving.set()
         if helped.remote is None:
-            helped.scope.cancel()  # its workspace is still being opened: it has finished nothing
+            # The workspace is still being opened, so there are no results to collect.
+            helped.scope.cancel()
         await helped.closed.wait()
         return helped.collected
 
     def resume(self, job: JobId) -> None:
-        """This peer's leadership has ended without an outcome: help the peer that leads."""
+        """Help with a job again, after this peer has lost its leadership before the job ended."""
         self._retired.discard(job)
         entry = self._board.get(job)
         if entry is not None:
@@ -254,7 +289,7 @@ class Helper:
             self._wake.unpark_all()
 
     def _wanted(self, job: JobId) -> int:
-        """Return how many slots could run tasks of this job now."""
+        """Return the number of slots for which to request tasks of this job, or 0 to not ask."""
         slots = self._services.slots
         if slots.draining or slots.total == 0:
             return 0
@@ -266,7 +301,7 @@ class Helper:
         return max(0, slots.free - queued)
 
     async def run(self) -> None:
-        """Ask for work whenever there is room, until cancelled."""
+        """Ask for work whenever this peer has spare capacity, until cancelled."""
         while True:
             decision = self._policy.next(trio.current_time(), self._wanted)
             if isinstance(decision, Ask):
@@ -276,6 +311,7 @@ class Helper:
                 await self._wake.park()
 
     async def _ask(self, ask: Ask) -> None:
+        """Make one request for work, and report its outcome to the steal policy."""
         answer = _Answer()
         entry = self._board.get(ask.job)
         leadership = entry and (entry.leader, entry.announcement.epoch)
@@ -296,7 +332,8 @@ class Helper:
             now_s = trio.current_time()
             entry = self._board.get(ask.job)
             if leadership != (entry and (entry.leader, entry.announcement.epoch)):
-                # what the earlier leader said or didn't is no reason to leave the present one alone
+                # The leader changed during the request. The old leader's answer, or its silence, is
+                # no reason to back off from the new leader.
                 pass
             elif answer.granted:
                 self._policy.granted(ask.job, now_s)
@@ -305,12 +342,14 @@ class Helper:
             self._wake.unpark_all()
 
     async def _steal(self, ask: Ask) -> _Answer:
+        """Send a `Steal` request, and queue the tasks if the answer is an acceptable grant."""
         entry = self._board.get(ask.job)
         if entry is None or not entry.live:
             self.over(ask.job)
             return _Answer()
         if trio.current_time() - entry.heard_s > limits.JOB_FORGET_S:
-            self._policy.job_gone(ask.job)  # until there is news of it again
+            # The leader has been silent for too long. Its next announcement restores the job.
+            self._policy.job_gone(ask.job)
             return _Answer()
         helped = self.jobs.get(ask.job)
         if helped is not None and helped.remote is not None:
@@ -323,22 +362,25 @@ class Helper:
             )
         answer = decode(await self._mesh.request(ask.victim, encode(steal), limits.STEAL_TIMEOUT_S))
         if isinstance(answer, Needs) and answer.give is not None:
-            # An honest peer grants nothing that needs more than this one has. Such a claim isn't
-            # remembered, or any helper could keep this peer from the job for good.
+            # An honest peer never grants tasks that need features which this peer lacks. Such a
+            # list of needs is not recorded, because any helper could otherwise exclude this peer
+            # from the job permanently.
             if any(name not in self._board.needs.own for name in answer.needs):
                 self._decline(ask, answer.give, steal.epoch)
                 return _Answer()
             self._board.needs.add(entry.spec, answer.needs)
             answer = answer.give
         if isinstance(answer, Nothing):
-            # until then only the leader is believed
+            # Normally only the leader may declare the job finished. If the leader has gone silent,
+            # the peers that hold a copy of the job's log are believed instead.
             silent = trio.current_time() - entry.heard_s > 2 * limits.ANNOUNCE_S
-            believed = entry.holders if silent else (entry.leader,)
-            if answer.state == "final" and ask.victim in believed and not self._leads(ask.job):
+            authorities = entry.holders if silent else (entry.leader,)
+            if answer.state == "final" and ask.victim in authorities and not self._leads(ask.job):
                 self._board.close(ask.job)
                 self.over(ask.job)
                 return _Answer()
             self._policy.paced(ask.job, answer.pause_ms / 1e3)
+            # The other peer knows a newer leader, so ask it for the latest announcements.
             if answer.fence > steal.epoch:
                 self._outgoing.post(ask.victim, JobsWanted())
             return _Answer(
@@ -362,28 +404,37 @@ class Helper:
             return _Answer()
         try:
             await helped.remote.take(ask.victim, answer)
-        except RefusedError:  # its chain may begin with a leader of whom this peer never heard
+        # The grant may be honest but go back to a leader that this peer has never heard of.
+        # Declining it lets the other peer queue the tasks again at once.
+        except RefusedError:
             self._decline(ask, answer, steal.epoch)
             raise
         return _Answer(granted=True)
 
     def _decline(self, ask: Ask, give: Give, epoch: int) -> None:
+        """Tell the peer that sent a grant that this peer will not run its tasks."""
         grant, _ = check_grant(give.grant, ask.victim, self._services.me, ask.job, epoch)
         self._outgoing.post(ask.victim, GrantTaken(ask.job, grant.number, declined=True))
 
     # ---- workspaces ----
 
     def _open(self, job: JobId, entry: Entry, key: bytes) -> HelpedJob:
+        """Return the job's state, and start to open its workspace if the job is new here."""
         helped = self.jobs.get(job)
         if helped is None:
-            unseal(entry.spec, key)  # a wrong key is its giver's fault, not the job's
+            # Check the key now. A wrong key is the sender's fault, and must not mark the job as
+            # unfit.
+            unseal(entry.spec, key)
             helped = self.jobs[job] = HelpedJob(entry, key)
             self._nursery.start_soon(self._help, job, entry, helped)
         return helped
 
     async def _until_ready(self, job: JobId, helped: HelpedJob) -> None:
+        """Wait for the workspace, and keep the leader informed while packages are being
+        installed.
+        """
         while not helped.ready.is_set():
-            with trio.move_on_after(INSTALLING_TOLD_S):
+            with trio.move_on_after(INSTALLING_REPORT_S):
                 await helped.ready.wait()
             if job in self._services.installing:
                 self._outgoing.post(
@@ -391,11 +442,11 @@ class Helper:
                 )
 
     async def _help(self, job: JobId, entry: Entry, helped: HelpedJob) -> None:
-        """Keep a workspace for the job until it is over."""
+        """Keep a workspace open until the job ends, and schedule a retry if the workspace fails."""
         try:
             with helped.scope:
                 await self._serve(job, entry, helped)
-        # the job's own trouble here: its leader is told, this peer goes on
+        # An error in one job must not stop the peer. It is reported to the job's leader instead.
         except Exception as error:
             reason = in_one_line(error)
             log.warning(
@@ -404,7 +455,7 @@ class Helper:
                 reason,
                 exc_info=not isinstance(cause_of(error), PeerError),
             )
-            if _passing(error):
+            if _is_transient(error):
                 self._refuse(job, entry, reason)
             else:
                 before = self.unfit.pop(job, None)
@@ -412,21 +463,23 @@ class Helper:
                 pause_s = min(2 * before.pause_s, RETRY_S_MAX) if before is not None else first_s
                 self.unfit[job] = Unfit(reason, pause_s, trio.current_time() + pause_s)
                 while len(self.unfit) > limits.JOBS_KNOWN_MAX:
-                    self._told.pop(next(iter(self.unfit)), None)
+                    self._unfit_reported_to.pop(next(iter(self.unfit)), None)
                     self.unfit.pop(next(iter(self.unfit)))
                 self._policy.job_gone(job)
-                self._tell_unfit(job, entry)
+                self._report_unfit(job, entry)
         finally:
             helped.ready.set()
             helped.closed.set()
             self.jobs.pop(job, None)
             self._services.slots.fill()
 
-    def _tell_unfit(self, job: JobId, entry: Entry) -> None:
-        """Tell the leader why the job can't run here, once."""
+    def _report_unfit(self, job: JobId, entry: Entry) -> None:
+        """Send the leader the reason why the job can't run here, unless it has that reason
+        already.
+        """
         leadership = entry.leader, entry.announcement.branch.name, entry.announcement.epoch
-        if self._told.get(job) != leadership:
-            self._told[job] = leadership
+        if self._unfit_reported_to.get(job) != leadership:
+            self._unfit_reported_to[job] = leadership
             self._refuse(job, entry, self.unfit[job].reason)
 
     def _refuse(self, job: JobId, entry: Entry, reason: str) -> None:
@@ -436,9 +489,11 @@ class Helper:
         )
 
     async def _serve(self, job: JobId, entry: Entry, helped: HelpedJob) -> None:
+        """Open the job's workspace, connect it to the leader, and run it until `_watch` returns."""
         services = self._services
 
         async def ask(blob: bytes, task: Task | None = None) -> Holders:
+            """Ask the leader which peers hold a blob."""
             question = encode(FindBlob(job, blob, task))
             try:
                 answer = decode(
@@ -449,10 +504,12 @@ class Helper:
             return answer if isinstance(answer, Holders) else Holders((), again=True)
 
         async def recover(task: Task | None, blob: bytes) -> None:
+            """Report a blob that a task can't get, and abandon the task if it should be retried."""
             if task is not None and (await ask(blob, task)).again:
                 remote.give_back(task)
 
         async def find(blob: bytes) -> list[PeerId]:
+            """Return the peers from which to try downloading a blob, the most likely ones first."""
             found = [PeerId(peer) for peer in (await ask(blob)).peers]
             known = self._board.get(job)
             holders = known.holders[: limits.HOLDERS_MAX] if known is not None else ()
@@ -477,10 +534,10 @@ class Helper:
             ) as workspace,
         ):
             self.unfit.pop(job, None)
-            self._told.pop(job, None)
+            self._unfit_reported_to.pop(job, None)
             remote.attach(workspace.runner)
             remote.intake.leaders.append((first_leader(entry.spec), 1))
-            # it may have changed meanwhile
+            # The leader may have changed while the workspace was being opened.
             remote.follow(helped.leader, helped.branch, helped.epoch)
             helped.remote = remote
             helped.ready.set()
@@ -494,13 +551,17 @@ class Helper:
             nursery.cancel_scope.cancel()
 
     def _predates_needs(self, peer: PeerId) -> bool:
+        """Return True if the peer runs a release that does not understand a job's needs."""
         hello = self._mesh.hello(peer)
         return hello is not None and features.NEEDS not in hello.features
 
     async def _collect(self, remote: RemoteScheduler) -> list[Completed]:
+        """Return all unacknowledged results as signed batches."""
         try:
             return await remote.completions.collect()
-        except (PeerError, OSError) as error:  # a full disk: these tasks run again
+        # The disk may be full. The results that can't be stored are lost, and their tasks run
+        # again.
+        except (PeerError, OSError) as error:
             log.warning(
                 "finished results of job %s can't be kept: %s",
                 remote.job.hex()[:8],
@@ -509,7 +570,7 @@ class Helper:
             return remote.completions.unacknowledged()
 
     async def _watch(self, job: JobId, helped: HelpedJob, remote: RemoteScheduler) -> None:
-        """Return when the job is over, handed over, or without a leader for too long."""
+        """Return when the job ends, is handed over, or has had no leader for too long."""
         while not helped.leaving.is_set():
             with trio.move_on_after(limits.HEARTBEAT_S):
                 await helped.leaving.wait()
@@ -521,8 +582,8 @@ class Helper:
                 return
 
 
-def _passing(error: BaseException) -> bool:
-    """Whether it may go well next time: a blob or its holder could not be reached."""
+def _is_transient(error: BaseException) -> bool:
+    """Return True if the error only means that a file or a peer could not be reached."""
     if isinstance(error, BaseExceptionGroup):
-        return all(_passing(each) for each in error.exceptions)
+        return all(_is_transient(each) for each in error.exceptions)
     return isinstance(error, TransportError | BlobLostError | trio.TooSlowError)

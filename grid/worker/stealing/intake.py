@@ -1,8 +1,18 @@
-"""Taking in what a grant brings: stages, functions and segments, checked against what the job's
-leader has signed. Another helper's grant must come with a chain that goes back to a leader.
+"""Checks the grants that this machine receives, and stores the functions and arguments in them.
 
-When another peer leads, declarations of the old epoch are forgotten. Where the new leader declares
-a stage or cuts a segment in another way, what is here of it goes first.
+A grant is a signed list of tasks that another peer hands to this one (see `grants.py`). It comes
+with two kinds of data. A declaration, signed by the job's leader, names the function and options of
+a stage (one `map`, for example). A segment holds the pickled arguments of consecutive tasks.
+`RemoteScheduler` passes each grant to `GrantIntake.accept` before it queues the tasks.
+
+- Functions and segments must match the hashes that were signed.
+- A grant from a peer other than the leader must come with a chain of grants that leads back to one
+  of the job's leaders.
+- Declarations are valid for one epoch, which is one leader's term. They are discarded when the
+  leader changes.
+- A new leader runs the script again, so it may declare a different function for a stage, or split
+  the arguments into different segments. The conflicting tasks on this machine are then dropped, and
+  their workers killed, before the new data is stored.
 """
 
 from __future__ import annotations
@@ -42,11 +52,13 @@ from grid.worker.segments import Segment
 from grid.worker.worker_handle import WorkerHandle
 
 REPLACE_S: Final = 2.0
-"""For workers to end that run what a new leader declares in another way; it takes milliseconds."""
+"""The time limit for killed workers to exit when a new leader's data replaces their tasks. They
+normally exit within milliseconds.
+"""
 
 
 class GrantIntake:
-    """What the present leader of a job has declared, as far as this peer knows."""
+    """The receiving side of one job's grants, with the declarations received so far."""
 
     def __init__(
         self,
@@ -58,10 +70,10 @@ class GrantIntake:
         epoch: int,
         held: Callable[[], Container[int]],
     ) -> None:
-        """held: the stages of which this peer claims tasks."""
+        """Accept grants of `leader`'s epoch. `held()` returns the stages that have tasks here."""
         self.declarations: dict[int, Signed] = {}
         self.functions: dict[int, bytes] = {}
-        """What names the function of each stage in any epoch."""
+        """The hash that identifies each stage's function, which stays the same across epochs."""
         self.chains = HeldChains()
         self.leaders: deque[Leadership] = deque([(leader, epoch)], LEADERS_MAX)
         self._job = job
@@ -72,12 +84,12 @@ class GrantIntake:
         self._epoch = epoch
         self._held = held
         self.accepting = 0
-        """How many grants are being taken in."""
+        """The number of calls of `accept` that are in progress."""
         self._inherited: set[tuple[int, int]] = set()
-        """Stage and first task of the segments that an earlier leader's grants have brought."""
+        """The (stage, first task) of each segment that was received under a previous leader."""
 
     def follow(self, leader: PeerId, epoch: int) -> None:
-        """Another peer leads, or the same one anew."""
+        """Switch to a new epoch, whose leader may be the same peer as before."""
         self._leader, self._epoch = leader, epoch
         self.leaders.append((leader, epoch))
         self.declarations.clear()
@@ -88,7 +100,11 @@ class GrantIntake:
         }
 
     def proofs(self, latest: bool = False) -> list[GrantChain]:
-        """Return what shows the leader the grants that it can't know of: all, or the latest one."""
+        """Return messages that show the leader the grants that it did not sign in this epoch.
+
+        The leader accepts results only for tasks that it knows were granted to this peer. With
+        `latest`, only the most recent chain of grants is included.
+        """
         present = self._leader, self._epoch
         chains = list(self.chains)[-1 if latest else 0 :]
         unknown = (
@@ -98,16 +114,17 @@ class GrantIntake:
         return [GrantChain(self._job, chain) for chain in unknown if chain]
 
     def declaration(self, stage: int) -> Signed:
-        """Return a stage's signed declaration. Raises FencedError."""
+        """Return a stage's signed declaration. Raises FencedError if this epoch has none."""
         signed = self.declarations.get(stage)
         if signed is None:
             raise FencedError(f"stage {stage} was declared in an epoch that is over")
         return signed
 
     async def accept(self, granter: PeerId, give: Give) -> tuple[Grant, list[TaskRange]]:
-        """Take in what a grant brings. Return it and its ranges.
+        """Check a grant and store its functions and segments. Return the grant and its ranges.
 
-        Raises RefusedError, BadSignature, CodecError: then no range was taken.
+        The caller queues the ranges. Raises RefusedError, BadSignature or CodecError if the grant
+        is invalid, and FencedError if the leader changes during the call.
         """
         self.accepting += 1
         try:
@@ -159,7 +176,10 @@ class GrantIntake:
     async def _declare(
         self, granter: PeerId, signed: Signed, declaration: Declaration, code: bytes | None
     ) -> None:
-        """Have a stage as the present leader declares it, instead of one with another function."""
+        """Store a stage as the current leader declares it, downloading its function if necessary.
+
+        If this peer has the stage with a different function, the old stage is dropped first.
+        """
         stage, digest, store = declaration.stage, declaration.function, self._runner.store
         function = store.add_function(digest, code)
         if function.body is None:
@@ -177,12 +197,16 @@ class GrantIntake:
             held = self._held()
             for index in [index for index in self.declarations if index not in held]:
                 del self.declarations[index]
-        # known only now: else nobody would send the function again
+        # Record the declaration last. Other peers stop sending the function once this peer lists
+        # the stage as known, so a failed download must leave the stage unknown.
         self.declarations[stage] = signed
         self.functions[stage] = same
 
     async def _make_room(self, refs: tuple[SegmentRef, ...]) -> None:
-        """Drop segments that an earlier leader cut in another way. Raises RefusedError."""
+        """Drop the segments from previous leaders that conflict with the segments in `refs`.
+
+        Raises RefusedError if a conflicting segment belongs to the current epoch.
+        """
         epoch = self._epoch
         others: list[tuple[int, Segment]] = []
         for ref in refs:
@@ -199,12 +223,15 @@ class GrantIntake:
         self._check_epoch(epoch)
 
     def _check_epoch(self, epoch: int) -> None:
-        """Raises FencedError: the leader has changed while something was waited for."""
+        """Raise FencedError if `epoch` has ended, which can happen during any `await`."""
         if epoch != self._epoch:
             raise FencedError(f"epoch {epoch} is over")
 
     async def _replace(self, stage: int, lo: int, hi: int) -> None:
-        """Forget these tasks and end workers that run them. Raises RefusedError."""
+        """Drop the tasks [lo, hi) and their segments, and kill the workers that have those tasks.
+
+        Raises RefusedError if the workers have not exited within `REPLACE_S`.
+        """
         if stage not in self._runner.store.stages:
             return
         self._runner.drop(stage, lo, hi)
@@ -214,7 +241,7 @@ class GrantIntake:
             ]:
                 running[0].end("dropped")
                 await running[0].child.exited.wait()
-                # the runner deals with its end after what it had reported
+                # Let the supervisor handle the worker's last messages and then remove the worker.
                 await trio.lowlevel.checkpoint()
             self._runner.store.forget(stage, lo, hi)
             return
@@ -222,6 +249,7 @@ class GrantIntake:
 
 
 def _runs(worker: WorkerHandle, stage: int, lo: int, hi: int) -> bool:
+    """Return True if the worker has received any of the tasks [lo, hi) in an open bundle."""
     return any(
         bundle.stage == stage and bundle.lo < hi and lo < bundle.hi
         for bundle in worker.bundles.values()

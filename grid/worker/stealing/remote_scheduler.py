@@ -1,14 +1,18 @@
-"""The scheduler of a job that another peer leads, as a `TaskRunner` here sees it: ranges come in
-grants, results go in messages.
+"""Stands in for a job's scheduler on a machine that helps with the job but does not lead it.
 
-- Completions are kept until the leader acknowledges them. They are sent again when its connection
-  returns, or when it was silent for RESEND_S.
-- A heartbeat claims all that is held here: queued, running, finished and not acknowledged, on its
-  way to another helper.
-- A worker whose task has made calls of its own ends when the leader's connection does, since its
-  frames may be lost.
-- When another peer leads (`follow`), what is queued and running goes on, and what is finished is
-  offered to it.
+The real scheduler runs on the job's leader, the peer that runs the script. On a helper, the
+`TaskRunner` reports to a `RemoteScheduler` instead. It queues the tasks that arrive in grants
+(signed lists of tasks, see `grants.py`), and sends results and printed output to the leader.
+
+- Results are kept until the leader acknowledges them. They are sent again after a reconnection, or
+  if no acknowledgement arrives for `RESEND_S`.
+- Regular heartbeats claim every task for which this peer is responsible, and the leader reassigns
+  tasks that no peer claims. A claim covers tasks that are queued, running, finished but not
+  acknowledged, or being granted to another helper.
+- A task may make grid calls of its own (nested calls), whose messages are relayed to the leader.
+  Those messages may be lost when the leader's connection ends, so the task's worker is then killed.
+- When the leader changes (see `follow`), queued and running tasks carry on, and unacknowledged
+  results are sent to the new leader.
 """
 
 from __future__ import annotations
@@ -60,13 +64,15 @@ if TYPE_CHECKING:
     from grid.transport.outgoing import OutgoingQueue
 
 RESENT_MAX: Final = 4
-"""Batches sent again at once when the leader is silent, oldest first."""
-BLOBS_TOLD_MAX: Final = 4_096
-"""Blobs that tasks stored here of which a new leader is told: the latest."""
+"""The most batches of results that are resent at once to a silent leader, oldest first."""
+STORED_BLOBS_MAX: Final = 4_096
+"""The most blobs (files that tasks stored here) that are reported to a new leader. The most recent
+ones are kept.
+"""
 
 
 class RemoteScheduler:
-    """One job's `SchedulerLink` on a peer that does not lead it."""
+    """The `SchedulerLink` of one job on a peer that does not lead that job."""
 
     runner: TaskRunner
     granter: Granter
@@ -84,22 +90,23 @@ class RemoteScheduler:
         branch: bytes = b"",
         verified: bool = False,
     ) -> None:
-        self._verified = verified  # then the leader alone says who runs what
+        # With `--verify`, only the leader assigns tasks, so helpers don't steal from each other.
+        self._verified = verified
         self.job = job
         self.epoch = epoch
         self.branch = branch
         self.leader = leader
         self.heard_s = trio.current_time()
-        """When the leader was last heard."""
+        """The time of the leader's last message, on trio's clock."""
         self.completions = CompletionQueue(job, epoch, data, identity, verified)
         self.predates_needs: Callable[[PeerId], bool] = lambda peer: False
-        """Returns True if a peer would drop a task's `wire.Need` without an answer."""
+        """A function that returns True if a peer's release is too old to answer `wire.Need`."""
         self._data = data
         data.stored = self._stored
         self._identity = identity
         self._me = me
         self._outgoing = outgoing
-        self._told: deque[tuple[bytes, int, Task]] = deque(maxlen=BLOBS_TOLD_MAX)
+        self._stored_blobs: deque[tuple[bytes, int, Task]] = deque(maxlen=STORED_BLOBS_MAX)
         self._prints: list[tuple[int, int, int, bytes]] = []
         self._print_bytes = 0
         self._print_dropped = 0
@@ -108,7 +115,7 @@ class RemoteScheduler:
         self._relays = Relays(data, self._relay, self._end_child)
 
     def attach(self, runner: TaskRunner) -> None:
-        """Say whose scheduler this is, before anything else is done with it."""
+        """Connect this object to its runner. Call this before any other method."""
         self.runner = runner
         self.intake = intake = GrantIntake(
             self.job, self._me, runner, self._data, self.leader, self.epoch, self.held
@@ -122,10 +129,10 @@ class RemoteScheduler:
     def _post(self, message: Message) -> None:
         self._outgoing.post(self.leader, message)
 
-    # ---- leaders ----
+    # ---- changes of leader and connection ----
 
     def follow(self, leader: PeerId, branch: bytes, epoch: int) -> None:
-        """Another peer leads, or the same one anew: go over to it without stopping."""
+        """Switch to a new leader, or to a new term of the same leader, and keep running tasks."""
         if (leader, branch, epoch) == (self.leader, self.branch, self.epoch):
             return
         self.disconnected()
@@ -134,43 +141,44 @@ class RemoteScheduler:
         self.granter.epoch = epoch
         self.intake.follow(leader, epoch)
         self.heard_s = trio.current_time()
-        for message in (*self.intake.proofs(), *self.stored()):  # before what may name them
+        # The leader must know of these grants and blobs before claims and results refer to them.
+        for message in (*self.intake.proofs(), *self.stored()):
             self._post(message)
         self._claim()
         self.completions.renew(epoch)
         self.runner.slots.fill()
 
     def stored(self) -> list[Have]:
-        """Return what tells a new leader of the blobs that tasks stored here."""
-        told = list(self._told)
+        """Return messages that list, for a new leader, the blobs that tasks have stored here."""
+        blobs = list(self._stored_blobs)
         return [
-            self._have(*told[at : at + limits.HAVE_MAX])
-            for at in range(0, len(told), limits.HAVE_MAX)
+            self._have(*blobs[at : at + limits.HAVE_MAX])
+            for at in range(0, len(blobs), limits.HAVE_MAX)
         ]
 
     def _stored(self, task: Task, blob: bytes, size: int) -> None:
-        self._told.append((blob, size, task))
-        self._post(self._have(self._told[-1]))
+        self._stored_blobs.append((blob, size, task))
+        self._post(self._have(self._stored_blobs[-1]))
 
     def _have(self, *stored: tuple[bytes, int, Task]) -> Have:
         blobs, sizes, tasks = zip(*stored, strict=True)
         return Have(self.job, blobs, (), sizes, tasks)
 
     def reconnected(self) -> None:
-        """The leader is connected again: repeat everything that it has not acknowledged."""
+        """Resend everything that the leader has not acknowledged, after it has reconnected."""
         for message in (*self.intake.proofs(), *self.completions.unacknowledged()):
             self._post(message)
 
     def disconnected(self) -> None:
-        """The leader's connection has ended."""
+        """Kill the workers with nested calls, because the leader's connection has ended."""
         for worker in list(self.runner.workers):
             if worker.has_nested_calls:
                 worker.end("dropped")
 
-    # ---- ranges that come in ----
+    # ---- receiving tasks ----
 
     def ask(self, slots: int) -> Steal:
-        """Return the request for work for so many slots."""
+        """Build a request for enough tasks to fill `slots` slots."""
         known = RangeSet((stage, stage + 1) for stage in self.intake.declarations)
         own = self.runner.slots
         return Steal(
@@ -183,15 +191,17 @@ class RemoteScheduler:
         )
 
     async def take(self, granter: PeerId, give: Give) -> int:
-        """Queue what a grant brings and return its number of tasks.
+        """Queue the tasks of a grant, acknowledge it, and return the number of tasks in it.
 
-        Raises RefusedError, BadSignature, CodecError: then nothing was taken.
+        Raises RefusedError, BadSignature or CodecError if the grant is invalid. No task is queued
+        in that case.
         """
         if self._verified and granter != self.leader:
             raise RefusedError("only its leader grants tasks of a job with --verify")
         grant, works = await self.intake.accept(granter, give)
         self.granter.forget(works)
-        mine = self.runner.held()  # a new leader grants what it doesn't know yet to be here
+        # A new leader may grant tasks that this peer already holds. They must not be queued twice.
+        mine = self.runner.held()
         for stage, lo, hi in (*self.granter.held(), *self.completions.offered()):
             mine.setdefault(stage, RangeSet()).add(lo, hi)
         nothing = RangeSet()
@@ -206,36 +216,37 @@ class RemoteScheduler:
         if granter != self.leader:
             for proof in self.intake.proofs(latest=True):
                 self._post(proof)
-            self._claim()  # before the other peer stops claiming it
+            # Claim the tasks before the acknowledgement makes the other peer stop claiming them.
+            self._claim()
         self._outgoing.post(granter, GrantTaken(self.job, grant.number))
         return sum(work.size for work in works)
 
-    # ---- what the runner tells ----
+    # ---- reports from the runner ----
 
     def result(self, stage: int, lo: int, hi: int, body: Payload, elapsed_us: int) -> None:
-        """See `SchedulerLink.result`."""
+        """Queue the results of the tasks [lo, hi) for sending to the leader."""
         self.completions.result(
             stage, self.intake.functions[stage], self._segment(stage, lo), lo, hi, body, elapsed_us
         )
 
     def failure(self, stage: int, failure: wire.Failed, exception: bytes) -> None:
-        """See `SchedulerLink.failure`."""
-        told = TaskFailure(
+        """Queue a task's failure for sending to the leader, cut down to the protocol's limits."""
+        report = TaskFailure(
             stage,
             self.intake.functions[stage],
             failure.index,
             failure.kind,
             failure.type_name,
-            failure.message[: limits.TEXT_MAX // _wide(failure.message)],
-            failure.traceback[-limits.TEXT_MAX // _wide(failure.traceback) :],
+            failure.message[: limits.TEXT_MAX // _bytes_per_character(failure.message)],
+            failure.traceback[-limits.TEXT_MAX // _bytes_per_character(failure.traceback) :],
             exception if len(exception) <= limits.EXCEPTION_BYTES_MAX else b"",
             failure.elapsed_us,
             self._segment(stage, failure.index),
         )
-        self.completions.failure(told)
+        self.completions.failure(report)
 
     def _segment(self, stage: int, index: int) -> bytes:
-        """Return what names the segment of a task's arguments."""
+        """Return the identifier of the segment that holds a task's pickled arguments, or b""."""
         known = self.runner.store.stages[stage]
         segment = known.segments.at(index)
         return (
@@ -245,7 +256,7 @@ class RemoteScheduler:
         )
 
     def printed(self, message: wire.Print, data: bytes) -> None:
-        """See `SchedulerLink.printed`."""
+        """Queue a task's output for the leader. Output above the rate limit is only counted."""
         if self._print_bytes + len(data) > limits.PRINT_BYTES_PER_S * limits.HEARTBEAT_S:
             self._print_dropped += len(data)
             return
@@ -254,19 +265,22 @@ class RemoteScheduler:
         self.completions.filled.unpark_all()
 
     def relay(self, worker: WorkerHandle, message: wire.Message, body: Payload) -> None:
-        """See `SchedulerLink.relay`."""
+        """Forward a worker's message about its nested calls to the leader."""
         if isinstance(message, wire.Need) and self.predates_needs(self.leader):
-            error = f"the machine that leads the job lacks {in_words([message.feature])}: update peergrid there"
+            feature = in_words([message.feature])
+            error = f"the machine that leads the job lacks {feature}: update peergrid there"
             worker.post(wire.Reply(message.id, error))
             return
         self._outgoing.post(self.leader, self._data.relay(worker.token, message, body))
 
     def relay_closed(self, worker: WorkerHandle) -> None:
-        """See `SchedulerLink.relay_closed`."""
+        """Notify the leader that a worker with nested calls has exited."""
         self._post(RelayClosed(self.job, worker.token))
 
     def give_back(self, task: Task) -> None:
-        """A task can't go on here now: leave it to the leader."""
+        """Abandon a task that can't continue here, by killing its worker. The leader reassigns
+        it.
+        """
         for worker in self.runner.workers:
             if worker.child.running() == task:
                 worker.end("given back")
@@ -274,7 +288,7 @@ class RemoteScheduler:
     # ---- messages ----
 
     async def steal(self, thief: PeerId, steal: Steal) -> Message:
-        """Answer another helper that asks here for work."""
+        """Answer another helper's request for work with a grant, or refer it to the leader."""
         found = (
             await self.granter.give(thief, steal)
             if steal.epoch == self.epoch and not self._verified
@@ -283,7 +297,7 @@ class RemoteScheduler:
         return found[0] if found is not None else Nothing((self.leader,), fence=self.epoch)
 
     def handle(self, peer: PeerId, message: Message) -> None:
-        """Handle a message about this job. Raises RefusedError."""
+        """Handle a message about this job. Raises RefusedError if `peer` may not send it."""
         if isinstance(message, GrantTaken):
             if message.declined:
                 self.granter.declined(peer, message.number)
@@ -318,8 +332,8 @@ class RemoteScheduler:
             case Discard(blobs=blobs):
                 self._data.delete(blobs)
                 gone = set(blobs)
-                self._told = deque(
-                    (each for each in self._told if each[0] not in gone), BLOBS_TOLD_MAX
+                self._stored_blobs = deque(
+                    (each for each in self._stored_blobs if each[0] not in gone), STORED_BLOBS_MAX
                 )
             case Relay():
                 self._relays.take(peer, message)
@@ -330,27 +344,32 @@ class RemoteScheduler:
                 raise RefusedError(f"a helper takes no {type(message).__name__}")
 
     def _checkpointed(self, message: Release) -> None:
-        """Forget the stages before a checkpoint, and delete the blobs that the job needs no
-        more.
+        """Free the stages before the job's new checkpoint, and the blobs that it no longer
+        needs.
         """
         store, granted = self.runner.store, {work.stage for work in self.granter.held()}
         if self.intake.accepting:
-            return  # the next checkpoint makes up for it
+            # A grant that is being accepted may need this data. The next checkpoint will free it.
+            return
         for stage in self.runner.remove(
             [stage for stage in store.stages if stage < message.next_stage and stage not in granted]
         ):
             self.intake.declarations.pop(stage, None)
             self.intake.functions.pop(stage, None)
-        # else later tasks may have stored something
+        # Keep all blobs if a stage after the checkpoint is here. Its tasks may have stored blobs
+        # that the leader's list does not include.
         if all(stage < message.next_stage for stage in store.stages):
             segments = (
                 held.blob for stage in store.stages.values() for held in stage.held.values()
             )
             needed = Needed([*store.functions, *segments], message.needed)
             self._data.release(needed)
-            self._told = deque((told for told in self._told if told[0] in needed), BLOBS_TOLD_MAX)
+            self._stored_blobs = deque(
+                (each for each in self._stored_blobs if each[0] in needed), STORED_BLOBS_MAX
+            )
 
     def _relay(self, peer: PeerId, message: Relay, path: Path | None) -> None:
+        """Deliver the leader's message about a nested call to the worker that made the call."""
         frame = relayed(message, wire.to_child_decoder)
         for worker in self.runner.workers:
             if worker.token == message.token:
@@ -373,7 +392,7 @@ class RemoteScheduler:
     # ---- sending ----
 
     async def run(self) -> None:
-        """Send completions, prints and claims until cancelled."""
+        """Send results, printed output and heartbeats to the leader, until cancelled."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._send_completions)
             nursery.start_soon(self._relays.run)
@@ -387,19 +406,21 @@ class RemoteScheduler:
                 await trio.sleep(limits.HEARTBEAT_S)
 
     def _on_heartbeat(self) -> None:
-        """Each heartbeat: repeat what was not answered, or take it back."""
+        """Take back expired grants, resend overdue results, and renew the allowance for output."""
         now_s = trio.current_time()
         self.granter.expire(now_s)
         unacknowledged = self.completions.unacknowledged()
-        if unacknowledged and now_s - self.completions.word_s > limits.RESEND_S:
-            self.completions.word_s = now_s
+        if unacknowledged and now_s - self.completions.last_exchange_s > limits.RESEND_S:
+            self.completions.last_exchange_s = now_s
             for message in unacknowledged[:RESENT_MAX]:
                 self._post(message)
         self._print_bytes = 0
         self._send_prints()
 
     def _claim(self) -> None:
-        """Tell the leader what is held here, and release segments that nothing needs."""
+        """Send a heartbeat that claims this peer's tasks, and release unused segments of
+        arguments.
+        """
         self._claimed_s = trio.current_time()
         table = self.held()
         self.intake.chains.keep(table)
@@ -413,13 +434,13 @@ class RemoteScheduler:
         self._post(Claims(self.job, self.epoch, held, slots.total, slots.busy, tuple(have)))
 
     def _send_prints(self) -> None:
-        """Send what tasks wrote, before their completions: the job may end with those."""
+        """Send the tasks' printed output. It must precede their results, which may end the job."""
         if self._prints or self._print_dropped:
             self._post(Printed(self.job, tuple(self._prints), self._print_dropped))
         self._prints, self._print_dropped = [], 0
 
     async def settled(self) -> None:
-        """Return once the leader has acknowledged all that was finished here."""
+        """Wait until the leader has acknowledged every result from this peer."""
         while not self.completions.settled:
             await self.completions.taken.park()
 
@@ -437,10 +458,10 @@ class RemoteScheduler:
             self._post(batch)
             await trio.sleep(limits.COMPLETION_DELAY_S)
 
-    # ---- what is held ----
+    # ---- the tasks that this peer holds ----
 
     def held(self) -> dict[int, RangeSet]:
-        """Return every range that is this peer's until the leader has acknowledged it, by stage."""
+        """Return the tasks that this peer claims, including unacknowledged results, by stage."""
         table = self._unfinished()
         for stage, lo, hi in self.completions.ranges():
             table.setdefault(stage, RangeSet()).add(lo, hi)
@@ -453,7 +474,7 @@ class RemoteScheduler:
         return table
 
     def _release_segments(self, ranges: list[TaskRange]) -> None:
-        """Release those segments of these ranges that no task here needs any more."""
+        """Release the arguments of these ranges, except segments that an unfinished task needs."""
         held = self._unfinished()
         for work in ranges:
             self._release(held, [work.stage], work.lo, work.hi)
@@ -469,6 +490,6 @@ class RemoteScheduler:
                     store.forget(index, segment.first, segment.end)
 
 
-def _wide(text: str) -> int:
-    """Return how many bytes a character of a text takes at most."""
+def _bytes_per_character(text: str) -> int:
+    """Return an upper bound on the size in UTF-8 of each character of `text`."""
     return 1 if text.isascii() else 4

@@ -1,9 +1,17 @@
-"""When and whom a peer with free slots asks for work.
+"""Decides when a machine with spare capacity asks for tasks, and which machine it asks.
 
-- At most one request per job is under way. A job that gave nothing is left alone for a time that
-  doubles up to a bound; a poke or news of work ends it.
-- First asked are the peers that the leader named last, then the leader. Jobs take turns.
-- Deterministic: time and randomness are arguments, and `next` never waits.
+`Helper` reports events to a `StealPolicy`, and calls `next` to learn which request to send. The
+policy follows these rules:
+
+- Each job has at most one request in flight.
+- Requests go to the job's leader, the peer that runs its script. A leader with no tasks left may
+  answer with hints, which name other peers that may have some. Those peers are asked before the
+  leader is asked again.
+- When no peer has tasks, the policy backs off exponentially, with jitter. The backoff ends early if
+  the leader announces work, or if a peer sends a poke to say that it has tasks again.
+- Jobs take turns. The job that least recently provided tasks is asked first.
+
+The policy does no I/O and never blocks. Time and randomness are passed in, so it is deterministic.
 """
 
 from __future__ import annotations
@@ -19,6 +27,8 @@ from grid.protocol.job import JobId
 
 @dataclass(slots=True)
 class _Source:
+    """The state of the search for one job's tasks."""
+
     leader: PeerId
     hints: list[PeerId] = field(default_factory=list)
     not_before_s: float = 0.0
@@ -26,13 +36,14 @@ class _Source:
     backoff_s_max: float = limits.STEAL_BACKOFF_S_MAX
     asking: bool = False
     asked_leader: bool = False
-    again: bool = False  # a poke came while the answer was on its way
+    again: bool = False
+    """True if a poke arrived during the current request, so a refusal may already be outdated."""
     served_s: float = -1.0
 
 
 @dataclass(frozen=True, slots=True)
 class Ask:
-    """Ask `victim` for work of `job`, for `slots` slots."""
+    """A decision to ask the peer `victim` for enough tasks of `job` to fill `slots` slots."""
 
     job: JobId
     victim: PeerId
@@ -41,7 +52,7 @@ class Ask:
 
 @dataclass(frozen=True, slots=True)
 class Wait:
-    """Nothing to ask before `until_s` (None: before the next event)."""
+    """A decision to send nothing before `until_s`, or before the next event if that is None."""
 
     until_s: float | None
 
@@ -54,52 +65,60 @@ class StealPolicy:
         self._sources: dict[JobId, _Source] = {}
 
     def jobs(self) -> list[JobId]:
-        """Jobs it would ask for."""
+        """Return the jobs whose tasks this peer is looking for."""
         return list(self._sources)
 
     def job_known(self, job: JobId, leader: PeerId, work: bool, now_s: float) -> None:
-        """News of a live job; `work`: its leader has ranges to give, so ask at once."""
+        """Record a running job's announcement. `work` means that its leader has tasks to give."""
         source = self._sources.get(job)
         if source is None or source.leader != leader:
             self._sources[job] = _Source(leader, not_before_s=now_s)
         elif work:
-            self._awake(source, now_s)
+            self._reset_backoff(source, now_s)
 
     def job_gone(self, job: JobId) -> None:
-        """The job ended, or can't run here."""
+        """Stop asking for a job's tasks, because the job has ended or can't run here."""
         self._sources.pop(job, None)
 
     def poked(self, job: JobId, by: PeerId, now_s: float) -> None:
-        """A peer says it has work again."""
+        """Record that the peer `by` has tasks again, so that it is asked without delay."""
         source = self._sources.get(job)
         if source is not None:
             if by != source.leader and by not in source.hints:
                 source.hints = [by, *source.hints][: limits.HINTS_MAX]
-            self._awake(source, now_s)
+            self._reset_backoff(source, now_s)
 
     def paced(self, job: JobId, most_s: float) -> None:
-        """The job's leader wants to be asked no more often than this while it has nothing."""
+        """Raise the longest backoff to `most_s`, as the leader requested in its refusal.
+
+        The request is ignored if it came from any other peer.
+        """
         source = self._sources.get(job)
         if source is not None and source.asked_leader:
             source.backoff_s_max = min(max(most_s, limits.STEAL_BACKOFF_S_MAX), limits.JOB_FORGET_S)
 
     def granted(self, job: JobId, now_s: float) -> None:
-        """An ask brought work."""
+        """Record that the current request was answered with tasks."""
         source = self._sources.get(job)
         if source is not None:
             source.asking = False
             source.served_s = now_s
-            self._awake(source, now_s)
+            self._reset_backoff(source, now_s)
 
     def refused(
         self, job: JobId, hints: tuple[PeerId, ...], now_s: float, parked: bool = False
     ) -> None:
-        """An ask brought nothing: later again, the hinted first. parked: the other will poke."""
+        """Record that the current request was answered without tasks, and schedule the next one.
+
+        `hints` names other peers to try. `parked` means that the refusing peer will send a poke
+        when it has tasks, so there is less need to poll it.
+        """
         source = self._sources.get(job)
         if source is None:
             return
         source.asking = False
-        if source.asked_leader:  # hints of hints are not followed: they could lead round in circles
+        # Only the leader's hints are followed, because other peers' hints could form a cycle.
+        if source.asked_leader:
             named = [
                 hint for hint in dict.fromkeys([*source.hints, *hints]) if hint != source.leader
             ]
@@ -114,7 +133,10 @@ class StealPolicy:
         source.backoff_s = min(2 * source.backoff_s, source.backoff_s_max)
 
     def next(self, now_s: float, wanted: Callable[[JobId], int]) -> Ask | Wait:
-        """`wanted(job)`: slots that job could use here now (0: none)."""
+        """Return the next request to send, or the time to wait.
+
+        `wanted(job)` returns the number of slots that a job could use on this machine now.
+        """
         wake_s: float | None = None
         for job, source in sorted(
             self._sources.items(), key=lambda item: (item[1].served_s, item[0])
@@ -133,7 +155,7 @@ class StealPolicy:
             return Ask(job, victim, slots)
         return Wait(wake_s)
 
-    def _awake(self, source: _Source, now_s: float) -> None:
+    def _reset_backoff(self, source: _Source, now_s: float) -> None:
         source.again = source.asking
         source.backoff_s = limits.STEAL_BACKOFF_S
         source.not_before_s = min(source.not_before_s, now_s)
