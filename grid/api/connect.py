@@ -74,7 +74,7 @@ def connect(
     For notebooks and the REPL. Returns a Connection; a second call, as when a cell runs again,
     returns the same one. `home` is the peer's folder (default: this machine's peer), `name` is
     shown for the job. With `network`, tasks can use the network, and run only on machines that
-    joined with `--allow-network`. The job ends 60 s after this process. Raises GridError if no peer
+    joined with `--allow-network`. The job ends with this process. Raises GridError if no peer
     runs here, if no machine may run the tasks, or if this process uses another grid already.
     """
     global _connection
