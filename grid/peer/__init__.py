@@ -1,17 +1,18 @@
-"""The daemon on each machine: it builds and wires everything, answers commands, and knows all jobs.
+"""The peer, which is the daemon that runs on each machine of a grid.
 
-It imports every other package; none of them imports it. Start with `peer.py`, which builds the
-parts.
+This is the top layer of `grid`: it builds the parts that the other packages provide, connects them,
+and answers the user's commands. Start reading at `peer.py`, which does the building.
 
-- Commands of this machine's user come in through `control.py` to `commands.py` and
-  `grid_commands.py`.
-- `submission.py` makes a signed job of what a command has handed over. `hosted_jobs.py` keeps the
-  jobs whose log has a replica here, and `led_jobs.py` connects the runs of those led here to other
-  peers.
-- `jobs.py` has all known jobs. `job_answers.py` answers questions about those that are kept here,
-  and `queries.py` finds the peer that can answer for any other.
-- Messages of other peers come in through `router.py`, news of their jobs through `gossip.py`.
-- `membership.py` joins a grid; `members/` invites, renews and revokes.
-- `embedded.py` runs one job without a daemon, `attached.py` serves a
-  notebook that has called `grid.connect()`.
+- `control.py` is the Unix socket on which the commands of this machine's user arrive. `params.py`
+  checks their parameters, and `commands/` handles them.
+- `router.py` passes each message from another peer to its handler.
+- `job_registry.py` is the table of all jobs that this peer knows. `jobs/` accepts, stores and leads
+  jobs, and answers questions about them. `archive/` keeps the jobs that have ended.
+- `takeover/` finds another machine that can continue a job.
+- `members/` joins a grid, and invites, renews and revokes its members.
+- `policy/` decides whom this peer trusts and what each member may do here.
+- `home.py` describes the peer's folder on disk, and `migration/` upgrades a folder that an earlier
+  release wrote. `aside_blobs.py` protects the files that unreadable data in that folder refers to.
+- `machine.py` gathers the peer's uses of the real machine, so that simulations can replace them.
+- `embedded.py` is a separate program. It serves `python job.py` without a daemon or a network.
 """

@@ -1,8 +1,12 @@
-"""Keeps the blobs that unreadable data refers to, such as the inputs and result files of a job.
+"""Protects the files that unreadable data in the peer's home refers to.
 
-The store evicts blobs that nobody pins, and a job that can't be read pins nothing. Keeping its
-folder alone would lose its files. We can't decode the data, so we search its bytes as a
-conservative garbage collector does: whatever looks like the id of a stored blob is pinned.
+When the peer can't read something that it has stored, such as a job's folder, it keeps that data so
+that a person can repair it (see `grid.replication.aside`). A job's inputs and results are not in
+its folder, however. They are blobs: files in the peer's store that are named by their hashes. The
+store evicts any blob that is not pinned, and an unreadable job can't pin its blobs.
+
+Since the data can't be decoded, this module scans its raw bytes, as a conservative garbage
+collector does. Every byte sequence that looks like the id of a stored blob is pinned.
 """
 
 from __future__ import annotations
@@ -18,12 +22,15 @@ from grid.storage.blobs.blob import BlobId
 from grid.storage.blobs.store import BlobStore
 
 OWNER: Final = "aside"
+"""The name under which these blobs are pinned in the store."""
 _BLOB_ID: Final = re.compile(rb"\xc4\x20(?=(.{32}))", re.DOTALL)
-"""A msgpack string of 32 bytes. Matches may overlap, so a false one never hides a true one."""
+"""The pattern of a 32-byte binary value in msgpack. The lookahead lets matches overlap, so a false
+match never hides a real id.
+"""
 
 
 class AsideBlobs:
-    """The pins on behalf of a home's unreadable data."""
+    """Keeps the store's pins in step with the unreadable data in one home."""
 
     def __init__(self, home: Path, store: BlobStore) -> None:
         self._home = home
@@ -31,7 +38,9 @@ class AsideBlobs:
         self._searched: list[Path] = []
 
     async def refresh(self) -> None:
-        """Pin the blobs of new items, and release those of items that the user has removed."""
+        """Pin the blobs that unreadable data refers to, and unpin those of data that was
+        deleted.
+        """
         paths = [Path(item.path) for item in aside.unreadable(self._home)]
         if paths == self._searched:
             return

@@ -1,14 +1,17 @@
-"""The control socket: where commands of this machine's user reach their peer.
+"""The server of the control socket, the Unix socket through which commands reach their peer.
 
-The server's end of grid/ipc/control_client.py. Rules:
+The client is `grid/ipc/control_client.py`. A client sends requests. For each request, the server
+calls a handler, which may send any number of events (such as pieces of a job's output) and then one
+reply.
 
-- only the user who runs the peer is served (the folder's mode and the kernel's credentials see to
-  it);
-- a client that disconnects cancels its requests: handlers run in a nursery of their connection;
-- a slow reader holds up its own handler (`await call.event`), nothing else; frames, clients and
-  requests are bounded;
-- a handler that fails harms only its caller, who is told a ControlError; anything else is logged
-  here.
+- Only the user who runs the peer is served. The mode of the peer's home folder enforces this, and
+  so does a check of the client's user id.
+- Handlers run in a nursery that belongs to their connection, so they are cancelled when the client
+  disconnects.
+- A client that reads slowly blocks only its own handlers. The size of frames and the numbers of
+  clients and requests are bounded.
+- An exception in a handler affects only its own request, and the client receives it as a
+  `ControlError`. An exception of any other type is also logged as a fault.
 """
 
 from __future__ import annotations
@@ -40,20 +43,25 @@ from grid.peer.params import VERSION_HINT, Params
 from grid.platform.sockets import peer_uid
 
 CLIENTS_MAX = 64
-"""Commands of one user at once; each may hold a frame in memory."""
+"""The number of clients that are served at once. Each may hold one frame in the peer's memory."""
 REQUESTS_PER_CLIENT_MAX = 16
-"""Requests a client may have open; the commands have one."""
+"""The number of unanswered requests that one client may have. Our own commands need only one."""
 DISMISS_TIMEOUT_S = 1.0
-"""For a client to read why it is sent away; one of ours takes microseconds."""
+"""The time that a rejected client has to read the reason. Our own clients take microseconds."""
 RECEIVE_BYTES = 64 << 10
 UNREACHABLE = (trio.BrokenResourceError, trio.ClosedResourceError, trio.BusyResourceError)
-"""The client is gone, or is being answered and sent away at the same moment."""
+"""The errors of a send to a client that has disconnected, or that is being rejected
+concurrently.
+"""
 
 Handler = Callable[["Call"], Awaitable[Any]]
 
 
 class Call:
-    """A request being served. What its handler returns is the reply, unless `reply` was called."""
+    """One request that is being served.
+
+    The handler's return value is sent as the reply, unless the handler has already replied.
+    """
 
     def __init__(self, client: _Client, request: Request) -> None:
         self._client = client
@@ -65,23 +73,30 @@ class Call:
     async def event(
         self, name: str, data: Mapping[str, Any] | None = None, body: bytes = b""
     ) -> None:
-        """Send an event; return once the kernel took it. body: at most frames.BODY_BYTES_MAX."""
-        assert not self._answered, "events come before the reply"
+        """Send an event to the client, and return once the kernel has accepted it.
+
+        `body` may have up to `frames.BODY_BYTES_MAX` bytes. If this call is cancelled while it is
+        sending, the connection is closed.
+        """
+        assert not self._answered, f"the event {name!r} follows the reply to {self.method!r}"
         await self._client.send(Event(self._id, name, dict(data or {})), body)
 
     async def reply(self, result: Any = None) -> None:
-        """Answer now and go on, for a handler whose next act ends the peer."""
-        assert not self._answered, "one reply a request"
+        """Send the reply before the handler returns. A handler that stops the peer needs this."""
+        assert not self._answered, f"the request {self.method!r} already has its reply"
         self._answered = True
         await self._client.send(Reply(self._id, result))
 
     async def takeover(self, result: Any = None) -> trio.SocketStream:
-        """Answer and take over the connection, which is closed when the handler returns."""
+        """Send the reply, and return the connection for the handler to use with another protocol.
+
+        The connection is closed when the handler returns.
+        """
         self._answered = True
         return await self._client.takeover(Reply(self._id, result))
 
     async def fail(self, error: ControlError) -> None:
-        """Answer with an error, unless there was an answer."""
+        """Reply with an error, unless a reply has already been sent."""
         if not self._answered:
             self._answered = True
             await self._client.send(
@@ -89,13 +104,13 @@ class Call:
             )
 
     async def finish(self, result: Any) -> None:
-        """Answer with the handler's return value, unless there was an answer."""
+        """Reply with the handler's return value, unless a reply has already been sent."""
         if not self._answered:
             await self.reply(result)
 
 
 class _Client:
-    """One connection: reads requests, runs each in its nursery, sends frames whole."""
+    """The server's end of one connection. It reads requests and runs a handler for each."""
 
     def __init__(self, stream: trio.SocketStream, handlers: Mapping[str, Handler]) -> None:
         self._stream = stream
@@ -145,10 +160,11 @@ class _Client:
         try:
             call.params.check()
             await call.finish(await self._handler(call.method)(call))
-        except Exception as error:  # a fault in one command's handler must not end the peer
+        # A fault in one command's handler must not stop the peer.
+        except Exception as error:
             if not self._gone:
                 with contextlib.suppress(*UNREACHABLE):
-                    await call.fail(_for_people(call.method, error))
+                    await call.fail(_as_control_error(call.method, error))
         finally:
             self._open_requests -= 1
             if self._gone:
@@ -163,7 +179,9 @@ class _Client:
         return handler
 
     async def send(self, message: Reply | Event, body: bytes = b"") -> None:
-        """Send a frame. If that is cancelled half-way, the connection ends."""
+        """Send one frame. If sending fails or is cancelled, close the connection, because the
+        client may have received only a part of the frame.
+        """
         frame = frames.encode(message, len(body))
         async with self._sending:
             try:
@@ -176,7 +194,7 @@ class _Client:
                 raise
 
     async def takeover(self, reply: Reply) -> trio.SocketStream:
-        """Stop reading requests, send the reply and hand the stream out."""
+        """Stop reading requests, send the reply, and return the stream."""
         self._taken = True
         self._reading.cancel()
         await self._stopped_reading.wait()
@@ -185,7 +203,11 @@ class _Client:
 
 
 class Control:
-    """The server. This process must have locked the home: a socket found there is a dead peer's."""
+    """The server of the control socket.
+
+    This process must hold the home's lock. Any socket that exists in the home was then left by a
+    dead peer, and can safely be replaced.
+    """
 
     def __init__(self, home: Home) -> None:
         self._home = home
@@ -197,7 +219,10 @@ class Control:
         *,
         task_status: trio.TaskStatus[str] = trio.TASK_STATUS_IGNORED,
     ) -> None:
-        """Serve until cancelled; started with the socket's path. Raises ConfigError."""
+        """Serve requests with `handlers`, which are keyed by method name, until cancelled.
+
+        `nursery.start` returns the socket's path. Raises ConfigError if the socket can't be opened.
+        """
         listener = _listen(self._home)
         try:
             async with trio.open_nursery() as nursery:
@@ -231,12 +256,18 @@ class Control:
 
 
 async def _release(call: Call) -> dict[str, str]:
-    """Answer a client's first question. Every later release must keep this method."""
+    """Return this peer's version. Clients ask for it first, so every release must keep this
+    method.
+    """
     return {"version": grid.__version__}
 
 
 async def _dismiss(stream: trio.SocketStream, error: Error) -> None:
-    """Say why and close, once all is read: closing over unread bytes would destroy the answer."""
+    """Send an error to a client, and close the connection.
+
+    Closing a socket that has unread input resets the connection, and the client could lose the
+    error. The remaining input is therefore read first.
+    """
     with trio.move_on_after(DISMISS_TIMEOUT_S), contextlib.suppress(*UNREACHABLE):
         await stream.send_all(frames.encode(Reply(0, None, error)))
         await stream.send_eof()
@@ -245,9 +276,10 @@ async def _dismiss(stream: trio.SocketStream, error: Error) -> None:
     await trio.aclose_forcefully(stream)
 
 
-def _for_people(method: str, error: BaseException) -> ControlError:
-    """Return what the caller is told. A nursery may have wrapped the handler's ControlError."""
+def _as_control_error(method: str, error: BaseException) -> ControlError:
+    """Return the error to send to the client for a handler's exception, and log unexpected ones."""
     found = error
+    # A nursery in the handler may have wrapped a ControlError in an exception group.
     while isinstance(found, BaseExceptionGroup) and len(found.exceptions) == 1:
         found = found.exceptions[0]
     if isinstance(found, ControlError):
@@ -279,5 +311,9 @@ def _listen(home: Home) -> trio.SocketListener:
 
 
 def _same_user(sock: trio.socket.SocketType) -> bool:
-    """Return whether the client is this user's. Where that is unknown, the folder's mode guards."""
+    """Return whether the client runs as the same user as this peer.
+
+    If the platform doesn't report the client's user, return True and rely on the mode of the home
+    folder.
+    """
     return peer_uid(sock) in (None, os.getuid())

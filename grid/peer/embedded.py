@@ -1,9 +1,16 @@
-"""The embedded grid: what `python job.py` runs on. One machine, no network, gone with the script.
+"""The helper process that runs a script's tasks when the script is started as `python job.py`.
 
-Started by `grid.api.session.launch` as `python -P -m grid.peer.embedded --fd N`; the protocol
-is described there. Rules: it imports neither the DHT nor the transport; its files lie in one
-temporary folder, removed at the end; it ends when its socket does. The options of the script's
-header that say how tasks run hold here, too; tags don't choose among one machine.
+This "embedded grid" has the same scheduler and workers as a real grid, but it uses only this
+machine and needs no daemon or network. The script's own process is called the driver. It starts
+this module as `python -P -m grid.peer.embedded --fd N`, where N is a socket to the driver, and
+writes a JSON description of itself (the `origin`) to this process's stdin.
+`grid.api.session.launch` describes that protocol.
+
+- This module must import neither the DHT's network code nor the transport.
+- All its files are in one temporary folder, which is removed at the end.
+- The process exits when the socket to the driver closes.
+- The options in the script's header (its `# /// script` comment) that control how tasks run also
+  apply here. Tags are ignored, because there is only one machine to choose.
 """
 
 from __future__ import annotations
@@ -45,28 +52,31 @@ from grid.worker.slots import Slots
 from grid.worker.workspace import Workspace, fetch_segment
 
 STORE_SHARE = 0.9
-"""The share of the disk's free space that blobs may take; all of it is freed at the end."""
+"""The fraction of the disk's free space that stored data may take. It is freed at the end."""
 PRESTARTED = 2
-"""Workers started before the first task comes, while the script still pickles it."""
+"""The number of workers that are started early, while the script still pickles its first task."""
 EXIT_HEADER = 2
-"""Exit status when the header is wrong; stderr has said what."""
+"""The exit status if the script's header is invalid. The reason is printed to stderr."""
 
 
 class EveryTag(frozenset[str]):
-    """The tags of a machine that was chosen by running the script on it: all."""
+    """A set of machine tags that satisfies every requirement of a task.
+
+    By running the script here, the user has already chosen this machine for all tasks.
+    """
 
     def issuperset(self, other: Iterable[object]) -> bool:
-        """Return True, whatever is asked for."""
+        """Return True for any set of required tags."""
         return True
 
 
 class OnlyRunner(TaskRunner):
-    """The runner of a job that has no other machine to go to."""
+    """A task runner that has no other machine to pass tasks to when its workers can't start."""
 
     driver: Child
 
     def give_up(self, error: WorkerStartError) -> None:
-        """Have the script's calls raise the reason."""
+        """Stop running tasks, and make the script's calls raise an error that explains why."""
         self.closed = True
         with contextlib.suppress(ChildGone):
             self.driver.post(
@@ -77,7 +87,7 @@ class OnlyRunner(TaskRunner):
 
 
 async def run(connection: socket.socket, origin: dict[str, Any]) -> None:
-    """Serve one driver until it goes. Raises PackError: the script's header is wrong."""
+    """Serve the driver until it disconnects. Raises PackError if the script's header is invalid."""
     options = script_header.options_of(origin["script"])
     with TemporaryFolder() as folder:
         async with trio.open_nursery() as nursery:
@@ -156,7 +166,7 @@ async def _serve(
     slots.runners.append(runner)
     for _ in range(min(PRESTARTED, slots.total)):
         runner.start_worker()
-    # The script was interrupted meanwhile, so its frames end at once.
+    # If the script was interrupted in the meantime, `serve_driver` will return at once.
     with contextlib.suppress(ChildGone):
         driver.post(
             msgspec.structs.replace(
@@ -173,7 +183,11 @@ async def _serve(
 
 
 def _print(terminal: bool, peer: PeerId, stage: int, index: int, fd: int, data: bytes) -> None:
-    """Show a task's prints on stderr. A terminal gets the stdout with the results."""
+    """Write a task's printed output to stderr, with the task's stage and index before each line.
+
+    If the script runs on a terminal, a task's stdout is skipped here, because the driver shows it
+    when the task's result arrives.
+    """
     if fd == 1 and terminal:
         return
     for line in data.splitlines():
@@ -189,7 +203,7 @@ async def _end_on_signal(scope: trio.CancelScope) -> None:
 
 
 def main() -> None:
-    """Entry point."""
+    """Read the driver's description from stdin, and serve the socket that `--fd` names."""
     parser = argparse.ArgumentParser()
     parser.add_argument("--fd", type=int, required=True)
     arguments = parser.parse_args()

@@ -1,11 +1,15 @@
-"""A peer's home folder: its files, its owner, and the settings that a peer starts with.
+"""The peer's home: the folder with its identity, its settings, its jobs and its stored files.
 
-- The folder belongs to one user (mode 0700) and one machine: a home that reaches a second machine
-  over NFS is refused, since two peers with one identity would be two liars.
-- Small files are written to a temporary name and renamed: a crash leaves the old one or the new
-  one.
-- A home of a newer format is refused when it is opened, before anything is written to it.
-- Light to import: every command opens the home first.
+`Home` names the files in that folder and checks that the folder may be used. This module also
+defines the options of `grid join`, which a home remembers, and parses their values.
+
+- A home belongs to one user (it has mode 0700) and to one machine. A second machine that sees it,
+  for example over NFS, refuses to use it, because two peers with one identity would contradict each
+  other.
+- Small files are written under a temporary name and then renamed, so a crash leaves either the old
+  or the new content.
+- A home that a newer release has written is refused before anything in it is changed.
+- Every command opens the home first, so this module must stay quick to import.
 """
 
 from __future__ import annotations
@@ -36,19 +40,21 @@ FORMAT = 3
 UNNUMBERED_FORMAT = 2
 """The last format whose homes have no file `format`."""
 KEEP_UNKNOWN_S = 3_650 * 86_400.0
-"""Ended jobs are kept this long if the settings are damaged. The default would remove jobs that a
-longer `--keep` was protecting."""
+"""Ended jobs are kept this long if the settings file is damaged. The lost settings may have had a
+long `--keep`, and falling back to the default would delete the jobs that it protected.
+"""
 DEFAULT_PORT = 4743
 SETTINGS_BYTES_MAX = 64 << 10
-"""Ours are under 1 KiB; more is not our file."""
+"""The most that is read of a settings file. Valid files are smaller than 1 KiB."""
 
 
 class ConfigError(ControlError):
-    """The home, or an option, can't be used as it is. Code "usage": the value typed is wrong."""
+    """The home or an option can't be used. The code "usage" means that the user typed a bad
+    value.
+    """
 
 
-# ---- values people type
-# ----------------------------------------------------------------------------------------------
+# ---- parsing the values of options ----
 
 
 def parse_size(text: str) -> int:
@@ -91,91 +97,113 @@ def format_address(address: tuple[str, int]) -> str:
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
-# ---- settings
-# --------------------------------------------------------------------------------------------------------
+# ---- settings ----
 
 
 @dataclass(frozen=True, slots=True)
 class JoinOptions:
-    """The options of `grid join`. None: not given (see `Home.settle`)."""
+    """The options of `grid join`. An option that was not given is None until `Home.settle` fills
+    it.
+    """
 
     home: Path | None = None
     invite: str | None = field(default=None, repr=False)
-    listen: str | None = None  # HOST:PORT
-    advertise: str | None = None  # HOST:PORT
+    listen: str | None = None
+    """The address to listen on, as HOST:PORT."""
+    advertise: str | None = None
+    """The address at which other peers reach this one, as HOST:PORT."""
     slots: int | None = None
     memory_bytes: int | None = None
     scratch_bytes: int | None = None
     processes: int | None = None
     cores: int | None = None
-    storage_bytes: int | None = None  # for grid://
-    keep_s: float | None = None  # how long ended jobs are kept
+    storage_bytes: int | None = None
+    """The disk space that this machine offers to the shared file system grid://."""
+    keep_s: float | None = None
+    """The time for which ended jobs are kept."""
     tags: tuple[str, ...] | None = None
-    shares: tuple[str, ...] | None = None  # PATH or PATH:rw
+    shares: tuple[str, ...] | None = None
+    """The folders that sandboxed jobs may access, each as PATH (read-only) or PATH:rw."""
     name: str | None = None
     no_work: bool | None = None
-    discovery: bool | None = None  # whether to find members on the local network
-    allow_network: bool | None = None  # whether to run jobs that ask for the network
-    trust: tuple[str, ...] = ()  # as for `grid trust`, which remembers them
-    # whether to report a new invite after one was used: only if somebody will see it
+    discovery: bool | None = None
+    """True if the peer searches the local network for other members."""
+    allow_network: bool | None = None
+    """True if the peer runs jobs that ask for network access."""
+    trust: tuple[str, ...] = ()
+    """The machines to trust, written as for `grid trust`. They are saved in the trust list."""
     next_invite: bool = False
-    throwaway: bool = False  # lives as long as the command that started it; nothing of it is kept
+    """True if the peer reports a new invite after one was used. It is set only if a user will see
+    it.
+    """
+    throwaway: bool = False
+    """True for a temporary peer, which ends with the command that started it and keeps nothing."""
 
 
 SAVED = (
-    *("scratch_bytes", "processes", "cores"),
-    *(
-        "listen",
-        "advertise",
-        "slots",
-        "memory_bytes",
-        "storage_bytes",
-        "tags",
-        "name",
-        "no_work",
-        "discovery",
-    ),
-    *("allow_network", "shares", "keep_s"),
+    "scratch_bytes",
+    "processes",
+    "cores",
+    "listen",
+    "advertise",
+    "slots",
+    "memory_bytes",
+    "storage_bytes",
+    "tags",
+    "name",
+    "no_work",
+    "discovery",
+    "allow_network",
+    "shares",
+    "keep_s",
 )
-"""What a home remembers from its joins, so that a plain `grid join` starts the same peer again."""
+"""The options that a home remembers, so that a plain `grid join` starts the same peer again."""
 
 
-# ---- the folder
-# ------------------------------------------------------------------------------------------------------
+# ---- the folder ----
 
 
 class Home:
-    """The folder of one peer. `Home.open` checks it; the attributes are paths in it."""
+    """The folder of one peer. The attributes are the paths in it. Use `Home.open` to get one."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
-        self.format = path / "format"  # one decimal number
-        self.identity = path / "identity"  # the ed25519 seed, mode 0600
-        # its certificate chain; exists once the peer has joined a grid
+        # This file holds the home's format (see `FORMAT`) as a decimal number.
+        self.format = path / "format"
+        # This file holds the seed of the peer's ed25519 key, and has mode 0600.
+        self.identity = path / "identity"
+        # This file holds the peer's certificate chain. It exists once the peer has joined a grid.
         self.membership = path / "membership"
-        self.roster = path / "roster"  # signed admissions, extensions and revocations
-        # what this peer's invites allow; not the invites themselves
+        # The roster holds the signed admissions, extensions and revocations of all members.
+        self.roster = path / "roster"
+        # This file holds the terms of the invites that this peer has made, but not their secrets.
         self.invites = path / "invites"
-        self.machines = path / "machines"  # those that this peer has met
+        # This file lists the machines to which this peer has been connected.
+        self.machines = path / "machines"
+        # This file exists if the machine has lost its membership, and gives the reason.
         self.out = path / OUT
         self.contacts = path / "contacts"
         self.settings = path / "settings.json"
         self.trusted = path / "trusted.json"
         self.blobs = path / "blobs"
-        self.files = path / "files"  # of grid://; exists once the grid has any
+        # This folder holds the data of grid://. It exists once the grid has any files.
+        self.files = path / "files"
         self.jobs = path / "jobs"
-        self.workspaces = path / "workspaces"  # of jobs that run here; emptied when a peer starts
+        # This folder holds the working folders of running jobs. It is emptied when a peer starts.
+        self.workspaces = path / "workspaces"
         self.envs = path / "envs"
         self.staging = path / "staging"
         self.log = path / "peer.log"
-        self.control = path / SOCKET_NAME  # where commands reach the running peer
+        # Commands reach the running peer through this socket.
+        self.control = path / SOCKET_NAME
 
     @classmethod
     def open(cls, path: str | os.PathLike[str] | None = None, *, create: bool = False) -> Home:
-        """Return the home at `path` (default: `home_folder()`). create: make what is missing.
+        """Return the home at `path`, which defaults to `home_folder()`.
 
-        Raises ConfigError when it is another machine's or user's, is of a newer release, or holds
-        something else.
+        If `create` is true, a missing home and its subfolders are created. Raises ConfigError if
+        the folder belongs to another machine or user, was written by a newer release, or is to be
+        created but contains unrelated files.
         """
         home = cls(home_folder(path))
         if os.path.exists(home._machine):
@@ -190,7 +218,10 @@ class Home:
 
     def read_format(self) -> int:
         """Return the home's format. Raises ConfigError if it is newer than ours or unreadable."""
-        hint = f"restore that file, or write the format of the release that last ran here into it (this one's is {FORMAT})"
+        hint = (
+            "restore that file, or write the format of the release that last ran here into it "
+            f"(this one's is {FORMAT})"
+        )
         try:
             with self.format.open("rb") as file:
                 text = file.read(SETTINGS_BYTES_MAX)
@@ -207,7 +238,8 @@ class Home:
         if (number := int(text)) > FORMAT:
             raise ConfigError(
                 "home-newer",
-                f"the home {self.path} was written by a newer release of peergrid: it has format {number}, "
+                f"the home {self.path} was written by a newer release of peergrid: it has format "
+                f"{number}, "
                 f"and this release reads formats up to {FORMAT}. Nothing in it was changed",
                 "upgrade peergrid on this machine, or set GRID_HOME to another folder",
             )
@@ -220,7 +252,7 @@ class Home:
 
     @property
     def joined(self) -> bool:
-        """Whether this home is a member of a grid."""
+        """True if this home has joined a grid."""
         return self.membership.exists()
 
     def _create(self) -> None:
@@ -259,11 +291,12 @@ class Home:
         return self.path / "machine.json"
 
     def _check_machine(self) -> None:
-        """Refuse a home that another machine made.
+        """Raise ConfigError if the home was created on another machine.
 
-        Cloned disk images share /etc/machine-id: there, a home is another machine's if neither host
-        name nor any network card is the recorded one. Both change in a machine's life, hardly ever
-        at once.
+        Machines are normally distinguished by /etc/machine-id, but clones of a disk image share
+        that id. A home is therefore also refused if both the host name and all network cards differ
+        from the recorded ones. Either can change during a machine's life, but they hardly ever
+        change together.
         """
         recorded = read_json(self._machine)
         if not recorded:
@@ -283,10 +316,13 @@ class Home:
                 "set GRID_HOME to a folder of this machine",
             )
 
-    # -- what is remembered
+    # ---- saved settings and state ----
 
     def settle(self, options: JoinOptions, *, save: bool = True) -> JoinOptions:
-        """Return `options` with saved settings and defaults filled in. save: remember them."""
+        """Return `options`, with each missing option taken from the saved settings or its default.
+
+        If `save` is true, the options that were given are also saved for later starts.
+        """
         existed = self.settings.exists()
         if save:
             from grid.replication import aside
@@ -320,7 +356,7 @@ class Home:
 
     @property
     def last_port(self) -> int:
-        """The free port this peer served at when it was told to take one; 0: none yet."""
+        """The port that this peer last chose when it was asked for any free port, or 0."""
         try:
             number = int((self.path / "port").read_text("ascii")[:8])
         except (OSError, ValueError):
@@ -328,13 +364,13 @@ class Home:
         return number if 0 < number < 1 << 16 else 0
 
     def remember_port(self, number: int) -> None:
-        """Make `number` the port to take again. A home that can't be written to only loses that."""
+        """Save the port to try first at the next start. A failure to write is ignored."""
         with contextlib.suppress(OSError):
             write_file(self.path / "port", str(number).encode())
 
     @property
     def last_job(self) -> str | None:
-        """Full id of the newest job submitted from this home."""
+        """The full id of the newest job that was submitted from this home, or None."""
         try:
             text = (self.path / "last").read_text("ascii")[:200].strip()
         except (OSError, UnicodeError):
@@ -342,15 +378,17 @@ class Home:
         return text or None
 
     def remember_job(self, job: str) -> None:
-        """Make `job` what `last` means. In a home that can't be written to only that is lost."""
+        """Save the job that the word `last` stands for in commands. A failure to write is
+        ignored.
+        """
         with contextlib.suppress(OSError):
             write_file(self.path / "last", job.encode())
 
-    # -- one peer at a time
+    # ---- locking ----
 
     @contextlib.contextmanager
     def lock(self) -> Iterator[None]:
-        """Hold the home until this process ends. Raises ConfigError if another peer has it."""
+        """Lock the home for the `with` block. Raises ConfigError if another peer holds the lock."""
         file = os.open(self.path / "lock", os.O_RDWR | os.O_CREAT, 0o600)
         try:
             try:
@@ -372,7 +410,7 @@ class Home:
 
 
 def _host() -> dict[str, Any]:
-    """Return what distinguishes machines with the same machine id: host name and network cards."""
+    """Return the host name and network cards, which distinguish machines with one machine id."""
     return {"host": socket.gethostname(), "cards": network_cards()}
 
 
@@ -388,9 +426,10 @@ def _decode_settings(data: bytes) -> dict[str, Any]:
 
 
 def read_json(path: Path) -> dict[str, Any]:
-    """Return the object in a small JSON file; an empty one if the file is missing or damaged.
+    """Return the object in a small JSON file, or {} if the file is missing or damaged.
 
-    Before replacing a file, read it with `grid.replication.aside.read`, which keeps a damaged one.
+    A caller that will overwrite the file should use `grid.replication.aside.read` instead, which
+    preserves a damaged file.
     """
     return _try_reading(path, _decode_object) or {}
 

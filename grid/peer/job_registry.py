@@ -1,9 +1,21 @@
-"""All jobs that this peer knows: led here, hosted (with a replica of their log), archived, or only
-heard of.
+"""The table of all jobs that this peer knows, and the code that writes their folders on disk.
 
-A job's folder has its signed spec before the job is announced, and its outcome before anyone is
-told. A job that was driven by a process of this machine and has no outcome after a restart has
-failed. A job with a journal goes on.
+The peer has one `JobRegistry`, in which its other parts look jobs up. A job can be known in four
+ways, and in several of them at once:
+
+- It is *led* here: this peer runs its script and hands out its tasks (`JobRegistry.led`).
+- It is *hosted* here: this peer stores a replica of the job's log, which is the Raft-replicated
+  record of the job's calls, results and output (`JobRegistry.hosted`).
+- It is *archived* here: it has ended, and this peer keeps its results (`JobRegistry.archived`).
+- It is on the *board*, which holds the latest announcement from each job's leader
+  (`JobRegistry.board`).
+
+A job's signed spec (its description) is written to its folder before the job is announced, and its
+outcome is written before the end is reported.
+
+After a restart, a job with a journal (its log on disk) continues. A `grid.connect()` job has no
+journal, because its script ran in a process of the user. If such a job has no outcome after a
+restart, it is recorded as failed.
 """
 
 from __future__ import annotations
@@ -39,16 +51,18 @@ if TYPE_CHECKING:
     from grid.replication.state.records import StageRecord
 
 RECENT_JOBS: Final = 200
-"""The newest ended jobs are on the board and in every list. Older ones are listed on request."""
+"""This many of the newest ended jobs are loaded onto the board and appear in every list of jobs.
+Older jobs are listed only on request.
+"""
 ERRORS_KEPT_MAX: Final = 100
-"""Failed tasks of an ended job whose errors are kept."""
+"""The tracebacks of at most this many failed tasks are kept after a job has ended."""
 ERROR_CHARS_MAX: Final = 4_096
-"""Of a traceback the end says most."""
+"""A kept traceback is cut to this many characters. Its end is kept, since that names the error."""
 log = logging.getLogger(__name__)
 
 
 class HostedJob:
-    """A job whose log has a replica here, or is about to have one."""
+    """A job whose log has a replica on this peer, or is about to have one."""
 
     def __init__(self, job: JobId, spec: JobSpec, folder: Path, me: PeerId) -> None:
         self.job = job
@@ -57,30 +71,40 @@ class HostedJob:
         self.output = JobOutput(folder)
         self.replica: Replica | None = None
         self.history = folders.read(folder / HISTORY, optional=True)
-        """The branch whose output the files have."""
+        """The name of the branch whose output is in this job's stdout and stderr files.
+
+        A branch is a separate history of the job, which the surviving replicas begin after a
+        majority was lost. The original history has the empty name.
+        """
         self.shown: dict[str, Any] | None = None
-        """How its leader described it at its end, as the log has it."""
+        """The leader's final description of the job (as for `grid show`), or None before the
+        end.
+        """
         self._me = me
 
     def enter(self, branch: bytes, same: tuple[int, int]) -> None:
-        """Go over to another branch's output. same: how much of stdout and stderr both have."""
+        """Switch the output files to another branch of the job.
+
+        `same` gives the number of bytes at the start of stdout and of stderr that both branches
+        share. The files are truncated to those lengths.
+        """
         self.output.filling = None
         for fd, length in enumerate(same, start=1):
             self.output.log(fd).shorten(length)
         self.history = branch
-        # after a restart the output would be fetched from others
+        # If this write fails, the output is fetched from other peers again after a restart.
         with contextlib.suppress(OSError):
             write_file(self.folder / HISTORY, branch)
 
     @property
     def state(self) -> str:
-        """The job's state as its log shows it: it is running once it has done something."""
+        """The job's state according to its log. A job with tasks or output counts as running."""
         log = self.replica.job_state if self.replica is not None else None
         begun = log is not None and bool(log.stages or any(log.output_length.values()))
         return RUNNING if self.output.state == PENDING and begun else self.output.state
 
     def describe(self) -> dict[str, Any]:
-        """Return the object of `grid show --json`, as the log has it."""
+        """Return the object that `grid show --json` prints, built from the job's log."""
         known: dict[str, Any] = {"epoch": 0, "replicas": [self._me.hex()]}
         if self.replica is not None:
             known = {
@@ -101,7 +125,7 @@ KnownJob: TypeAlias = JobRun | ArchivedJob | HostedJob
 
 
 class JobRegistry:
-    """The jobs, and their folders."""
+    """The jobs that this peer leads, hosts, has archived or has heard of."""
 
     def __init__(
         self,
@@ -111,7 +135,11 @@ class JobRegistry:
         unpin: Callable[[str], None],
         pin: Callable[[str, Any], None] = lambda owner, blob: None,
     ) -> None:
-        """`pin` and `unpin` keep and give up the files of ended jobs in the blob store."""
+        """Create an empty registry for the job folders below `folder`.
+
+        The archive calls `pin` to protect an ended job's files from eviction by the blob store, and
+        `unpin` to release them.
+        """
         self.folder = folder
         self.me = me
         self.board = board
@@ -119,33 +147,37 @@ class JobRegistry:
         self.hosted: dict[JobId, HostedJob] = {}
         self.archived = Archive(folder, me, pin, unpin)
         self.closed = trio.lowlevel.ParkingLot()
-        """Wakes those who wait for `is_open` to turn false."""
+        """Tasks wait here for `is_open` to become false for some job."""
         self.why_leaderless: Callable[[JobId], str] = lambda job: ""
-        """Returns why a hosted job has no leader, for people; "": nothing special."""
+        """A function that explains to the user why a hosted job has no leader, or returns ""."""
         self.names: Callable[[Iterable[PeerId]], str] = lambda peers: " and ".join(
             peer.hex()[:8] for peer in peers
         )
-        """Returns the names of machines for people."""
+        """A function that formats the names of some machines for a message to the user."""
 
-    # ---- keeping ----
+    # ---- recording jobs ----
 
     def load(self) -> None:
-        """Read the folders of earlier runs."""
-        self.archived.load(self._settle)
+        """Read the job folders at startup, and put the recently ended jobs on the board."""
+        self.archived.load(self._recover_folder)
         for job in reversed(self.archived.newest(RECENT_JOBS)):
             with contextlib.suppress(OSError, codec.CodecError):
                 folder = f"{self.folder}/{job.hex()}"
                 end = codec.decode(folders.read(f"{folder}/{END}"), Announcement)
                 self.board.hear(job, folders.read_spec(folder)[1], end, trio.current_time())
 
-    def _settle(self, folder: Path) -> bool:
-        """Deal with a folder that lacks a spec or an outcome. Return whether its job has ended
-        now.
+    def _recover_folder(self, folder: Path) -> bool:
+        """Handle a job folder that lacks its spec or its outcome at startup.
+
+        A folder with a journal is left to its replica, and a damaged folder is reported. An
+        interrupted `grid.connect()` job is given a failed outcome, and only then is True returned.
+        Any other folder is a leftover and is cleared.
         """
         try:
             job = folders.read_spec(str(folder))[0] if (folder / "spec").exists() else None
             if any(folder.glob(JOURNALS)):
-                return False  # its replica goes on, and has the spec, too
+                # The replica will resume the job, and its journal also contains the spec.
+                return False
             if folders.has_ended(folder) or (
                 job is None and folders.read(folder / "stdout", optional=True)
             ):
@@ -158,13 +190,17 @@ class JobRegistry:
                 why = "the peer that led the job stopped before it ended"
                 self.save_outcome(job, Outcome(FAILED, None, why, code="leader-stopped"))
                 return True
-            _forget_records(folder)  # it was never accepted, or others hold it
+            # The job was never accepted, or only other peers store it.
+            _forget_records(folder)
         except OSError as error:
             log.warning("the folder of job %s can't be written now: %s", folder.name[:8], error)
         return False
 
     def begin(self, job: JobId, run: JobRun, signed: SignedSpec) -> None:
-        """Take up a job that lives on this peer alone, once its spec is on disk. Raises OSError."""
+        """Register a `grid.connect()` job, which has no replicas and runs only on this peer.
+
+        Raises OSError if its spec can't be written. The job is not registered in that case.
+        """
         write_file(run.folder / ALONE, b"")
         write_file(run.folder / "spec", codec.encode(signed))
         self.led[job] = run
@@ -172,7 +208,10 @@ class JobRegistry:
     def host(
         self, job: JobId, signed: SignedSpec, spec: JobSpec, lineage: Lineage = ()
     ) -> HostedJob:
-        """Return the job as hosted here, from now on if it was not yet."""
+        """Return the record of a hosted job, creating the record and its folder if necessary.
+
+        `lineage` is the chain of signatures that proves that this peer was made a replica.
+        """
         hosted = self.hosted.get(job)
         if hosted is None:
             folder = self.folder / job.hex()
@@ -182,29 +221,37 @@ class JobRegistry:
                     write_file(folder / "spec", codec.encode(signed))
                 if lineage:
                     write_file(folder / LINEAGE, codec.encode(lineage))
-            except OSError as error:  # the log's own record has it, too
+            # The job can continue, because its journal also contains the spec and the lineage.
+            except OSError as error:
                 log.warning("the folder of %s can't be written: %s", spec.name, error)
             hosted = self.hosted[job] = HostedJob(job, spec, folder, self.me)
         return hosted
 
     def release(self, job: JobId, keep: bool = False) -> None:
-        """Forget a job whose log is not kept here any more. keep: leave its files in place."""
+        """Stop hosting a job whose replica has been removed from this peer.
+
+        The job's spec and output are deleted, unless the job has ended here or `keep` is true.
+        """
         hosted = self.hosted.pop(job, None)
         if hosted is not None and job not in self.archived and not keep:
             _forget_records(hosted.folder)
-        self.archived.refresh(job)  # its journal is gone
+        # Deleting the journal has changed the folder, so the archive's index is out of date.
+        self.archived.refresh(job)
         self.closed.unpark_all()
 
     def save_outcome(self, job: JobId, outcome: Outcome) -> None:
-        """Write how a job ended to its folder. Raises OSError."""
+        """Write a job's outcome to its folder. Raises OSError."""
         write_file(self.folder / job.hex() / "outcome", codec.encode(outcome))
 
     def archive(self, job: JobId, spec: JobSpec, outcome: Outcome, shown: dict[str, Any]) -> None:
-        """Keep how a job ended, and how it was described then."""
+        """Move an ended job to the archive, with `shown` as its final description for `grid
+        show`.
+        """
         run, hosted = self.led.pop(job, None), self.hosted.get(job)
         self.closed.unpark_all()
         known = self.archived.get(job)
-        if known is not None and shown.get("leader") != self.me.hex():  # who led it knows more
+        # An archived description is replaced only by the leader's own, which is more complete.
+        if known is not None and shown.get("leader") != self.me.hex():
             return
         shown = {
             **shown,
@@ -217,7 +264,8 @@ class JobRegistry:
             if not (folder / "outcome").exists():
                 self.save_outcome(job, outcome)
             write_file(folder / "shown.json", json.dumps(shown).encode())
-        except OSError as error:  # then `grid show` has less to say after a restart
+        # The job is archived anyway, but `grid show` will know less about it after a restart.
+        except OSError as error:
             log.warning("the folder of %s can't be written: %s", spec.name, error)
         source = run or hosted or known
         self._write_end(job)
@@ -228,11 +276,16 @@ class JobRegistry:
         )
 
     def keep_end(self, job: JobId) -> None:
-        """Keep the announcement of a job's end, to compare it with others after a restart."""
+        """Save the announcement of a job's end.
+
+        After a restart, the peer compares it with other peers' announcements, since another branch
+        of the job may have ended differently.
+        """
         if self._write_end(job):
             self.archived.refresh(job)
 
     def _write_end(self, job: JobId) -> bool:
+        """Save an ended job's final announcement. Return True if the saved one was different."""
         entry, folder = self.board.get(job), self.folder / job.hex()
         if (
             entry is None
@@ -248,7 +301,10 @@ class JobRegistry:
         return True
 
     def replace(self, job: JobId, outcome: Outcome, shown: dict[str, Any]) -> ArchivedJob:
-        """Put another branch's outcome in the place of the one that is kept. Raises OSError."""
+        """Replace an archived job's outcome with that of another branch, and clear its output.
+
+        Raises OSError.
+        """
         old = self.archived[job]
         self.save_outcome(job, outcome)
         folder = self.folder / job.hex()
@@ -258,14 +314,17 @@ class JobRegistry:
         return new
 
     def ended(self, run: JobRun) -> None:
-        """Move a final job that was led here to the archive."""
+        """Archive a job that was led here and has its outcome."""
         assert run.output.outcome is not None
         self.archive(run.job, run.spec, run.output.outcome, run.describe())
 
-    # ---- finding ----
+    # ---- looking jobs up ----
 
     def running(self, job: JobId) -> JobRun | None:
-        """Return the run that this peer leads; None for one that was abandoned."""
+        """Return the job's run on this peer, or None if there is none.
+
+        A run that lost its leadership before the job ended doesn't count.
+        """
         run = self.led.get(job)
         return (
             run if run is not None and not (run.abandoned and run.output.outcome is None) else None
@@ -276,11 +335,11 @@ class JobRegistry:
         return job in self.led or job in self.hosted
 
     def get(self, job: JobId) -> KnownJob | None:
-        """Return what this peer knows best of a job that it leads or keeps."""
+        """Return the most informative record of a job that is led, archived or hosted here."""
         return self.running(job) or self.archived.get(job) or self.hosted.get(job)
 
     def describe(self, job: JobId) -> dict[str, Any]:
-        """Return the object of `grid show`; {} for a job that this peer neither leads nor keeps."""
+        """Return the object that `grid show --json` prints, or {} if `get` doesn't find the job."""
         source, entry = self.get(job), self.board.get(job)
         if source is None:
             return {}
@@ -295,13 +354,16 @@ class JobRegistry:
         return found
 
     def credentials(self, job: JobId) -> bytes:
-        """Return the encoded pair of a job's SignedSpec and this peer's Lineage."""
+        """Return the proof that this peer is or was a replica of the job.
+
+        The proof is the encoded pair of the job's `SignedSpec` and this peer's `Lineage`.
+        """
         folder = self.folder / job.hex()
         parts = (folders.read(folder / name, optional=True) for name in ("spec", LINEAGE))
         return codec.encode([msgspec.Raw(part or codec.encode(())) for part in parts])
 
     def error_of(self, job: JobId, stage: int, index: int) -> str:
-        """Return the traceback of a task that failed; "" if it didn't, or if that isn't known."""
+        """Return the traceback of a failed task, or "" if no failure of that task is known."""
         if (ended := self.archived.get(job)) is not None:
             return ended.errors.get(f"{stage}:{index}", "")
         failure = next(
@@ -311,7 +373,7 @@ class JobRegistry:
         return _text_of(failure) if failure is not None else ""
 
     def _errors(self, job: JobId) -> dict[str, str]:
-        """Return what to keep of a job's errors after its end."""
+        """Return the tracebacks to archive with a job, keyed by "stage:index"."""
         if (ended := self.archived.get(job)) is not None:
             return ended.errors
         failures = (
@@ -331,20 +393,20 @@ class JobRegistry:
         )
 
     def known(self, also: Iterable[JobId] = ()) -> dict[JobId, dict[str, Any]]:
-        """Return the lines of `grid jobs`, the newest first.
+        """Return the rows of `grid jobs` by job id, newest first.
 
-        Of the archive, which may be very long, only the recent jobs and those in `also` are listed.
+        The archive may be very large, so only its recent jobs and those in `also` are included.
         """
         table: dict[JobId, dict[str, Any]] = {}
         for job, entry in self.board.entries():
-            told = entry.announcement
-            holders = max(told.proof.voters, entry.spec.replicas, key=len)
+            announcement = entry.announcement
+            holders = max(announcement.proof.voters, entry.spec.replicas, key=len)
             heard = {
-                "epoch": told.epoch,
+                "epoch": announcement.epoch,
                 "leader": entry.leader.hex(),
                 "replicas": [peer.hex() for peer in holders],
             }
-            table[job] = summary(describe(job, entry.spec, told.state, None, heard))
+            table[job] = summary(describe(job, entry.spec, announcement.state, None, heard))
             table[job]["reachable"] = (
                 not entry.live or trio.current_time() - entry.heard_s <= limits.JOB_FORGET_S
             )
@@ -364,19 +426,26 @@ class JobRegistry:
         for job, row in table.items():
             known = self.board.get(job)
             row["conflict"] = known is not None and known.conflict is not None
-        # they are made of other peers' words
+        # The rows contain values from other peers, so malformed rows are dropped.
         sound = [(job, row) for job, row in table.items() if answers.is_row(row)]
         return dict(sorted(sound, key=lambda item: -item[1]["submitted_s"]))
 
     def counted(self, job: JobId) -> tuple[int, int]:
-        """Return how many tasks of a job are done, and of how many; zeros if unknown."""
-        # the log knows more than a leader that has just begun
+        """Return a job's numbers of finished tasks and of all tasks, or zeros if they are
+        unknown.
+        """
+        # The replica is preferred, because its log knows more than a leader that has just taken
+        # over.
         known = self.hosted.get(job) or self.get(job)
         stages = known.describe()["stages"] if known is not None else ()
         return sum(stage["done"] for stage in stages), sum(stage["total"] for stage in stages)
 
     def stranded(self) -> tuple[list[JobRun], list[JobRun]]:
-        """Return the runs kept on this machine alone, and those driven by a process of it."""
+        """Return the running jobs that no other machine could continue, as two lists.
+
+        The first list has the jobs whose only replica is on this peer. The second has the
+        `grid.connect()` jobs, whose scripts run in processes of this machine's user.
+        """
         runs = [
             run for run in self.led.values() if run.output.outcome is None and not run.abandoned
         ]
@@ -393,9 +462,10 @@ def _text_of(failure: TaskFailed) -> str:
 
 
 def _forget_records(folder: Path) -> None:
-    """Remove this peer's copy of the spec and output of a job that has not ended here.
+    """Delete this peer's copy of the spec and output of a job that has not ended here.
 
-    The folder of an ended job is left alone: if it is not in the archive, it could not be read.
+    An ended job that is missing from the archive is one whose folder could not be read. That folder
+    may be the only copy of the job's results, so it is left alone.
     """
     if folders.has_ended(folder):
         return

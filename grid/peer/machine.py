@@ -1,7 +1,9 @@
-"""What a peer takes from the machine it runs on: time, entropy, disks, processes, the local socket.
+"""The peer's interface to its machine: the clock, randomness, disks, processes and sockets.
 
-The one seam between the composition root and what a simulated world replaces. Rules: no policy
-here; whoever replaces a method keeps its contract.
+`Peer` gets these facilities from a `Machine` object, so that a simulation can run many peers in one
+process by passing a subclass. The methods only forward to the real implementations and must contain
+no decisions, because a simulation would skip them. An override must give the same guarantees as the
+method that it replaces.
 """
 
 from __future__ import annotations
@@ -20,39 +22,44 @@ from grid.worker.sandbox.probe import Probe, probe
 
 
 class Machine:
-    """The real one."""
+    """The real machine on which this process runs."""
 
     def wall_s(self) -> float:
-        """Unix time."""
+        """Return the current Unix time."""
         return time.time()
 
     def entropy(self, count: int) -> bytes:
-        """Secret random bytes."""
+        """Return `count` random bytes that are suitable for secrets."""
         return os.urandom(count)
 
     def pool(self, keeps_spares: bool) -> WorkerPool:
-        """Return the pool that the peer's child processes come from."""
+        """Return the pool that starts the peer's child processes."""
         return WorkerPool(keeps_spares=keeps_spares)
 
     def probe(self) -> Probe:
-        """Return whether jobs can be sandboxed here."""
+        """Test whether jobs can be sandboxed on this machine, and return the findings."""
         return probe()
 
     def limit(self, limits: Limits) -> Limits:
-        """See `take_limits`."""
+        """Restrict this process and its children to the allowed cores.
+
+        Return `limits` with the peer's cgroup added, if it has one.
+        """
         return take_limits(limits)
 
     def control(self, home: Home) -> Control:
-        """Return the server for this machine's commands."""
+        """Return the server for the control socket, on which the user's commands arrive."""
         return Control(home)
 
     def node(self, **options: Any) -> Node:
-        """The peer's place in the DHT; options are `Node`'s."""
+        """Return this peer's node in the DHT. `options` are passed on to `Node`."""
         return Node(**options)
 
     def journal_disk(self) -> Disk:
-        """Return the disk that keeps the journals of jobs' logs."""
+        """Return the interface through which Raft logs are written to disk."""
         return RealDisk()
 
     def at(self, point: str) -> None:
-        """Called at each named point of the journal: there a simulation may kill the machine."""
+        """Do nothing. The journal calls this at named points, where a simulation may inject a
+        crash.
+        """

@@ -1,4 +1,8 @@
-"""The parameters of a request on the control socket. A name has one type, whatever the method."""
+"""Checks the parameters of the requests that commands send to the peer's control socket.
+
+A parameter name has the same type in every method, so one table describes all requests.
+`control.py` checks a request against that table before it calls the request's handler.
+"""
 
 from __future__ import annotations
 
@@ -13,6 +17,9 @@ from grid.protocol.transcript import Span
 VERSION_HINT: Final = (
     "is it another version than this command? restart it: grid leave, grid join -d"
 )
+"""The hint for a request that the peer doesn't understand. The usual cause is that the package was
+upgraded while the peer was running.
+"""
 _Seconds = Annotated[float, msgspec.Meta(ge=0)]
 TYPES: Final[dict[str, Any]] = {
     **dict.fromkeys(("job", "blob"), Hash),
@@ -29,11 +36,11 @@ TYPES: Final[dict[str, Any]] = {
     "request": bytes,
     "submission": dict,
 }
-"""Handlers take the others as text or as a flag."""
+"""The type of each parameter. Handlers convert any unlisted parameter to a string or a bool."""
 
 
 class Params(dict[str, Any]):
-    """Reading one that is missing raises ControlError."""
+    """The parameters of one request. Indexing with a missing name raises ControlError."""
 
     def __missing__(self, name: str) -> NoReturn:
         raise bad_request(f"it lacks {name!r}")
@@ -48,7 +55,7 @@ class Params(dict[str, Any]):
 
 
 def bad_request(why: str) -> ControlError:
-    """Return the error for a request that no command of this version makes."""
+    """Return the error for a malformed request, which no command of this release would send."""
     return ControlError(
         "bad-request", f"this machine's peer can't read the request: {why}", VERSION_HINT
     )

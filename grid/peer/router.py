@@ -1,9 +1,13 @@
-"""Routes what other peers send: each message goes to the part that handles its type.
+"""Passes each message from another peer to the handler for its type.
 
-- A message that breaks a rule is counted and dropped. It never ends the connection, for the peer
-  may be honest and merely late: the job has ended here, or the epoch is over.
-- `grid.peer.policy.access` says who may send what.
-- Nothing is handled before this peer's parts are there (`ready`).
+The mesh (this peer's set of encrypted connections to other peers) calls `MessageRouter` for
+everything that it receives. `Peer` fills in the router's tables of handlers. `JobMessages` is the
+handler for most messages about running jobs.
+
+- A message that breaks a rule is counted and dropped, but the connection stays open. The sender may
+  be honest and merely late: the job may have ended, or may have a new leader.
+- Before a handler runs, `grid.peer.policy.access` checks that the sender may send the message.
+- Nothing is handled until `Peer` has built all handlers and has set `MessageRouter.ready`.
 """
 
 from __future__ import annotations
@@ -73,16 +77,22 @@ ABOUT_JOBS = (
     Relay,
     RelayClosed,
 )
-"""The messages that `JobMessages` delivers."""
-BAD = (RefusedError, BadSignature, CodecError, MembershipError, PeerError)
+"""The types of the messages that `JobMessages.deliver` handles."""
+SENDER_ERRORS = (RefusedError, BadSignature, CodecError, MembershipError, PeerError)
+"""The exceptions which mean that a message was invalid or not allowed."""
 Handler: TypeAlias = Callable[[PeerId, Any], Any]
-"""Takes the sender and the message; may be a coroutine function. Returns the answer to a request.
+"""A function or coroutine function that takes the sender and the message. The handler of a request
+returns the answer.
 """
 log = logging.getLogger(__name__)
 
 
 class MessageRouter:
-    """The mesh's handler (`grid.transport.handler`)."""
+    """The peer's implementation of `grid.transport.handler.MeshHandler`.
+
+    `messages` has the handlers of one-way messages, and `requests` has those of messages that
+    expect an answer.
+    """
 
     admission: Admission
     check: Callable[[PeerId, Message], None]
@@ -93,58 +103,62 @@ class MessageRouter:
 
     def __init__(self, store: BlobStore) -> None:
         self.ready = trio.Event()
-        """Set by whoever has filled the tables."""
+        """An event that `Peer` sets once it has assigned all the attributes above."""
         self.counters: Counter[str] = Counter()
         self.blobs = BlobServer(store)
 
     # ---- connections ----
 
     async def on_up(self, peer: PeerId, hello: Hello) -> None:
-        """See MeshHandler."""
+        """Report a new connection to the peer's parts."""
         await self.ready.wait()
         self.up(peer, hello)
 
     async def on_down(self, peer: PeerId, why: str) -> None:
-        """See MeshHandler."""
+        """Report the end of a connection to the peer's parts."""
         await self.ready.wait()
         log.debug("connection to %s ended: %s", peer.hex()[:8], why)
         self.down(peer)
 
     async def admit(self, invite: bytes, key: bytes, hello: Hello) -> Chain:
-        """See MeshHandler."""
+        """Return a certificate chain for a machine that joins with an invite. Raises
+        RemoteError.
+        """
         await self.ready.wait()
         return await self.admission.admit(hello)
 
     async def read_blob(self, peer: PeerId, blob: bytes, offset: int, length: int) -> bytes | None:
-        """See MeshHandler."""
+        """Return a range of a stored blob that another peer wants to download."""
         await self.ready.wait()
         return await self.blobs.read(blob, offset, length)
 
     # ---- messages ----
 
     async def on_message(self, peer: PeerId, message: bytes) -> None:
-        """See MeshHandler."""
+        """Handle a one-way message. Errors are logged and never raised."""
         await self.ready.wait()
         try:
             await self._handle(self.messages, peer, decode(message))
-        except BAD as error:
+        except SENDER_ERRORS as error:
             self.counters[type(error).__name__] += 1
             log.debug("a message of %s was dropped: %s", peer.hex()[:8], error)
-        except OSError as error:  # this machine's disk, or the job has ended here meanwhile
+        # Either this machine's disk has failed, or the job has ended here in the meantime.
+        except OSError as error:
             log.warning("a message of %s came to nothing: %s", peer.hex()[:8], error)
-        # ours: it costs this message, for the next one may be about another job
+        # This is a bug of ours. Only this message is lost, since the connection also serves other
+        # jobs.
         except Exception as error:
             self.counters["faults"] += 1
             log_fault(f"a message of {peer.hex()[:8]}", error)
 
     async def on_request(self, peer: PeerId, message: bytes) -> bytes:
-        """See MeshHandler."""
+        """Return the encoded answer to a request. Raises RemoteError if the request is refused."""
         await self.ready.wait()
         try:
             return encode(await self._handle(self.requests, peer, decode(message)))
         except ControlError as error:
             raise RemoteError(error.code, f"{error.message}\n{error.hint}") from None
-        except BAD as error:
+        except SENDER_ERRORS as error:
             self.counters[type(error).__name__] += 1
             raise RemoteError(getattr(error, "code", "refused"), str(error)) from None
 
@@ -159,14 +173,18 @@ class MessageRouter:
 
 @dataclass
 class JobMessages:
-    """Hands messages about a job to its run or its helper on this peer."""
+    """Delivers messages about a job to the part of this peer that works on the job.
+
+    If this peer leads the job, that part is the job's run. If this peer only runs tasks for another
+    leader, it is the `Helper`.
+    """
 
     jobs: JobRegistry
     helper: Helper
     outgoing: OutgoingQueue
 
     def deliver(self, peer: PeerId, message: Any) -> None:
-        """Handle a message. Raises what the run or the helper does."""
+        """Deliver a one-way message. Exceptions from the run or the helper propagate."""
         completed = isinstance(message, Completed)
         job = JobId(
             codec.decode(message.signed.payload, Completion).job if completed else message.job
@@ -189,20 +207,25 @@ class JobMessages:
         elif isinstance(message, Claims | Completed) and job in self.jobs.archived:
             entry = self.jobs.board.get(job)
             if entry is not None:
-                # it has not heard that the job is over
+                # The sender doesn't know yet that the job has ended.
                 self.outgoing.post(peer, entry.announcement)
 
     async def steal(self, peer: PeerId, message: Steal) -> Message:
-        """Return tasks for an idle peer, or who may have some."""
-        # Needs are read before the tasks are chosen. `Access.check` has just found that the peer
-        # has them, and tasks that depend on a later need can't be in this grant.
+        """Answer an idle peer's request for tasks, with tasks or with peers that may have some.
+
+        If the job needs optional protocol features, the tasks are wrapped in a `Needs` message that
+        lists those features.
+        """
+        # The needed features are read before the tasks are chosen. `Access.check` has just
+        # confirmed that the peer has these features, and the answer can't contain tasks that depend
+        # on a feature that is added later.
         job = JobId(message.job)
         known = self.jobs.led.get(job) or self.jobs.board.get(job)
         if known is None and job in self.helper.jobs:
             return Nothing()  # Without the spec, nothing shows that the peer may run the job.
         needs = self.jobs.board.needs.of(known.spec) if known is not None else ()
         answer = await self._steal(job, peer, message)
-        # Only the leader asks for bare ranges, and it knows the needs.
+        # Only the leader sets `bare` in its request, and it already knows the needed features.
         return (
             Needs(job, needs, answer)
             if needs and isinstance(answer, Give) and not message.bare
@@ -218,7 +241,9 @@ class JobMessages:
         return Nothing(state="final" if job in self.jobs.archived else "")
 
     async def find_blob(self, peer: PeerId, message: FindBlob) -> Holders:
-        """Return the peers that may hold a blob of a job led here."""
+        """Return the peers that may store a blob (a file named by its hash) of a job that is led
+        here.
+        """
         run = self.jobs.led.get(JobId(message.job))
         if run is None:
             return Holders((), again=True)
@@ -227,4 +252,5 @@ class JobMessages:
 
 
 def _with_key(answer: Message, key: bytes) -> Message:
+    """Add the key to the job's encrypted environment variables to an answer that contains tasks."""
     return replace(answer, key=key) if key and isinstance(answer, Give) else answer

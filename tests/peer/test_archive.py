@@ -236,7 +236,7 @@ async def test_folders_that_came_went_or_changed_while_the_peer_was_off(machine)
     machine.archive.remove([restored], "")
     (machine.home / "backup").rename(machine.folder(restored))
     # the peer was killed as it removed the job
-    machine.folder(gone).rename(f"{machine.folder(gone)}{archive.DOOMED}")
+    machine.folder(gone).rename(f"{machine.folder(gone)}{archive.DELETING_SUFFIX}")
     (machine.folder(changed) / "outcome").write_bytes(codec.encode(Outcome("failed", 1)))
     came = stored_job(machine.home / "jobs", 9)
     machine.start()

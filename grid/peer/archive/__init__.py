@@ -1,6 +1,9 @@
-"""Ended jobs: how long they are kept, and how they are removed.
+"""Stores the jobs that have ended on this peer, and removes them when their time is over.
 
-Read `archive.py` first. `folders.py` reads one job's folder, and `index.py` spares a starting peer
-from reading them all. `retention.py` removes jobs when their time is over or room is short, and
-`grid.peer.jobs.owner_requests` does so on all machines when the owner asks for it.
+- `archive.py` is the collection of ended jobs. Read it first.
+- `folders.py` names and reads the files in one job's folder.
+- `index.py` is a summary file that saves a starting peer from reading every folder.
+- `retention.py` chooses the jobs to remove when they expire or disk space is short.
+
+`grid forget`, which removes a job from all machines, is in `grid.peer.jobs.owner_requests`.
 """

@@ -1,13 +1,15 @@
-"""The ended jobs that this peer keeps, and tombstones of those that it has removed.
+"""The archive: the ended jobs that this peer keeps, and a record of those that it has removed.
 
-The jobs' folders are the truth. The index (`jobs.index` in the home) is derived from them: a peer
-that starts compares each folder's stamp with the index, and reads only the folders that are new or
-have changed. So the index may be lost or damaged at any time, and needs no migration. A job is
-loaded into memory when somebody asks about it.
+Each ended job has a folder in the peer's home, and the folders are the source of truth. Reading
+thousands of folders would slow down the peer's start, so the file `jobs.index` caches a summary of
+each one. A starting peer compares each folder's fingerprint (`folders.stamp`) with the index, and
+reads only the folders that are new or have changed. The index may therefore be lost or damaged at
+any time, and it needs no migration. A whole job is loaded into memory only when it is looked up.
 
-A tombstone (`jobs.removed`) lets this peer say that a job was removed, when, and why. It is written
-before the folder goes. If a crash leaves both, or a folder is restored from a backup, the folder
-counts.
+A removed job leaves a tombstone in the file `jobs.removed`, so that the peer can tell a user when
+and why the job was removed. The tombstone is written before the folder is deleted. A crash or a
+restored backup can leave both a tombstone and a folder. In that case the job is kept and the
+tombstone is dropped.
 """
 
 from __future__ import annotations
@@ -35,33 +37,39 @@ from grid.replication import aside
 from grid.scheduler.summary import describe, summary
 
 KEEP_S: Final = 30 * 86_400.0
-"""The default of `grid join --keep`."""
+"""The time for which an ended job is kept, unless `grid join --keep` sets another."""
 JUST_ENDED_S: Final = 60.0
-"""The time of a job that is archived this soon after its end counts from the end, so that all its
-replicas name the same date."""
+"""If a job is archived within this time of its end, its retention period starts at the end. All
+peers that keep the job then report the same expiry time.
+"""
 LOADED_MAX: Final = 200
-"""Ended jobs in memory. The prints of a job's tasks are lost when it leaves memory."""
+"""The number of ended jobs that stay in memory. The text that a job's tasks printed exists only in
+memory, so it is lost when the job is unloaded.
+"""
 TOMBSTONES_MAX: Final = 10_000
-"""Removed jobs that are remembered. Each takes about 400 bytes of memory and 900 of disk."""
+"""The number of tombstones that are kept. Each takes about 400 bytes of memory and 900 of disk."""
 BATCH_JOBS: Final = 250
-"""Jobs that are read or written at once, so that a long list is never in memory as a whole.
-A batch of the largest rows fits a frame of the control socket."""
-DOOMED: Final = ".removed"
-"""The suffix of a folder that is being deleted. Renaming it first makes the removal atomic."""
+"""The number of jobs that are read or written at once, so that a long list is never in memory as a
+whole. A batch of the largest possible rows fits into one frame of the control socket.
+"""
+DELETING_SUFFIX: Final = ".removed"
+"""A folder is renamed with this suffix before it is deleted, which makes the removal atomic."""
 REMOVED: Final = "removed"
-"""The state of a removed job in `grid jobs`, and the code of the error about it."""
+"""The state that `grid jobs` shows for a removed job. It is also the code of the error that a
+question about such a job raises.
+"""
 log = logging.getLogger(__name__)
 
 Record = tuple[Entry, dict[str, Any]]
 
 
 def pins_of(job: bytes) -> str:
-    """Return the name under which a job's files are pinned in the blob store."""
+    """Return the owner name under which an ended job's files are pinned in the blob store."""
     return f"outcome:{job.hex()}"
 
 
 class Archive(Mapping[JobId, ArchivedJob]):
-    """The ended jobs by their ids. Looking one up may read its folder; `in` never does."""
+    """A mapping from job ids to ended jobs. A lookup may read the disk, but `in` never does."""
 
     def __init__(
         self,
@@ -70,8 +78,10 @@ class Archive(Mapping[JobId, ArchivedJob]):
         pin: Callable[[str, Any], None],
         unpin: Callable[[str], None],
     ) -> None:
-        """`pin` keeps a blob for an owner in the blob store, and `unpin` gives up an owner's
-        blobs.
+        """Create the archive of the job folders below `folder`. Call `load` before using it.
+
+        `pin(owner, blob)` protects a blob (a stored file) from eviction by the blob store, and
+        `unpin(owner)` releases all blobs of that owner.
         """
         self.keep_s = KEEP_S
         self._folder = folder
@@ -79,7 +89,8 @@ class Archive(Mapping[JobId, ArchivedJob]):
         self._pin, self._unpin = pin, unpin
         self._index = Index(folder.with_name(f"{folder.name}.index"))
         self._tombstones = Index(folder.with_name(f"{folder.name}.removed"))
-        self._loaded: OrderedDict[JobId, ArchivedJob] = OrderedDict()  # least recently used first
+        # This is an LRU cache, with the least recently used job first.
+        self._loaded: OrderedDict[JobId, ArchivedJob] = OrderedDict()
 
     @property
     def entries(self) -> Mapping[JobId, Entry]:
@@ -102,16 +113,16 @@ class Archive(Mapping[JobId, ArchivedJob]):
             if read is None:
                 raise KeyError(job)
             found = ArchivedJob(job, read[1], read[2], self._folder / job.hex(), read[3])
-        self._hold(found)
+        self._cache(found)
         return found
 
     # ---- starting ----
 
-    def load(self, settle: Callable[[Path], bool]) -> None:
-        """Bring the index in line with the folders, and pin the files of all ended jobs.
+    def load(self, recover: Callable[[Path], bool]) -> None:
+        """Update the index from the folders, and pin the files of all ended jobs.
 
-        `settle` deals with a folder that lacks a spec or an outcome, and returns whether it holds
-        an ended job afterwards.
+        `recover` is called with each folder that lacks a spec or an outcome. It returns True if the
+        folder holds an ended job afterwards.
         """
         self._index.load()
         self._tombstones.load()
@@ -120,13 +131,14 @@ class Archive(Mapping[JobId, ArchivedJob]):
             names = sorted(each.name for each in found if each.is_dir())
         for name in names:
             path, entry = f"{self._folder}/{name}", indexed.get(name)
-            if name.endswith(DOOMED):
+            if name.endswith(DELETING_SUFFIX):
                 shutil.rmtree(path, ignore_errors=True)
             elif (stamp := folders.stamp(path)) and entry is not None and stamp == entry.stamp:
                 del indexed[name]
-            elif stamp or settle(Path(path)):
+            elif stamp or recover(Path(path)):
                 changed.append(path)
-        for entry in indexed.values():  # its folder has changed or is gone
+        # The entries that are left belong to folders that have changed or disappeared.
+        for entry in indexed.values():
             self._index.drop(JobId(entry.job))
         for first in range(0, len(changed), BATCH_JOBS):
             reads = map(self._read, changed[first : first + BATCH_JOBS])
@@ -137,7 +149,7 @@ class Archive(Mapping[JobId, ArchivedJob]):
         self._tidy()
 
     def _read(self, path: str) -> tuple[JobId, JobSpec, Outcome, dict[str, Any]] | None:
-        """Return the ended job in a folder, or None. A damaged folder is handed to `aside`."""
+        """Return the ended job in a folder, or None if it can't be read. Damage is reported."""
         try:
             return *folders.read_spec(path), *folders.read_end(path, self._me)
         except (codec.CodecError, FileNotFoundError, IsADirectoryError, PermissionError) as error:
@@ -145,23 +157,26 @@ class Archive(Mapping[JobId, ArchivedJob]):
                 self._index.drop(JobId(bytes.fromhex(os.path.basename(path))))
             if os.path.exists(path):
                 damaged(Path(path), error)
-        except OSError as error:  # this may pass, as when the process has no descriptor left
+        # Other errors may be temporary, such as a lack of file descriptors.
+        except OSError as error:
             log.warning(
                 "the folder of job %s can't be read now: %s", os.path.basename(path)[:8], error
             )
         return None
 
-    # ---- keeping ----
+    # ---- adding and updating ----
 
     def add(self, ended: ArchivedJob) -> None:
-        """Keep a job, or another outcome of it. The caller has written its folder."""
-        self._hold(ended)
+        """Add a job or replace its outcome. The caller must already have written the job's
+        folder.
+        """
+        self._cache(ended)
         self._tombstones.drop(ended.job)
         self.refresh(ended.job)
 
     def refresh(self, job: JobId) -> None:
-        """Update the index after a job's folder has changed. Other jobs than kept ones are
-        ignored.
+        """Update the index after a job's folder has changed. Do nothing if the job isn't
+        archived.
         """
         if (ended := self.get(job)) is not None:
             self._index.put([self._record(job, ended.spec, ended.outcome, ended.shown)])
@@ -169,8 +184,8 @@ class Archive(Mapping[JobId, ArchivedJob]):
             self._index.compact()
 
     def mark_fetched(self, job: JobId) -> None:
-        """Note that a job's owner has its results. The job may still be on its way to the
-        archive.
+        """Record that a job's owner has downloaded its results. The job need not be archived
+        yet.
         """
         mark = self._folder / job.hex() / folders.FETCHED
         with contextlib.suppress(OSError):
@@ -178,8 +193,9 @@ class Archive(Mapping[JobId, ArchivedJob]):
             self.refresh(job)
 
     def kept_until_s(self, job: JobId, ended_s: float = 0.0) -> float:
-        """Return when a job's time is over. `ended_s` matters for one that is about to be
-        archived.
+        """Return the Unix time at which a job expires.
+
+        `ended_s` is the job's end time. It is used only if the job has not been archived yet.
         """
         return self._since_s(job, ended_s) + self.keep_s
 
@@ -197,24 +213,25 @@ class Archive(Mapping[JobId, ArchivedJob]):
         entry = Entry(
             job, spec.owner, name_hash(row["name"]), spec.created_s, since_s, folders.stamp(path)
         )
-        entry.folder_bytes, entry.fetched = (
-            folders.disk_bytes(path),
-            os.access(f"{path}/{folders.FETCHED}", os.F_OK),
-        )
+        entry.folder_bytes = folders.disk_bytes(path)
+        entry.fetched = os.access(f"{path}/{folders.FETCHED}", os.F_OK)
         entry.blobs, entry.blob_bytes = tuple(blobs), min(sum(blobs.values()), 1 << 62)
-        # it is made of other peers' words
+        # The row contains values from other peers, so it is stored only if it is well formed.
         return entry, {"row": row if answers.is_row(row) else None}
 
     def _pin_files(self, job: JobId) -> None:
         for blob in self.entries[job].blobs:
             self._pin(pins_of(job), blob)
 
-    def _hold(self, ended: ArchivedJob) -> None:
+    def _cache(self, ended: ArchivedJob) -> None:
+        """Mark a job as most recently used, and unload the least recently used jobs over the
+        limit.
+        """
         self._loaded[ended.job] = ended
         self._loaded.move_to_end(ended.job)
         if len(self._loaded) > LOADED_MAX:
-            # A job whose missing output is being fetched stays, or two objects would write its
-            # files.
+            # A job stays loaded while its missing output is being fetched from other peers.
+            # Otherwise it could be loaded a second time, and two objects would write to its files.
             idle = (
                 job
                 for job, each in self._loaded.items()
@@ -229,9 +246,10 @@ class Archive(Mapping[JobId, ArchivedJob]):
     # ---- removing ----
 
     def remove(self, jobs: Iterable[JobId], why: str) -> None:
-        """Delete jobs with their output and files, and leave tombstones. `why` is for people.
+        """Delete jobs with their output and files, and leave a tombstone for each.
 
-        A job stays if its folder can't be read or renamed, or still has a journal.
+        `why` is the reason that users are shown. A job is kept if its folder can't be read or
+        renamed, or if the folder still contains a journal (the job's Raft log).
         """
         now_s, records = time.time(), list[Record]()
         for job in jobs:
@@ -261,19 +279,21 @@ class Archive(Mapping[JobId, ArchivedJob]):
         path = self._path(job)
         try:
             with contextlib.suppress(FileNotFoundError):
-                os.rename(path, path + DOOMED)
+                os.rename(path, path + DELETING_SUFFIX)
         except OSError as error:
             log.warning("the folder of job %s can't be removed: %s", job.hex()[:8], error)
             self._tombstones.drop(job)
             return
-        shutil.rmtree(path + DOOMED, ignore_errors=True)
+        shutil.rmtree(path + DELETING_SUFFIX, ignore_errors=True)
         self._index.drop(job)
         if (ended := self._loaded.pop(job, None)) is not None:
             ended.output.filling = None
         self._unpin(pins_of(job))
 
     def _tidy(self) -> None:
-        """Drop the oldest tombstones beyond the bound, and outdated lines of both files."""
+        """Drop the oldest tombstones over the limit, and compact the index and the tombstone
+        file.
+        """
         tombstones = self._tombstones.entries
         for job in list(islice(tombstones, max(0, len(tombstones) - TOMBSTONES_MAX))):
             self._tombstones.drop(job)
@@ -285,7 +305,11 @@ class Archive(Mapping[JobId, ArchivedJob]):
         return job in self._tombstones.entries
 
     def tombstone(self, job: JobId) -> dict[str, Any]:
-        """Return the "row" of a removed job, "why" it was removed and its "holders", if known."""
+        """Return the details of a removed job, or {} if there is no tombstone for it.
+
+        The keys are "row" (its row in `grid jobs`), "why" (the reason for the removal) and
+        "holders" (the peers that had replicas of it).
+        """
         return self._tombstones.details([job]).get(job, {})
 
     # ---- listing ----
@@ -296,7 +320,7 @@ class Archive(Mapping[JobId, ArchivedJob]):
         yield from self._tombstones.entries.values()
 
     def count_listed(self, others: Iterable[str] = ()) -> int:
-        """Return the number of kept and removed jobs, together with some other jobs (ids in
+        """Return the number of distinct jobs that are kept, removed, or in `others` (ids in
         hex).
         """
         ids = (JobId(bytes.fromhex(job)) for job in others)
@@ -314,8 +338,10 @@ class Archive(Mapping[JobId, ArchivedJob]):
         ]
 
     def matching(self, text: str, count: int) -> list[JobId]:
-        """Return the newest jobs that may have this name, and some whose ids begin with the
-        text.
+        """Return up to `count` jobs that may be named `text`, and as many whose ids begin with it.
+
+        Names are compared by their hashes, so the caller must check the real names. The newest jobs
+        with that name are chosen.
         """
         wanted, prefix = name_hash(text), text.lower()
         named = (entry for entry in self.listed() if entry.name_hash == wanted)
@@ -330,7 +356,7 @@ class Archive(Mapping[JobId, ArchivedJob]):
         """Return the rows of `grid jobs` for those of the jobs that are kept or were removed."""
         jobs = list(jobs)
         found = self._tombstones.details(jobs) | self._index.details(jobs)
-        # the index was damaged meanwhile
+        # If lines of the index were damaged after it was loaded, rebuild them from the folders.
         if lost := [job for job in jobs if job in self and job not in found]:
             for job in lost:
                 self.refresh(job)
@@ -345,6 +371,6 @@ class Archive(Mapping[JobId, ArchivedJob]):
 
 
 def damaged(folder: Path, error: Exception) -> None:
-    """Report a job's folder that can't be read, and have it kept aside."""
+    """Log that a job's folder can't be read, and have `grid.replication.aside` preserve it."""
     log.warning("the folder of job %s is damaged: %s", folder.name[:8], in_one_line(error))
     aside.failed(folder)

@@ -1,4 +1,13 @@
-"""The files in a job's folder, and the ended job that they describe."""
+"""Names and reads the files in a job's folder, which is `jobs/<job id>/` in the peer's home.
+
+Every job folder has `spec`, the job's signed description. The folder of an ended job also has
+`outcome`, which says how the job ended, and `shown.json`, which is the object that `grid show
+--json` prints for it. The script's output is in `stdout` and `stderr`. The constants below name the
+other files.
+
+The job registry writes most of these files. The archive reads them with the functions here, and
+represents a loaded job as an `ArchivedJob`.
+"""
 
 from __future__ import annotations
 
@@ -14,21 +23,25 @@ from grid.scheduler.summary import describe
 from grid.storage.job_output import JobOutput
 
 ALONE: Final = "alone"
-"""A file in the folder of a job that lives in this peer only."""
+"""An empty file that marks a `grid.connect()` job, which has no replicas on other peers."""
 END: Final = "end"
-"""A file with the announcement of the job's outcome."""
+"""The file with the signed announcement that the job has ended."""
 LINEAGE: Final = "lineage"
-"""A file that proves that this peer was made a replica, if the spec doesn't."""
+"""The file with the signatures that made this peer a replica, if the spec doesn't name it."""
 HISTORY: Final = "branch"
-"""A file that names the branch of which the folder has the output; none: the root."""
+"""The file that names the branch to which the folder's output belongs.
+
+A branch is a separate history of the job, begun after most of its replicas were lost. If the file
+is missing, the output belongs to the original history.
+"""
 JOURNALS: Final = "raft-*"
-"""The journals of a job's log in its folder, one for each branch."""
+"""The glob pattern of the journals, which hold the job's Raft log. Each branch has one."""
 KEPT: Final = "kept"
-"""A file with the Unix time from which the job's time in the archive is counted."""
+"""The file with the Unix time at which the job's retention period began."""
 FETCHED: Final = "fetched"
-"""An empty file that says that the job's owner has received its output and files."""
+"""An empty file that records that the job's owner has downloaded its output and files."""
 SIGNS_OF_AN_END: Final = ("outcome", "shown.json", KEPT)
-"""Only the folder of an ended job has these files."""
+"""The files that exist only in the folder of an ended job."""
 MAY_BE_LARGE: Final = ("stdout", "stderr", "outcome", "shown.json")
 BLOCK_BYTES: Final = 4_096
 
@@ -54,14 +67,15 @@ class ArchivedJob:
         self.output.outcome = outcome
         self.output.state = outcome.state
         self.shown = shown
-        """The leader's description of the job at its end."""
+        """The leader's final description of the job, in the form that `grid show --json` prints."""
         self.errors: dict[str, str] = shown.get("errors", {})
         """The tracebacks of some failed tasks, by "stage:index"."""
         if output is None:
-            self.output.prints.whole = False  # they are not on the disk
+            # The text that tasks printed is not stored on disk, so a job loaded from disk lacks it.
+            self.output.prints.whole = False
 
     def describe(self) -> dict[str, Any]:
-        """Return the object of `grid show --json`, as far as it is kept."""
+        """Return the object that `grid show --json` prints, built from the archived data."""
         return describe(self.job, self.spec, self.outcome.state, self.outcome, self.shown)
 
 
@@ -79,10 +93,13 @@ def read_spec(folder: str) -> tuple[JobId, JobSpec]:
 
 
 def read_end(folder: str, me: PeerId) -> tuple[Outcome, dict[str, Any]]:
-    """Return an ended job's outcome and its leader's description. Raises OSError, CodecError."""
+    """Return an ended job's outcome and its final description. Raises OSError, CodecError.
+
+    If the description names no leader, the peer `me` is filled in.
+    """
     outcome = codec.decode(read(f"{folder}/outcome"), Outcome)
     shown: dict[str, Any] = {}
-    # without it less is known of the job
+    # The description is optional. Without it, `grid show` merely has fewer details.
     with contextlib.suppress(FileNotFoundError, codec.CodecError):
         shown = answers.read("show", read(f"{folder}/shown.json"))
     shown["leader"] = shown.get("leader") or me.hex()
@@ -90,11 +107,11 @@ def read_end(folder: str, me: PeerId) -> tuple[Outcome, dict[str, Any]]:
 
 
 def kept_since(folder: str, now_s: float) -> float:
-    """Return when the job entered the archive. If its folder doesn't say, record `now_s` there.
+    """Return the Unix time at which the job was archived, recording `now_s` if none is stored.
 
-    The job's own end time is not used. Earlier releases kept jobs without a time limit, and those
-    jobs must not vanish at the first start after an upgrade. The file is not synced, because losing
-    it only keeps the job for longer.
+    Earlier releases kept jobs without a time limit, and those jobs must not vanish at the first
+    start after an upgrade. The job's own end time is therefore not used. The file is not synced,
+    because losing it only keeps the job for longer.
     """
     with contextlib.suppress(OSError, codec.CodecError):
         return codec.decode(read(f"{folder}/{KEPT}"), codec.Time)
@@ -104,7 +121,11 @@ def kept_since(folder: str, now_s: float) -> float:
 
 
 def stamp(folder: str) -> int:
-    """Return a number that changes when a file comes or goes, or the spec or outcome changes."""
+    """Return a fingerprint of the folder, or 0 if its spec or outcome is missing.
+
+    The fingerprint changes when a file is added or removed, or when the spec or the outcome is
+    modified.
+    """
     try:
         found = os.stat(folder), os.stat(f"{folder}/spec"), os.stat(f"{folder}/outcome")
     except OSError:
@@ -113,7 +134,7 @@ def stamp(folder: str) -> int:
 
 
 def disk_bytes(folder: str) -> int:
-    """Return about how much disk the folder takes. Only the files that can be large are
+    """Estimate the folder's disk usage. To save time, only the files that can be large are
     measured.
     """
     size = BLOCK_BYTES

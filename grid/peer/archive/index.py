@@ -1,10 +1,15 @@
-"""A file with one line for each job, of which only a small entry stays in memory.
+"""An append-only file with one line per job, which the archive uses to list ended jobs quickly.
 
-A line has three fields, separated by tabs: a checksum, the job's `Entry` and its details, both as
-JSON. Lines are appended, and a job's last line counts. A line with a wrong checksum is skipped, so
-damage costs only the lines that it touches. The file is written anew once most of it is outdated.
+The archive has two such files: one for the jobs that it keeps, and one for those that it has
+removed. A line has three fields, separated by tabs: a checksum, the job's `Entry` as JSON, and
+further details as JSON. Only the small `Entry` stays in memory. The details are read from the file
+when they are needed.
 
-No method fails because of the disk. A line that can't be written stays in memory instead.
+If a job has several lines, the last one is used. A line with a wrong checksum is skipped, so damage
+loses only the lines that it touches. The file is rewritten once most of its lines are outdated.
+
+No method raises an error because of the disk. A line that can't be written is kept in memory
+instead.
 """
 
 from __future__ import annotations
@@ -23,7 +28,7 @@ from grid.platform.files import sync
 from grid.protocol.job import JobId
 
 OUTDATED_LINES_MIN: Final = 1_000
-"""A file with fewer outdated lines is not worth writing anew."""
+"""A file with fewer outdated lines than this is not worth rewriting."""
 
 
 class Entry(msgspec.Struct, array_like=True, gc=False):
@@ -34,12 +39,14 @@ class Entry(msgspec.Struct, array_like=True, gc=False):
     name_hash: int
     submitted_s: float
     since_s: float
-    """The time at which the job entered the archive or, in a tombstone, was removed."""
+    """The Unix time at which the job was archived. For a removed job, it is the time of the
+    removal.
+    """
     stamp: int = 0
-    """The folder's `folders.stamp` when this entry was made."""
+    """The fingerprint (`folders.stamp`) that the job's folder had when this entry was made."""
     folder_bytes: int = 0
     blob_bytes: int = 0
-    """The size of the job's files, whether or not this machine has them."""
+    """The total size of the job's output files, including those that this machine doesn't store."""
     fetched: bool = False
     blobs: tuple[bytes, ...] = ()
 
@@ -53,14 +60,16 @@ _decoder: Final = msgspec.json.Decoder(Entry)
 
 
 class Index:
-    """One such file. `entries` is in the order in which the jobs were added."""
+    """An index file and its entries. `entries` is in the order in which the jobs were added."""
 
     def __init__(self, path: Path) -> None:
         self.entries: dict[JobId, Entry] = {}
         self._path = path
-        # a line's offset, or the line if it is not in the file
+        # Each job maps to the offset of its line in the file, or to the line itself if writing
+        # failed.
         self._lines: dict[JobId, int | bytes] = {}
-        self._written = 0  # lines in the file
+        # This counts all lines in the file, including the outdated ones.
+        self._written = 0
 
     def load(self) -> None:
         """Read the entries of all intact lines."""
@@ -74,20 +83,18 @@ class Index:
                 self._written += 1
 
     def put(self, records: Iterable[tuple[Entry, dict[str, Any]]], durable: bool = False) -> None:
-        """Add or replace the entries and details of some jobs."""
+        """Add or replace the entries and details of some jobs. If `durable`, also sync the file."""
         lines: dict[JobId, bytes] = {}
         for entry, details in records:
-            job, text = (
-                JobId(entry.job),
-                b"%s\t%s\n" % (msgspec.json.encode(entry), json.dumps(details).encode()),
-            )
+            job = JobId(entry.job)
+            text = b"%s\t%s\n" % (msgspec.json.encode(entry), json.dumps(details).encode())
             self.entries[job] = entry
             self._lines[job] = lines[job] = b"%08x\t%s" % (zlib.crc32(text), text)
         if not lines:
             return
         with contextlib.suppress(OSError), self._path.open("a+b") as file:
             offset = file.tell()
-            # a crash cut the last line short
+            # A crash may have left an incomplete last line, which must not run into the next one.
             if offset and os.pread(file.fileno(), 1, offset - 1) != b"\n":
                 offset += file.write(b"\n")
             file.writelines(lines.values())
@@ -100,18 +107,18 @@ class Index:
                 offset += len(line)
 
     def drop(self, job: JobId) -> None:
-        """Forget a job. Its line stays in the file until that is written anew."""
+        """Forget a job. Its line stays in the file until `compact` rewrites the file."""
         self.entries.pop(job, None)
         self._lines.pop(job, None)
 
     def details(self, jobs: Iterable[JobId]) -> dict[JobId, dict[str, Any]]:
-        """Return the details of those of the jobs whose lines can be read."""
+        """Return the details of the given jobs, omitting each job whose line can't be read."""
         return {
             job: json.loads(line.rpartition(b"\t")[2].decode()) for job, line in self._read(jobs)
         }
 
     def compact(self) -> None:
-        """Write the file anew if most of its lines are outdated."""
+        """Rewrite the file if most of its lines are outdated."""
         if self._written - len(self.entries) < max(OUTDATED_LINES_MIN, len(self.entries)):
             return
         new, offsets = self._path.with_name(f"{self._path.name}.new"), dict[JobId, int | bytes]()
@@ -130,7 +137,11 @@ class Index:
         self._lines, self._written = offsets, len(offsets)
 
     def _read(self, jobs: Iterable[JobId]) -> Iterator[tuple[JobId, bytes]]:
-        """Yield the intact lines of the jobs. The file may have been replaced behind our back."""
+        """Yield each job with its line, skipping damaged lines.
+
+        Another program may have replaced the file since it was loaded, so each line is also checked
+        to belong to the expected job.
+        """
         with contextlib.ExitStack() as stack:
             file = None
             for job in jobs:
@@ -153,6 +164,6 @@ def _fields(line: bytes) -> tuple[bytes, bytes]:
     """Return the entry and the details in a line. Raises ValueError if it is damaged."""
     checksum, text = line.split(b"\t", 1)
     if int(checksum, 16) != zlib.crc32(text):
-        raise ValueError("wrong checksum")
+        raise ValueError(f"the line's checksum is {zlib.crc32(text):08x}, but it says {checksum!r}")
     entry, details = text.split(b"\t", 1)
     return entry, details

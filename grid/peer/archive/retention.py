@@ -1,10 +1,13 @@
-"""Removes ended jobs when their time is over, or when together they exceed their share of the disk.
+"""Removes ended jobs when they expire, or when together they exceed their share of the disk.
 
-When room is short, the owner whose jobs take the most pays, so that nobody can push out the results
-of somebody who uses less. Of that owner's jobs, those that were fetched go first, then the oldest.
+When the share is exceeded, jobs are evicted from the owner (the submitting user) whose jobs take
+the most space. One owner therefore can't push out the results of another who uses less. Among that
+owner's jobs, those whose results were already fetched (downloaded) are evicted first, and then the
+oldest.
 
-The blob store never evicts the files of a kept job, because they are pinned. The share is half of
-the store's quota at most, so that running jobs always have room beside them.
+A job's output files are blobs in the peer's content-addressed store. They are pinned while the job
+is kept, so the store can't evict them itself. The share is at most half of the store's quota, which
+always leaves room for running jobs.
 """
 
 from __future__ import annotations
@@ -24,27 +27,35 @@ if TYPE_CHECKING:
     from grid.storage.blobs.store import BlobStore
 
 DISK_SHARE: Final = 0.25
-"""Ended jobs may take this share of the room that is free, or taken by them, when the peer
-starts.
+"""Ended jobs may take this fraction of the available space. That space is measured when the peer
+starts, as the free space plus the space that ended jobs already take.
 """
 SHARE_BYTES_MIN: Final = 512 << 20
 DISK_SHARE_MIN: Final = 0.1
-"""They may always take this much, or this share of a small disk. If something else has filled the
-disk, evicting a few small results would lose them and help nobody."""
+"""The share is never below `SHARE_BYTES_MIN` or this fraction of the whole disk, whichever is
+smaller. If other data has filled the disk, evicting a few small results would lose them without
+freeing useful space.
+"""
 KEPT_JOBS_MAX: Final = 100_000
-"""Each job counts as at least this fraction of the share, which bounds the index in memory."""
+"""Each job counts as at least 1 / KEPT_JOBS_MAX of the share. This bounds the number of jobs, and
+with it the memory that the archive's index takes.
+"""
 FRESH_S: Final = 60.0
-"""A job is not evicted this soon after its end unless it was fetched: a command may be fetching
-it.
+"""A job that has not been fetched is safe from eviction for this long after its end, because a
+command may be downloading it.
 """
 REMOVALS_MAX: Final = 200
-"""Jobs that one sweep removes for each reason. The peer does nothing else meanwhile."""
+"""One sweep removes at most this many expired jobs, and evicts at most as many. The limit exists
+because a sweep blocks the peer's event loop.
+"""
 EXPIRED: Final = "its time was over (grid join --keep)"
 NO_ROOM: Final = "room on the disk was short"
 
 
 class Retention:
-    """The limits on one peer's archive. The peer calls `sweep` every few seconds."""
+    """Enforces the time and space limits of an archive. The peer calls `sweep` every few
+    seconds.
+    """
 
     def __init__(
         self,
@@ -54,20 +65,26 @@ class Retention:
         disk_bytes: int,
         free_bytes: int,
     ) -> None:
-        """The archive must have been loaded. Jobs for which `is_open` is true are left alone."""
+        """Compute the share from the disk's total size, `disk_bytes`, and its `free_bytes`.
+
+        `archive` must already be loaded. A job for which `is_open` returns True is still in use,
+        and is never removed.
+        """
         self._archive, self._is_open, self._store = archive, is_open, store
         entries = self._archive.entries.values()
         self.blob_bytes = stored_bytes(
             store, {blob: None for entry in entries for blob in entry.blobs}
         )
-        """The size of the files that were kept when the peer started."""
+        """The total size of the archived jobs' files that were stored here when the peer
+        started.
+        """
         room = free_bytes + self.blob_bytes + sum(entry.folder_bytes for entry in entries)
         self.share_bytes = int(
             max(DISK_SHARE * room, min(SHARE_BYTES_MIN, DISK_SHARE_MIN * disk_bytes))
         )
 
     def sweep(self) -> None:
-        """Remove the jobs whose time is over, and then as many as it takes to fit the share."""
+        """Remove the expired jobs, and then evict jobs until the rest fit into the share."""
         now_s, archive = time.time(), self._archive
         expired = (
             job for job, entry in archive.entries.items() if entry.since_s + archive.keep_s <= now_s
@@ -84,11 +101,12 @@ class Retention:
             sum(max(entry.folder_bytes, least) + entry.blob_bytes for entry in entries)
             <= self.share_bytes
         ):
-            return []  # this is an upper bound, and much cheaper than the exact sum
+            # Even this cheap overestimate fits, so the exact sum is not needed.
+            return []
         total, by_owner = _Usage(self._store, least), dict[bytes, _Usage]()
         queues: dict[bytes, deque[Entry]] = {}
-        # The latest job stays until it is fetched. Else a result larger than the share could never
-        # be had.
+        # The newest job is kept until it has been fetched. Otherwise a result that is larger than
+        # the whole share could never be downloaded.
         latest = max(entries, key=lambda entry: entry.since_s)
         for entry in sorted(
             entries, key=lambda entry: (not entry.fetched, entry.since_s, entry.submitted_s)
@@ -104,7 +122,9 @@ class Retention:
             owner = max(by_owner, key=lambda owner: by_owner[owner].size)
             queue = queues[owner]
             if not queue or (not queue[0].fetched and 0 <= now_s - queue[0].since_s < FRESH_S):
-                break  # wait for this owner's jobs, rather than make another owner pay
+                # Wait until this owner's jobs may be evicted, rather than evict those of another
+                # owner.
+                break
             entry = queue.popleft()
             total.count(entry, -1)
             by_owner[owner].count(entry, -1)
@@ -113,7 +133,7 @@ class Retention:
 
 
 class _Usage:
-    """The disk that some jobs take. A file that several of them left is stored and counted once."""
+    """The disk usage of a set of jobs. A blob that several jobs share is counted once."""
 
     def __init__(self, store: BlobStore, least_bytes: int) -> None:
         self.size = 0
@@ -121,7 +141,7 @@ class _Usage:
         self._users: Counter[bytes] = Counter()
 
     def count(self, entry: Entry, step: int) -> None:
-        """Add a job (`step` is 1) or take it away (-1)."""
+        """Add a job to the set if `step` is 1, or remove it if `step` is -1."""
         self.size += step * max(entry.folder_bytes, self._least_bytes)
         for blob in entry.blobs:
             before = self._users[blob]
@@ -136,6 +156,6 @@ def stored_bytes(store: BlobStore, blobs: Iterable[bytes]) -> int:
 
 
 def delete_pinned(store: BlobStore, owner: str) -> None:
-    """Drop an owner's pins, and delete each of its blobs as soon as nothing else pins it."""
+    """Release the blobs pinned under the name `owner`, and delete each once it has no other pin."""
     store.pins.doom(owner)
     store.unpin(owner)

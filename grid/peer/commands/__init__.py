@@ -1,1 +1,9 @@
-"""Answers the commands that this machine's user sends over the control socket."""
+"""Handles the commands that this machine's user sends to the peer over the control socket.
+
+- `job_commands.py` submits, follows, lists and cancels jobs. It uses `follower.py` to stream a
+  job's output and progress, and `attached.py` to serve `grid.connect()`.
+- `grid_commands.py` has `grid status`, `trust`, `leave` and `doctor`.
+- `file_commands.py` starts the shared file system grid:// and passes requests to it.
+
+The commands that invite and revoke members are in `grid.peer.members.commands`.
+"""

@@ -1,7 +1,11 @@
-"""`grid.connect`: another process of this user drives a job on this peer.
+"""The peer's side of `grid.connect()`, with which a notebook or another program uses the grid.
 
-The job is signed and shared with other peers like any other, but its driver can't be started again:
-the job ends when the connection to the driver does.
+Normally the peer starts a job's driver, which is the process that runs the script and makes the
+calls. In an *attached* job, the driver is the user's own process. It connects to the control
+socket, and that connection then carries its calls and their results.
+
+The job is signed, and other peers run its tasks, as for any other job. But the peer can't restart
+the user's process, so the job has no replicas and ends when the connection closes.
 """
 
 from __future__ import annotations
@@ -40,10 +44,10 @@ if TYPE_CHECKING:
 
 
 class AttachedJob(JobRun):
-    """A job whose driver is at the other end of a control connection."""
+    """The run of a job whose driver is at the other end of a connection to the control socket."""
 
     stream: trio.SocketStream
-    _shown: Child | None = None
+    _attached_driver: Child | None = None
 
     async def _drive(
         self, place: Workspace, scheduler: Scheduler, nursery: trio.Nursery
@@ -51,7 +55,7 @@ class AttachedJob(JobRun):
         assert self.caller is not None
         for _ in range(min(2, self._services.slots.free)):
             place.runner.start_worker()
-        driver = self._shown = Child("driver", socket_of(self.stream.socket), None)
+        driver = self._attached_driver = Child("driver", socket_of(self.stream.socket), None)
         nursery.start_soon(driver.write)
         name = place.setup.workdir.removeprefix(place.setup.code).strip("/")
         driver.post(
@@ -70,30 +74,33 @@ class AttachedJob(JobRun):
     def _printed(self, peer: PeerId, stage: int, index: int, fd: int, data: bytes) -> None:
         super()._printed(peer, stage, index, fd, data)
         assert self.scheduler is not None
-        if self._shown is not None:
+        if self._attached_driver is not None:
             with suppress(ChildGone):
-                self._shown.post(wire.Printed(stage, index, self.scheduler.made_by(stage)), data)
+                self._attached_driver.post(
+                    wire.Printed(stage, index, self.scheduler.made_by(stage)), data
+                )
 
 
 def socket_of(connection: trio.socket.SocketType) -> Any:
-    """Return a plain socket for the same connection: the frame reader polls it itself."""
+    """Detach the connection from trio and return it as a plain socket, which `Child` polls
+    itself.
+    """
     return socket.socket(fileno=connection.detach())
 
 
 async def run_attached(
     call: Call, submissions: Submissions, led: LedJobs, services: Services, *, alone: bool
 ) -> Any:
-    """Run a process's job until the process goes. Raises ControlError, OSError.
+    """Create a job for the calling process, and serve it until that process disconnects.
 
-    alone: there is no other peer, so no packages have to be locked for one.
+    `alone` means that the grid has no other peer, so the process's packages need not be locked for
+    installation elsewhere. Raises ControlError or OSError if the job can't be created.
     """
     submissions.check_allowed()
     params = call.params
-    name, path, cwd = (
-        str(params.get("name") or "session"),
-        [str(entry) for entry in params["path"]],
-        str(params["cwd"]),
-    )
+    name = str(params.get("name") or "session")
+    path = [str(entry) for entry in params["path"]]
+    cwd = str(params["cwd"])
     minor = ".".join(str(params["python"]).split(".")[:2])
     pins = f"attached:{secrets.token_hex(8)}"
     with tempfile.TemporaryDirectory(dir=services.jobs) as staging:
@@ -112,7 +119,9 @@ async def run_attached(
             "options": {"network": params.get("network")},
         }
         spec, signed, _, _ = await submissions.accept(submission, pins)
-    if services.refusal(spec):  # the caller is its user's own process; the tasks run elsewhere
+    # This machine's policy refuses the job's tasks, so they must all run on other peers. The driver
+    # may stay, since it is the user's own process.
+    if services.refusal(spec):
         services = replace(services, slots=Slots(services.slots.pool, 0))
     stream = await call.takeover({"notes": [*notes, *submissions.notes(spec)]})
     try:

@@ -1,4 +1,8 @@
-"""Connects the file system (`grid.filesystem`) to a peer: its messages and its command."""
+"""Connects the shared file system grid:// (`grid.filesystem`) to the rest of the peer.
+
+At startup, `Peer` calls `open_files` to start this machine's part of the file system. It then calls
+`route_files`, so that requests from other peers and from this machine's user reach that part.
+"""
 
 from __future__ import annotations
 
@@ -39,19 +43,16 @@ async def open_files(
     rng: random.Random,
     overseer: Overseer,
 ) -> FileService:
-    """Return this peer's part of the file system, as its disk has it."""
+    """Load this peer's part of the file system from its home, start it, and return it."""
 
     def name(peer: PeerId) -> str:
+        if peer == mesh.id:
+            return options.name or peer.hex()[:8]
         hello = mesh.hello(peer)
-        return (
-            options.name
-            if peer == mesh.id
-            else hello.name[:NAME_CHARS_MAX]
-            if hello is not None
-            else ""
-        ) or peer.hex()[:8]
+        return (hello.name[:NAME_CHARS_MAX] if hello is not None else "") or peer.hex()[:8]
 
-    for path in home.staging.glob("file-*"):  # their writers have lost their peer
+    # These are unfinished uploads that the previous run of the peer left behind.
+    for path in home.staging.glob("file-*"):
         path.unlink(missing_ok=True)
     peers = Peers(mesh, lambda: (contact.id for contact in dht.contacts()), access.may_submit)
     folder = home.files / membership.grid.hex()[:16]
@@ -72,7 +73,11 @@ async def open_files(
 
 
 def route_files(files: FileService, router: MessageRouter, home: Home) -> dict[str, Handler]:
-    """Add its messages to the router's tables; return its methods for the control socket."""
+    """Register the file system's messages with the router, and return its control socket handlers.
+
+    The file system's catalogue of names is replicated with Raft, as jobs' logs are. Both send their
+    Raft messages as `Mail`, so the existing handler is wrapped in one that separates the two.
+    """
     jobs_mail = router.messages[messages.Mail]
     staging = Exchange(home.staging, home.staging)
 

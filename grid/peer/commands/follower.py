@@ -1,8 +1,17 @@
-"""Follows a job for a command, across changes of its leader: output, prints, progress, why it
-waits, its end.
+"""Streams a job's output and progress to a command such as `grid submit` or `grid logs -f`.
 
-It makes long polls at byte offsets, so that the next leader can go on with the answer. Only the
-questions have time limits: to cut an event short would end the connection to the command.
+A `Follower` runs in the peer on the user's machine. It long-polls the peer that leads or stores the
+job, and forwards each answer to the command as events. The events are the script's stdout and
+stderr, the text that tasks print ("prints"), the job's progress, and the reasons why the job is
+waiting.
+
+Each poll names the byte offsets that the follower has reached. If the job moves to another leader,
+the new leader can therefore continue at the same place. A poll also includes hashes of the output
+shown so far. They let the answering peer detect that this output came from another branch, which is
+a separate history of the job that arose while the network was split.
+
+Timeouts apply only to polls and never to sending an event, because cancelling a send would close
+the connection to the command.
 """
 
 from __future__ import annotations
@@ -25,18 +34,18 @@ if TYPE_CHECKING:
     from grid.protocol.job import JobId
 
 QUIET_S: Final = 1.0
-"""After so long without news a person wants to know why."""
+"""After this long without output or progress, the follower asks why the job is waiting."""
 QUIET_SHARE: Final = 0.1
-"""Later the answer is asked for again after this part of the time that nothing has happened."""
+"""The pause before the follower asks again, as a fraction of the time without activity so far."""
 EXPLAIN_S: Final = 2.0
 UNKNOWN: Final = "?"
-"""No branch has this name: the first answer is checked."""
+"""A name that no branch has. It makes the first poll verify the output that was already shown."""
 RUNNING: Final = frozenset({"running", "elsewhere"})
-"""Codes of `grid explain` for tasks that need no explanation."""
+"""The codes of `grid explain` which mean that tasks are running, so that the job isn't waiting."""
 
 
 class Follower:
-    """One job as one command follows it."""
+    """Follows one job on behalf of one command."""
 
     def __init__(
         self,
@@ -51,10 +60,14 @@ class Follower:
         by: str = "",
         shown: Sequence[Span] = (),
     ) -> None:
-        """names: what people call these peers. Positions to begin at; -1: not wanted.
+        """Prepare to follow `job` from the positions `stdout`, `stderr` and `prints`.
 
-        by: the leadership that counted `prints`, as its print events say. shown: the output before
-        these positions.
+        A position of -1 means that the command doesn't want that stream. `names` formats machines'
+        names for the user.
+
+        A command that resumes following also passes `by` and `shown`. Each leader numbers prints
+        from 0, so `by` identifies the leader and epoch (term of leadership) to which the position
+        `prints` refers. `shown` has the hashes of the output before the starting positions.
         """
         self._call = call
         self._queries = queries
@@ -66,44 +79,47 @@ class Follower:
         self._before = list(shown)
         self._history = UNKNOWN
         self._held = False
-        self._shown = -1
-        """The version of the progress that was shown; each leadership counts its own."""
-        self._news_s = trio.current_time()
+        self._progress_version = -1
+        """The version of the last progress that was sent. Each leader numbers its own versions."""
+        self._last_activity_s = trio.current_time()
         self._waiting = False
 
     async def now(self) -> dict[str, Any]:
-        """Send the output that there is. Returns the last answer."""
+        """Send the output that exists so far without waiting for more, and return the last
+        answer.
+        """
         answer: dict[str, Any]
         while True:
             answer, body = await self._queries.ask(
-                self._job, "poll", {**self._asked(), "seen": -1, "wait_s": 0.0}
+                self._job, "poll", {**self._poll_params(), "seen": -1, "wait_s": 0.0}
             )
-            await self._pass_on(answer, body)
+            await self._forward_output(answer, body)
             if not body:
                 return answer
 
     async def to_end(self, timeout_s: float = math.inf) -> dict[str, Any]:
-        """Send everything until the job is over or the time is up. Returns the last answer."""
+        """Send events until the job ends or `timeout_s` has passed, and return the last answer."""
         until_s = trio.current_time() + timeout_s
         last: dict[str, Any] = {"state": "running"}
         while True:
-            quiet_s = max(QUIET_S, QUIET_SHARE * (trio.current_time() - self._news_s))
+            quiet_s = max(QUIET_S, QUIET_SHARE * (trio.current_time() - self._last_activity_s))
             asked = {
-                **self._asked(),
-                "seen": self._shown,
+                **self._poll_params(),
+                "seen": self._progress_version,
                 "wait_s": min(quiet_s, limits.POLL_S_MAX),
             }
             with trio.CancelScope(deadline=until_s) as scope:
                 last, body = await self._queries.ask(self._job, "poll", asked)
             if scope.cancelled_caught:
                 return last
-            moved = await self._leader(last)
-            at = await self._pass_on(last, body)
-            if moved and self._print >= 0:  # another leader counts its prints from 0
+            moved = await self._leader_changed(last)
+            at = await self._forward_output(last, body)
+            # The new leader numbers its prints from 0, so they are requested again from there.
+            if moved and self._print >= 0:
                 self._print = 0
                 continue
             for stage, index, fd, peer, length in last["prints"]:
-                told = {
+                details = {
                     "stage": stage,
                     "index": index,
                     "fd": fd,
@@ -111,39 +127,45 @@ class Follower:
                     "next": last["print_next"],
                     "by": self._by,
                 }
-                await self._call.event("print", told, body[at : at + length])
+                await self._call.event("print", details, body[at : at + length])
                 at += length
             self._print = last["print_next"]
             if last["final"]:
                 await self._progress(last)
                 return last
             if await self._progress(last) or body:
-                self._news_s = trio.current_time()
+                self._last_activity_s = trio.current_time()
                 self._waiting = False
             else:
                 await self._explain()
 
-    async def _leader(self, answer: dict[str, Any]) -> bool:
-        """Return whether another leader answers, and say so if it is on another machine."""
+    async def _leader_changed(self, answer: dict[str, Any]) -> bool:
+        """Return whether the answer is from a new leader or epoch. Notify the user if the job
+        moved.
+        """
         by, last = str(answer.get("by", "")), self._by
         if not by or by == last:
             return False
         self._by = by
-        self._shown = -1
+        self._progress_version = -1
         old, new = last.partition(":")[0], by.partition(":")[0]
         if last and new != old:
             old, new = (self._names([PeerId(bytes.fromhex(peer))]) for peer in (old, new))
             await self._call.event("note", {"text": f"the job moved from {old} to {new}"})
         return bool(last)
 
-    def _asked(self) -> dict[str, Any]:
-        """Return what every question says: where this follower is, and in which history."""
+    def _poll_params(self) -> dict[str, Any]:
+        """Return the parameters of every poll: the positions reached, the branch, and the
+        hashes.
+        """
         shown = [*self._before, *(span for each in self._output.values() for span in each.spans())]
         positions = {name: each.at for name, each in self._output.items()}
         return {**positions, "print": self._print, "history": self._history, "shown": shown}
 
-    async def _pass_on(self, answer: dict[str, Any], body: bytes) -> int:
-        """Pass on the output in an answer; return where in the body the rest begins."""
+    async def _forward_output(self, answer: dict[str, Any], body: bytes) -> int:
+        """Send the stdout and stderr in an answer, and return the offset of the prints in
+        `body`.
+        """
         self._history = answer.get("history", self._history)
         if bool(answer.get("held")) != self._held:
             self._held = not self._held
@@ -159,17 +181,19 @@ class Follower:
         return at
 
     async def _progress(self, answer: dict[str, Any]) -> bool:
-        """Tell of progress, once for each version. Returns whether there was any."""
-        if "stages" not in answer or answer["version"] == self._shown:
+        """Send the job's progress if it has changed, and return whether it had."""
+        if "stages" not in answer or answer["version"] == self._progress_version:
             return False
-        self._shown = answer["version"]
+        self._progress_version = answer["version"]
         await self._call.event(
             "progress", {"stages": answer["stages"], "peers": answer.get("peers", 0)}
         )
         return True
 
     async def _explain(self) -> None:
-        """Nothing happens: tell why, unless tasks are running."""
+        """Send the reasons why the job is waiting. If tasks are running, clear any earlier
+        reasons.
+        """
         reasons: list[dict[str, Any]] = []
         with suppress(ControlError), trio.move_on_after(EXPLAIN_S):
             reasons = (await self._queries.ask(self._job, "explain", {}))[0]["reasons"]
@@ -181,9 +205,9 @@ class Follower:
         )
         if text or self._waiting:
             self._waiting = bool(text)
-            told = {
+            details = {
                 "text": text,
                 "code": reasons[0].get("code", "") if text else "",
-                "for_s": trio.current_time() - self._news_s,
+                "for_s": trio.current_time() - self._last_activity_s,
             }
-            await self._call.event("waiting", told)
+            await self._call.event("waiting", details)

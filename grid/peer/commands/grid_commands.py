@@ -1,4 +1,8 @@
-"""The other commands that this machine's user can give the peer: status, leave, doctor."""
+"""The peer's handlers for `grid status`, `grid trust`, `grid leave` and `grid doctor`.
+
+The command line sends these requests over the control socket. Each handler returns plain data,
+which the command line formats or prints as JSON.
+"""
 
 from __future__ import annotations
 
@@ -33,14 +37,14 @@ if TYPE_CHECKING:
 
 STATUS_PEERS_MAX: Final = 1_000
 STATUS_S: Final = 2.0
-"""For all peers' answers: a peer that has not answered by then is shown as silent."""
+"""The time that other peers have to answer `grid status`. A slower peer is shown as "silent"."""
 STATUS_JOBS_MAX: Final = 100
 Note: TypeAlias = Callable[[str], Awaitable[None]]
 
 
 @dataclass
 class GridCommands:
-    """The commands about the grid and this machine."""
+    """The handlers of the commands about the grid and this machine."""
 
     grid: bytes
     node: Node
@@ -53,21 +57,26 @@ class GridCommands:
     members: Members
     wall_s: Callable[[], float]
     hand_over_files: Callable[[Note, bool], Awaitable[None]]
-    """True: raises ControlError if files would be lost."""
+    """A function that hands this machine's grid:// files over to others. If its flag is true, it
+    raises ControlError when files would be lost.
+    """
     hand_over: Callable[[Note, bool], Awaitable[None]]
-    """Hands over what is running here; True: forgets the membership, too."""
+    """A function that hands the running jobs and tasks over to other machines. If its flag is true,
+    it also deletes this machine's membership.
+    """
     stop: Callable[[], None]
     refused: Callable[[], dict[str, dict[str, int]]]
+    """A function that returns the counts of the traffic that this peer has rejected."""
     releases: Releases
 
     def table(self) -> dict[str, Handler]:
-        """Return the methods by the names that `grid.ipc.control_client` uses."""
+        """Return the handlers, keyed by the method names that clients send."""
         return {
             method.__name__: method for method in (self.status, self.trust, self.leave, self.doctor)
         }
 
     async def status(self, call: Call | None = None) -> Any:
-        """Return all peers, the latest jobs, and what has become of them lately."""
+        """Return the data of `grid status`: all machines, the latest jobs, and recent events."""
         me, presence = self.jobs.me, self.presence
         contacts = [contact for contact in await self.node.crawl() if contact.id != me][
             :STATUS_PEERS_MAX
@@ -98,7 +107,8 @@ class GridCommands:
                     nursery.start_soon(ask, contact)
         names = {row["name"] for row in rows.values()}
         for peer, gone_s in presence.gone().items():
-            # it may be back as another
+            # A lost machine is shown as gone unless it has answered, or unless a listed machine has
+            # its name. In the second case, it may have rejoined with a new identity.
             if (
                 rows[peer]["state"] == "silent"
                 if peer in rows
@@ -125,7 +135,7 @@ class GridCommands:
             (own if peer == me else rows.get(peer, {})).setdefault("quarantined", []).append(
                 finding
             )
-        # Removed jobs are left out: only their leaders were asked, and another machine may still
+        # Removed jobs are left out. Only their leaders were asked, so another machine may still
         # have them.
         known = [row for row in jobs or self.jobs.known().values() if row["state"] != REMOVED]
         now_s, wall_s = trio.current_time(), self.wall_s()
@@ -133,7 +143,7 @@ class GridCommands:
             "grid": self.grid.hex(),
             "self": me.hex(),
             "peers": [own, *sorted(rows.values(), key=lambda row: (row["name"], row["id"]))],
-            # those that run, then the newest
+            # Running jobs come first. The sort is stable, so each group stays ordered newest first.
             "jobs": sorted(known, key=lambda row: row["state"] in FINAL)[:STATUS_JOBS_MAX],
             "jobs_known": self.jobs.archived.count_listed({row["id"] for row in known}),
             "refused": self.refused(),
@@ -144,7 +154,10 @@ class GridCommands:
         }
 
     async def trust(self, call: Call) -> Any:
-        """Trust "peers", or with "drop" no longer; return who is trusted."""
+        """Add the machines in "peers" to the trust list, or remove them if "drop" is set.
+
+        Return the resulting list.
+        """
         words = [str(word) for word in call.params["peers"]]
         if call.params.get("drop"):
             self.profile.trust.remove(words)
@@ -157,16 +170,23 @@ class GridCommands:
         return {peer["id"]: peer["name"] for peer in (await self.status())["peers"]}
 
     async def leave(self, call: Call) -> Any:
-        """Hand over what is running, answer, stop. Raises ControlError if jobs would be lost."""
+        """Hand this machine's work over to others, reply, and stop the peer.
+
+        With "forget", the machine also gives up its membership. If that would lose jobs or files,
+        ControlError is raised unless "force" is set.
+        """
 
         async def note(text: str) -> None:
             await call.event("note", {"text": text})
 
         forget = bool(call.params.get("forget", False))
-        alone, bound = self.jobs.stranded()
-        if (alone or bound) and forget and not call.params.get("force"):
-            names = ", ".join(run.spec.name for run in (*alone, *bound))
-            hint = "wait until that has ended, have another machine join, or lose it with: grid leave --forget --force"
+        alone, attached = self.jobs.stranded()
+        if (alone or attached) and forget and not call.params.get("force"):
+            names = ", ".join(run.spec.name for run in (*alone, *attached))
+            hint = (
+                "wait until that has ended, have another machine join, or lose it with: grid "
+                "leave --forget --force"
+            )
             raise ControlError("jobs-here", f"no other machine keeps a copy of {names}", hint)
         await self.hand_over_files(note, forget and not call.params.get("force"))
         for run in alone:
@@ -176,7 +196,7 @@ class GridCommands:
                 else "goes on here when this machine joins again"
             )
             await note(f"{run.spec.name} is on this machine alone: it {end}")
-        for run in bound:
+        for run in attached:
             await note(f"{run.spec.name} is driven by a process of this machine: it ends")
         await self.hand_over(note, forget)
         await call.reply({})
@@ -184,7 +204,7 @@ class GridCommands:
         return {}
 
     async def doctor(self, call: Call) -> Any:
-        """Return the checks that only a running peer can make."""
+        """Return those checks of `grid doctor` that need a running peer."""
         others = len([contact for contact in self.node.contacts() if contact.id != self.jobs.me])
         connected = len(self.mesh.connected())
         text, hint = f"other machines: {others} known, {connected} connected", ""
@@ -218,5 +238,5 @@ class GridCommands:
 
 
 def _unanswered(peer: PeerId, state: str, presence: Presence) -> dict[str, Any]:
-    """Return the row of a machine that has not answered."""
+    """Return the row of `grid status` for a machine that has not answered."""
     return {"id": peer.hex(), "address": ""} | row(presence.name(peer), state=state)

@@ -1,7 +1,8 @@
-"""The commands about jobs that this machine's user can give the peer, over the control socket.
+"""The peer's handlers for the commands about jobs, such as `grid submit`, `logs` and `cancel`.
 
-Results are plain data in the shapes that the commands print with --json. Each method works from any
-member of the grid: it asks whoever leads or keeps the job.
+The command line sends these requests over the control socket. The handlers return plain data in the
+shapes that the commands print with `--json`. They work on any member of the grid, because
+`JobQueries` forwards each question to a peer that leads or stores the job.
 """
 
 from __future__ import annotations
@@ -33,14 +34,16 @@ if TYPE_CHECKING:
 
 FILE_BYTES: Final = 1 << 20
 FILE_PARTS_MAX: Final = 64
-"""Answers that make up one list of files. An outcome has up to 4 MiB, which JSON may make 24."""
+"""A job's list of output files may be split into at most this many answers. The encoded list has up
+to 4 MiB, which can grow to 24 MiB as JSON.
+"""
 HOLDERS_ASKED_MAX: Final = 16
-"""Peers asked for a file that a job left."""
+"""The largest number of peers that are asked for one of a job's output files."""
 
 
 @dataclass
 class Commands:
-    """The commands about jobs."""
+    """The handlers of the commands about jobs."""
 
     queries: JobQueries
     job_list: JobList
@@ -53,7 +56,7 @@ class Commands:
     owner_requests: OwnerRequests
 
     def table(self) -> dict[str, Handler]:
-        """Return the methods by the names that `grid.ipc.control_client` uses."""
+        """Return the handlers, keyed by the method names that clients send."""
         about_jobs = (self.jobs, self.show, self.resolve, self.explain, self.cancel, self.forget)
         following = (self.follow, self.logs, self.wait, self.result, self.result_file)
         return {
@@ -62,8 +65,10 @@ class Commands:
         }
 
     async def secrets_changed(self, call: Call | None = None) -> Any:
-        """Let this peer take the tasks that need its machine, or one of the secrets that it has
-        now.
+        """Recompute this machine's tags after the user has added or removed a secret.
+
+        Tasks select machines by tags. Besides the tags that the user gave it, a machine has tags
+        for its own identity and for the secrets that it stores.
         """
         slots = self.services.slots
         slots.tags = slots.given_tags | own_tags(self.services.jobs.parent, self.services.me.hex())
@@ -72,7 +77,11 @@ class Commands:
     # ---- submitting ----
 
     async def submit(self, call: Call) -> Any:
-        """Accept a packed script and follow it. detach: until this machine may be switched off."""
+        """Create a job from a packed script, and stream its output until it ends.
+
+        With "detach", return instead as soon as another machine could take the job over, so that
+        this one may be switched off. If that can't be achieved, warn the user.
+        """
         pins = f"submit:{secrets.token_hex(8)}"
         try:
             spec, signed, blobs, key = await self.submissions.accept(
@@ -95,10 +104,10 @@ class Commands:
             return {}
         await call.event("submitted", {"job": job.hex()})
 
-        async def tell(missing: int) -> None:
+        async def report_missing(missing: int) -> None:
             await call.event("copying", {"missing": missing})
 
-        warning, reasons = await self.hosted.durable(job, tell), list[str]()
+        warning, reasons = await self.hosted.durable(job, report_missing), list[str]()
         if not warning:
             await call.event("preparing", {})
             warning, reasons = await until_standby(self.led.candidates, job)
@@ -119,7 +128,7 @@ class Commands:
         return {}
 
     async def attach(self, call: Call) -> Any:
-        """Make the client the driver of a job here (`grid.connect`)."""
+        """Start a job whose script runs in the client's own process, for `grid.connect()`."""
         # Imported here because it would slow down each peer's start.
         from grid.peer.commands.attached import run_attached
 
@@ -129,13 +138,16 @@ class Commands:
     # ---- following ----
 
     async def follow(self, call: Call) -> Any:
-        """Send output and progress from the given positions to the end."""
+        """Stream a job's output and progress, from the given positions until the job ends."""
         await self._follow(call, _job(call.params), call.params)
         return {}
 
     async def _follow(self, call: Call, job: JobId, params: dict[str, Any]) -> None:
-        """params: from_stdout, from_stderr, prints (bool), from_print, by, shown (see
-        `Follower`).
+        """Stream a job's events, and then its outcome.
+
+        `params` may have the starting positions "from_stdout", "from_stderr" and "from_print". If
+        its "prints" is false, the text that tasks print is omitted. `Follower` explains "by" and
+        "shown".
         """
         stdout, stderr = int(params.get("from_stdout", 0)), int(params.get("from_stderr", 0))
         prints = int(params.get("from_print", 0)) if params.get("prints", True) else -1
@@ -155,21 +167,22 @@ class Commands:
         return Follower(call, self.queries, self.presence.names, job, **positions)
 
     async def logs(self, call: Call) -> Any:
-        """Send the script's stdout and stderr, and return the outcome if there is one; or send what
-        one task printed.
+        """Send the script's stdout and stderr, and return the job's outcome if it has one.
+
+        If "stage" and "index" name a task, send that task's printed text and its error instead.
         """
         params = call.params
         job = _job(params)
         if params.get("stage") is not None:
-            told, body = await self.queries.ask(
+            task_log, body = await self.queries.ask(
                 job, "task_log", {"stage": params["stage"], "index": params["index"]}
             )
             await call.event("stdout", {"offset": 0}, body)
-            if error := str(told.get("error") or ""):
+            if error := str(task_log.get("error") or ""):
                 await call.event(
                     "stderr", {"offset": 0}, f"{error.rstrip()}\n".encode(errors="replace")
                 )
-            elif note := str(told.get("note") or ""):
+            elif note := str(task_log.get("note") or ""):
                 await call.event("note", {"text": note})
             return {}
         follower = self._follower(call, job, stdout=0, stderr=0)
@@ -177,7 +190,7 @@ class Commands:
         return {"outcome": answer.get("outcome")}
 
     async def wait(self, call: Call) -> Any:
-        """Return the outcome, once there is one or the time is up."""
+        """Wait for the job to end and return its outcome. On a timeout, return only its state."""
         timeout_s = call.params.get("timeout_s")
         follower = self._follower(call, _job(call.params))
         answer = await follower.to_end(float("inf") if timeout_s is None else float(timeout_s))
@@ -189,7 +202,10 @@ class Commands:
         }
 
     async def result(self, call: Call) -> Any:
-        """Wait for the end, sending stdout; return the outcome with the list of the job's files."""
+        """Wait for the job to end, and return its outcome with the list of its output files.
+
+        If "stdout" is set, the script's stdout is streamed in the meantime.
+        """
         job = _job(call.params)
         answer = await self._follower(
             call, job, stdout=0 if call.params.get("stdout") else -1
@@ -199,7 +215,7 @@ class Commands:
         return {**answer["outcome"], "files": files}
 
     async def _files(self, job: JobId) -> list[dict[str, Any]]:
-        """Return the entries of the job's outcome, which may take several answers."""
+        """Return the list of the job's output files, which may arrive in several parts."""
         files: list[dict[str, Any]] = []
         for _ in range(FILE_PARTS_MAX):
             part, state = await self.queries.ask(job, "files", {"index": len(files)})
@@ -211,7 +227,11 @@ class Commands:
         )
 
     async def result_file(self, call: Call) -> Any:
-        """Send a file that the job left. Its entry from `result` spares a question."""
+        """Send the content of one of the job's output files.
+
+        The client may pass the file's entry from `result` as parameters, which saves fetching the
+        list of files again.
+        """
         job, name = _job(call.params), str(call.params["name"])
         found: dict[str, Any] | None = call.params if "blob" in call.params else None
         if found is None:
@@ -231,7 +251,10 @@ class Commands:
                 await call.event("data", {"offset": at}, data)
         except (BlobMissing, BlobUnavailable):
             text = f"no machine that can be reached has an intact copy of the file {name!r}"
-            hint = f"start the machines under 'copies on' in grid show {job.hex()[:8]}, or submit the job again"
+            hint = (
+                f"start the machines under 'copies on' in grid show {job.hex()[:8]}, or submit "
+                "the job again"
+            )
             raise ControlError("file-unavailable", text, hint) from None
         finally:
             store.unpin(owner)
@@ -242,9 +265,10 @@ class Commands:
     # ---- about jobs ----
 
     async def jobs(self, call: Call) -> Any:
-        """Return the running and recent jobs that this peer or any it can reach knows.
+        """Return the running and recent jobs that this peer or any reachable peer knows.
 
-        older: also send the rest of this peer's archive, which may not fit one reply, as events.
+        With "older", the rest of this peer's ended jobs are also sent. They are sent as events,
+        because they may not fit into one reply.
         """
         older = bool(call.params.get("older"))
         rows = await self.job_list.rows(older=older)
@@ -253,7 +277,7 @@ class Commands:
         return rows
 
     async def show(self, call: Call) -> Any:
-        """Return what is known of a job, with the names of its machines."""
+        """Return a job's description for `grid show`, with the names of its machines."""
         shown = (await self.queries.ask(_job(call.params), "show", {}))[0]
         peers = {*shown.get("replicas", ()), *shown.get("peers", ()), shown.get("leader")} - {
             "",
@@ -268,15 +292,17 @@ class Commands:
         }
 
     async def resolve(self, call: Call) -> Any:
-        """Return {"id"} of the one job that an id's beginning or a name stands for."""
+        """Return the full id of the job that "prefix" identifies by its name or the start of its
+        id.
+        """
         return {"id": await self.job_list.resolve(str(call.params["prefix"]))}
 
     async def explain(self, call: Call) -> Any:
-        """Return why tasks of a job wait."""
+        """Return the reasons why a job's tasks are waiting."""
         return (await self.queries.ask(_job(call.params), "explain", {}))[0]
 
     async def cancel(self, call: Call) -> Any:
-        """End a job of this user; with `force`, an admin ends anybody's."""
+        """Cancel a job of this user. With "force", an admin can cancel any user's job."""
         return (
             await self.queries.ask(
                 _job(call.params), "cancel", {"force": bool(call.params.get("force"))}
@@ -284,7 +310,9 @@ class Commands:
         )[0]
 
     async def forget(self, call: Call) -> Any:
-        """Remove an ended job of this user from all machines, and return which still keep it."""
+        """Remove this user's ended job from all machines, and report the machines that still have
+        it.
+        """
         return await self.owner_requests.forget(_job(call.params))
 
 
