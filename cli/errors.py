@@ -11,6 +11,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from grid.ipc.control_client import ControlError
+from grid.ipc.errors import CodedError, PackError
 
 FAILED = 1
 WRONG_USE = 2
@@ -37,11 +38,11 @@ class UsageError(Failure):
         super().__init__("usage", message, hint, status=WRONG_USE)
 
 
-def status_of(error: ControlError, command: str) -> int:
+def status_of(error: CodedError, command: str) -> int:
     """Return the exit status of `command` after this error."""
     if isinstance(error, Failure):
         return error.status
-    if error.code == "usage":
+    if isinstance(error, PackError) or error.code == "usage":
         return WRONG_USE
     if command in JOB_COMMANDS:
         return GRID_FAILED

@@ -94,6 +94,7 @@ def _run(name: str, argv: list[str]) -> int:
     from cli.display.console import StdoutClosed, console
     from cli.errors import DETACHED, FAILED, status_of
     from grid.ipc.control_client import ControlError
+    from grid.ipc.errors import PackError
     from grid.ipc.release import NOTICE
 
     console.json, console.debug = _wants_json(name, argv), False
@@ -106,7 +107,7 @@ def _run(name: str, argv: list[str]) -> int:
     try:
         command = _command(name)
         return int(command.main(argv, prog_name="grid", standalone_mode=False) or 0)
-    except ControlError as error:
+    except (ControlError, PackError) as error:
         if console.debug:
             raise
         console.fail(error)

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from cli.errors import FAILED, WRONG_USE, Failure
+from cli.errors import FAILED, Failure
 from cli.options import Debug
 from grid.api.session.launch import OWN_PYTHON
 
@@ -43,12 +43,7 @@ def run(
     debug: Debug = False,
 ) -> None:
     """Run a script on this machine alone, with the packages it declares."""
-    from grid.ipc.errors import PackError
-
-    try:
-        python = python_for(script, requirement or [])
-    except PackError as error:
-        raise Failure(error.code, error.message, error.hint, status=WRONG_USE) from None
+    python = python_for(script, requirement or [])
     sys.stdout.flush()
     os.execv(python, [python, str(script), *(arguments or [])])
 

@@ -22,7 +22,7 @@ from cli.commands.results import tell_end
 from cli.display.console import console, is_terminal
 from cli.display.text import format_duration, format_size, listed, short
 from cli.display.verify import checked_mode
-from cli.errors import DETACHED, GRID_FAILED, WRONG_USE, Failure, UsageError, status_of_outcome
+from cli.errors import DETACHED, GRID_FAILED, Failure, UsageError, status_of_outcome
 from cli.follow import Detached, Follower
 from cli.interrupts import termination_raises
 from cli.options import Debug, Json, Overwrite
@@ -460,18 +460,13 @@ def pack_job(job: Job, staging: Path) -> Any:
     """
     console.busy(f"Preparing {job.called}: its files and packages")
     from grid.packing import locale
-    from grid.packing.pack import PackError, pack
+    from grid.packing.pack import pack
 
     options = dict(job.options)
     stdin = "-" if job.stdin is None and _is_given_input(job) else job.stdin
     if stdin is not None:
         options["stdin"] = str(_stdin_file(stdin, staging))
-    try:
-        submission = pack(
-            job.script, job.arguments, options, staging, option_names=job.option_names
-        )
-    except PackError as error:
-        raise Failure(error.code, error.message, error.hint, status=WRONG_USE) from None
+    submission = pack(job.script, job.arguments, options, staging, option_names=job.option_names)
     job.notes.extend(submission.notes)
     import msgspec
 

@@ -19,7 +19,7 @@ from typing import Any, BinaryIO, TextIO
 
 from cli.display.terminal import Filter, Screen
 from cli.display.text import EMPTY, Line, clean, fit_line, format_duration, one_line, wrap_line
-from grid.ipc.control_client import ControlError
+from grid.ipc.errors import CodedError
 
 SCHEMA = 1
 _STYLES = {
@@ -129,7 +129,7 @@ class Console:
             self._at_error_line_start = data.endswith(b"\n")
             self._draw()
 
-    def fail(self, error: ControlError) -> None:
+    def fail(self, error: CodedError) -> None:
         """Print an error: one line, or one JSON object on stdout."""
         self.live([])
         message, hint = one_line(error.message), one_line(error.hint)

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import os
 import tarfile
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from pathlib import Path
 
 from grid.ipc.errors import PackError
@@ -51,15 +51,9 @@ class FolderSnapshot:
 
     def write(self, path: Path) -> None:
         """Write the archive. Raises PackError."""
+        folders = [self.name(folder) for folder in sorted(self._folders - {self._root})]
         try:
-            with tarfile.open(path, "w", format=tarfile.PAX_FORMAT) as archive:
-                for folder in sorted(self._folders - {self._root}):
-                    info = tarfile.TarInfo(self.name(folder))
-                    info.type = tarfile.DIRTYPE
-                    info.mode = 0o755
-                    archive.addfile(info)
-                for member in sorted(self.files):
-                    add(archive, self.name(member), member)
+            write(path, folders, {self.name(file): file for file in sorted(self.files)})
         except OSError as error:
             raise PackError(f"{error.filename or path} can't be packed: {error.strerror}") from None
 
@@ -73,13 +67,28 @@ def refuse_key(fd: int, path: str | Path) -> None:
         raise PackError(message, "move it off this machine, or at least out of this folder")
 
 
-def add(archive: tarfile.TarFile, name: str, path: Path) -> None:
-    """Add a file with its mode and time. Raises OSError, PackError."""
-    with path.open("rb") as file:
-        refuse_key(file.fileno(), path)
-        status = os.fstat(file.fileno())
-        info = tarfile.TarInfo(name)
-        info.size = status.st_size
-        info.mode = status.st_mode & 0o777
-        info.mtime = status.st_mtime
-        archive.addfile(info, file)
+def write(path: Path, folders: Iterable[str], files: Mapping[str, Path]) -> None:
+    with tarfile.open(path, "w", format=tarfile.PAX_FORMAT) as archive:
+        for name in folders:
+            info = tarfile.TarInfo(name)
+            info.type, info.mode = tarfile.DIRTYPE, 0o755
+            archive.addfile(info)
+        for name, source in files.items():
+            with source.open("rb") as file:
+                refuse_key(file.fileno(), source)
+                status = os.fstat(file.fileno())
+                info = tarfile.TarInfo(name)
+                info.size = status.st_size
+                info.mode = status.st_mode & 0o777
+                info.mtime = status.st_mtime
+                archive.addfile(info, file)
+
+
+def fit(sizes: Mapping[str, int], room: int) -> tuple[list[str], int]:
+    taken = []
+    for name in sorted(sizes, key=lambda name: (sizes[name], name)):
+        if sizes[name] > room:
+            break
+        taken.append(name)
+        room -= sizes[name]
+    return taken, room

@@ -26,6 +26,7 @@ from packaging.utils import canonicalize_name
 from grid.ipc.errors import PackError
 from grid.packing import path_literals
 from grid.packing.auto_files import FileCollector
+from grid.packing.path_literals import last_name
 
 FILES_MAX = 20_000
 """Files in a local package: more means that a folder of data has the name of a module."""
@@ -238,8 +239,7 @@ def _check_grid(folder: Path) -> None:
             )
 
 
-# ---- reading imports
-# -------------------------------------------------------------------------------------------------
+# ---- reading imports ----
 
 
 def _imports(tree: ast.Module, package: str) -> Iterator[tuple[str, int]]:
@@ -289,7 +289,7 @@ def _catches_import_error(handler: ast.expr | None) -> bool:
         return True
     if isinstance(handler, ast.Tuple):
         return any(map(_catches_import_error, handler.elts))
-    return _last_name(handler) in (
+    return last_name(handler) in (
         "ImportError",
         "ModuleNotFoundError",
         "Exception",
@@ -300,27 +300,16 @@ def _catches_import_error(handler: ast.expr | None) -> bool:
 def _suppresses(expression: ast.expr) -> bool:
     return (
         isinstance(expression, ast.Call)
-        and _last_name(expression.func) == "suppress"
+        and last_name(expression.func) == "suppress"
         and any(map(_catches_import_error, expression.args))
     )
 
 
 def _is_type_checking(test: ast.expr) -> bool:
-    return _last_name(test) == "TYPE_CHECKING"
+    return last_name(test) == "TYPE_CHECKING"
 
 
-def _last_name(node: ast.expr) -> str:
-    return (
-        node.id
-        if isinstance(node, ast.Name)
-        else node.attr
-        if isinstance(node, ast.Attribute)
-        else ""
-    )
-
-
-# ---- local modules
-# ---------------------------------------------------------------------------------------------------
+# ---- local modules ----
 
 
 def _local(folder: Path, name: str) -> list[tuple[Path, str]] | None:
@@ -388,8 +377,7 @@ def module_files(folder: Path, top: str) -> list[Path]:
     return files
 
 
-# ---- foreign modules
-# -------------------------------------------------------------------------------------------------
+# ---- foreign modules ----
 
 
 def candidates(name: str) -> set[str]:

@@ -146,22 +146,12 @@ def _find_uv() -> str:
 
 
 def _compile(uv: str, text: str, python: str, *options: str) -> str:
+    # This import loads trio, which a submit that finds its lock in the cache should not wait for.
+    from grid.worker.processes.tools import uv_variables
+
     command = [uv, "pip", "compile", "--universal", "--generate-hashes", "--python-version", python]
-    command += [
-        "--no-header",
-        "--no-annotate",
-        "--quiet",
-        "--color",
-        "never",
-        "--python",
-        sys.executable,
-        *options,
-        "-",
-    ]
-    environment = {**os.environ, "UV_PYTHON_DOWNLOADS": "never", "UV_NO_PROGRESS": "1"}
-    environment.pop("VIRTUAL_ENV", None)
-    # a job may have left a uv.toml or pyproject.toml in this folder
-    environment["UV_PROJECT"] = "/"
+    command += ["--no-header", "--no-annotate", "--quiet", "--color", "never"]
+    command += ["--python", sys.executable, *options, "-"]
     try:
         done = subprocess.run(
             command,
@@ -169,7 +159,7 @@ def _compile(uv: str, text: str, python: str, *options: str) -> str:
             capture_output=True,
             text=True,
             timeout=RESOLVE_S_MAX,
-            env=environment,
+            env=uv_variables(),
             check=False,
         )
     except subprocess.TimeoutExpired:

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import ast
 import re
-import tarfile
 from collections.abc import Sequence
 from importlib import metadata
 from pathlib import Path
@@ -157,19 +156,12 @@ def _add_mapped(modules: dict[str, Path], finder: Path) -> None:
 
 def _write(modules: dict[str, Path], archive: Path, notes: list[str]) -> None:
     """Write the archive. If there is not enough room, the largest files are left out."""
-    room = pack_archive.BYTES_MAX
-    taken = []
-    for name, path in sorted(modules.items(), key=lambda item: (item[1].stat().st_size, item[0])):
-        room -= path.stat().st_size
-        if room < 0:
-            notes.append(
-                f"{path} and larger files of this session's modules are not sent to other peers"
-            )
-            break
-        taken.append((name, path))
-    with tarfile.open(archive, "w", format=tarfile.PAX_FORMAT) as tar:
-        folder = tarfile.TarInfo(FOLDER)
-        folder.type, folder.mode = tarfile.DIRTYPE, 0o755
-        tar.addfile(folder)
-        for name, path in sorted(taken):
-            pack_archive.add(tar, f"{FOLDER}/{name}", path)
+    sizes = {name: path.stat().st_size for name, path in modules.items()}
+    taken, _ = pack_archive.fit(sizes, pack_archive.BYTES_MAX)
+    if omitted := sizes.keys() - taken:
+        path = modules[min(omitted, key=lambda name: (sizes[name], name))]
+        notes.append(
+            f"{path} and larger files of this session's modules are not sent to other peers"
+        )
+    files = {f"{FOLDER}/{name}": modules[name] for name in sorted(taken)}
+    pack_archive.write(archive, [FOLDER], files)

@@ -252,8 +252,8 @@ def _snapshot(
             f"the script and its local modules are more than {archive.BYTES_MAX >> 20} MiB",
             f"the largest is {os.path.relpath(largest)}",
         )
-    asked, room = _smallest(inputs, room)
-    data, room = _smallest({str(path): path.stat().st_size for path in {*modules} - code}, room)
+    asked, room = archive.fit(inputs, room)
+    data, room = archive.fit({str(path): path.stat().st_size for path in {*modules} - code}, room)
     known = {*map(str, code), *asked, *data}
     chosen, went, stayed = collector.choose(room, {*known, *inputs})
     if went:
@@ -293,17 +293,6 @@ def _snapshot(
     return archive.FolderSnapshot(
         folders, files, {*collector.folders, *left, *empty}, left_names, unsent
     )
-
-
-def _smallest(sizes: Mapping[str, int], room: int) -> tuple[list[str], int]:
-    """As many of the files as fit, small ones first; the room that is left."""
-    taken = []
-    for path in sorted(sizes, key=lambda path: (sizes[path], path)):
-        if sizes[path] > room:
-            break
-        taken.append(path)
-        room -= sizes[path]
-    return taken, room
 
 
 def _read_plainly(

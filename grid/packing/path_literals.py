@@ -165,7 +165,7 @@ class _Reader:
             for node in ast.walk(tree)
             if isinstance(node, ast.Constant) and isinstance(node.value, str)
         ]
-        reads = not ENVIRONMENT.isdisjoint(_last(node) for node in ast.walk(tree))
+        reads = not ENVIRONMENT.isdisjoint(last_name(node) for node in ast.walk(tree))
         for pattern in (SHELL_VARIABLE, re.compile(r"\w+"))[: 1 + reads]:
             self._finder.variables.update(
                 dict.fromkeys(name for text in texts for name in pattern.findall(text))
@@ -191,7 +191,7 @@ class _Reader:
                 self._bind_target(target, [ast.Starred(many)])
             case ast.arg(arg=name):
                 self._bound.setdefault(name, []).append(None)
-            case ast.Call(func=function) if _last(function) in IMPORTING:
+            case ast.Call(func=function) if last_name(function) in IMPORTING:
                 self.named.imports_by_name = True
 
     def _bind_target(self, target: ast.expr, values: Iterable[ast.expr | None]) -> None:
@@ -279,7 +279,7 @@ class _Reader:
                     for bound in self._bound.get(name, [None])
                     for text in self._elements(bound, depth + 1)
                 ]
-            case ast.Call(func=function, args=[inner, *_]) if _last(function) in (
+            case ast.Call(func=function, args=[inner, *_]) if last_name(function) in (
                 "sorted",
                 "list",
                 "tuple",
@@ -287,20 +287,20 @@ class _Reader:
                 "reversed",
             ):
                 return self._elements(inner, depth + 1)
-            case ast.Call(func=function) if _last(function) in GLOBBING:
+            case ast.Call(func=function) if last_name(function) in GLOBBING:
                 return self._values(many, depth)
         return (UNKNOWN,)
 
     def _call(self, call: ast.Call, depth: int) -> Iterable[str]:
         name, on = (
-            _last(call.func),
+            last_name(call.func),
             call.func.value if isinstance(call.func, ast.Attribute) else None,
         )
         arguments = [
             (UNKNOWN,) if isinstance(word, ast.Starred) else self._values(word, depth)
             for word in call.args
         ]
-        module = _last(on) if on is not None else ""
+        module = last_name(on) if on is not None else ""
         if name in ("cwd", "getcwd", "getcwdb"):
             return (self._here,)
         if name == "home" and module.endswith("Path"):
@@ -398,7 +398,7 @@ class _Reader:
     def _visit_call(self, call: ast.Call) -> list[ast.AST] | None:
         """Report what a call refers to. Returns what is left to visit; None: nothing is special."""
         name, on = (
-            _last(call.func),
+            last_name(call.func),
             call.func.value if isinstance(call.func, ast.Attribute) else None,
         )
         if name in ("append", "insert", "extend", "addsitedir") and (
@@ -407,13 +407,13 @@ class _Reader:
             for word in call.args:
                 self._add_search(word)
             return []
-        if name == "files" and (on is None or _last(on) == "grid"):
+        if name == "files" and (on is None or last_name(on) == "grid"):
             for text in self._values(call.args[0]) if call.args else ("**",):
                 self._finder.take(
                     join(ROOTED + str(self._script.parent), text), self._path.parent, is_input=True
                 )
             return []
-        if name == "sql" and on is not None and _last(on) == "grid":
+        if name == "sql" and on is not None and last_name(on) == "grid":
             given = [*call.args, *(word.value for word in call.keywords)]
             for text in (
                 text for word in given for text in self._values(word) if text.strip(UNKNOWN)
@@ -500,17 +500,15 @@ def _parent(text: str, ups: int = 1) -> str:
     return text
 
 
-def _last(node: ast.AST | None) -> str:
-    return (
-        node.id
-        if isinstance(node, ast.Name)
-        else node.attr
-        if isinstance(node, ast.Attribute)
-        else ""
-    )
+def last_name(node: ast.AST | None) -> str:
+    if isinstance(node, ast.Name):
+        return node.id
+    return node.attr if isinstance(node, ast.Attribute) else ""
 
 
 def _is_search_path(node: ast.AST | None) -> bool:
     if isinstance(node, ast.Subscript):
         node = node.value
-    return isinstance(node, ast.Attribute) and node.attr == "path" and _last(node.value) == "sys"
+    return (
+        isinstance(node, ast.Attribute) and node.attr == "path" and last_name(node.value) == "sys"
+    )

@@ -126,7 +126,7 @@ class JobData:
         return self._fetcher.meter.bytes_per_s if self._fetcher is not None else None
 
     async def path(self, blob: bytes, size: int, holders: Sequence[PeerId] = ()) -> Path:
-        """A file with the blob's content. Raises GridError or OSError when it is not to be had."""
+        """A file with the blob's content. Raises PeerError or OSError when it is not to be had."""
         name: BlobId = blob  # type: ignore[assignment]
         self.store.pin(self.owner, name)
         path = await self.store.path(name)
@@ -154,7 +154,7 @@ class JobData:
         return await trio.Path(await self.path(ref.id, ref.size, holders)).read_bytes()
 
     async def put(self, path: str, data: bytes, durable: bool = False) -> bytes:
-        """Store bytes, or a file that the peer has taken; return the blob's name. Raises GridError,
+        """Store bytes, or a file that the peer has taken; return the blob's name. Raises PeerError,
         OSError.
         """
         try:
@@ -170,7 +170,7 @@ class JobData:
             raise BlobLostError(str(error)) from error
 
     async def take(self, path: str) -> bytes:
-        """Store the file that a child has named; return the blob's name. Raises GridError,
+        """Store the file that a child has named; return the blob's name. Raises PeerError,
         OSError.
         """
         assert self.exchange is not None

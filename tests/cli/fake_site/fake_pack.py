@@ -8,16 +8,7 @@ from typing import Any
 
 import msgspec
 
-
-class PackError(Exception):
-    """As the real one."""
-
-    code = "pack"
-
-    def __init__(self, message: str, hint: str = "") -> None:
-        super().__init__(message)
-        self.message = message
-        self.hint = hint
+from grid.ipc.errors import PackError
 
 
 class Submission(msgspec.Struct):
