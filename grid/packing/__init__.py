@@ -1,6 +1,19 @@
-"""Packs what a script or a notebook needs on other machines: its modules, the files that they
-mention, and a lock file of its packages.
+"""Collects everything that a script or a notebook needs in order to run on other machines.
 
-Both `cli.packing` (`grid submit`) and `grid.peer.commands.attached` (`grid.connect()`) use it.
-Start with `imports.py`.
+Packing produces an archive of the user's modules and of the files that they mention, a lock file
+that pins the packages to install, and bundles of the input files. `grid submit` packs a script in
+the command's own process. For a process that calls `grid.connect()`, such as a notebook, the peer
+(this machine's daemon) does the packing.
+
+- `pack.py` packs a script, and calls most of the other modules. Start there.
+- `notebook.py` packs a connected process.
+- `imports.py` finds the local modules that a script imports, and checks the declared packages.
+- `path_literals.py` finds the strings in a module that may be paths.
+- `auto_files.py` turns those strings into the files to send.
+- `inputs.py` bundles the files that the user named with `--file`.
+- `unsent.py` lists the files near the script that are not sent.
+- `implied.py` adds the packages that `grid.sql` needs.
+- `lock.py` resolves the packages with uv.
+- `archive.py` writes the archive.
+- `locale.py` records the user's language, time zone and umask.
 """

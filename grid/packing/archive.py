@@ -1,8 +1,11 @@
-"""The job's archive: a snapshot of the user's folders as they will be on each peer.
+"""Writes a job's archive, the tar file that every machine unpacks before it runs the job's code.
 
-Its root is the folder above the script's, the user's working folder and everything that is packed:
-so relative paths and the folders' own names are the same on each peer as at home. Files keep their
-modes and times, links are followed. The same files give the same archive, byte for byte.
+A script's archive is a snapshot of part of the user's disk. Its root is the parent of the deepest
+folder that contains the script, the working folder and all packed files. Relative paths and folder
+names are therefore the same on every machine as on the user's.
+
+Files keep their modes and modification times, and symbolic links are followed. The same files
+always give the same archive, byte for byte.
 """
 
 from __future__ import annotations
@@ -16,11 +19,13 @@ from grid.ipc.errors import PackError
 from grid.ipc.patterns import RECOVERY_KEY
 
 BYTES_MAX = 64 << 20
-"""What every peer unpacks before its first task. More is data, which travels as inputs."""
+"""The total size of the files in an archive. It is limited because every machine unpacks the
+archive before its first task. Larger data is sent as input files (see `inputs.py`).
+"""
 
 
 class FolderSnapshot:
-    """The files and folders of a job."""
+    """The files and folders that go into a script's archive."""
 
     def __init__(
         self,
@@ -30,27 +35,30 @@ class FolderSnapshot:
         left: list[str],
         unsent: Iterable[str] = (),
     ) -> None:
-        """folders: keep their places towards each other; the working folder comes first.
+        """Describe an archive that contains `files`. All paths are absolute, except those in
+        `left`.
 
-        empty: folders that are made, whatever is in them.
+        `folders` determines the archive's root, which lies above all of them. Its first entry must
+        be the working folder. The working folder and the folders in `empty` are created even if no
+        packed file lies in them.
         """
         folders = [*folders]
         self._root = Path(os.path.commonpath(folders)).parent
         self.files = {*files}
         self.left = left
-        """Folders that are left out though the script may read them, relative to the working
+        """Folders that the script may read but that were too large to send, relative to the working
         folder.
         """
         self.unsent = [*unsent]
-        """Absolute paths of what else lies in these folders."""
+        """The absolute paths of other files and folders near the script that are not sent."""
         self._folders = {folders[0], *empty}
 
     def name(self, path: Path) -> str:
-        """Return the path in the archive of an absolute path."""
+        """Return the name that the absolute `path` has in the archive."""
         return "" if path == self._root else path.relative_to(self._root).as_posix()
 
     def write(self, path: Path) -> None:
-        """Write the archive. Raises PackError."""
+        """Write the archive to `path`. Raises PackError if a file can't be packed."""
         folders = [self.name(folder) for folder in sorted(self._folders - {self._root})]
         try:
             write(path, folders, {self.name(file): file for file in sorted(self.files)})
@@ -59,15 +67,24 @@ class FolderSnapshot:
 
 
 def refuse_key(fd: int, path: str | Path) -> None:
-    """Raise PackError if an open file is a recovery key: every member can read what a job
-    brings.
+    """Raise PackError if the open file `fd` is a recovery key.
+
+    A recovery key makes its holder an admin of the grid, and every member can read a job's files.
     """
     if os.pread(fd, len(RECOVERY_KEY), 0) == RECOVERY_KEY.encode():
-        message = f"{path} would be sent with the job, but it is a recovery key: whoever has it is an admin of the grid"
+        message = (
+            f"{path} would be sent with the job, but it is a recovery key: "
+            "whoever has it is an admin of the grid"
+        )
         raise PackError(message, "move it off this machine, or at least out of this folder")
 
 
 def write(path: Path, folders: Iterable[str], files: Mapping[str, Path]) -> None:
+    """Write a tar file at `path` with these empty folders and files, in the given order.
+
+    `files` maps each name in the archive to the file to read. Raises OSError, or PackError if one
+    of the files is a recovery key.
+    """
     with tarfile.open(path, "w", format=tarfile.PAX_FORMAT) as archive:
         for name in folders:
             info = tarfile.TarInfo(name)
@@ -85,6 +102,10 @@ def write(path: Path, folders: Iterable[str], files: Mapping[str, Path]) -> None
 
 
 def fit(sizes: Mapping[str, int], room: int) -> tuple[list[str], int]:
+    """Choose as many files as fit into `room` bytes, smallest first.
+
+    `sizes` maps names to sizes. Return the chosen names and the number of bytes that remain.
+    """
     taken = []
     for name in sorted(sizes, key=lambda name: (sizes[name], name)):
         if sizes[name] > room:

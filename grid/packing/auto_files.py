@@ -1,11 +1,22 @@
-"""Files that are packed without being asked for: those that the script's modules and arguments
-name.
+"""Chooses the files that are sent with a job automatically, because the script mentions them.
 
-Rules this file keeps:
+During `grid submit`, `path_literals.py` extracts the strings in the source that may be paths.
+`FileCollector` checks these strings, and the script's arguments, against the disk. It then chooses
+as many of the matching files as fit into the job's archive. For example, `open("data/a.csv")` sends
+that file, and `glob("data/*.csv")` sends the folder `data`, or only its CSV files if the whole
+folder is too large.
 
-- only what lies below the script's folder or the working folder, behind links, too; no dotfile,
-  nothing of a peer's home;
-- a folder goes whole or not at all: one that is half there would give results that are half right.
+Two rules apply:
+
+- To protect the user's other files, a file is sent only if it lies below the script's folder, the
+  working folder or a path in the script's arguments. The target of a symbolic link must lie there
+  too. Dotfiles are never sent. Nor is a peer's home, the folder in which the grid's daemon keeps
+  its secret key.
+- The files that one path or pattern matches are sent completely or not at all, because a script
+  that saw half of them would silently give a wrong result.
+
+The strings may contain markers from `path_literals`. `UNKNOWN` stands for any characters. A leading
+`ROOTED` marks an absolute path that was built from `__file__` or the working folder.
 """
 
 from __future__ import annotations
@@ -23,77 +34,93 @@ from grid.ipc import patterns
 from grid.packing.path_literals import ANYWHERE, ROOTED, SHELL_VARIABLE, UNKNOWN, WORDS
 
 FILES_MAX = 20_000
-"""More files than these would take seconds to unpack on each peer."""
+"""The most files that are sent automatically. More would take seconds to unpack on each machine."""
 LOOKED_AT_MAX = 200_000
-"""Files below one folder that are looked at for a pattern, which takes a second or two."""
+"""The most files that are examined below one folder. Examining this many takes a second or two."""
 SHOWN_MAX = 5
+"""The most paths that one message to the user lists."""
 SMALL_BYTES = 1_000_000
-"""A single file smaller than this is named without its size."""
+"""Messages omit the size of a single file that is smaller than this."""
 WORDS_MAX = 20_000
-"""Words looked at in a command or a file that may mention other files."""
+"""The most words of a shell command or text file that are checked for being paths."""
 SETTINGS = (".cfg", ".conf", ".ini", ".json", ".toml", ".yaml", ".yml")
-"""Suffixes of files in which any word may name a file; elsewhere it has to look like a path."""
+"""The suffixes of configuration files, in which any word may be a file name. In other text files, a
+word counts only if it contains a dot or a slash.
+"""
 TEXT_BYTES_MAX = 1 << 18
 SYSTEMS = ("/dev", "/proc", "/sys")
-"""Folders in which nothing is kept."""
-BESIDE = re.compile(r"\$(?:\w+|\{[^{}/]*\}|\([^()]*\))/")
-"""How shell scripts and makefiles begin paths of files in their own folder."""
+"""Folders of the operating system that store no data, so writing there deserves no warning."""
+OWN_FOLDER_PREFIX = re.compile(r"\$(?:\w+|\{[^{}/]*\}|\([^()]*\))/")
+"""Matches a prefix such as `$DIR/` or `$(dirname $0)/`, with which shell scripts and makefiles
+refer to their own folder.
+"""
 SUFFIXED = re.compile(r"\.\w{1,10}\Z")
 
 
 @dataclass
 class Group:
-    """Files that are packed together or not at all."""
+    """The files that one path or pattern matches. They are packed together or not at all."""
 
     path: str
-    """Absolute, or a pattern."""
+    """The absolute path or pattern."""
     label: str
+    """The path or pattern as it is shown to the user."""
     files: dict[str, int] | None
-    """Absolute path → bytes. None: there are too many."""
-    instead: Group | None = None
-    """What to pack if this is too much."""
+    """Maps each file's absolute path to its size. It is None if there are too many files."""
+    fallback: Group | None = None
+    """A smaller group to pack if this one does not fit."""
     is_input: bool = False
-    """The files are read through `grid.files` alone."""
+    """True if the script reads these files only through `grid.files` or `grid.sql`."""
     is_listed: bool = False
-    """The script lists these files: without them its result would be wrong."""
+    """True if the script lists these files, so that its result would be wrong without them."""
 
     @property
     def size(self) -> float:
-        """Bytes."""
+        """The total size in bytes, or infinity if there are too many files."""
         return float("inf") if self.files is None else sum(self.files.values())
 
 
 @dataclass
 class FileCollector:
-    """Finds the files that strings in sources lead to. See `references.Finder`."""
+    """Collects the files that strings refer to. It implements `path_literals.Finder`.
+
+    `cwd` and the folder of `script` are called the two base folders below. A method's argument
+    `near` is the folder of the file in which the string was found. Dictionaries whose values are
+    None serve as ordered sets.
+    """
 
     cwd: Path
     script: Path
     groups: dict[str, Group] = field(default_factory=dict)
-    """By absolute path or pattern."""
+    """The candidates for packing, keyed by absolute path or pattern."""
     folders: dict[Path, None] = field(default_factory=dict)
-    """Folders that will exist on each peer, whatever is packed of them."""
+    """Folders that are created on every machine, even if none of their files is packed."""
     outside: dict[str, None] = field(default_factory=dict)
-    """Paths and patterns that lead out of both folders, and that the user did not ask to send."""
+    """Mentioned paths and patterns that are not sent because they are outside the base folders."""
     links: dict[str, None] = field(default_factory=dict)
-    """Symbolic links that lead out of both folders, with something named behind them."""
+    """Symbolic links in mentioned paths that are not followed because they leave the base
+    folders.
+    """
     variables: dict[str, None] = field(default_factory=dict)
-    """Environment variables that modules and scripts may read, or how their names begin."""
-    elsewhere: dict[str, None] = field(default_factory=dict)
-    """Folders with absolute paths that modules write to or look for."""
+    """The names, or prefixes of names, of environment variables that the job may read."""
+    absolute_folders: dict[str, None] = field(default_factory=dict)
+    """Folders that the source writes to or checks for by an absolute path."""
     hidden: dict[str, None] = field(default_factory=dict)
-    """Existing files that are not packed because their names begin with a dot."""
-    asked: list[Path] = field(default_factory=list)
-    """Paths outside of both folders in the script's arguments."""
+    """Mentioned files that exist, but are not sent because their names begin with a dot."""
+    argument_paths: list[Path] = field(default_factory=list)
+    """Paths in the script's arguments. They may be sent even from outside the base folders."""
     _known: dict[tuple[str, str], dict[str, int] | None] = field(default_factory=dict)
     _listings: dict[str, list[tuple[str, str, int]] | None] = field(default_factory=dict)
 
-    def leads(self, text: str, near: Path) -> bool:
-        """Return whether the text leads to an existing file or folder."""
+    def exists_near(self, text: str, near: Path) -> bool:
+        """Return whether `text` refers to an existing file or folder that may be sent."""
         return bool(self._search(text, near))
 
     def take(self, text: str, near: Path, is_input: bool = False) -> bool:
-        """Pack what the text leads to; return whether that is anything."""
+        """Add the files that `text` refers to as candidates, and return whether there are any.
+
+        If there are none, record the reason, so that the user can be warned.
+        """
         found = self._search(text, near)
         for path in found:
             group = self._add(path, is_input)
@@ -101,9 +128,9 @@ class FileCollector:
             group.is_listed |= text.startswith(ROOTED) and patterns.has_magic(text)
         if not found:
             for path in self._places(text, near):
-                self._note_link(fixed(path))
-                if self._is_outside(fixed(path)):
-                    self.outside[fixed(path)] = None
+                self._note_link(fixed_prefix(path))
+                if self._is_outside(fixed_prefix(path)):
+                    self.outside[fixed_prefix(path)] = None
                 elif self._matches_above(path):
                     self.outside[path] = None
             self._take_folder(os.path.dirname(text), near)
@@ -121,48 +148,56 @@ class FileCollector:
         return group
 
     def _read(self, path: str) -> None:
-        """Pack what a packed configuration, list of files or shell script mentions."""
+        """If `path` is a small text file, such as a shell script, add the files that it
+        mentions.
+        """
         if (
+            # Python files are analysed more precisely by `path_literals`.
             path.endswith(".py")
             or not os.path.isfile(path)
             or os.path.getsize(path) > TEXT_BYTES_MAX
         ):
-            return  # `references` reads Python, with more care
+            return
         text = Path(path).read_text("utf-8", "replace")
         if "\0" in text:
             return
         self.variables.update(dict.fromkeys(SHELL_VARIABLE.findall(text)))
-        for word in [*dict.fromkeys(WORDS.split(BESIDE.sub(" ", text)))][:WORDS_MAX]:
+        for word in [*dict.fromkeys(WORDS.split(OWN_FOLDER_PREFIX.sub(" ", text)))][:WORDS_MAX]:
             is_name = path.endswith(SETTINGS) or "." in word or "/" in word
             if len(word) > 1 and is_name and self._search(word, Path(path).parent):
                 self.take(word, Path(path).parent)
 
     def take_folder(self, text: str, near: Path) -> bool:
-        """Have this folder exist on each peer if it exists here; return whether it does."""
-        path = os.path.expanduser(fixed(text))
+        """Have the folder `text` created on every machine if it exists here, and return whether
+        so.
+        """
+        path = os.path.expanduser(fixed_prefix(text))
         if (
             text.startswith(("/", "~"))
             and not path.startswith(SYSTEMS)
             and os.access(path, os.W_OK)
         ):
-            self.elsewhere[fixed(text)] = None
+            self.absolute_folders[fixed_prefix(text)] = None
         return self._take_folder(text, near)
 
     def _take_folder(self, text: str, near: Path) -> bool:
-        for path in self._places(fixed(text), near):
+        for path in self._places(fixed_prefix(text), near):
             if os.path.isdir(path) and self._allowed(path):
                 self.folders[Path(path)] = None
                 return True
         return False
 
     def take_argument(self, text: str) -> None:
-        """Pack what a command-line argument leads to, wherever it lies: the user named it."""
+        """Add the files that one of the script's arguments refers to.
+
+        The user has typed the path, so a relative path may lead outside the base folders.
+        """
         for word in dict.fromkeys((text, text.partition("=")[2])):
             path = os.path.normpath(os.path.join(self.cwd, word))
             if not word or os.path.isabs(word) or _is_hidden(word) or not os.path.exists(path):
                 self.take(word, self.cwd)
                 continue
-            self.asked.append(Path(path))
+            self.argument_paths.append(Path(path))
             if os.path.isdir(path):
                 self._add(f"{path}/**").is_listed |= self._is_above(path)
             else:
@@ -171,6 +206,7 @@ class FileCollector:
     # ---- finding ----
 
     def _places(self, text: str, near: Path) -> list[str]:
+        """Return the absolute paths that `text` may mean, in the order in which to try them."""
         if text.startswith(ROOTED):
             return [os.path.normpath(text[1:])]
         if (
@@ -185,9 +221,13 @@ class FileCollector:
         ]
 
     def _search(self, text: str, near: Path) -> list[str]:
-        """Return the absolute paths and patterns that a text leads to."""
+        """Return the absolute paths and patterns that `text` refers to.
+
+        If the whole text is not a path, it may be a shell command, so its words are tried.
+        """
         if not any(map(str.isalnum, text)):
-            return []  # "*" is more often a bullet than a pattern
+            # A lone "*" is more often a bullet than a pattern.
+            return []
         for path in self._places(text, near):
             if self._is_there(path, text.startswith(ROOTED)):
                 return [path]
@@ -202,7 +242,11 @@ class FileCollector:
         ]
 
     def _is_there(self, path: str, is_path: bool) -> bool:
-        head = fixed(path)
+        """Return whether the absolute path or pattern refers to something that may be sent.
+
+        `is_path` is true if the string is known to be a path, and is not just any text.
+        """
+        head = fixed_prefix(path)
         if not os.path.exists(head) or not self._allowed(head):
             return False
         if head == path:
@@ -212,7 +256,9 @@ class FileCollector:
         rest = os.path.relpath(path, head)
         if not self._is_above(head):
             return True
-        if UNKNOWN in rest:  # a file name has to be told from any other composed string
+        # Any f-string would match files in a base folder. So a string with unknown parts counts
+        # only if it has some literal text and looks like a file name.
+        if UNKNOWN in rest:
             known = rest if rest.startswith(ANYWHERE) else rest.split("/")[0]
             if (
                 not known.strip(UNKNOWN + "*./")
@@ -225,11 +271,12 @@ class FileCollector:
     def _is_outside(self, path: str) -> bool:
         within = any(
             Path(path).is_relative_to(folder)
-            for folder in (self.cwd, self.script.parent, *self.asked)
+            for folder in (self.cwd, self.script.parent, *self.argument_paths)
         )
         return not within and not self._is_above(path) and os.path.exists(path)
 
     def _note_link(self, path: str) -> None:
+        """Record the symbolic link in `path`, if any, that prevents the path from being sent."""
         for folder in (self.cwd, self.script.parent) if os.path.exists(path) else ():
             for step in reversed((Path(path), *Path(path).parents)):
                 if (
@@ -242,7 +289,7 @@ class FileCollector:
                     return
 
     def _matches_above(self, path: str) -> bool:
-        """Return whether a pattern such as ../*.csv finds anything in a folder above both."""
+        """Return whether a pattern such as `../*.csv` matches files above the base folders."""
         folder, pattern = os.path.split(path)
         if not patterns.has_magic(pattern) or not self._is_above(folder) or self._allowed(folder):
             return False
@@ -252,32 +299,38 @@ class FileCollector:
         )
 
     def _is_above(self, path: str) -> bool:
-        """Return whether the path is the working folder, the script's, or above one of them."""
+        """Return whether `path` is a base folder or an ancestor of one."""
         return any(folder.is_relative_to(path) for folder in (self.cwd, self.script.parent))
 
     def _allowed(self, path: str) -> bool:
-        for folder in (self.cwd, self.script.parent, *self.asked):
+        """Return whether `path` is readable and may be sent under the module's first rule."""
+        for folder in (self.cwd, self.script.parent, *self.argument_paths):
             if Path(path).is_relative_to(folder):
-                behind = os.path.realpath(path)
-                home = os.path.realpath(folder)
-                if _is_hidden(os.path.relpath(path, folder)) or not Path(behind).is_relative_to(
-                    home
+                target = os.path.realpath(path)
+                base = os.path.realpath(folder)
+                if _is_hidden(os.path.relpath(path, folder)) or not Path(target).is_relative_to(
+                    base
                 ):
                     return False
                 if not os.access(path, os.R_OK):
                     return False
-                return not _is_hidden(os.path.relpath(behind, home)) and not _is_secret(
-                    behind, home
+                return not _is_hidden(os.path.relpath(target, base)) and not _is_secret(
+                    target, base
                 )
         return False
 
     # ---- measuring ----
 
     def _group(self, path: str, is_input: bool) -> Group:
+        """Return the group for a path or pattern.
+
+        For a pattern in a subfolder, the group is the whole subfolder, and its fallback holds only
+        the matching files.
+        """
         label = os.path.relpath(path.removesuffix("**"), self.cwd).replace(
             UNKNOWN, "*"
         ) + "/" * path.endswith("/**")
-        head = fixed(path)
+        head = fixed_prefix(path)
         if head != path:
             exact = Group(
                 path, label, self._matching(head, os.path.relpath(path, head)), None, is_input
@@ -302,7 +355,10 @@ class FileCollector:
         )
 
     def _matching(self, folder: str, pattern: str) -> dict[str, int] | None:
-        """Return the files that match, or whose folder does; None when they are too many."""
+        """Return the sizes, by path, of the files that match `pattern` or lie in a matching folder.
+
+        Return None if there are too many.
+        """
         key = folder, pattern.replace(UNKNOWN, "*")
         if key not in self._known:
             self._known[key] = self._measure(*key)
@@ -330,10 +386,10 @@ class FileCollector:
         return found
 
     def _listed(self, folder: str) -> list[tuple[str, str, int]] | None:
-        """Return relative path, path and size of all files below a folder; None when they are too
-        many.
+        """Return the relative path, absolute path and size of every file below `folder`.
 
-        Virtual environments are left out. The folder is walked once for all patterns.
+        Return None if there are too many. Virtual environments are omitted. The result is cached,
+        so that all patterns share one scan.
         """
         if folder not in self._listings:
             entries = itertools.islice(patterns.walk(folder), LOOKED_AT_MAX + 1)
@@ -354,15 +410,15 @@ class FileCollector:
     # ---- choosing ----
 
     def choose(self, room: int, known: Iterable[str]) -> tuple[list[str], list[Group], list[Group]]:
-        """Return the files that fit into `room`, smallest groups first, and the groups taken and
-        left out.
+        """Choose the groups that fit into `room` bytes: single files first, and then by size.
 
-        known: files that are packed anyway.
+        Return the chosen files, the included groups and the omitted groups. The files in `known`
+        are packed anyway and take no room.
         """
         taken: dict[str, None] = dict.fromkeys(known)
         chosen: list[str] = []
-        went: list[Group] = []
-        stayed: list[Group] = []
+        included: list[Group] = []
+        omitted: list[Group] = []
         waiting = sorted(
             self.groups.values(),
             key=lambda group: (len(group.files or ()) != 1, group.size, group.label),
@@ -373,19 +429,22 @@ class FileCollector:
                 new = [path for path in pick.files or () if path not in taken]
                 size = sum(os.path.getsize(path) for path in new)
                 if pick.files is not None and size <= room and len(chosen) + len(new) <= FILES_MAX:
-                    went += [pick] if new else []
+                    included += [pick] if new else []
                     room -= size
                     taken.update(dict.fromkeys(new))
                     chosen += new
                     break
-                pick = pick.instead
+                pick = pick.fallback
             else:
-                stayed.append(group)
-        return chosen, went, stayed
+                omitted.append(group)
+        return chosen, included, omitted
 
 
 def _matching(folder: str, pattern: str) -> Iterator[tuple[str, int]]:
-    """Yield path and size of files that match a pattern without "**", or whose folder does."""
+    """Yield the path and size of each file that matches `pattern` or lies in a matching folder.
+
+    The pattern must not contain "**".
+    """
     for name in glob.iglob(pattern, root_dir=folder):
         path = os.path.join(folder, name)
         if os.path.isfile(path):
@@ -399,7 +458,7 @@ def _matching(folder: str, pattern: str) -> Iterator[tuple[str, int]]:
 
 
 def listed(groups: Sequence[Group]) -> str:
-    """Return the groups' names for people, folders with their size."""
+    """Describe the groups for the user, as in "a.csv, data/ (3 files, 1.2 MB)"."""
     shown = []
     for group in groups[:SHOWN_MAX]:
         count = len(group.files) if group.files is not None else FILES_MAX
@@ -415,28 +474,31 @@ def listed(groups: Sequence[Group]) -> str:
     return ", ".join(shown) + (f" and {more} more" if more > 0 else "")
 
 
-def fixed(path: str) -> str:
-    """Return the path up to its first unknown part or pattern, unless a file has that name."""
+def fixed_prefix(path: str) -> str:
+    """Return the leading components of `path` that contain no wildcard and no unknown part.
+
+    If a file literally has that name, return the whole path.
+    """
     if UNKNOWN not in path and not patterns.has_magic(path):
         return path
     if UNKNOWN not in path and os.path.lexists(path.lstrip(ROOTED)):
         return path
-    fixed = []
+    parts = []
     for part in path.split("/"):
         if UNKNOWN in part or patterns.has_magic(part):
             break
-        fixed.append(part)
-    return "/".join(fixed) or ("/" if path.startswith("/") else ".")
+        parts.append(part)
+    return "/".join(parts) or ("/" if path.startswith("/") else ".")
 
 
 def _is_hidden(relative: str) -> bool:
     return any(part.startswith(".") and part not in (".", "..") for part in relative.split("/"))
 
 
-def _is_secret(path: str, home: str) -> bool:
+def _is_secret(path: str, base: str) -> bool:
     """Return whether the path lies in a peer's home, which holds its secret key."""
     folder = Path(path)
-    while folder != Path(home).parent:
+    while folder != Path(base).parent:
         if all((folder / name).exists() for name in patterns.PEER_HOME):
             return True
         folder = folder.parent

@@ -1,4 +1,9 @@
-"""Packages that a script needs because of what it uses of `grid`, though it never imports them."""
+"""Finds the packages that a script needs because it uses `grid.sql`.
+
+A script that calls `grid.sql` needs the query engine, and perhaps a database driver or pandas,
+although it never imports them. `grid submit` and `grid run` add these packages to the declared
+ones. The script's text is only searched, and is never executed.
+"""
 
 from __future__ import annotations
 
@@ -20,8 +25,9 @@ _CONVERTS = re.compile(r"\.to_(pandas|polars)\(")
 
 
 def requirements(modules: Iterable[Path]) -> list[Requirement]:
-    """Return what these files of a job need for `grid.sql` and its results. Raises PackError for a
-    table's password.
+    """Return the packages that these source files need for `grid.sql` and its results.
+
+    Raises PackError if the URL of a PostgreSQL table contains a password.
     """
     sources = {
         path: path.read_text("utf-8", "replace") for path in modules if path.suffix in (".py", "")
@@ -37,8 +43,9 @@ def requirements(modules: Iterable[Path]) -> list[Requirement]:
 
 
 def _readers(sources: dict[Path, str]) -> list[str]:
-    """Return the packages for the databases and lake tables that any string may name, also through
-    views.
+    """Return the packages that read the kinds of table (PostgreSQL, Delta, ...) named in `sources`.
+
+    Any string literal may be a table's location or a query. The views that a query uses count too.
     """
     from grid.data.sql import text
     from grid.data.sql.errors import SqlError
@@ -55,11 +62,13 @@ def _readers(sources: dict[Path, str]) -> list[str]:
                         places.refuse_password(place)
                     except SqlError as error:
                         raise PackError(f"{path.name}: {error}") from None
-                # also of f"postgresql://{host}/…"
+                # Checking the scheme alone also covers the constant start of an f-string, such as
+                # f"postgresql://{host}/db".
                 if scheme := _SCHEMES.get(place.partition("://")[0]):
                     kinds.add(scheme)
                 for each in (place, str(path.parent / place)):
-                    # if it is a table, the query says so
+                    # Most strings are not tables, so errors are ignored. If this one is a table,
+                    # the query reports the error when it runs.
                     with contextlib.suppress(SqlError, OSError, ValueError, ControlError):
                         kinds.add(places.parse(each.partition("?")[0]).kind)
             with contextlib.suppress(SqlError, OSError, ControlError):

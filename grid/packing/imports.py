@@ -1,9 +1,16 @@
-"""What a script imports: its local modules, which are packed with it, and the packages that it must
-declare.
+"""Follows a script's imports, to find its local modules and check its declared packages.
 
-Nothing is executed. An import that may fail (in a `try` that catches ImportError, or for type
-checkers only) is no error. Where a declared package may provide a module under another name, the
-script is believed: an error reported here must really be one.
+`pack.py` calls this module during `grid submit`. The source is parsed and never executed. Each
+imported module is one of three kinds:
+
+- A local module lies in the script's folder, or in a folder that the source adds to `sys.path`. It
+  is packed with the script, and its imports are followed too.
+- A module of the standard library needs nothing.
+- Any other module is called foreign, and a declared package must provide it.
+
+A false error would block a valid script, so the check is lenient. It ignores imports that are
+allowed to fail, such as those in a `try` that catches ImportError or under `if TYPE_CHECKING`. It
+also accepts a missing module if a declared package could provide it under another name.
 """
 
 from __future__ import annotations
@@ -29,18 +36,26 @@ from grid.packing.auto_files import FileCollector
 from grid.packing.path_literals import last_name
 
 FILES_MAX = 20_000
-"""Files in a local package: more means that a folder of data has the name of a module."""
+"""The most files in a local package. A larger one is probably a data folder with a module's
+name.
+"""
 FOLLOWED_MAX = 300
-"""Modules of one package that are read although no import statement names them: mostly plugins."""
+"""The most modules per package that are analysed although no import statement names them. Such
+modules are mostly plugins.
+"""
 MODULE = re.compile(r"([A-Za-z_]\w*)(?:([.:\0])|\Z)")
-"""A string that may name a module, alone or followed by more."""
+"""Matches a string that may be a module's name or begin with one, such as "plugins.csv:load". NUL
+stands for an unknown part of the string (see `path_literals.UNKNOWN`).
+"""
 DISTRIBUTIONS = {
     "attr": "attrs",
     "Bio": "biopython",
     "bs4": "beautifulsoup4",
     "community": "python-louvain",
     "Crypto": "pycryptodome pycrypto",
-    "cv2": "opencv-python opencv-python-headless opencv-contrib-python opencv-contrib-python-headless",
+    "cv2": (
+        "opencv-python opencv-python-headless opencv-contrib-python opencv-contrib-python-headless"
+    ),
     "dateutil": "python-dateutil",
     "docx": "python-docx",
     "dotenv": "python-dotenv",
@@ -78,37 +93,39 @@ DISTRIBUTIONS = {
     "yaml": "pyyaml",
     "zmq": "pyzmq",
 }
-"""Common modules whose packages have other names, the usual one first."""
+"""Maps common modules to the distributions that provide them. The most usual one comes first."""
 
 
 @dataclass
 class Imports:
-    """The local files that a script imports, and where it first needs each foreign module."""
+    """The result of following a script's imports."""
 
     files: set[Path] = field(default_factory=set)
+    """All files of the local modules, without the script itself."""
     foreign: dict[str, str] = field(default_factory=dict)
-    """Dotted name of a module → "file:line"."""
+    """Maps the dotted name of each foreign module to the "file:line" of an import of it."""
     search: list[Path] = field(default_factory=list)
-    """Folders in which modules are looked up: the script's, and additions to sys.path."""
+    """The folders searched for local modules: the script's folder and additions to `sys.path`."""
 
 
 def walk(script: Path, tree: ast.Module, collector: FileCollector) -> Imports:
-    """Return what the script and its local modules import; `collector` is told of the paths that
-    they mention.
+    """Return the imports of the script and of its local modules.
 
-    Raises PackError for a syntax error, and for a local module named grid.
+    Every path that these modules mention is passed to `collector`. Raises PackError for a syntax
+    error, and for a local module named `grid`.
     """
     search = [collector.script.parent]
     while True:
         found = _Walk(collector, search).run(tree)
         if len(found.search) == len(search):
             return found
-        # the source adds folders to sys.path: modules that seemed foreign may be there
+        # The source adds folders to sys.path. Modules that seemed foreign may be in those folders,
+        # so the walk is repeated.
         search = found.search
 
 
 def local_modules(script: Path, tree: ast.Module) -> list[Path]:
-    """Return the files of the modules beside the script that it imports itself."""
+    """Return the files of the local modules that the script imports directly."""
     return [
         file
         for name, _ in _imports(tree, "")
@@ -118,7 +135,7 @@ def local_modules(script: Path, tree: ast.Module) -> list[Path]:
 
 
 class _Walk:
-    """One pass through all modules."""
+    """One traversal of the script's imports, with a fixed list of folders to search."""
 
     def __init__(self, collector: FileCollector, search: list[Path]) -> None:
         self._collector = collector
@@ -128,11 +145,13 @@ class _Walk:
         self._seen = {collector.script}
         self._taken: set[str] = set()
         self._queue: list[tuple[Path, ast.Module, str]] = []
-        self._later: list[Path] = []  # modules that may be imported, but need not be valid
-        self._groups = 0  # how many of the collector's were looked through for such modules
+        # These modules might be imported dynamically. Errors in them are ignored.
+        self._later: list[Path] = []
+        # The number of the collector's file groups that have been searched for such modules.
+        self._groups = 0
 
     def run(self, tree: ast.Module) -> Imports:
-        """Return what is reachable from the script."""
+        """Return the modules that are reachable from the script, whose syntax tree is `tree`."""
         self._queue = [(self._collector.script, tree, "")]
         self._follow(strict=True)
         while self._later:
@@ -140,13 +159,17 @@ class _Walk:
             if path in self._seen:
                 continue
             self._seen.add(path)
-            with contextlib.suppress(PackError):  # a template, for example
+            # A file that does not parse may be a template that is never imported.
+            with contextlib.suppress(PackError):
                 self._queue = [(path, parse(path)[1], self._package(path))]
                 self._follow(strict=False)
         self._found.files.discard(self._collector.script)
         return self._found
 
     def _follow(self, strict: bool) -> None:
+        """Analyse the queued modules. Their foreign imports are recorded only if `strict` is
+        true.
+        """
         while self._queue:
             path, tree, package = self._queue.pop()
             for name, line in _imports(tree, package):
@@ -173,7 +196,10 @@ class _Walk:
                 self._queue.append((file, parse(file)[1], inside))
 
     def _local(self, name: str) -> list[tuple[Path, str]] | None:
-        """The files that importing a local module runs. Its whole package is packed."""
+        """Return the files that run when `name` is imported, or None if it is not a local module.
+
+        The module's whole top-level package is added to the files to pack.
+        """
         top = name.partition(".")[0]
         for folder in self._folders:
             local = _local(folder, name)
@@ -188,7 +214,7 @@ class _Walk:
         return None
 
     def _names(self, path: Path, tree: ast.Module) -> None:
-        """Follow what a module mentions in strings."""
+        """Follow the paths, `sys.path` additions and module names in a module's strings."""
         named = path_literals.read(tree, path, self._collector)
         for text in named.search:
             folder = Path(os.path.normpath(self._collector.cwd / text.lstrip(path_literals.ROOTED)))
@@ -243,7 +269,10 @@ def _check_grid(folder: Path) -> None:
 
 
 def _imports(tree: ast.Module, package: str) -> Iterator[tuple[str, int]]:
-    """Yield name and line of imports that must succeed. package: where relative ones start."""
+    """Yield the module name and line number of each import that is not allowed to fail.
+
+    Relative imports are resolved against `package`, and are yielded even if they may fail.
+    """
     queue: list[tuple[ast.AST, bool]] = [(tree, False)]
     while queue:
         node, guarded = queue.pop()
@@ -313,10 +342,10 @@ def _is_type_checking(test: ast.expr) -> bool:
 
 
 def _local(folder: Path, name: str) -> list[tuple[Path, str]] | None:
-    """The files that importing the dotted name runs, each with the package it is in; None: not a
-    local module.
+    """Return the files below `folder` that run when the dotted `name` is imported.
 
-    The last part may be an attribute rather than a module.
+    Each file is paired with the name of its package. The last part of `name` may be an attribute
+    instead of a module. Return None if `folder` has no such top-level module.
     """
     files: list[tuple[Path, str]] = []
     here = folder
@@ -355,7 +384,10 @@ def _extensions(folder: Path, name: str) -> list[Path]:
 
 
 def module_files(folder: Path, top: str) -> list[Path]:
-    """Return all files of a local module, its data included. Raises PackError if too many."""
+    """Return all files of the top-level module `top` in `folder`, including its data files.
+
+    Raises PackError if there are more than `FILES_MAX`.
+    """
     if not (folder / top).is_dir():
         return [
             path for path in (folder / f"{top}.py", *_extensions(folder, top)) if path.is_file()
@@ -403,7 +435,7 @@ def candidates(name: str) -> set[str]:
 
 @functools.cache
 def _installed() -> Mapping[str, list[str]]:
-    """Modules of this environment → the distributions that provide them."""
+    """Return a map from each module installed here to the distributions that provide it."""
     return importlib.metadata.packages_distributions()
 
 
@@ -417,7 +449,7 @@ def suggestion(name: str) -> str:
 
 
 def check_before(script: Path, found: Imports, requirements: Collection[Requirement]) -> None:
-    """Raise PackError if the script needs packages but declares none."""
+    """Before resolving, raise PackError if the script needs packages but declares none."""
     if not requirements:
         _complain(script, found.foreign)
 
@@ -425,7 +457,7 @@ def check_before(script: Path, found: Imports, requirements: Collection[Requirem
 def check_after(
     script: Path, found: Imports, requirements: Iterable[Requirement], lock: str
 ) -> None:
-    """Raise PackError if no declared package or dependency of one provides a module."""
+    """After resolving, raise PackError if no package in `lock` can provide a foreign module."""
     declared = {canonicalize_name(requirement.name) for requirement in requirements}
     locked = declared | {
         canonicalize_name(name)
@@ -439,13 +471,14 @@ def check_after(
         name: where for name, where in missing.items() if name.partition(".")[0] not in provided
     }
     used = set().union(*(candidates(name) for name in found.foreign if name not in missing), set())
-    # else one of the declared may provide it under a name we don't know
+    # A declared package that matches no import may provide the missing module under a name that we
+    # don't know. So this is an error only if every declared package is accounted for.
     if missing and declared <= used:
         _complain(script, missing)
 
 
 def _complain(script: Path, missing: dict[str, str]) -> None:
-    """missing: dotted name of a module → "file:line"."""
+    """Raise PackError if `missing`, which maps module names to "file:line", is not empty."""
     if not missing:
         return
     listed = list(dict.fromkeys(name.partition(".")[0] for name in missing))

@@ -1,9 +1,15 @@
-"""Input files → packs and a manifest, streamed into the staging folder.
+"""Bundles a job's input files, which the user names with `--file` or in the script's header.
 
-Small files share packs of about PACK_BYTES, in the order of their names, so that files which are
-read together travel together. What is written is what was read: a file that changes meanwhile is
-consistent with its entry. Links are followed, dotfiles never taken, what is no regular file is left
-out with a note. Names are `grid.api.files`'s.
+The files' contents are streamed into packs in the staging folder, from which the peer (this
+machine's daemon) takes them. A pack is the unit that machines download. It holds either one large
+file or several small files, up to `PACK_BYTES` in total. Small files are packed in the order of
+their names, because neighbouring files tend to be read together. The manifest is a JSON list that
+gives each file's name, size, pack, offset, mode and modification time.
+
+The size in the manifest is the number of bytes that were actually read, so it matches the pack even
+if the file changes meanwhile. Symbolic links are followed and dotfiles are never included. Anything
+that is not a regular file is skipped with a note for the user. `grid.ipc.patterns.manifest_name`
+defines the form of the names.
 """
 
 from __future__ import annotations
@@ -23,37 +29,40 @@ from grid.ipc.patterns import PACK_BYTES
 from grid.packing.archive import refuse_key
 
 PACK_FILES_MAX = 1000
-"""Extracting them takes some 80 ms."""
+"""The most files in one pack. Extracting this many takes about 80 ms."""
 COPY_BYTES = 1 << 20
 FILES_MAX = 1 << 21
 NOTES_MAX = 5
-"""Files left out that are named one by one."""
+"""The number of skipped files that are reported by name."""
 
 
 Entry: TypeAlias = tuple[str, int, str, int]
-"""Name, size, pack, offset."""
+"""A file's name and size, the hash of its pack, and its offset in that pack."""
 
 
 @dataclass
 class Staged:
-    """What was written."""
+    """The paths of the manifest and the packs that `stage` has written."""
 
     manifest: Path
     packs: list[Path]
 
 
-def find(specs: Iterable[tuple[str, Path]], home: Path, notes: list[str]) -> dict[str, str]:
-    """Return name → path of what the specs name: (path, folder or pattern, folder that it is
-    relative to). Raises PackError.
+def find(
+    specs: Iterable[tuple[str, Path]], script_folder: Path, notes: list[str]
+) -> dict[str, str]:
+    """Return a map from manifest name to absolute path for all files that `specs` match.
 
-    `home`: the script's folder, which names are relative to.
+    Each spec pairs a path, folder or pattern with the folder that it is relative to. The names are
+    relative to `script_folder`. Raises PackError if a spec matches no file, or if there are too
+    many files.
     """
     found: dict[str, str] = {}
     for spec, base in specs:
         matched = False
         for path in expand(spec, base, notes):
             matched = True
-            found[patterns.manifest_name(_plain_name(path, spec, home))] = path
+            found[patterns.manifest_name(_plain_name(path, spec, script_folder))] = path
             if len(found) > FILES_MAX:
                 raise PackError(
                     f"more than {FILES_MAX} input files", "put them into fewer, larger files"
@@ -67,7 +76,9 @@ def find(specs: Iterable[tuple[str, Path]], home: Path, notes: list[str]) -> dic
 
 
 def placed(found: dict[str, str]) -> dict[str, int]:
-    """Return path → bytes of the files whose place on a peer follows from the script's: those not
+    """Return the size, by path, of each input file that has a location relative to the script.
+
+    That excludes files of the standard library, and files outside the script's folder that were
     given by an absolute path.
     """
     return {path: os.stat(path).st_size for name, path in found.items() if _has_place(name)}
@@ -78,8 +89,10 @@ def _has_place(name: str) -> bool:
 
 
 def stage(found: dict[str, str], archived: Container[Path], staging: Path) -> Staged:
-    """Stage the files that the job's archive doesn't bring to their places: none is uploaded twice.
-    Raises PackError.
+    """Write the packs and the manifest for the files in `found` to the folder `staging`.
+
+    To avoid uploading a file twice, files that are in the job's archive (`archived`) are skipped if
+    they have a location relative to the script. Raises PackError.
     """
     found = {
         name: path
@@ -94,11 +107,11 @@ def stage(found: dict[str, str], archived: Container[Path], staging: Path) -> St
     writer.finish()
     manifest = staging / "manifest.json"
     with manifest.open("w", encoding="ascii") as out:
-        json.dump(_exact(writer.entries, found), out, separators=(",", ":"))
+        json.dump(_manifest_rows(writer.entries, found), out, separators=(",", ":"))
     return Staged(manifest, writer.packs)
 
 
-def _exact(entries: list[Entry], found: dict[str, str]) -> list[tuple[Any, ...]]:
+def _manifest_rows(entries: list[Entry], found: dict[str, str]) -> list[tuple[Any, ...]]:
     """Return the rows of the manifest, with modes and times."""
     states = {name: os.stat(found[name]) for name, *_ in entries}
     return [
@@ -107,13 +120,14 @@ def _exact(entries: list[Entry], found: dict[str, str]) -> list[tuple[Any, ...]]
     ]
 
 
-def _plain_name(path: str, spec: str, home: Path) -> str:
-    """The name of a file: relative to the script's folder, or absolute if it lies elsewhere and was
-    given so.
+def _plain_name(path: str, spec: str, script_folder: Path) -> str:
+    """Return a file's name relative to the script's folder.
+
+    A file outside that folder keeps its absolute path if `spec` was absolute.
     """
     if spec.startswith(patterns.STDLIB):
         return f"{patterns.STDLIB}/{os.path.relpath(path, patterns.library_folder())}"
-    relative = os.path.relpath(path, home)
+    relative = os.path.relpath(path, script_folder)
     if relative.startswith("..") and os.path.isabs(os.path.expanduser(spec)):
         return path
     return relative
@@ -162,7 +176,7 @@ def _noter(notes: list[str], root: str) -> patterns.Skipped:
 
 
 class _PackWriter:
-    """Fills packs and lists what is where."""
+    """Writes files into packs, and records in `entries` which pack holds each file."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
@@ -174,7 +188,7 @@ class _PackWriter:
         self._known: set[str] = set()
 
     def add(self, name: str, path: str) -> None:
-        """Add one file."""
+        """Add the file at `path` under `name`. A large file gets a pack of its own."""
         try:
             with open(path, "rb", buffering=0) as file:
                 refuse_key(file.fileno(), path)
@@ -220,7 +234,9 @@ class _PackWriter:
         return self._folder / f"{len(self.packs):06}.pack"
 
     def _publish(self, path: Path, name: str, members: list[tuple[str, int, int]]) -> None:
-        """List the members; a pack whose bytes are there already is not kept twice."""
+        """Record the files of the pack whose hash is `name`. Delete the pack if it is a
+        duplicate.
+        """
         if name in self._known:
             path.unlink()
         else:
@@ -229,6 +245,6 @@ class _PackWriter:
         self.entries += [(member, size, name, offset) for member, size, offset in members]
 
     def finish(self) -> None:
-        """Write what is left."""
+        """Write the last pack and sort the entries."""
         self._flush()
         self.entries.sort()

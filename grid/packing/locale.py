@@ -1,4 +1,8 @@
-"""The submitter's language, time zone and umask, which a job keeps wherever it runs."""
+"""Records the language, time zone and umask of the user who submits a job.
+
+`grid submit` sends them with the job as environment variables. The script then formats text and
+times, and creates files, in the same way on every machine.
+"""
 
 from __future__ import annotations
 
@@ -11,10 +15,10 @@ LOCALTIME = Path("/etc/localtime")
 
 
 def variables() -> dict[str, str]:
-    """Return LANG, LC_* and TZ as environment variables, each where this process has it; TZ always,
-    if it can be told.
+    """Return this process's locale, time zone and umask as environment variables.
 
-    The umask travels as one more variable.
+    LANG, LANGUAGE and LC_* are included if they are set. If TZ is not set, the system's time zone
+    is used, provided that it can be determined. The umask gets a variable of the grid's own.
     """
     found = {
         name: value
@@ -26,8 +30,9 @@ def variables() -> dict[str, str]:
 
 
 def _system_zone() -> str:
-    """The machine's zone, by name or, where that is not to be had, by the rule for its present
-    time; "": neither.
+    """Return this machine's time zone as a value for TZ, or "" if it can't be determined.
+
+    The value is a name such as "Europe/Paris" if possible, and otherwise a POSIX TZ rule.
     """
     if not LOCALTIME.exists():
         return "UTC"
@@ -35,7 +40,7 @@ def _system_zone() -> str:
     if named:
         return name.removeprefix("posix/")
     try:
-        # the footer of RFC 8536
+        # The last line of a time zone file is the POSIX TZ rule that currently applies (RFC 8536).
         return LOCALTIME.read_bytes().rstrip(b"\n").rpartition(b"\n")[2].decode("ascii")
     except (OSError, UnicodeDecodeError):
         return ""

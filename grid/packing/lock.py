@@ -1,6 +1,10 @@
-"""Resolves declared dependencies: uv locks them once, with hashes, for all platforms.
+"""Resolves a job's declared packages into a lock file, by running uv.
 
-Within CACHE_S the same requirements get the same lock without asking an index.
+A lock file pins every package to a version and its hashes, for all platforms. It is made once, on
+the submitting machine, so that every machine installs the same packages.
+
+Lock files are cached on disk. For `CACHE_S` seconds, the same requirements give the same lock file
+without a request to the package index.
 """
 
 from __future__ import annotations
@@ -24,9 +28,9 @@ from packaging.utils import canonicalize_name
 from grid.ipc.errors import PackError
 
 RESOLVE_S_MAX = 300.0
-"""Resolving with a cold cache over a slow line takes less; beyond this, it hangs."""
+"""The time after which uv is assumed to hang. Even an empty cache and a slow network need less."""
 CACHE_S = 24 * 3600.0
-"""A day: then new releases of packages without a version are taken up."""
+"""The time for which a lock file is reused. After it, unpinned packages pick up new releases."""
 CACHE_FILES_MAX = 500
 OWN_NAME = "peergrid"
 _INDEX_VARIABLES = (
@@ -37,10 +41,11 @@ _INDEX_VARIABLES = (
     "UV_FIND_LINKS",
     "UV_EXCLUDE_NEWER",
 )
+"""Environment variables that change uv's result, and are therefore part of the cache key."""
 
 
 def check_python(path: Path, requires: str) -> None:
-    """Raise PackError if the script does not run on this version of Python."""
+    """Raise PackError unless this Python satisfies `requires`, the script's requires-python."""
     if not requires:
         return
     try:
@@ -57,7 +62,10 @@ def check_python(path: Path, requires: str) -> None:
 
 
 def requirements(script: Path, texts: Iterable[str]) -> list[Requirement]:
-    """Return the parsed requirements without grid itself, which peers supply. Raises PackError."""
+    """Parse requirements such as "numpy>=2". Omit peergrid itself, which every machine supplies.
+
+    Raises PackError if a requirement is malformed or refers to this machine's disk.
+    """
     found = []
     for text in texts:
         try:
@@ -80,9 +88,10 @@ def requirements(script: Path, texts: Iterable[str]) -> list[Requirement]:
 def resolve(
     wanted: list[Requirement], python: str, cache: Path | None = None, *, complete: bool = False
 ) -> str:
-    """Return the lock of these requirements for a minor version of Python. Raises PackError.
+    """Return the text of the lock file for `wanted` on the minor Python version `python`.
 
-    complete: the requirements are all that is to be installed; their dependencies are ignored.
+    If `complete` is true, `wanted` already lists every package to install, so dependencies are not
+    added. Raises PackError if the requirements can't be resolved.
     """
     text = "\n".join(sorted(map(str, wanted))) + "\n"
     uv = _find_uv()
@@ -101,7 +110,8 @@ def resolve(
     if known is not None:
         return known
     lock = _compile(uv, text, python, *(["--no-deps"] if complete else []))
-    with contextlib.suppress(OSError):  # a cache that can't be written only costs time
+    # If the cache can't be written, the next submit is merely slower.
+    with contextlib.suppress(OSError):
         folder.mkdir(parents=True, exist_ok=True)
         temporary = path.with_suffix(f".{os.getpid()}.tmp")
         temporary.write_text(lock, encoding="utf-8")
@@ -176,7 +186,7 @@ def _compile(uv: str, text: str, python: str, *options: str) -> str:
 
 
 def _one_line(text: str) -> str:
-    """uv's explanation, without its drawing."""
+    """Return uv's error message as one line, without its box-drawing characters."""
     cleaned = re.sub(r"[^\x00-\x7f]+", " ", text)
     lines = [re.sub(r"^(error|cause):\s*", "", line.strip()) for line in cleaned.splitlines()]
     joined = " ".join(line for line in lines if line and not line.startswith("No solution found"))

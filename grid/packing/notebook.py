@@ -1,8 +1,15 @@
-"""Packs the packages and modules of a process that drives a job itself (`grid.connect`).
+"""Packs the packages and modules of a process that has called `grid.connect()`, such as a notebook.
 
-Workers on its own machine import them where they lie. Other peers install its distributions by name
-and version, from a lock made of their metadata, and get the rest as files: modules beside a
-notebook, packages installed in place or from this disk.
+Such a process has no script that could be analysed, so everything on its `sys.path` is packed. The
+peer (this machine's daemon) calls `pack` when the process connects.
+
+Workers on the same machine import directly from the process's `sys.path`. Other machines get the
+code in two ways:
+
+- Distributions that came from a package index are pinned to their installed versions in a lock
+  file, and the other machines install them.
+- Everything else is sent as files in an archive. That covers modules next to the notebook, editable
+  installs, and packages that were installed from this disk.
 """
 
 from __future__ import annotations
@@ -23,18 +30,21 @@ from grid.packing import lock as pack_lock
 from grid.worker.processes.environment import REFUSED
 
 FOLDER = "session"
-"""The folder of the modules in the archive."""
+"""The name of the folder in the archive that holds the modules."""
 UNKNOWN_MAX = 8
-"""Distributions missing from the index: each costs another attempt to resolve the others."""
+"""The number of attempts to resolve the lock file. Each failed attempt reveals distributions that
+the index lacks, and the next attempt omits them.
+"""
 _INSTALLED = re.compile(r"(site|dist)-packages$")
 _STANDARD = re.compile(r"(/python\d(\.\d+|\d+\.zip)|/lib-dynload)$")
 
 
 def pack(path: Sequence[str], python: str, archive: Path, *, alone: bool) -> tuple[str, list[str]]:
-    """Write the archive of a process's modules and lock its packages.
+    """Write a process's modules to `archive`, and return its lock file and notes for the user.
 
-    path: its sys.path. python: its minor version. alone: no other peer is there to install them.
-    Returns the lock and lines for the user.
+    `path` is the process's `sys.path`, and `python` is its minor version. If `alone` is true, the
+    grid has no other machine, so no time is spent on resolving packages. The lock file then
+    consists of a `REFUSED` line, which keeps machines that join later from taking part.
     """
     notes: list[str] = []
     sites = [entry for entry in path if _INSTALLED.search(entry)]
@@ -56,7 +66,7 @@ def pack(path: Sequence[str], python: str, archive: Path, *, alone: bool) -> tup
 def _distributions(
     sites: Sequence[str],
 ) -> tuple[dict[str, metadata.Distribution], list[metadata.Distribution]]:
-    """Return the distributions that an index should have, and those that came from elsewhere."""
+    """Return the distributions installed from an index (by name), and a list of all others."""
     wanted: dict[str, metadata.Distribution] = {}
     own = []
     for distribution in metadata.distributions(path=list(sites)):
@@ -76,7 +86,11 @@ def _lock(
     python: str,
     notes: list[str],
 ) -> str:
-    """Return the lock. Distributions that no index has are moved from `wanted` to `own`."""
+    """Return the lock file. Distributions that no index has are moved from `wanted` to `own`.
+
+    If resolving fails for another reason, add a note and return a lock file that no machine
+    accepts.
+    """
     for _ in range(UNKNOWN_MAX):
         requirements = [
             Requirement(f"{name}=={distribution.version}") for name, distribution in wanted.items()
@@ -103,7 +117,8 @@ def _lock(
 
 
 def _add_folder(modules: dict[str, Path], folder: Path, notes: list[str]) -> None:
-    """Add the modules in a folder of sys.path; earlier folders win."""
+    """Add the modules in one folder of `sys.path`, unless an earlier folder has the same names."""
+    # The second test skips a checkout of peergrid itself, which every machine has already.
     if not folder.is_dir() or (folder / "grid" / "peer" / "peer.py").exists():
         return
     known = {name.partition("/")[0] for name in modules}
@@ -123,7 +138,7 @@ def _add_folder(modules: dict[str, Path], folder: Path, notes: list[str]) -> Non
 
 
 def _add_distribution(modules: dict[str, Path], distribution: metadata.Distribution) -> None:
-    """Add the files of a distribution installed from this disk, or in place."""
+    """Add the files of a distribution that can't be installed from an index."""
     for file in distribution.files or ():
         path = Path(str(distribution.locate_file(file)))
         if ".." in file.parts or "__pycache__" in file.parts or not path.is_file():
@@ -135,7 +150,7 @@ def _add_distribution(modules: dict[str, Path], distribution: metadata.Distribut
 
 
 def _add_mapped(modules: dict[str, Path], finder: Path) -> None:
-    """Add the packages that an editable install's finder (setuptools') maps to."""
+    """Add the packages of an editable install, which setuptools lists in the module `finder`."""
     found = re.search(
         r"^MAPPING[^=]*= (\{.*\})$",
         finder.read_text(encoding="utf-8", errors="replace"),

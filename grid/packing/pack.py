@@ -1,12 +1,15 @@
-"""From a script to a submission: everything a job takes along, staged as files for the peer to
-adopt.
+"""Packs a script into a submission, which holds everything that its job needs on other machines.
 
-Runs in the command's process. Rules this file keeps:
+`grid submit` calls `pack` in the command's own process. The archive and the input files are written
+to a staging folder. The peer (this machine's daemon) takes the files from there when it accepts the
+job.
 
-- whatever is wrong with the script, its options or its imports is said before anything is sent, in
-  one line;
-- the same script, options and inputs give the same archive and packs, byte for byte;
-- inputs are streamed: memory does not grow with them.
+This module guarantees three things:
+
+- A problem with the script, its options or its imports is reported in one line, before anything is
+  sent.
+- The same script, options and input files give the same staged files, byte for byte.
+- Input files are streamed, so memory use does not grow with their size.
 """
 
 from __future__ import annotations
@@ -36,51 +39,55 @@ from grid.packing.auto_files import FileCollector, Group
 __all__ = ["PackError", "Submission", "pack"]
 
 CODE = frozenset({".py", ".pyi", ".so", ".pyd"})
-"""Suffixes of what an import reads; all else in a package is its data."""
+"""The suffixes of code files. Every other file in a local package counts as data."""
 GIVEN_VARIABLES = ("PATH", "HOME", "USER", "LOGNAME", "SHELL", "TMPDIR", "PWD")
-"""What each peer's processes have of their own."""
+"""Environment variables that each machine sets for itself, so the user needn't send them."""
 PREFIX_MIN = 3
-"""Characters of a word such as "APP_" that stands for all variables which begin so."""
+"""The minimum length of a string such as "APP_" that is taken for a prefix of variable names."""
 PARSERS = re.compile(
     r"\bparse_args|\b(?:import|from)\b.*\b(?:click|typer|fire|docopt|getopt|absl|hydra|tyro|cyclopts)\b"
 )
-"""In a source that itself refuses the options that it doesn't know."""
+"""Matches source code that uses an argument parser, which rejects unknown options by itself."""
 LISTS_THAT_ADD_UP = ("files", "with")
 
 
 @dataclasses.dataclass
 class Submission:
-    """A job before it is signed. Paths name files in the staging folder, which the peer adopts."""
+    """The description of a job that the command hands to the peer, which then signs it.
+
+    `code`, `manifest`, `pack_paths` and `unsent` are paths of files in the staging folder.
+    """
 
     name: str
     script: str
-    """Path in the archive."""
+    """The script's path within the archive."""
     argv: list[str]
     code: str
-    """Path of the archive (tar)."""
+    """The path of the tar archive with the script, its modules and the files that they mention."""
     python: str
-    """Minor version, such as "3.11"."""
+    """The minor version of Python, such as "3.11"."""
     lock: str | None = None
-    """pip's requirements format, pinned, with hashes. None: the job declares no packages."""
+    """The pinned packages with hashes, in pip's requirements format, or None if there are none."""
     manifest: str | None = None
-    """Path of the list of inputs. None: there are none."""
+    """The path of the list of input files, or None if there are no input files."""
     pack_paths: list[str] = dataclasses.field(default_factory=list)
+    """The paths of the packs, which are the files that hold the input files' contents."""
     env: dict[str, str] = dataclasses.field(default_factory=dict)
     options: dict[str, Any] = dataclasses.field(default_factory=dict)
-    """Under the names of the submit options; durations in seconds, sizes in bytes."""
+    """The options of `grid submit` by name. Durations are in seconds and sizes are in bytes."""
     notes: list[str] = dataclasses.field(default_factory=list)
-    """Lines for the user: inputs that were left out, say."""
+    """Messages to show to the user, for example about files that were not sent."""
     cwd: str = ""
-    """Path in the archive of the folder in which the script starts."""
+    """The script's working folder, as a path within the archive."""
     left: list[str] = dataclasses.field(default_factory=list)
-    """Folders that the script may read and that were too large, relative to `cwd`."""
+    """Folders that the script may read but that were too large to send, relative to `cwd`."""
     unsent: str | None = None
-    """Path of the list of what lies beside the script and does not go along. None: nothing, or the
-    script never asks.
+    """The path of the list of nearby files that are not sent (see `unsent.py`). It is None if there
+    are no such files, or if the script never checks for files.
     """
     lay_out: bool = False
-    """Whether each peer fetches all inputs before its first task; else it fetches those that a task
-    is given as `grid.File`.
+    """True if each machine must download all input files before its first task. Otherwise a machine
+    downloads only the files that its tasks receive as `grid.File` arguments.
     """
 
 
@@ -93,11 +100,15 @@ def pack(
     cache: Path | None = None,
     option_names: Container[str] = (),
 ) -> Submission:
-    """Check the script, resolve what it needs, stage what it takes along. Raises PackError.
+    """Check the script, resolve its packages, and write its files to the folder `staging`.
 
-    `options`: the command line's; they beat the script's header, but "files" and "with" add up and
-    "env" is merged. `cache`: where resolved dependencies are remembered (default: this user's cache
-    folder). `option_names`: all that the command has, such as "--verify".
+    `options` are the options from the command line. They override those in the script's header
+    comment, except that the lists "files" and "with" are concatenated and "env" is merged. `cache`
+    is the folder for cached lock files, and defaults to one in the user's cache folder.
+    `option_names` lists the options of `grid submit`, such as "--verify", so that the user can be
+    warned if one of them appears in `args`.
+
+    Raises PackError if the script can't be submitted as it is.
     """
     path = Path(script)
     text, tree = _read(path)
@@ -132,9 +143,12 @@ def pack(
         notes.append(script_header.UNSEEDED)
     _check_hidden(collector, merged.get("env", {}), notes)
     _check_outside(collector, placed, notes)
-    if collector.elsewhere:
-        places = ", ".join(collector.elsewhere)
-        home = "files in a sandbox's /tmp or ~ come home in grid-outside/, others only by a relative path"
+    if collector.absolute_folders:
+        places = ", ".join(collector.absolute_folders)
+        home = (
+            "files in a sandbox's /tmp or ~ come home in grid-outside/, "
+            "others only by a relative path"
+        )
         notes.append(f"each machine has its own {places}: {home}")
     given = {*merged.get("env", {}), *locale.variables(), *GIVEN_VARIABLES}
     named = [
@@ -146,7 +160,8 @@ def pack(
     if unsent := [name for name in dict.fromkeys(named) if name not in given]:
         ask = " ".join(f"--env {name}" for name in unsent)
         notes.append(
-            f"the script reads {', '.join(unsent)}, set here but not for the job: to send it, add {ask}"
+            f"the script reads {', '.join(unsent)}, set here but not for the job: to send it, "
+            f"add {ask}"
         )
     snapshot = _snapshot(collector, found.files, placed, notes)
     snapshot.write(staging / "code.tar")
@@ -164,13 +179,14 @@ def pack(
         options=merged,
         notes=notes,
         cwd=snapshot.name(collector.cwd),
-        lay_out=_read_plainly(snapshot, collector, placed),
+        lay_out=_opens_inputs_by_path(snapshot, collector, placed),
         left=snapshot.left,
         unsent=_write_unsent(snapshot, staging),
     )
 
 
 def _write_unsent(snapshot: archive.FolderSnapshot, staging: Path) -> str | None:
+    """Write the list of unsent files and return its path, or return None if the list is empty."""
     if not snapshot.unsent:
         return None
     path = staging / "unsent.json"
@@ -184,32 +200,42 @@ def _write_unsent(snapshot: archive.FolderSnapshot, staging: Path) -> str | None
 
 
 def _begins(word: str, name: str) -> bool:
+    """Return whether `word` looks like a prefix of variable names, and `name` starts with it."""
     return word.endswith("_") and len(word) >= PREFIX_MIN and name.startswith(word)
 
 
 def _check_hidden(collector: FileCollector, env: Mapping[str, str], notes: list[str]) -> None:
-    """Tell what is named but not sent for its name. Raises PackError where the script would go on
-    without a word.
+    """Add a note about dotfiles that the script mentions, because dotfiles are never sent.
+
+    Raises PackError if one of them is `.env` and the user has given no variables, because the
+    script would then silently run without its settings.
     """
     names = [os.path.relpath(path, collector.cwd) for path in collector.hidden]
     if any(os.path.basename(name) == ".env" for name in names) and not env:
         raise PackError(
             "the script reads variables from .env, which is not sent: there may be secrets in it",
-            f"give those that the job needs: grid submit --env NAME=VALUE {os.path.relpath(collector.script)}",
+            "give those that the job needs: "
+            f"grid submit --env NAME=VALUE {os.path.relpath(collector.script)}",
         )
     if names:
         notes.append(
-            f"not sent, for its name begins with a dot: {', '.join(names)}: copy it to another name to have it sent"
+            f"not sent, for its name begins with a dot: {', '.join(names)}: "
+            "copy it to another name to have it sent"
         )
 
 
 def _check_outside(collector: FileCollector, inputs: Mapping[str, int], notes: list[str]) -> None:
-    """Tell what is named but lies outside: where the script only looks for it, it finds nothing."""
+    """Add notes about mentioned paths that are not sent because they are outside the script's
+    folder.
+
+    Without a note, a script that only searches for such files would silently find none.
+    """
     for head in collector.outside:
         name = os.path.relpath(head, collector.cwd)
         if not any(Path(sent).is_relative_to(head) or fnmatch(sent, head) for sent in inputs):
             notes.append(
-                f"not sent, for it lies outside the script's folder: {name}; to send it, add --file {shlex.quote(name)}"
+                f"not sent, for it lies outside the script's folder: {name}; to send it, "
+                f"add --file {shlex.quote(name)}"
             )
     links = (
         link
@@ -219,13 +245,15 @@ def _check_outside(collector: FileCollector, inputs: Mapping[str, int], notes: l
     for link in islice(links, file_collector.SHOWN_MAX):
         name = os.path.relpath(link, collector.cwd)
         notes.append(
-            f"not sent, for it is a link out of the script's folder: {name}; to send it, add --file {shlex.quote(name)}"
+            f"not sent, for it is a link out of the script's folder: {name}; to send it, "
+            f"add --file {shlex.quote(name)}"
         )
 
 
 def _check_misplaced(options: list[str], modules: Iterable[Path], notes: list[str]) -> None:
-    """Tell of the command's options among the script's arguments, unless the script may know
-    them.
+    """Warn about options of `grid submit` that the user typed after the script's name.
+
+    There is no warning if the script's source mentions the option or uses an argument parser.
     """
     if options:
         code = "\n".join(
@@ -234,15 +262,20 @@ def _check_misplaced(options: list[str], modules: Iterable[Path], notes: list[st
         unknown = [option for option in options if not re.search(f"[\"']{option}[\"'=]", code)]
         if unknown and not PARSERS.search(code):
             notes.append(
-                f"warning: {', '.join(unknown)} went to the script, not to the grid: put options before the script"
+                f"warning: {', '.join(unknown)} went to the script, not to the grid: "
+                "put options before the script"
             )
 
 
 def _snapshot(
     collector: FileCollector, modules: Iterable[Path], inputs: Mapping[str, int], notes: list[str]
 ) -> archive.FolderSnapshot:
-    """What is laid out on each peer: all modules, then of inputs and of what is named as much as
-    there is room for.
+    """Choose the files for the archive, and add notes about the choice.
+
+    Code must fit, or PackError is raised. The remaining room goes first to the input files in
+    `inputs`, then to the data files of local packages, and then to the files that the source
+    mentions. PackError is also raised if the script lists a folder that does not fit, because its
+    result would be wrong.
     """
     code = {collector.script, *(path for path in modules if path.suffix in CODE)}
     room = archive.BYTES_MAX - sum(path.stat().st_size for path in code)
@@ -255,26 +288,29 @@ def _snapshot(
     asked, room = archive.fit(inputs, room)
     data, room = archive.fit({str(path): path.stat().st_size for path in {*modules} - code}, room)
     known = {*map(str, code), *asked, *data}
-    chosen, went, stayed = collector.choose(room, {*known, *inputs})
-    if went:
-        notes.append("sent along: " + file_collector.listed(went))
-    for group in stayed:
+    chosen, included, omitted = collector.choose(room, {*known, *inputs})
+    if included:
+        notes.append("sent along: " + file_collector.listed(included))
+    for group in omitted:
         if group.is_listed:
             raise PackError(
-                f"the script asks what is in {file_collector.listed([group])}, which is too large to go along by itself",
-                f"grid submit --file {shlex.quote(group.label.rstrip('/'))} {os.path.relpath(collector.script)}",
+                f"the script asks what is in {file_collector.listed([group])}, "
+                "which is too large to go along by itself",
+                f"grid submit --file {shlex.quote(group.label.rstrip('/'))} "
+                f"{os.path.relpath(collector.script)}",
             )
     for path in sorted({*modules} - {*map(Path, known)} - {*map(Path, inputs)}):
-        stayed.append(
+        omitted.append(
             Group(str(path), os.path.relpath(path, collector.cwd), {str(path): path.stat().st_size})
         )
-    if stayed:
+    if omitted:
         ask = " ".join(
             f"--file {shlex.quote(group.label.rstrip('/'))}"
-            for group in stayed[: file_collector.SHOWN_MAX]
+            for group in omitted[: file_collector.SHOWN_MAX]
         )
         notes.append(
-            f"too large to go along by itself: {file_collector.listed(stayed)}; to send it, add {ask}"
+            f"too large to go along by itself: {file_collector.listed(omitted)}; to send it, "
+            f"add {ask}"
         )
     files = [Path(path) for path in (*known, *chosen)]
     folders = [
@@ -282,39 +318,44 @@ def _snapshot(
         collector.script.parent,
         *(path.parent for path in (*files, *map(Path, inputs))),
     ]
-    left = sorted({Path(group.path) for group in stayed if os.path.isdir(group.path)})
+    left = sorted({Path(group.path) for group in omitted if os.path.isdir(group.path)})
     left_names = [os.path.relpath(path, collector.cwd) for path in left]
     unsent: list[str] = []
     empty: list[Path] = []
     if unsent_files.asks(code):
         sent = [*map(str, (*files, *collector.folders)), *inputs]
-        told = {*map(str, left), *(path for group in stayed for path in group.files or ())}
-        unsent, empty = unsent_files.unsent((collector.cwd, collector.script.parent), sent, told)
+        reported = {*map(str, left), *(path for group in omitted for path in group.files or ())}
+        unsent, empty = unsent_files.unsent(
+            (collector.cwd, collector.script.parent), sent, reported
+        )
     return archive.FolderSnapshot(
         folders, files, {*collector.folders, *left, *empty}, left_names, unsent
     )
 
 
-def _read_plainly(
+def _opens_inputs_by_path(
     snapshot: archive.FolderSnapshot, collector: FileCollector, inputs: Mapping[str, int]
 ) -> bool:
-    """Whether inputs that are not in the archive may be read by other means than `grid.files`."""
+    """Return whether the script may open, by path, an input file that is not in the archive.
+
+    Such a file must be on disk before a task starts, whereas `grid.files` downloads on demand.
+    """
     large = [path for path in inputs if Path(path) not in snapshot.files]
     through_grid = [path for path, group in collector.groups.items() if group.is_input]
-    plainly = [path for path, group in collector.groups.items() if not group.is_input]
+    by_path = [path for path, group in collector.groups.items() if not group.is_input]
 
     def covers(named: str, path: str) -> bool:
-        return path == named or path.startswith(file_collector.fixed(named) + "/")
+        return path == named or path.startswith(file_collector.fixed_prefix(named) + "/")
 
     return any(
         not any(covers(named, path) for named in through_grid)
-        or any(covers(named, path) for named in plainly)
+        or any(covers(named, path) for named in by_path)
         for path in large
     )
 
 
 def _read(path: Path) -> tuple[str, ast.Module]:
-    """The script's text and syntax tree."""
+    """Return the script's text and syntax tree."""
     if not path.exists():
         raise PackError(
             f"no such script: {path}",

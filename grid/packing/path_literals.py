@@ -1,13 +1,24 @@
-"""What a Python module refers to by relative path: files and folders that are packed with the job.
+"""Finds the paths that a Python module mentions, so that those files can be sent with its job.
 
-Nothing is executed. An expression such as `Path(__file__).parent / "data" / f"{year}.csv"` is
-evaluated as far as its parts are constants; an unknown part matches anything. When in doubt, a file
-is packed: one too many does no harm. Of a path that is only written to, the folder is packed,
-empty.
+A script that reads `data/2024.csv` should work on other machines without the user listing that
+file. The script can't be run to find out what it reads, so `grid submit` analyses its syntax tree
+instead.
 
-In the strings here, UNKNOWN stands for any characters. ROOTED in front means that the path is
-absolute only because it was made from `__file__` or the working folder, so it leads to the same
-place on a peer.
+Each expression is evaluated to the set of strings that it may produce. Constants, variables,
+f-strings and the common functions of `os.path` and `pathlib` are understood. Control flow and
+scopes are ignored, so a variable may have any value that is assigned to its name anywhere in the
+module. Two marker characters appear in the resulting strings:
+
+- `UNKNOWN` replaces a part that can't be evaluated, and matches any characters.
+- A leading `ROOTED` marks a path that is absolute only because it was built from `__file__` or the
+  working folder. Unlike other absolute paths, it also finds the file on another machine.
+
+For example, in `/work/job.py`, the expression `Path(__file__).parent / "data" / f"{year}.csv"`
+evaluates to `ROOTED + "/work/data/" + UNKNOWN + ".csv"`.
+
+The strings are passed to a `Finder`, which checks them against the disk. An extra file does no
+harm, whereas a missing file breaks the job, so doubtful strings are passed too. If the module only
+writes to a path, the path's folder is created on other machines but no file is sent.
 """
 
 from __future__ import annotations
@@ -22,12 +33,12 @@ from typing import Protocol
 
 UNKNOWN, ROOTED = "\0", "\1"
 ANYWHERE = UNKNOWN * 2
-"""Stands for any folders, as "**" does in patterns."""
+"""A marker for any number of folders, like "**" in a glob pattern."""
 VALUES_MAX = 64
-"""Possible values of one expression: a loop over more names than these could read anything."""
+"""The most values that are tracked for one expression. With more, it counts as unknown."""
 DEPTH_MAX = 40
-"""Nested expressions; generated code has deeper ones."""
-SAME = frozenset(
+"""The deepest nesting of expressions that is evaluated. Generated code can nest more deeply."""
+PATH_PRESERVING = frozenset(
     {
         "str",
         "fspath",
@@ -42,7 +53,7 @@ SAME = frozenset(
         "fsdecode",
     }
 )
-"""Calls that return the path that they were given."""
+"""Functions and methods whose result refers to the same file as their argument."""
 LISTING = frozenset({"listdir", "scandir", "walk", "fwalk", "iterdir", "copytree"})
 GLOBBING = frozenset({"glob", "iglob", "rglob"})
 WRITING = frozenset(
@@ -60,7 +71,7 @@ WRITING = frozenset(
         "output",
     }
 )
-"""Calls that only write to the path that they are called on, or are given first."""
+"""Calls that only write to their path, which is the method's object or the first argument."""
 ASKING = frozenset({"exists", "isdir", "is_dir", "isfile", "is_file"})
 IMPORTING = frozenset(
     {
@@ -78,44 +89,52 @@ IMPORTING = frozenset(
 ENVIRONMENT = frozenset({"environ", "environb", "getenv"})
 SHELL_VARIABLE = re.compile(r"\$\{?([A-Za-z_]\w*)")
 DOTENV = frozenset({"load_dotenv", "dotenv_values", "find_dotenv"})
-"""Calls that read a file named .env if they are given no other."""
+"""Functions that read the file `.env` when they are called without arguments."""
 WORDS = re.compile(r"""[\s'"`;|<>()=,\[\]{}:#]+""")
 FIELD = re.compile(r"\{[^{}]*\}")
 CONVERSION = re.compile(r"%(?:\(\w+\))?[-+ #0-9.*]*[a-zA-Z]")
 
 
 class Finder(Protocol):
-    """Is told of the paths that a module mentions, and says whether they exist."""
+    """Receives the paths that a module mentions. `auto_files.FileCollector` implements it.
+
+    In each method, `text` is the possible path and `near` is the module's folder.
+    """
 
     cwd: Path
     script: Path
     variables: dict[str, None]
-    """Names of environment variables that are read, or how some begin: "APP_"."""
+    """The names, or prefixes such as "APP_", of environment variables that may be read."""
 
-    def leads(self, text: str, near: Path) -> bool:
-        """Return whether the text leads to an existing file. near: the folder of the module."""
+    def exists_near(self, text: str, near: Path) -> bool:
+        """Return whether `text` refers to an existing file or folder that may be sent."""
 
     def take(self, text: str, near: Path, is_input: bool = False) -> bool:
-        """Pack what the text leads to, if anything. is_input: it is read through `grid.files`."""
+        """Add the files that `text` refers to, and return whether there are any.
+
+        `is_input` is true if the module reads them through `grid.files` or `grid.sql`.
+        """
 
     def take_folder(self, text: str, near: Path) -> bool:
-        """Have this folder exist, whatever is in it; return False if it is no folder."""
+        """Have the folder created on every machine. Return False if `text` is not a folder here."""
 
 
 class References:
-    """What a module refers to other than by path."""
+    """The clues in a module about other modules that it may import dynamically."""
 
     def __init__(self) -> None:
         self.modules: dict[str, None] = {}
         """Strings that may be dotted names of modules."""
         self.imports_by_name = False
-        """Whether it imports modules, or reads their data, by names that may be composed."""
+        """True if the module calls a function such as `import_module`, which takes a module
+        name.
+        """
         self.search: dict[str, None] = {}
-        """Folders that it adds to sys.path."""
+        """The folders that the module adds to `sys.path`."""
 
 
 def read(tree: ast.Module, path: Path, finder: Finder) -> References:
-    """Return the module's references; `finder` is told of the paths that it mentions."""
+    """Pass the paths that the module mentions to `finder`, and return its other references."""
     return _Reader(tree, path, finder).named
 
 
@@ -129,14 +148,17 @@ def join(left: str, right: str) -> str:
 
 
 def _paths_of_table(place: str) -> list[str]:
-    """Return what a table of `grid.sql` is read from: of a SQLite file also its log, of a snapshot
-    the whole folder.
+    """Return the paths that `grid.sql` reads for the table at `place`.
+
+    A SQLite database also needs its write-ahead log. One version of a Delta or Iceberg table needs
+    the table's whole folder.
     """
     if found := re.fullmatch(
         r"(?:sqlite:/{0,3})?(.*\.(?:sqlite3?|db3?))(?:/[^/]+)?|sqlite:/{0,3}(.*)/[^/]+", place
     ):
         file = found[1] or found[2]
-        if not os.path.isdir(file):  # a warehouse has folders such as sales.db/
+        # Data warehouses have folders with names such as sales.db/, which are not SQLite files.
+        if not os.path.isdir(file):
             return [file, file + "-wal"]
     return [
         re.sub(r"(/metadata/[^/]*\.metadata\.json)?(\?(version|snapshot|as_of)=.*)?$", "", place)
@@ -144,11 +166,14 @@ def _paths_of_table(place: str) -> list[str]:
 
 
 class _Reader:
+    """Analyses one module. The constructor does all the work."""
+
     def __init__(self, tree: ast.Module, path: Path, finder: Finder) -> None:
         self.named = References()
         self._path, self._script, self._finder = path, finder.script, finder
         self._here = ROOTED + str(finder.cwd)
-        self._bound: dict[str, list[ast.expr | None]] = {}  # name → what it may be, None: anything
+        # Maps each variable to the expressions assigned to it. None stands for an unknown value.
+        self._bound: dict[str, list[ast.expr | None]] = {}
         self._loaded: dict[str, None] = {}
         self._known: dict[ast.expr, tuple[str, ...]] = {}
         for node in ast.walk(tree):
@@ -159,7 +184,11 @@ class _Reader:
             stack.extend(reversed(self._visit(stack.pop())))
 
     def _read_variables(self, tree: ast.Module) -> None:
-        """Report environment variables: "$NAME" in strings, or any word if the module reads all."""
+        """Report the environment variables that the module may read.
+
+        Every "$NAME" in a string counts. If the module uses `os.environ` or `getenv`, every word in
+        a string counts.
+        """
         texts = [
             node.value
             for node in ast.walk(tree)
@@ -188,6 +217,7 @@ class _Reader:
             case ast.AugAssign(target=target):
                 self._bind_target(target, [None])
             case ast.For(target=target, iter=many) | ast.comprehension(target=target, iter=many):
+                # A Starred node is used here to mean "any element of `many`".
                 self._bind_target(target, [ast.Starred(many)])
             case ast.arg(arg=name):
                 self._bound.setdefault(name, []).append(None)
@@ -205,11 +235,12 @@ class _Reader:
     # ---- values ----
 
     def _values(self, node: ast.expr | None, depth: int = 0) -> tuple[str, ...]:
-        """Return the possible values of a string expression; UNKNOWN if nothing is known."""
+        """Return the possible values of a string expression, or `(UNKNOWN,)` if none is known."""
         if node is None or depth > DEPTH_MAX:
             return (UNKNOWN,)
         if node not in self._known:
-            self._known[node] = (UNKNOWN,)  # for a name that is made from itself
+            # This placeholder ends the recursion in an assignment such as `path = path + "/x"`.
+            self._known[node] = (UNKNOWN,)
             found = tuple(dict.fromkeys(self._evaluate(node, depth + 1)))
             self._known[node] = found if 0 < len(found) <= VALUES_MAX else (UNKNOWN,)
         return self._known[node]
@@ -224,11 +255,11 @@ class _Reader:
             case ast.Constant(value=bytes(data)):
                 return (os.fsdecode(data),)
             case ast.JoinedStr(values=parts):
-                return self._together([values(part) for part in parts])
+                return self._concatenated([values(part) for part in parts])
             case ast.FormattedValue(value=inner, format_spec=None):
                 return values(inner)
             case ast.BinOp(left=left, op=ast.Add(), right=right):
-                return self._together([values(left), values(right)])
+                return self._concatenated([values(left), values(right)])
             case ast.BinOp(left=left, op=ast.Mod()):
                 return [CONVERSION.sub(UNKNOWN, text) for text in values(left)]
             case ast.BinOp(left=left, op=ast.Div(), right=right):
@@ -264,7 +295,7 @@ class _Reader:
         return (UNKNOWN,)
 
     def _elements(self, many: ast.expr | None, depth: int) -> Iterable[str]:
-        """Return what iterating over the expression may give."""
+        """Return the strings that iterating over the expression `many` may produce."""
         match many:
             case (
                 ast.List(elts=parts)
@@ -292,7 +323,7 @@ class _Reader:
         return (UNKNOWN,)
 
     def _call(self, call: ast.Call, depth: int) -> Iterable[str]:
-        name, on = (
+        name, receiver = (
             last_name(call.func),
             call.func.value if isinstance(call.func, ast.Attribute) else None,
         )
@@ -300,20 +331,20 @@ class _Reader:
             (UNKNOWN,) if isinstance(word, ast.Starred) else self._values(word, depth)
             for word in call.args
         ]
-        module = last_name(on) if on is not None else ""
+        module = last_name(receiver) if receiver is not None else ""
         if name in ("cwd", "getcwd", "getcwdb"):
             return (self._here,)
         if name == "home" and module.endswith("Path"):
             return ("~",)
         if name in ("Path", "PurePath", "PosixPath") or (
-            name == "join" and (on is None or module.endswith("path"))
+            name == "join" and (receiver is None or module.endswith("path"))
         ):
             return self._joined(arguments or [(".",)])
         if name in LISTING or name in GLOBBING:
-            is_function = on is None or (
-                isinstance(on, ast.Name) and on.id in ("os", "glob", "shutil")
+            is_function = receiver is None or (
+                isinstance(receiver, ast.Name) and receiver.id in ("os", "glob", "shutil")
             )
-            start = [] if is_function else [self._values(on, depth)]
+            start = [] if is_function else [self._values(receiver, depth)]
             if name in LISTING:
                 return self._joined([(self._here,), *(start or arguments[:1]), ("**",)])
             start = start or [
@@ -324,27 +355,29 @@ class _Reader:
             )
         if name == "dirname" and arguments:
             return map(_parent, arguments[0])
-        if name in SAME:
-            return arguments[0] if arguments else self._values(on, depth)
-        if on is not None:
-            return self._method(name, self._values(on, depth), arguments)
+        if name in PATH_PRESERVING:
+            return arguments[0] if arguments else self._values(receiver, depth)
+        if receiver is not None:
+            return self._method(name, self._values(receiver, depth), arguments)
         return (UNKNOWN,)
 
     def _method(
-        self, name: str, on: tuple[str, ...], arguments: list[tuple[str, ...]]
+        self, name: str, receiver: tuple[str, ...], arguments: list[tuple[str, ...]]
     ) -> Iterable[str]:
         if name == "joinpath":
-            return self._joined([on, *arguments])
+            return self._joined([receiver, *arguments])
         if name == "format":
-            return [FIELD.sub(UNKNOWN, text) for text in on]
+            return [FIELD.sub(UNKNOWN, text) for text in receiver]
         if name == "with_name" and arguments:
-            return self._joined([tuple(map(_parent, on)), arguments[0]])
+            return self._joined([tuple(map(_parent, receiver)), arguments[0]])
         if name == "with_suffix" and arguments:
-            return [os.path.splitext(text)[0] + suffix for text in on for suffix in arguments[0]]
+            return [
+                os.path.splitext(text)[0] + suffix for text in receiver for suffix in arguments[0]
+            ]
         return (UNKNOWN,)
 
     @staticmethod
-    def _together(parts: list[tuple[str, ...]]) -> Iterable[str]:
+    def _concatenated(parts: list[tuple[str, ...]]) -> Iterable[str]:
         return (
             re.sub(f"{UNKNOWN}+", UNKNOWN, "".join(combination))
             for combination in _combinations(parts)
@@ -361,17 +394,21 @@ class _Reader:
     # ---- uses ----
 
     def _visit(self, node: ast.AST) -> list[ast.AST]:
-        """Report what the node refers to; return its children that are still to be visited."""
+        """Report the paths in `node`, and return its children that still have to be visited."""
         match node:
             case ast.Expr(value=ast.Constant()):
-                return []  # a docstring
+                # A constant that stands alone is a docstring.
+                return []
             case ast.Assign(targets=[ast.Name(id=name)], value=value) if (
                 self._path == self._script and name in self._loaded
             ):
-                if self._settled(value) and any(
-                    self._finder.leads(text, self._path.parent) for text in self._values(value)
+                if self._is_partly_known(value) and any(
+                    self._finder.exists_near(text, self._path.parent)
+                    for text in self._values(value)
                 ):
-                    return []  # what counts is what is made of the name
+                    # After `DATA = "data"`, the script may read only `DATA + "/a.csv"`. The uses of
+                    # the variable are reported instead, so that the whole folder isn't sent.
+                    return []
             case (
                 ast.Assign(targets=[target], value=value)
                 | ast.AugAssign(target=target, value=value)
@@ -380,40 +417,48 @@ class _Reader:
             case ast.Call():
                 if (rest := self._visit_call(node)) is not None:
                     return rest
-        if isinstance(node, ast.expr) and self._settled(node) and self._take(self._values(node)):
+        if (
+            isinstance(node, ast.expr)
+            and self._is_partly_known(node)
+            and self._take(self._values(node))
+        ):
             return []
         return [*ast.iter_child_nodes(node)]
 
-    def _settled(self, node: ast.expr) -> bool:
+    def _is_partly_known(self, node: ast.expr) -> bool:
         """Return whether the expression is a string of which at least a part is known."""
         return any(text.strip(UNKNOWN + ROOTED + "/") for text in self._values(node))
 
     def _take(self, texts: Iterable[str]) -> bool:
-        """Report what these strings lead to; return whether any leads to something."""
+        """Pass these strings to the finder, and return whether any of them refers to a file."""
         texts = [text for text in texts if text.strip(UNKNOWN)]
         self.named.modules.update(dict.fromkeys(texts))
         found = [self._finder.take(text, self._path.parent) for text in texts]
         return any(found)
 
     def _visit_call(self, call: ast.Call) -> list[ast.AST] | None:
-        """Report what a call refers to. Returns what is left to visit; None: nothing is special."""
-        name, on = (
+        """Report the paths in a call with a special meaning, such as `grid.files(...)`.
+
+        Return the nodes that still have to be visited, or None if the caller should treat the call
+        as an ordinary expression.
+        """
+        name, receiver = (
             last_name(call.func),
             call.func.value if isinstance(call.func, ast.Attribute) else None,
         )
         if name in ("append", "insert", "extend", "addsitedir") and (
-            name == "addsitedir" or _is_search_path(on)
+            name == "addsitedir" or _is_search_path(receiver)
         ):
             for word in call.args:
                 self._add_search(word)
             return []
-        if name == "files" and (on is None or last_name(on) == "grid"):
+        if name == "files" and (receiver is None or last_name(receiver) == "grid"):
             for text in self._values(call.args[0]) if call.args else ("**",):
                 self._finder.take(
                     join(ROOTED + str(self._script.parent), text), self._path.parent, is_input=True
                 )
             return []
-        if name == "sql" and on is not None and last_name(on) == "grid":
+        if name == "sql" and receiver is not None and last_name(receiver) == "grid":
             given = [*call.args, *(word.value for word in call.keywords)]
             for text in (
                 text for word in given for text in self._values(word) if text.strip(UNKNOWN)
@@ -424,10 +469,14 @@ class _Reader:
             return [word for word in given if not isinstance(word, ast.Constant)]
         if name in DOTENV and not call.args:
             self._finder.take(".env", self._path.parent)
-        target = self._written(call, name, on)
+        target = self._written(call, name, receiver)
         if name in ASKING:
             looked_at = self._values(
-                on if on is not None and self._settled(on) else call.args[0] if call.args else None
+                receiver
+                if receiver is not None and self._is_partly_known(receiver)
+                else call.args[0]
+                if call.args
+                else None
             )
             if not name.endswith("file") and [
                 text
@@ -451,15 +500,15 @@ class _Reader:
             )
         return [
             part
-            for part in (*([on] if on is not None else []), *call.args, *call.keywords)
+            for part in (*([receiver] if receiver is not None else []), *call.args, *call.keywords)
             if part is not target
         ]
 
-    def _written(self, call: ast.Call, name: str, on: ast.expr | None) -> ast.expr | None:
-        """Return the path that the call only writes to."""
+    def _written(self, call: ast.Call, name: str, receiver: ast.expr | None) -> ast.expr | None:
+        """Return the expression for the path that the call only writes to, or None."""
         if name in ("write_text", "write_bytes", "touch"):
-            return on
-        is_method = on is not None and self._settled(on)
+            return receiver
+        is_method = receiver is not None and self._is_partly_known(receiver)
         if name == "open":
             words = call.args if is_method else call.args[1:]
             modes = [*words[:1], *(word.value for word in call.keywords if word.arg == "mode")]
@@ -468,11 +517,11 @@ class _Reader:
                 return None
         elif name not in WRITING and not name.startswith(("to_", "write_")):
             return None
-        return on if is_method else call.args[0] if call.args else None
+        return receiver if is_method else call.args[0] if call.args else None
 
     def _add_search(self, node: ast.expr) -> None:
         parts = node.elts if isinstance(node, ast.List | ast.Tuple) else [node]
-        if isinstance(node, ast.BinOp) and not self._settled(node):
+        if isinstance(node, ast.BinOp) and not self._is_partly_known(node):
             parts = [node.left, node.right]
         for part in parts:
             if isinstance(part, ast.List | ast.Tuple):
@@ -484,6 +533,9 @@ class _Reader:
 
 
 def _combinations(parts: list[tuple[str, ...]]) -> Iterable[tuple[str, ...]]:
+    """Return every way to pick one value per part. If there are too many, varying parts are
+    unknown.
+    """
     count = 1
     for part in parts:
         count *= len(part)
@@ -501,6 +553,7 @@ def _parent(text: str, ups: int = 1) -> str:
 
 
 def last_name(node: ast.AST | None) -> str:
+    """Return the last identifier of a name or attribute ("join" for `os.path.join`), or else ""."""
     if isinstance(node, ast.Name):
         return node.id
     return node.attr if isinstance(node, ast.Attribute) else ""

@@ -1,8 +1,11 @@
-"""What lies beside a script and does not go along: a peer tells a script that asks for it, instead
-of answering that there is nothing.
+"""Lists the files that lie near a script but are not sent with its job.
 
-Only names travel, and only those that begin with no dot. Scripts that never ask what files there
-are don't have their folders looked through.
+A script may call `os.path.exists` or `os.listdir` for files that were not packed. On another
+machine it would find nothing, and might silently compute a wrong result. The job therefore carries
+the names of these files, so that the script can get an error that says that the file was not sent.
+
+Only names are sent, and never names that begin with a dot. If the script's source has no call that
+inspects the file system, its folders are not scanned at all.
 """
 
 from __future__ import annotations
@@ -18,26 +21,28 @@ from pathlib import Path
 from grid.ipc.patterns import PEER_HOME
 
 NAMES_MAX = 5_000
-"""Of folders beyond these only their own names are known."""
+"""The scan stops after this many names. Folders that it has not entered by then are listed by their
+own names only.
+"""
 ASKING = re.compile(
     rb"\b(?:exists|is_?file|is_?dir|get[acm]time|getsize|stat|listdir|scandir|iterdir|f?walk|r?i?glob)\b"
 )
-"""In a source that asks what files there are."""
+"""Matches the names of functions that check for files or list folders."""
 
 
 def asks(sources: Iterable[Path]) -> bool:
-    """Return whether one of these modules may ask what files there are."""
+    """Return whether one of these source files may check for files or list folders."""
     return any(path.suffix == ".py" and ASKING.search(path.read_bytes()) for path in sources)
 
 
 def unsent(
     folders: Iterable[Path], sent: Iterable[str], known: Container[str]
 ) -> tuple[list[str], list[Path]]:
-    """Return the absolute paths of what is below these folders and is not sent, and all empty
-    folders.
+    """Scan `folders`, and return the paths that are not sent and the folders that are empty.
 
-    A path that ends in "/" is a folder of which nothing more is known. sent: files and folders that
-    a peer has; known: those that the user has been told of.
+    All paths are absolute. A returned path that ends in "/" is a folder whose content was not
+    listed. `sent` holds the files and folders that the job includes. `known` holds paths to skip,
+    because the user has already been warned that they are not sent.
     """
     there = {str(folder) for path in sent for folder in (Path(path), *Path(path).parents)}
     queue = deque(dict.fromkeys(map(str, folders)))
@@ -79,13 +84,14 @@ def _entries(folder: str) -> list[os.DirEntry[str]]:
 
 
 def _is_plain(entry: os.DirEntry[str]) -> bool:
-    with contextlib.suppress(OSError):  # a link that leads to itself
+    # A symbolic link that points to itself raises OSError.
+    with contextlib.suppress(OSError):
         return entry.is_dir() or entry.is_file()
     return False
 
 
 def _is_private(folder: str) -> bool:
-    """Whether a folder never goes along: a virtual environment, a peer's home."""
+    """Return whether the folder is a virtual environment or a peer's home. Neither is ever sent."""
     return os.path.exists(f"{folder}/pyvenv.cfg") or all(
         os.path.exists(f"{folder}/{name}") for name in PEER_HOME
     )
