@@ -14,9 +14,10 @@ import signal
 import time
 from collections import deque
 from collections.abc import Callable, Mapping
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import msgspec
 import trio
@@ -48,7 +49,6 @@ from grid.scheduler.recorder import EventRecorder
 from grid.scheduler.replay.replayer import Recorded, Replayer
 from grid.scheduler.scheduler import Scheduler
 from grid.scheduler.summary import describe, pack_outcome, pack_shown, progress_of
-from grid.scheduler.tasks.dispatcher import PeerTally
 from grid.storage import payload as payloads
 from grid.storage.disk import write_file
 from grid.storage.job_blobs import JobData
@@ -91,6 +91,29 @@ def reason_for(job: JobId, error: Exception) -> str:
     return in_one_line(error)
 
 
+class _Ending(NamedTuple):
+    """The outcome that a job gets because it was ended from outside, whatever its script does."""
+
+    state: str
+    exit_code: int | None
+    why: str
+    code: str
+
+
+@dataclass(slots=True)
+class Execution:
+    """The parts that one attempt to start a job builds. Each is None until it has been built.
+
+    A run whose start fails replaces them all at once, and may then try again.
+    """
+
+    scheduler: Scheduler | None = None
+    place: Workspace | None = None
+    lost_blobs: LostBlobs | None = None
+    helpers: Helpers | None = None
+    driver: Child | None = None
+
+
 class JobRun:
     """A job that this peer leads."""
 
@@ -112,11 +135,9 @@ class JobRun:
         self.spec = spec
         self.epoch = epoch
         self.replica = replica
-        self.key = replica.key if replica is not None else b""
         self.needs = spec.needs
         """The features that the job needs. If it has a log, the log knows of later ones."""
         self.copies: CopyManager | None = None
-        self.lost_blobs: LostBlobs | None = None
         self.abandoned = False
         self.ended = trio.Event()
         """Set by whoever applies the log, when the outcome is final."""
@@ -127,16 +148,33 @@ class JobRun:
         self._services = services
         self.folder.mkdir(parents=True, exist_ok=True)
         self.output = output or JobOutput(self.folder, clear=True)
-        self.helpers: Helpers | None = None
-        self.place: Workspace | None = None
-        self.scheduler: Scheduler | None = None
+        self._execution = Execution()
         self._reach = reach
         self._scope = trio.CancelScope()
-        self._ending: tuple[str, int | None, str, str] | None = None
-        self._driver: Child | None = None
+        self._ending: _Ending | None = None
         # around keeping files and the outcome, which only `abandon` ends
         self._last = trio.CancelScope()
         self.announce: Callable[[], None] = lambda: None
+
+    @property
+    def scheduler(self) -> Scheduler | None:
+        """The job's scheduler, or None until the run has begun to start the job."""
+        return self._execution.scheduler
+
+    @property
+    def place(self) -> Workspace | None:
+        """The job's workspace on this machine, or None until it is open."""
+        return self._execution.place
+
+    @property
+    def helpers(self) -> Helpers | None:
+        """The job's helpers, or None until the workspace is open."""
+        return self._execution.helpers
+
+    @property
+    def key(self) -> bytes:
+        """The key to the job's sealed environment variables. It is empty without a replica."""
+        return self.replica.key if self.replica is not None else b""
 
     @property
     def folder(self) -> Path:
@@ -176,7 +214,7 @@ class JobRun:
     def end(self, state: str, exit_code: int | None, why: str, code: str = "failed") -> None:
         """End the job now, because it was cancelled, has run out of time, or can't go on."""
         if self._ending is None and self.output.outcome is None:
-            self._ending = (state, exit_code, why, code)
+            self._ending = _Ending(state, exit_code, why, code)
             self._scope.cancel()
 
     @property
@@ -194,7 +232,7 @@ class JobRun:
         except BaseException:  # Cancelled, as a rule in a group
             ending = self._ending if self._scope.cancel_called and not self.abandoned else None
             # which the place's end gives room again
-            if ending is None or ending[3] in ("disk", "limit"):
+            if ending is None or ending.code in ("disk", "limit"):
                 raise
             files: tuple[OutputFile, ...] = ()
             lost = (
@@ -211,7 +249,7 @@ class JobRun:
             await self._settle(outcome)
         elif outcome.state == FAILED and outcome.files and self._ending is None:
             why = outcome.error or "the disk is full: what files the script left are not kept"
-            self._ending = (FAILED, outcome.exit_code, why, "disk")
+            self._ending = _Ending(FAILED, outcome.exit_code, why, "disk")
         return outcome
 
     async def _settle(self, outcome: Outcome) -> None:
@@ -307,7 +345,7 @@ class JobRun:
             # Only this leader's own calls change the stages, and it has made none yet. If it loses
             # the log meanwhile, the run is cancelled before another leader's events are applied.
             recorded = await trio.to_thread.run_sync(Recorded, job_state, abandon_on_cancel=True)
-        scheduler = self.scheduler = Scheduler(
+        scheduler = self._execution.scheduler = Scheduler(
             self.job,
             self._services.me,
             defaults,
@@ -333,16 +371,15 @@ class JobRun:
                 ) as place:
                     scheduler.runner = place.runner
                     scheduler.spool = place.spool
-                    self.place = place
+                    self._execution.place = place
                     place.processes.on_exceeded = self._exceeded
                     if self.replica is not None:
                         self._record(self.replica, recorded, scheduler, place, nursery)
-                    self.helpers = self._reach(self, place, nursery)
+                    self._execution.helpers = self._reach(self, place, nursery)
                     data.discarded = partial(
                         discard_everywhere, self.copies, self.helpers, self._recorder
                     )
                     if self.helpers is not None:
-                        self.helpers.on_blocked = self._tell_blocked
                         nursery.start_soon(self.helpers.run)
                         nursery.start_soon(self._take_early, self.helpers)
                     else:
@@ -369,7 +406,7 @@ class JobRun:
     ) -> None:
         """Write what happens to the log, and replay what it says already."""
         copies = self.copies
-        recorder = scheduler.recorder = EventRecorder(
+        recorder = EventRecorder(
             self.job,
             self._services.me,
             replica,
@@ -379,20 +416,18 @@ class JobRun:
         )
         place.data.stored = partial(recorder.stored, self._services.me)
         nursery.start_soon(recorder.run)
-        scheduler.granted.leaders = recorder.succeed(first_leader(self.spec), self.epoch)
-        dropped = replica.job_state.dropped
-        scheduler.ledger.dropped = dropped.first, dropped.done, dropped.failed
-        scheduler.tallies |= {PeerId(peer): PeerTally(done) for peer, done in dropped.tallies}
+        leaders = recorder.succeed(first_leader(self.spec), self.epoch)
+        scheduler.record_to(recorder, replica.job_state, leaders)
         if recorded is not None:
-            scheduler.replayer = Replayer(
-                recorded, scheduler, recorder, copies, nursery, place.data.counts
+            scheduler.start_replay(
+                Replayer(recorded, scheduler, recorder, copies, nursery, place.data.counts)
             )
             path = place.spool.path("cuts")
             segment_hints.write(path, recorded.cuts)
             place.setup = msgspec.structs.replace(place.setup, replay=path)
         if copies is not None:
             restart = partial(start_again, replica, recorder, why="", times_max=LOST_MAX)
-            self.lost_blobs = LostBlobs(
+            lost_blobs = self._execution.lost_blobs = LostBlobs(
                 replica.job_state,
                 scheduler.ledger,
                 copies,
@@ -400,8 +435,8 @@ class JobRun:
                 place.data.counts,
                 recorder.flushed,
             )
-            nursery.start_soon(self.lost_blobs.run)
-            place.data.recover = self.lost_blobs.recover
+            nursery.start_soon(lost_blobs.run)
+            place.data.recover = lost_blobs.recover
 
     def hold(self, peer: PeerId, message: Message) -> None:
         """Keep a message until the workspace is ready."""
@@ -429,9 +464,9 @@ class JobRun:
         """A task on another peer wants a blob that nobody has. Return whether it is to run
         again.
         """
-        if self.replica is None or self.abandoned or self.lost_blobs is None:
+        if self.replica is None or self.abandoned or self._execution.lost_blobs is None:
             return self.replica is not None  # then whoever leads next gives it out
-        return self.lost_blobs.runs_again(task, blob)
+        return self._execution.lost_blobs.runs_again(task, blob)
 
     async def _tell_progress(self) -> None:
         assert self.scheduler is not None
@@ -441,8 +476,8 @@ class JobRun:
             await trio.sleep(0.05)
 
     def _worked(self) -> None:
-        if self.helpers is not None:
-            self.helpers.poke()
+        if (helpers := self._execution.helpers) is not None:
+            helpers.poke()
 
     def _printed(self, peer: PeerId, stage: int, index: int, fd: int, data: bytes) -> None:
         self.output.prints.add(peer, stage, index, fd, data)
@@ -462,7 +497,7 @@ class JobRun:
         if scheduler.replayer is not None:
             await scheduler.replayer.prepare()
         driver, pipes = await start_driver(place, spec.stdin)
-        self._driver = driver
+        self._execution.driver = driver
         replica, recorder = self.replica, self._recorder
         assert replica is not None
         assert recorder is not None
@@ -516,14 +551,15 @@ class JobRun:
 
     async def _keep_files(self, place: Workspace) -> tuple[tuple[OutputFile, ...], str]:
         """Keep the files that the script has left. Return them, and why some are missing."""
-        if self._driver is None:
+        driver = self._execution.driver
+        if driver is None:
             return (), ""
-        self._driver.kill("ended")
-        await self._driver.exited.wait()
-        root = Path(self._driver.root or place.setup.code)
+        driver.kill("ended")
+        await driver.exited.wait()
+        root = Path(driver.root or place.setup.code)
         return await keep_output(place, root, self._services, f"outcome:{self.job.hex()}")
 
-    def _tell_blocked(self, peer: PeerId, reason: str) -> None:
+    def report_blocked(self, peer: PeerId, reason: str) -> None:
         if self._recorder is not None:  # each reason is told once, however many peers have it
             self._recorder.tell(
                 f"idle:{reason[:64]}", f"peer {peer.hex()[:8]} can't help: {reason}"
@@ -563,5 +599,5 @@ class JobRun:
             known["uncopied_bytes"] = self.copies.uncopied_bytes if self.copies is not None else 0
         if self.scheduler is not None:
             known |= progress_of(self.scheduler, stages_max)
-            known["verify"] = self.scheduler.verifier and self.scheduler.verifier.account.describe()
+            known["verify"] = self.scheduler.gate.describe()
         return describe(self.job, self.spec, self.output.state, self.output.outcome, known)

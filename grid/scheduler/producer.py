@@ -85,7 +85,7 @@ class Producer:
                 if self._replayer is not None:
                     self._replayer.strike(index, lo, hi)
             case wire.Need():
-                self._scheduler.need(message, self._post, self._nested)
+                self._scheduler.hooks.need(message, self._post, self._nested)
             case wire.Same(number, ranges) if not self._nested:
                 if self._replayer is not None:
                     self._replayer.same(number, ranges)
@@ -182,7 +182,7 @@ class Producer:
         stage = self._stage(message.stage, (pieces[0][0], digests[0]) if digests else None)
         declare = self._replayer.declare if self._replayer is not None else None
         if message.reads:
-            self._scheduler.will_read(stage.index, message.reads)
+            self._scheduler.hooks.will_read(stage.index, message.reads)
         self._scheduler.add_page(stage, message.first, pieces, body, digests, declare)
         if message.final:
             recorded = self._replayer is not None and self._replayer.is_closed(

@@ -13,20 +13,22 @@ import trio
 
 from dht.core.identity import PeerId
 from grid.ipc import wire
-from grid.ipc.verification import LEFT_BEHIND
 from grid.protocol import limits
 from grid.protocol.errors import RefusedError
 from grid.protocol.job import JobId
 from grid.protocol.ranges import RangeSet, TaskRange
 from grid.protocol.signed import StageOptions
 from grid.scheduler.producer import Post, Producer, post_body
-from grid.scheduler.tasks.dispatcher import Dispatcher
+from grid.scheduler.tasks.dispatcher import Dispatcher, HelperHooks, PeerTally
+from grid.scheduler.tasks.result_gate import OpenGate, ResultGate
 from grid.storage.payload import Payload, Spool
 from grid.worker.worker_handle import WorkerHandle
 
 if TYPE_CHECKING:
+    from grid.protocol.grant_chain import Leadership
+    from grid.replication.state.job_state import JobState
+    from grid.scheduler.recorder import Recorder
     from grid.scheduler.replay.replayer import Replayer
-    from grid.scheduler.verify.verifier import Verifier
 
 
 class Scheduler(Dispatcher):
@@ -44,14 +46,40 @@ class Scheduler(Dispatcher):
     ) -> None:
         """printed: told what a task wrote: (peer, stage, task, 1 or 2, bytes)."""
         super().__init__(job, me, defaults, spool, worked, next_stage)
+        self.gate: ResultGate = OpenGate(self)
+        """Receives all results and failures, and passes on those that count."""
         self.replayer: Replayer | None = None
-        self.verifier: Verifier | None = None
-        """If there is one, all results and failures go through it."""
+        self._replay_holds: Callable[[], list[TaskRange]] = list
+        """Returns the tasks that the replay holds back. It may hold some after it has stopped."""
         self._printed = printed
         self._children: dict[WorkerHandle | tuple[PeerId, int], Producer] = {}
         self._retired: dict[int, None] = {}
         """Stages before a checkpoint. Each is removed once nothing here refers to it."""
-        self.retired_listeners: list[Callable[[], None]] = []
+
+    def connect(self, hooks: HelperHooks, gate: ResultGate) -> None:
+        """Connect the job's helpers and its gate. Call this before any task is declared."""
+        self.hooks = hooks
+        self.gate = gate
+
+    def record_to(self, recorder: Recorder, job_state: JobState, leaders: list[Leadership]) -> None:
+        """Record events from here on, and take over the counts of the job's log.
+
+        `leaders` lists the job's earlier leaders, whose grants remain valid.
+        """
+        self.recorder = recorder
+        self.granted.leaders = leaders
+        dropped = job_state.dropped
+        self.ledger.dropped = dropped.first, dropped.done, dropped.failed
+        self.tallies |= {PeerId(peer): PeerTally(done) for peer, done in dropped.tallies}
+
+    def start_replay(self, replayer: Replayer) -> None:
+        """Answer the script's calls from an earlier leader's record, wherever that is possible."""
+        self.replayer = replayer
+        self._replay_holds = replayer.held
+
+    def in_transit(self) -> list[TaskRange]:
+        """Extend `Dispatcher.in_transit` by the tasks that a replay or the gate holds back."""
+        return [*self._replay_holds(), *super().in_transit(), *self.gate.held()]
 
     def sweep(self, now_s: float) -> list[TaskRange]:
         """See `Dispatcher.sweep`."""
@@ -69,8 +97,8 @@ class Scheduler(Dispatcher):
         self._retired = {
             stage.index: None for stage in self.ledger.stages if stage.index not in kept
         } | self._retired
-        for listener in self.retired_listeners:
-            listener()
+        self.hooks.retired()
+        self.granted.forget(self.is_dropped)
 
     def is_dropped(self, stage: int) -> bool:
         """Return whether the stage is from before a checkpoint, and nobody wants its tasks."""
@@ -79,7 +107,7 @@ class Scheduler(Dispatcher):
 
     def _remove_retired(self) -> None:
         busy = {
-            *(work.stage for pending in self.pending for work in pending()),
+            *(work.stage for work in self.in_transit()),
             *(stage.index for stage in self.ledger.live),
         }
         over = [
@@ -102,17 +130,11 @@ class Scheduler(Dispatcher):
 
     def result(self, stage: int, lo: int, hi: int, body: Payload, elapsed_us: int) -> None:
         """See `SchedulerLink.result`."""
-        if self.verifier is not None:
-            self.verifier.own_result(TaskRange(stage, lo, hi), body, elapsed_us)
-            return
-        self.complete(
-            self.me, stage, self.ledger.stage(stage).function, lo, hi, lo, body, elapsed_us
-        )
+        self.gate.own_result(stage, lo, hi, body, elapsed_us)
 
     def failure(self, stage: int, failure: wire.Failed, exception: bytes) -> None:
         """See `SchedulerLink.failure`."""
-        fail = self.fail if self.verifier is None else self.verifier.failure
-        fail(self.me, stage, self.ledger.stage(stage).function, failure, exception)
+        self.gate.failure(self.me, stage, self.ledger.stage(stage).function, failure, exception)
 
     def printed(self, message: wire.Print, data: bytes) -> None:
         """See `SchedulerLink.printed`."""
@@ -120,9 +142,7 @@ class Scheduler(Dispatcher):
 
     def print_from(self, peer: PeerId, stage: int, index: int, fd: int, data: bytes) -> None:
         """A task on that peer wrote this."""
-        if self.verifier is not None and data == LEFT_BEHIND:
-            self.verifier.account.tell("left", data.decode(), always=True)
-        else:
+        if not self.gate.intercepts_print(data):
             self._printed(peer, stage, index, fd, data)
 
     def relay(self, worker: WorkerHandle, message: wire.Message, body: Payload) -> None:
@@ -131,12 +151,8 @@ class Scheduler(Dispatcher):
         def post(answer: wire.ToChild, data: Payload) -> None:
             post_body(self.spool, worker.post, answer, data)
 
-        if (
-            self.verifier is not None
-            and isinstance(message, wire.Stage)
-            and message.parent_stage in self.ledger
-        ):
-            self.verifier.nesting.add(message.parent_stage)
+        if isinstance(message, wire.Stage) and message.parent_stage in self.ledger:
+            self.gate.admit_call(self.me, message.parent_stage)  # The leader is always admitted.
         try:
             self.relay_from(worker, post, message, body)
         except (RefusedError, ValueError) as error:

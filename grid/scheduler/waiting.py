@@ -100,17 +100,17 @@ def explain(
     if running:
         add("running", running, f"is running on {here}", f"are running on {here}")
     elsewhere = lead.scheduler.unsettled - queued - running
-    if lead.helpers is not None and (assignment := lead.helpers.assignment) is not None:
-        if unchecked := sum(work.size for work in assignment.waiting()):
-            add(
-                "verifying",
-                unchecked,
-                "is done and waits for its check",
-                "are done and wait for their checks",
-            )
-        if assignment.lack:
-            reasons.append({"code": "too-few-owners", "text": assignment.lack, "tasks": 0})
-        elsewhere -= unchecked
+    gate = lead.scheduler.gate
+    if unchecked := sum(work.size for work in gate.held()):
+        add(
+            "verifying",
+            unchecked,
+            "is done and waits for its check",
+            "are done and wait for their checks",
+        )
+    if gate.shortage:
+        reasons.append({"code": "too-few-owners", "text": gate.shortage, "tasks": 0})
+    elsewhere -= unchecked
     if elsewhere > 0:
         claims = lead.scheduler.claims
         peers = [peer for peer in claims.peers() if claims.total(peer) and peer not in installing]

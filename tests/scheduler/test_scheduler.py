@@ -22,6 +22,7 @@ from grid.protocol.ranges import TaskRange
 from grid.protocol.signed import StageOptions
 from grid.scheduler.producer import Producer, post_body
 from grid.scheduler.scheduler import Scheduler
+from grid.scheduler.tasks.dispatcher import HelperHooks
 from grid.storage import payload as payloads
 from grid.storage.payload import FileSlice, Payload
 from grid.worker.worker_handle import WorkerHandle
@@ -578,7 +579,8 @@ async def test_range_that_nobody_claims_any_more_is_queued_again(world: World) -
     deque = world.place.runner.queue
     deque.remove(0, 0, 10)
     world.scheduler.claims.claim(THIEF, {0: [(0, 4)]}, 0.0)
-    world.scheduler.pending.append(lambda: [TaskRange(0, 8, 10)])
+    hooks = HelperHooks(in_transit=lambda: [TaskRange(0, 8, 10)])
+    world.scheduler.connect(hooks, world.scheduler.gate)
     assert world.scheduler.sweep(0.0) == []
     assert world.scheduler.sweep(0.5) == [TaskRange(0, 4, 8)]
     assert deque.ranges() == [TaskRange(0, 4, 8)]

@@ -424,8 +424,8 @@ class World:
         )
         team.runner.supervisor.processes = cast(Any, Processes(self, LEADER.id))
         if not speculates:
-            assert team.scheduler.speculator is not None
-            team.scheduler.speculator.sweep = lambda *_: False  # type: ignore[method-assign]
+            assert team.scheduler.hooks.speculator is not None
+            team.scheduler.hooks.speculator.sweep = lambda *_: False  # type: ignore[method-assign]
         self.peers: dict[PeerId, Helper] = {}
         for number in range(thieves):
             helper = Helper(

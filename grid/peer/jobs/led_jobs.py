@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import TYPE_CHECKING
 
 import trio
@@ -17,9 +18,10 @@ from grid.peer.takeover.replicated_run import ReplicatedRun
 from grid.protocol.gossip.announcements import sign_announcement
 from grid.protocol.job import JobId, SignedSpec, first_leader, job_id
 from grid.protocol.messages import Announcement, Message, decode, encode
-from grid.scheduler.helpers.helpers import Helpers
+from grid.scheduler.helpers.helpers import HelperPolicy, Helpers
 from grid.scheduler.job_run import JobRun
 from grid.scheduler.recorder import recorded_leaders
+from grid.scheduler.verify.gate import open_gate
 from grid.storage.copies import CopyHolder, CopyManager
 
 if TYPE_CHECKING:
@@ -128,8 +130,17 @@ class LedJobs:
         async def request(peer: PeerId, message: Message, timeout_s: float) -> Message:
             return decode(await self.mesh.request(peer, encode(message), timeout_s))
 
-        may_lead = run.replica.leads if run.replica is not None else (lambda: True)
-        helpers = Helpers(
+        needs = NeedGate(run, self.access, self.outgoing, nursery)
+        members = self.verification.members(run.spec)
+        policy = HelperPolicy(
+            may_lead=run.replica.leads if run.replica is not None else (lambda: True),
+            is_barred=members.is_barred,
+            lacks_feature=needs.lacks,
+            need=needs.ask,
+            on_blocked=run.report_blocked,
+            open_gate=partial(open_gate, run, members),
+        )
+        return Helpers(
             run.scheduler,
             workspace.data,
             self.identity,
@@ -137,12 +148,8 @@ class LedJobs:
             self.outgoing,
             nursery,
             request,
-            may_lead,
+            policy,
         )
-        gate = NeedGate(run, helpers, self.access, self.outgoing, nursery)
-        run.scheduler.need, helpers.lacks_feature = gate.ask, gate.lacks
-        self.verification.attach(run, helpers)
-        return helpers
 
     # ---- announcements ----
 

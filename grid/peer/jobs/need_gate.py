@@ -50,12 +50,17 @@ class NeedGate:
     """Answers the `wire.Need` requests of one run."""
 
     run: JobRun
-    helpers: Helpers
     access: Access
     outgoing: OutgoingQueue
     nursery: trio.Nursery
     _waiting: int = field(default=0, init=False)
     _lock: trio.Lock = field(default_factory=trio.Lock, init=False)
+
+    @property
+    def _helpers(self) -> Helpers:
+        # No process of the job starts before the run has its helpers.
+        assert self.run.helpers is not None, f"job {self.run.job.hex()[:8]} has no helpers"
+        return self.run.helpers
 
     @property
     def _table(self) -> NeedTable:
@@ -115,7 +120,7 @@ class NeedGate:
         if replica.voters != before:
             await self._copy_files(replica, list(replica.voters), 0.0)
             if len(replica.voters) == 1 and isinstance(
-                recorder := self.helpers.scheduler.recorder, EventRecorder
+                recorder := self._helpers.scheduler.recorder, EventRecorder
             ):
                 text = f"the job needs {in_words([feature])}, and no other machine with it could take a copy of the job"
                 recorder.tell(
@@ -127,9 +132,9 @@ class NeedGate:
         """Enter the need, take tasks back from the helpers that lack it, and tell all helpers."""
         self._table.add(self.run.spec, [feature])
         news = Needs(self.run.job, self._table.of(self.run.spec))
-        for peer in self.helpers.scheduler.claims.peers():
+        for peer in self._helpers.scheduler.claims.peers():
             if self.lacks(peer):
-                self.helpers.take_back(peer, self.helpers.scheduler.claims.table(peer).items())
+                self._helpers.take_back(peer, self._helpers.scheduler.claims.table(peer).items())
             if features.NEEDS in (self.access.features_of(peer) or ()):
                 self.outgoing.post(peer, news)
 

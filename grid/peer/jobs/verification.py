@@ -11,18 +11,13 @@ from dht.core.identity import PeerId
 from dht.core.membership import Chain, Membership
 from grid.ipc.control_client import ControlError
 from grid.ipc.verification import parse_mode
-from grid.protocol.job import FAILED, JobSpec
-from grid.scheduler.recorder import EventRecorder
-from grid.scheduler.verify.account import Account
-from grid.scheduler.verify.owners import Owners
-from grid.scheduler.verify.verifier import Members, Verifier
+from grid.protocol.job import JobSpec
+from grid.scheduler.verify.gate import Members, count_independent_owners
 
 if TYPE_CHECKING:
     from dht.node import Node
     from grid.peer.policy.access import Access
     from grid.peer.policy.quarantine import Quarantine
-    from grid.scheduler.helpers.helpers import Helpers
-    from grid.scheduler.job_run import JobRun
     from grid.transport.mesh import Mesh
 
 MORE_OWNERS: Final = (
@@ -58,18 +53,12 @@ class Verification:
             *self.mesh.connected(),
             *(contact.id for contact in self.node.contacts()),
         ]
-        owners, chains = (
-            Owners({self.membership.owner}),
-            {peer: self._chain_of(peer) for peer in peers},
-        )
+        chains = {peer: self._chain_of(peer) for peer in peers}
         barred = [peer for peer in chains if self.quarantine.bars(spec.owner, peer)]
-        count = len(
-            {
-                owners.of(chains[peer])
-                for peer in access.runners(chains, spec)
-                if chains[peer] and peer not in barred
-            }
-        )
+        runners = [
+            peer for peer in access.runners(chains, spec) if chains[peer] and peer not in barred
+        ]
+        count = count_independent_owners((chains[peer] for peer in runners), self.membership.owner)
         if all(chains.values()) and count < mode.quorum:
             text = f"too few owners: --verify {verify} needs machines of {mode.quorum}, and this grid has {count} for this job"
             text += f"; in quarantine: {self.names(barred)}" if barred else ""
@@ -78,33 +67,16 @@ class Verification:
                 "too-few-owners", "; ".join([text, *refusals]), "" if refusals else MORE_OWNERS
             )
 
-    def attach(self, run: JobRun, helpers: Helpers) -> None:
-        """Keep quarantined peers from a job, and have its results checked if it asks for that."""
-        options = run.spec.options
-        helpers.is_barred = partial(self.quarantine.bars, run.spec.owner)
-        if mode := parse_mode(options.verify):
-            recorder = helpers.scheduler.recorder
-            assert run.replica is not None
-            assert isinstance(recorder, EventRecorder)
-            account = Account(
-                run.replica.job_state.notes,
-                recorder,
-                self.names,
-                partial(run.end, FAILED, None, code="verify"),
-            )
-            members = Members(
-                self.membership.identity,
-                run.spec.owner,
-                self._chain_of,
-                helpers.is_barred,
-                self.quarantine.accuse,
-            )
-            helpers.verify(
-                Verifier(mode, helpers.scheduler, members, account, helpers.able),
-                options.alone_after_s,
-            )
-            # an earlier leader may have died between catching a liar and ending the job
-            account.save()
+    def members(self, spec: JobSpec) -> Members:
+        """Return the facts about the grid's members that the leader of this job needs."""
+        return Members(
+            self.membership.identity,
+            spec.owner,
+            self._chain_of,
+            partial(self.quarantine.bars, spec.owner),
+            self.quarantine.accuse,
+            self.names,
+        )
 
     def _chain_of(self, peer: PeerId) -> Chain:
         if peer == self.membership.identity.id:

@@ -29,7 +29,7 @@ from grid.protocol.errors import NotLeadingError, PeerError, cause_of
 from grid.protocol.job import FAILED, RUNNING, Outcome
 from grid.protocol.messages import Claims, Completed, Message, Prepared
 from grid.replication.state.events import Noted
-from grid.scheduler.job_run import JobRun, reason_for
+from grid.scheduler.job_run import Execution, JobRun, reason_for
 from grid.scheduler.summary import peers_of, stages_of
 from grid.scheduler.waiting import leaderless
 from grid.worker.processes.fork_server import WorkerStartError
@@ -133,11 +133,11 @@ class ReplicatedRun(JobRun):
             self.readiness.failed(self.job, reason_for(self.job, error))
         if self.place is not None:
             await self._take_back(was_startable)
-        self.scheduler = None
+        self._execution = Execution()
         return None
 
     def _is_machines_fault(self, error: Exception) -> bool:
-        if self._driver is None:
+        if self._execution.driver is None:
             return True
         return (
             isinstance(cause_of(error), WorkerStartError)
@@ -151,7 +151,7 @@ class ReplicatedRun(JobRun):
         if self._recorder is not None:
             self._recorder.lose()
         self._has_opened = True
-        self.place = self.scheduler = self.helpers = self.lost_blobs = self._driver = None
+        self._execution = Execution()
         # Waiting for this note also waits for all earlier events. An outcome that is written later
         # takes the length of the output from the log's state, which must be complete by then.
         with suppress(NotLeadingError):
@@ -166,7 +166,7 @@ class ReplicatedRun(JobRun):
         return await super()._drive(place, scheduler, nursery)
 
     def _exceeded(self, error: PeerError) -> None:
-        if self._driver is None and self.place is not None:
+        if self._execution.driver is None and self.place is not None:
             self.place.runner.fail(error)  # This machine's limits are too tight even for a start.
         else:
             super()._exceeded(error)
@@ -240,9 +240,9 @@ class ReplicatedRun(JobRun):
         if self.search is None or not isinstance(message, Claims | Completed):
             super().hold(peer, message)
 
-    def _tell_blocked(self, peer: PeerId, reason: str) -> None:
+    def report_blocked(self, peer: PeerId, reason: str) -> None:
         self._note_complaint(peer, reason)
-        super()._tell_blocked(peer, reason)
+        super().report_blocked(peer, reason)
 
     def _note_complaint(self, peer: PeerId, reason: str) -> None:
         """Remember that a helper can't run the job, if later leaders won't be able to ask it."""

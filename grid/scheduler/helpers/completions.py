@@ -82,8 +82,6 @@ class Completions:
         self._undeclared_count = 0
         self._unacknowledged: dict[tuple[PeerId, int], _Session] = {}
         self._wake = trio.lowlevel.ParkingLot()
-        scheduler.declared_listeners.append(self._declared)
-        scheduler.retired_listeners.append(self._replayed)
 
     def take(self, peer: PeerId, signed: Signed) -> None:
         """Take in a batch. Raises BadSignature, CodecError, RefusedError, FencedError."""
@@ -177,33 +175,10 @@ class Completions:
                 raise RefusedError("a result that begins before its segment")
             if result.segment:
                 scheduler.check_segment(result.stage, result.lo, result.segment)
-            if scheduler.verifier is not None:
-                work, signed = (
-                    TaskRange(result.stage, result.lo, result.hi),
-                    (batch.public_key, result.receipt),
-                )
-                scheduler.verifier.result(
-                    peer, result.function, work, body, result.elapsed_us, signed
-                )
-                return
-            scheduler.complete(
-                peer,
-                result.stage,
-                result.function,
-                result.lo,
-                result.hi,
-                result.first,
-                body,
-                result.elapsed_us,
-                stored,
-            )
+            scheduler.gate.helper_result(peer, batch.public_key, result, body, stored)
         except RefusedError as error:
             log.debug("a result of %s was refused: %s", peer.hex()[:8], error)
             payloads.release(body)
-            return
-        scheduler.runner.store.stages[result.stage].pace.hint(
-            result.elapsed_us / 1e6 / (result.hi - result.lo)
-        )
 
     def _may_be_declared(self, result: ResultRange) -> bool:
         """Whether a replay may yet declare these tasks, which an earlier leader had given out."""
@@ -218,12 +193,12 @@ class Completions:
         except RefusedError:
             return not self._scheduler.is_dropped(result.stage)
 
-    def _replayed(self) -> None:
+    def replay_ended(self) -> None:
         """No more tasks of an earlier epoch will be declared."""
         for stage in list(self._undeclared):
-            self._declared(stage)
+            self.redeclared(stage)
 
-    def _declared(self, stage: int) -> None:
+    def redeclared(self, stage: int) -> None:
         """Tasks were declared: results that wait may be theirs."""
         waiting = self._undeclared.pop(stage, ())
         self._undeclared_count -= len(waiting)
@@ -247,12 +222,9 @@ class Completions:
                 self._scheduler.check_segment(failure.stage, failure.index, failure.segment)
             elif epoch != self._epoch:
                 raise RefusedError("a failure of an earlier epoch that doesn't name its arguments")
-            fail = (
-                self._scheduler.fail
-                if self._scheduler.verifier is None
-                else self._scheduler.verifier.failure
+            self._scheduler.gate.failure(
+                peer, failure.stage, failure.function, told, failure.exception
             )
-            fail(peer, failure.stage, failure.function, told, failure.exception)
         except RefusedError as error:
             log.debug("a failure of %s was refused: %s", peer.hex()[:8], error)
 

@@ -15,16 +15,15 @@ Rules:
 from __future__ import annotations
 
 import logging
-from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from pathlib import Path
+from dataclasses import dataclass
+from functools import partial
 from typing import TYPE_CHECKING
 
 import trio
 
 from dht.core.identity import Identity, PeerId
-from grid.ipc import wire
 from grid.protocol import limits
 from grid.protocol.errors import FencedError, RefusedError
 from grid.protocol.messages import (
@@ -33,6 +32,7 @@ from grid.protocol.messages import (
     Completed,
     Discard,
     Drop,
+    Give,
     GrantChain,
     GrantTaken,
     Have,
@@ -51,25 +51,68 @@ from grid.protocol.signed import (
     sign,
 )
 from grid.scheduler.helpers.completions import Completions
+from grid.scheduler.helpers.idle_peers import IdlePeers
 from grid.scheduler.helpers.placement import Placement
 from grid.scheduler.helpers.reclaim import Reclaimer, Request
 from grid.scheduler.helpers.referrals import Referrals
+from grid.scheduler.helpers.remote_calls import RemoteCalls
 from grid.scheduler.scheduler import Scheduler
+from grid.scheduler.tasks.dispatcher import HelperHooks, NeedHandler, allow_feature
+from grid.scheduler.tasks.result_gate import GateContext, OpenGate, ResultGate
 from grid.scheduler.tasks.speculation import Speculator
-from grid.scheduler.verify.assignment import Assignment
-from grid.storage import payload as payloads
-from grid.storage.job_blobs import JobData, relayed
-from grid.storage.nested_calls import Relays
-from grid.storage.payload import Payload
+from grid.storage.job_blobs import JobData
 from grid.worker.stealing.grants import Granter, declaration_of
 
 if TYPE_CHECKING:
-    from grid.scheduler.verify.verifier import Verifier
     from grid.transport.outgoing import OutgoingQueue
 
 BEAT_MS = round(limits.HEARTBEAT_S * 1e3)
 """Between the heartbeats of a helper that was not told otherwise."""
 log = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True)
+class HelperPolicy:
+    """The decisions that `Helpers` leaves to the peer. The defaults allow everything."""
+
+    may_lead: Callable[[], bool] = lambda: True
+    """Returns False if this peer may have lost the leadership, for example while its machine was
+    suspended. It is asked before tasks are granted and before results are accepted."""
+    is_barred: Callable[[PeerId], bool] = lambda peer: False
+    """Returns True if a peer is quarantined from all jobs of this job's owner."""
+    lacks_feature: Callable[[PeerId], bool] = lambda peer: False
+    """Returns True if a peer lacks a feature that the job needs. Such a peer may hold no tasks."""
+    need: NeedHandler = allow_feature
+    on_blocked: Callable[[PeerId, str], None] = lambda peer, reason: None
+    """Called with a peer that can't run the job's tasks, and with the reason."""
+    open_gate: Callable[[GateContext], ResultGate] = lambda context: OpenGate(context.scheduler)
+    """Builds the gate through which the job's results pass."""
+
+
+ALLOW_ALL = HelperPolicy()
+
+
+class _Declarations:
+    """Signs each stage's declaration once. A helper needs it to run tasks of the stage."""
+
+    def __init__(self, scheduler: Scheduler, identity: Identity, epoch: int) -> None:
+        self._scheduler = scheduler
+        self._identity = identity
+        self._epoch = epoch
+        self._signed: dict[int, Signed] = {}
+
+    def get(self, stage: int) -> Signed:
+        signed = self._signed.get(stage)
+        if signed is None:
+            scheduler, known = self._scheduler, self._scheduler.ledger.stage(stage)
+            declaration = declaration_of(
+                scheduler.runner, scheduler.job, self._epoch, stage, known.name, known.function
+            )
+            signed = self._signed[stage] = sign(declaration, DECLARATION_DOMAIN, self._identity)
+        return signed
+
+    def clear(self) -> None:
+        self._signed.clear()
 
 
 class Helpers:
@@ -84,78 +127,67 @@ class Helpers:
         outgoing: OutgoingQueue,
         nursery: trio.Nursery,
         request: Request | None = None,
-        may_lead: Callable[[], bool] = lambda: True,
+        policy: HelperPolicy = ALLOW_ALL,
     ) -> None:
-        """may_lead: asked before each act, since a peer that was suspended may lead no more."""
+        """Build the parts, and connect them to `scheduler`, which must not have any tasks yet.
+
+        `request` sends a message to a peer and returns its answer. Without it, the leader never
+        takes queued tasks back from a helper.
+        """
         self.scheduler = scheduler
-        self._may_lead = may_lead
         self.epoch = epoch
-        self._speculator = scheduler.speculator = Speculator(
-            scheduler.me, scheduler.ledger, scheduler.claims, scheduler.runner, self._slots_of
-        )
-        self.granter = Granter(scheduler.runner, data, identity, epoch, self._declaration)
         self.reasons: dict[PeerId, str] = {}
         """Why some peers can't run tasks of the job."""
         self.installing: dict[PeerId, None] = {}
         """The peers that install the job's packages."""
-        self.on_blocked: Callable[[PeerId, str], None] = lambda peer, reason: None
-        self.is_barred: Callable[[PeerId], bool] = lambda peer: False
-        """Whether a peer is quarantined: it gets nothing, and nothing that it says counts."""
-        self.lacks_feature: Callable[[PeerId], bool] = lambda peer: False
-        """Returns True if a peer lacks a feature that the job needs. It may hold no tasks."""
-        self.assignment: Assignment | None = None
+        self._policy = policy
         self._data = data
-        self._identity = identity
         self._outgoing = outgoing
         self._nursery = nursery
-        self._declarations: dict[int, Signed] = {}
-        self._thieves: OrderedDict[PeerId, None] = OrderedDict()
-        self._seeking: dict[PeerId, None] = {}  # had nothing to do when last heard
-        self._placement = Placement(scheduler, data, self.poke)
-        self.able = self._placement.asked
-        self.granter.choose = self._placement.take
-        scheduler.will_read = self._placement.declare
-        self._known: dict[PeerId, tuple[int, int]] = {}  # slots, ms between heartbeats
-        self._referrals = Referrals(self._surplus)
-        self._reclaimer = (
-            Reclaimer(scheduler, self.hints, epoch, outgoing, request)
-            if request is not None
-            else None
+        self._known: dict[PeerId, tuple[int, int]] = {}
+        """Each helper's number of slots, and the milliseconds between its heartbeats."""
+        self._idle = IdlePeers()
+        self._declarations = _Declarations(scheduler, identity, epoch)
+        self._speculator = Speculator(
+            scheduler.me, scheduler.ledger, scheduler.claims, scheduler.runner, self._slots_of
         )
+        self._placement = Placement(scheduler, self._speculator, data, self.poke)
+        self.granter = Granter(
+            scheduler.runner,
+            data,
+            identity,
+            epoch,
+            self._declarations.get,
+            choose=self._placement.take,
+        )
+        self._referrals = Referrals(self._surplus)
+        self._reclaimer = None
+        if request is not None:
+            self._reclaimer = Reclaimer(scheduler, self.hints, epoch, outgoing, request)
         self._completions = Completions(
             scheduler, data, epoch, outgoing, nursery, self.reasons.__setitem__
         )
-        self._relays = Relays(data, self._relay, self._close_child)
-        scheduler.pending.append(self.granter.held)
-        scheduler.retired_listeners.append(self._declarations.clear)
-        scheduler.retired_listeners.append(lambda: scheduler.granted.forget(scheduler.is_dropped))
-
-    def verify(self, verifier: Verifier, wait_s: float) -> None:
-        """Have the job's results checked. Call it before any task is declared."""
-        poke = Poke(self.scheduler.job)
-        self.assignment = Assignment(
-            self.scheduler, verifier, lambda peer: self._outgoing.post(peer, poke), wait_s
+        self._calls = RemoteCalls(scheduler, data, outgoing)
+        hooks = HelperHooks(
+            speculator=self._speculator,
+            in_transit=self.granter.held,
+            will_read=self._placement.declare,
+            redeclared=self._completions.redeclared,
+            retired=self._retired,
+            need=policy.need,
         )
-        self.scheduler.verifier, self.is_barred = verifier, verifier.is_barred
+        context = GateContext(scheduler, self._speculator, self._placement.asked, self._poke_peer)
+        scheduler.connect(hooks, policy.open_gate(context))
+
+    def _retired(self) -> None:
+        self._completions.replay_ended()
+        self._declarations.clear()
+
+    def _is_barred(self, peer: PeerId) -> bool:
+        """Return True if the peer is quarantined. It gets no tasks, and its messages are refused."""
+        return self.scheduler.gate.has_caught(peer) or self._policy.is_barred(peer)
 
     # ---- stealing ----
-
-    def _declaration(self, stage: int) -> Signed:
-        signed = self._declarations.get(stage)
-        if signed is None:
-            known = self.scheduler.ledger.stage(stage)
-            declaration = declaration_of(
-                self.scheduler.runner,
-                self.scheduler.job,
-                self.epoch,
-                stage,
-                known.name,
-                known.function,
-            )
-            signed = self._declarations[stage] = sign(
-                declaration, DECLARATION_DOMAIN, self._identity
-            )
-        return signed
 
     def is_set_up(self, peer: PeerId) -> bool:
         """Return True if a peer's heartbeats show that it has opened a workspace for the job."""
@@ -164,49 +196,46 @@ class Helpers:
     async def steal(self, thief: PeerId, steal: Steal) -> Message:
         """Answer a peer that asks for tasks. Raises FencedError."""
         self._check_epoch(steal.epoch)
-        if not self._may_lead():
+        if not self._policy.may_lead():
             return Nothing()
-        if self.is_barred(thief):
+        if self._is_barred(thief):
             self.reasons[thief] = "it is quarantined for a wrong result"
-            if thief not in self.able:  # else this job has caught it, and said so
-                self.on_blocked(thief, self.reasons[thief])
+            if thief not in self._placement.asked:  # else this job has caught it, and said so
+                self._policy.on_blocked(thief, self.reasons[thief])
             return Nothing()
         self._placement.heard(thief, steal)
-        thieves = min(len(self._seeking) + (thief not in self._seeking), limits.WAITING_THIEVES_MAX)
-        runner = self.scheduler.runner
-        found = None
-        if self.assignment is not None:
-            found = await self.assignment.give(self.granter, thief, steal)
-        # else its results would come too late
-        elif self._completions.backlog_s * runner.slots.total <= runner.remaining_s():
-            found = await self.granter.give(thief, steal, thieves=thieves)
-        if found is None and self.assignment is None:
-            copies = self._speculator.copies(
-                thief, frozenset(steal.tags), steal.memory_bytes, steal.slots
-            )
-            found = await self.granter.give(thief, steal, copies) if copies else None
+        by_stealing = partial(self._share, thief, steal)
+        found = await self.scheduler.gate.assign(self.granter, thief, steal, by_stealing)
         if found is not None:
             give, works = found
             self.scheduler.granted.add(thief, works)
             self.scheduler.claims.grant(thief, works, trio.current_time())
             self._referrals.heard(thief)
-            self._thieves.pop(thief, None)
-            self._seeking.pop(thief, None)
+            self._idle.remove(thief)
             return give
-        self._thieves[thief] = None
-        while len(self._thieves) > limits.WAITING_THIEVES_MAX:
-            self._thieves.popitem(last=False)
-        if len(self._seeking) < limits.SEEKING_MAX:
-            self._seeking[thief] = None
-        pause_ms = 1000 * len(self._seeking) // limits.THIEVES_PER_S_MAX
-        parked = thief in self._thieves
+        self._idle.add(thief)
+        parked, pause_ms = thief in self._idle.parked, self._idle.pause_ms
         return Nothing(
             self.hints(thief), parked=parked, state="running", fence=self.epoch, pause_ms=pause_ms
         )
 
+    async def _share(self, thief: PeerId, steal: Steal) -> tuple[Give, list[TaskRange]] | None:
+        """Grant a peer its share of the queue, or else second copies of late tasks."""
+        runner = self.scheduler.runner
+        # While fetching large results takes longer than the rest of the queue would take here,
+        # further results from helpers would arrive too late to be of use.
+        if self._completions.backlog_s * runner.slots.total <= runner.remaining_s():
+            found = await self.granter.give(thief, steal, thieves=self._idle.competitors(thief))
+            if found is not None:
+                return found
+        copies = self._speculator.copies(
+            thief, frozenset(steal.tags), steal.memory_bytes, steal.slots
+        )
+        return await self.granter.give(thief, steal, copies) if copies else None
+
     def hints(self, thief: PeerId) -> tuple[PeerId, ...]:
         """Return whom a peer may ask instead: those that hold more than they run."""
-        if self.assignment is not None:
+        if not self.scheduler.gate.allows_referrals:
             return ()
         return self._referrals.choose(
             thief, trio.current_time(), lambda peer: not self._speculator.suspect(peer)
@@ -224,14 +253,17 @@ class Helpers:
 
     def poke(self) -> None:
         """There are tasks: tell the peers that found none."""
-        count = min(len(self._thieves), max(1, self.scheduler.runner.queue.total))
-        for _ in range(count):
-            thief, _ = self._thieves.popitem(last=False)
-            self._outgoing.post(thief, Poke(self.scheduler.job))
-        if self.scheduler.runner.queue.placed:
-            for thief in list(filter(self._placement.locality.wants, self._thieves)):
-                del self._thieves[thief]
-                self._outgoing.post(thief, Poke(self.scheduler.job))
+        if not self._idle.parked:
+            return
+        queue = self.scheduler.runner.queue
+        for peer in self._idle.unpark_oldest(max(1, queue.total)):
+            self._poke_peer(peer)
+        if queue.placed:
+            for peer in self._idle.unpark_if(self._placement.locality.wants):
+                self._poke_peer(peer)
+
+    def _poke_peer(self, peer: PeerId) -> None:
+        self._outgoing.post(peer, Poke(self.scheduler.job))
 
     def _check_epoch(self, epoch: int) -> None:
         if epoch != self.epoch:
@@ -241,7 +273,7 @@ class Helpers:
 
     def handle(self, peer: PeerId, message: Message) -> None:
         """Take a message about this job. Raises RefusedError, BadSignature, CodecError."""
-        if self.is_barred(peer):
+        if self._is_barred(peer):
             raise RefusedError("the peer is quarantined")
         granted = self.scheduler.granted
         match message:
@@ -250,8 +282,7 @@ class Helpers:
             case GrantTaken(number=number, declined=True):
                 for stage, lo, hi in self.granter.declined(peer, number):
                     self.scheduler.claims.held(peer, stage).remove(lo, hi)
-                    if self.assignment is not None:
-                        self.assignment.put_back([TaskRange(stage, lo, hi)])
+                    self.scheduler.gate.declined(TaskRange(stage, lo, hi))
                 self._referrals.heard(peer)
             case GrantTaken(number=number):
                 works = self.granter.taken(peer, number)
@@ -261,7 +292,7 @@ class Helpers:
             case Claims():
                 self._claims(peer, message)
             case Completed(signed=signed):
-                if not self._may_lead():
+                if not self._policy.may_lead():
                     raise FencedError("this peer leads the job no more")
                 self._completions.take(peer, signed)
             case Printed(lines=lines, dropped_bytes=dropped):
@@ -280,19 +311,18 @@ class Helpers:
                     if granted.allows(peer, *task, task[1] + 1):
                         self.scheduler.recorder.stored(peer, task, blob, size)
                 self._holds(peer, blobs[: limits.HAVE_MAX])
-            case Relay() if peer not in granted or self.lacks_feature(peer):
-                self._close_child(peer, message.token, "given back")
+            case Relay() if peer not in granted or self._policy.lacks_feature(peer):
+                self._calls.end(peer, message.token, "given back")
             case Relay():
-                self._relays.take(peer, message)
+                self._calls.take(peer, message)
             case RelayClosed(token=token):
-                self._relays.forget(peer, token)
-                self.scheduler.close_child((peer, token))
+                self._calls.forget(peer, token)
             case _:
                 raise RefusedError(f"a leader takes no {type(message).__name__}")
 
     def _claims(self, peer: PeerId, message: Claims) -> None:
         self._check_epoch(message.epoch)
-        if self.lacks_feature(peer):
+        if self._policy.lacks_feature(peer):
             self.take_back(peer, message.held)
             return
         if message.installing:
@@ -306,13 +336,13 @@ class Helpers:
         self._known[peer] = (message.slots, interval_ms)
         self._referrals.heard(peer)
         if self._surplus(peer) >= 0:
-            self._seeking.pop(peer, None)
+            self._idle.mark_busy(peer)
         if interval_ms != before_ms:
             self._outgoing.post(peer, Beat(self.scheduler.job, interval_ms))
         if message.blocked:
             self._placement.asked.pop(peer, None)
             if peer not in self.reasons:
-                self.on_blocked(peer, message.blocked[: limits.TEXT_MAX])
+                self._policy.on_blocked(peer, message.blocked[: limits.TEXT_MAX])
             self.reasons[peer] = message.blocked[: limits.TEXT_MAX]
         else:
             self.reasons.pop(peer, None)
@@ -378,47 +408,6 @@ class Helpers:
         for peer, names in by_peer.items():
             self._outgoing.post(peer, Discard(self.scheduler.job, tuple(names)))
 
-    # ---- children of tasks ----
-
-    def _relay(self, peer: PeerId, message: Relay, path: Path | None) -> None:
-        frame = relayed(message, wire.from_child_decoder)
-        if isinstance(frame, wire.Stage) and not self._may_call(
-            peer, frame.parent_stage, frame.parent_index
-        ):
-            self._close_child(peer, message.token, "given back")
-            return
-        body = (
-            message.body
-            if path is None
-            else payloads.whole_file(self.scheduler.spool.link(str(path)))
-        )
-        token = message.token
-
-        def post(answer: wire.ToChild, data: Payload) -> None:
-            self._outgoing.post(peer, self._data.relay(token, answer, data))
-
-        try:
-            self.scheduler.relay_from((peer, token), post, frame, body)
-        except RefusedError as error:
-            payloads.release(body)
-            self._close_child(peer, token, str(error))
-
-    def _may_call(self, peer: PeerId, stage: int, task: int) -> bool:
-        granted, verifier = (
-            self.scheduler.granted.allows(peer, stage, task, task + 1),
-            self.scheduler.verifier,
-        )
-        if granted and verifier is not None:
-            verifier.nesting.add(stage)
-            return verifier.is_own(peer)
-        return granted
-
-    def _close_child(self, peer: PeerId, token: int, why: str) -> None:
-        """Forget a task's stages, and have the task ended."""
-        self._relays.forget(peer, token)
-        self.scheduler.close_child((peer, token))
-        self._outgoing.post(peer, RelayClosed(self.scheduler.job, token, why))
-
     # ---- housekeeping ----
 
     def lost(self, peer: PeerId) -> None:
@@ -426,19 +415,16 @@ class Helpers:
         self.scheduler.claims.lose(peer)
         self.granter.lost(peer)
         self._referrals.heard(peer)
-        self._thieves.pop(peer, None)
-        self._seeking.pop(peer, None)
+        self._idle.remove(peer)
         self._known.pop(peer, None)
         self._placement.lose(peer)
         self.installing.pop(peer, None)
-        for token in sorted({*self.scheduler.close_children(peer), *self._relays.lose(peer)}):
-            # The peer may not have noticed that the connection broke: its task would wait for ever.
-            self._outgoing.post(peer, RelayClosed(self.scheduler.job, token, "dropped"))
+        self._calls.lose(peer)
 
     async def run(self) -> None:
         """Watch over claims, and keep this machine's slots busy, until cancelled."""
         self._nursery.start_soon(self._completions.run)
-        self._nursery.start_soon(self._relays.run)
+        self._nursery.start_soon(self._calls.run)
         self._nursery.start_soon(self._placement.run)
         on_free = self.scheduler.runner.slots.on_free
         looks = [self._copy_here]
@@ -462,7 +448,6 @@ class Helpers:
             for stage in self.scheduler.ledger.live:
                 self.scheduler.granted.trim(stage.index, stage.settled)
             self._speculate(now_s)
-            if self.assignment is not None:
-                self.assignment.sweep(now_s, bool(self.installing))
-            if self.scheduler.runner.queue and self._thieves:
+            self.scheduler.gate.sweep(now_s, bool(self.installing))
+            if self.scheduler.runner.queue:
                 self.poke()

@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from grid.ipc import wire
     from grid.protocol.messages import Steal
     from grid.scheduler.tasks.dispatcher import Dispatcher
+    from grid.scheduler.tasks.speculation import Speculator
     from grid.storage.job_blobs import JobData
 
 BLOBS_WATCHED_MAX = 1 << 16
@@ -34,12 +35,15 @@ LOST_MAX = 1024
 class Placement:
     """Where one job's blobs are, and where its tasks go. poke: has waiting peers ask again."""
 
-    def __init__(self, scheduler: Dispatcher, data: JobData, poke: Callable[[], None]) -> None:
+    def __init__(
+        self, scheduler: Dispatcher, speculator: Speculator, data: JobData, poke: Callable[[], None]
+    ) -> None:
         self.locality = Locality(self._all_holders, lambda: data.bytes_per_s or COPY_BYTES_PER_S)
         self.asked: dict[PeerId, Steal] = {}
         """The last request of each connected peer that can run the job."""
         self._scheduler = scheduler
         self._runner = scheduler.runner
+        self._speculator = speculator
         self._data = data
         self._poke = poke
         self._holders: OrderedDict[bytes, list[PeerId]] = OrderedDict()
@@ -147,12 +151,8 @@ class Placement:
         return choice
 
     def _task_s(self, stage: int) -> float:
-        speculator = self._scheduler.speculator
-        return (
-            (speculator and speculator.typical_s(stage))
-            or self._runner.store.stages[stage].pace.per_task_s
-            or 0.0
-        )
+        local_s = self._runner.store.stages[stage].pace.per_task_s
+        return self._speculator.typical_s(stage) or local_s or 0.0
 
     def _release(self, stage: int) -> None:
         if stage not in self.locality:

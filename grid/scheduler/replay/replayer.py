@@ -120,7 +120,6 @@ class Replayer:
         self.stopped = False
         self.frames = 0
         """How many the driver has sent."""
-        scheduler.pending.append(self.held)
         nursery.start_soon(self._end_grace)
 
     async def prepare(self) -> None:

@@ -96,6 +96,35 @@ class StageOwner(Protocol):
         """Forget the stage."""
 
 
+NeedHandler = Callable[[wire.Need, Callable[[wire.ToChild, Payload], None], bool], None]
+"""Answers a process that is about to use a feature which other peers may lack. The arguments are
+the request, a function that sends the reply, and whether the process is a task."""
+
+
+def allow_feature(
+    request: wire.Need, post: Callable[[wire.ToChild, Payload], None], nested: bool
+) -> None:
+    """Allow a feature at once. This is right for a job that has no other peers."""
+    post(wire.Reply(request.id), b"")
+
+
+@dataclass(frozen=True, slots=True)
+class HelperHooks:
+    """All that the dispatcher knows of the job's helpers. The defaults suit a job that has none."""
+
+    speculator: Speculator | None = None
+    """Learns how long tasks take, in order to find the late ones."""
+    in_transit: Callable[[], list[TaskRange]] = list
+    """Returns the tasks that were granted to helpers which have not yet confirmed the grant."""
+    will_read: Callable[[int, tuple[wire.Read, ...]], None] = lambda stage, reads: None
+    """Called with the large blobs that a stage's next tasks will read, before these are queued."""
+    redeclared: Callable[[int], None] = lambda stage: None
+    """Called during a replay when more tasks of a stage have been declared."""
+    retired: Callable[[], None] = lambda: None
+    """Called when a checkpoint has retired the stages before it."""
+    need: NeedHandler = allow_feature
+
+
 class Dispatcher:
     """The tasks of one job. Whoever opens the job's workspace sets `runner`."""
 
@@ -111,7 +140,7 @@ class Dispatcher:
         next_stage: int,
     ) -> None:
         self.recorder = Recorder()
-        self.speculator: Speculator | None = None
+        self.hooks = HelperHooks()
         self.job = job
         self.me = me
         self.defaults = defaults
@@ -126,15 +155,10 @@ class Dispatcher:
         self._owners: dict[int, StageOwner] = {}
         self._worked = worked
         self.throttled: dict[StageOwner, None] = {}
-        self.pending: list[Callable[[], list[TaskRange]]] = []
-        """Each returns ranges that are not lost, though neither queued nor claimed."""
-        self.will_read: Callable[[int, tuple[wire.Read, ...]], None] = lambda stage, reads: None
-        self.need: Callable[[wire.Need, Callable[[wire.ToChild, Payload], None], bool], None]
-        self.need = lambda request, post, nested: post(wire.Reply(request.id), b"")
-        """Answers a process that needs a feature. Without other peers there is nothing to wait
-        for.
-        """
-        self.declared_listeners: list[Callable[[int], None]] = []
+
+    def in_transit(self) -> list[TaskRange]:
+        """Return the unsettled tasks that are not lost, although no queue or worker has them."""
+        return self.hooks.in_transit()
 
     def changed(self) -> None:
         """Wake whoever watches the job's progress."""
@@ -220,8 +244,8 @@ class Dispatcher:
             offset += length
         if digests and declare is not None:
             works = declare(stage, lo, _table(pieces, digests), data)
-            for listener in self.declared_listeners:
-                listener(stage.index)  # results that came too soon settle some of them
+            # A helper may have sent results before their tasks were declared again.
+            self.hooks.redeclared(stage.index)
             parts = [
                 TaskRange(stage.index, *part)
                 for work in works
@@ -291,8 +315,8 @@ class Dispatcher:
         new = self.ledger.complete(index, function, lo, hi)
         tally = self.tallies[peer]
         tally.executed += hi - lo
-        if self.speculator is not None:
-            self.speculator.finished(peer, index, hi - lo, elapsed_us)
+        if (speculator := self.hooks.speculator) is not None:
+            speculator.finished(peer, index, hi - lo, elapsed_us)
         if not new:
             payloads.release(body)
             return 0
@@ -415,7 +439,7 @@ class Dispatcher:
         """Called once per heartbeat: queue what nobody claims any more, and return it."""
         missing = {stage.index: self.ledger.missing(stage.index) for stage in self.ledger.live}
         own = self.runner.held()
-        for work in (work for pending in self.pending for work in pending()):
+        for work in self.in_transit():
             own.setdefault(work.stage, RangeSet()).add(work.lo, work.hi)
         requeued = [TaskRange(*lost) for lost in self.claims.sweep(missing, own, now_s)]
         if requeued:

@@ -19,7 +19,7 @@ from grid.worker.task_queue import STEAL_RANGES_MAX, TaskQueue
 
 if TYPE_CHECKING:
     from grid.protocol.messages import Give, Steal
-    from grid.scheduler.tasks.dispatcher import Dispatcher
+    from grid.scheduler.tasks.result_gate import GateContext
     from grid.scheduler.verify.verifier import Verifier
     from grid.worker.stealing.grants import Granter
 
@@ -38,25 +38,16 @@ class Assignment:
     machines.
     """
 
-    def __init__(
-        self,
-        scheduler: Dispatcher,
-        verifier: Verifier,
-        poke: Callable[[PeerId], None],
-        wait_s: float,
-    ) -> None:
+    def __init__(self, context: GateContext, verifier: Verifier, wait_s: float) -> None:
         self.verifier = verifier
-        self.lack = ""
-        """Why tasks can't go on, if some can't."""
-        self._lack_since_s = trio.current_time()
-        self._scheduler = scheduler
+        self._shortage_since_s = trio.current_time()
+        self._scheduler = context.scheduler
+        self._speculator = context.speculator
         self._validator = verifier.validator
-        self._poke = poke
+        self._poke = context.poke
         self._wait_s = max(wait_s, 2 * PATIENCE_S)
         self._idle: dict[PeerId, Steal] = {}
-        self._queue = scheduler.runner.queue = _OwnQueue(self._choose_here)
-        verifier.on_change = self._changed
-        scheduler.pending.append(self.waiting)
+        self._queue = context.scheduler.runner.queue = _OwnQueue(self._choose_here)
 
     def waiting(self) -> list[TaskRange]:
         """Return the tasks whose results wait for a check."""
@@ -100,8 +91,7 @@ class Assignment:
         return found
 
     def _take(self, peer: PeerId, steal: Steal) -> list[TaskRange]:
-        speculator, due = self._scheduler.speculator, self._validator.due[peer]
-        assert speculator is not None
+        speculator, due = self._speculator, self._validator.due[peer]
         works: list[TaskRange] = []
         free = float(max(1, steal.slots))
         for source, (stage, lo, hi) in [
@@ -156,7 +146,7 @@ class Assignment:
                     yield self._queue, TaskRange(stage, lo, min(hi, lo + count))
                     count -= hi - lo
 
-    def _changed(self) -> None:
+    def hand_out(self) -> None:
         """Have checks run, and new tasks where there is room for them again."""
         runner, due = self._scheduler.runner, self._validator.due
         for stage, tasks in self._validator.disputed.items():
@@ -168,20 +158,21 @@ class Assignment:
                 del self._idle[peer]
                 self._poke(peer)
 
-    def sweep(self, now_s: float, installing: bool) -> None:
+    def sweep(self, now_s: float, installing: bool) -> str:
         """Called once per heartbeat. installing: some helper is not ready yet."""
         self.verifier.sweep()
-        self.lack = next(self._lacks(), "")
-        if not self.lack or installing:
-            self._lack_since_s = now_s
-        elif now_s - self._lack_since_s > self._wait_s:
-            self.verifier.account.fail(f"{self.lack}. Have one join, or submit with --verify none")
-        elif now_s - self._lack_since_s > PATIENCE_S:
+        shortage = next(self._shortages(), "")
+        if not shortage or installing:
+            self._shortage_since_s = now_s
+        elif now_s - self._shortage_since_s > self._wait_s:
+            self.verifier.account.fail(f"{shortage}. Have one join, or submit with --verify none")
+        elif now_s - self._shortage_since_s > PATIENCE_S:
             self.verifier.account.tell(
-                self.lack, f"{self.lack}; waiting up to {self._wait_s:g} s for one"
+                shortage, f"{shortage}; waiting up to {self._wait_s:g} s for one"
             )
+        return shortage
 
-    def _lacks(self) -> Iterator[str]:
+    def _shortages(self) -> Iterator[str]:
         for stage in list(self._scheduler.ledger.live):
             ballots = self._validator.ballots.setdefault(stage.index, {}).values()
             able = self.verifier.conditions(stage).able if self._queue.count(stage.index) else None

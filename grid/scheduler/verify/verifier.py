@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import random
 import secrets
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
@@ -33,9 +33,8 @@ from grid.storage.payload import Payload
 from grid.worker import result_hashes
 
 if TYPE_CHECKING:
-    from grid.protocol.messages import Steal
     from grid.scheduler.ledger import StageState
-    from grid.scheduler.tasks.dispatcher import Dispatcher
+    from grid.scheduler.tasks.result_gate import GateContext
 
 
 @dataclass(frozen=True)
@@ -50,6 +49,7 @@ class Members:
     is_barred: Callable[[PeerId], bool]
     """Whether it is quarantined from all jobs of that owner."""
     accuse: Callable[[int, tuple[Signed, Signed, Signed]], None]
+    names: Callable[[Iterable[PeerId]], str]
 
 
 class Verifier:
@@ -58,16 +58,17 @@ class Verifier:
     def __init__(
         self,
         mode: Mode,
-        scheduler: Dispatcher,
+        context: GateContext,
         members: Members,
         account: Account,
-        helpers: Mapping[PeerId, Steal],
+        on_change: Callable[[], None],
     ) -> None:
+        scheduler = context.scheduler
         self.account = account
         self.nesting: set[int] = set()
         """Stages whose tasks make calls. Two runs of such a task would make different stages, and a
         helper's call could run any code in the workers of those that check it."""
-        self.on_change: Callable[[], None] = lambda: None
+        self._on_change = on_change
         self._began_s = trio.current_time()
         rng = random.Random(secrets.randbits(128))
         self.validator = Validator(
@@ -75,7 +76,8 @@ class Verifier:
         )
         self._scheduler = scheduler
         self._members = members
-        self._helpers = helpers
+        self._helpers = context.requests
+        self._speculator = context.speculator
         self._owners = Owners({members.owner, members.chain_of(scheduler.me)[-1].owner})
         self._known: dict[PeerId, bytes] = {}
 
@@ -123,7 +125,7 @@ class Verifier:
         slots = scheduler.runner.slots
         if slots.total and not slots.draining and fits(slots.tags, slots.memory_bytes):
             peers.append(scheduler.me)
-        task_s = scheduler.speculator.typical_s(stage.index) if scheduler.speculator else 0.0
+        task_s = self._speculator.typical_s(stage.index)
         able = {peer: owner for peer in peers if (owner := self._owner_of(peer))}
         queued = scheduler.runner.queue.count(stage.index) > 0
         # a liar names any duration
@@ -159,8 +161,7 @@ class Verifier:
         )
         proof = self._signed(peer, receipt, signed)
         owner, each_us = self._owner_of(peer), max(0, elapsed_us) // work.size
-        if self._scheduler.speculator is not None:
-            self._scheduler.speculator.finished(peer, work.stage, work.size, elapsed_us)
+        self._speculator.finished(peer, work.stage, work.size, elapsed_us)
         votes = {
             task: runs.vote_of(
                 peer,
@@ -250,7 +251,7 @@ class Verifier:
         )
         _release(vote for task, vote in votes.items() if task not in kept)
         self._settle(stage, decisions)
-        self.on_change()
+        self._on_change()
 
     # ---- decisions ----
 
@@ -325,7 +326,7 @@ class Verifier:
                 self._close(index, filter(stage.settled.contains, ballots))
                 self._settle(stage, self.validator.sweep(index, self.conditions(stage)))
         self.account.save()
-        self.on_change()
+        self._on_change()
 
 
 def _release(votes: Iterable[Vote]) -> None:

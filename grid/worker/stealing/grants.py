@@ -36,6 +36,10 @@ REF_BYTES = 40
 KNOWN_RANGES_MAX = 64
 """Ranges of stages that a thief may say it knows."""
 
+Choose = Callable[[PeerId, Steal], tuple[list[TaskRange], float]]
+"""Takes from the queue the tasks that should run on a peer because their data is there. Returns
+those tasks, and the number of seconds for which the peer should not pass them on."""
+
 
 @dataclass(slots=True)
 class _Given:
@@ -55,14 +59,11 @@ class Granter:
         epoch: int,
         declare: Callable[[int], Signed],
         declared: Callable[[int], bool] = lambda stage: True,
+        choose: Choose = lambda thief, steal: ([], 0.0),
     ) -> None:
         """declare: a stage's signed declaration; declared: whether the present leader has one."""
         self.epoch = epoch
-        self.choose: Callable[[PeerId, Steal], tuple[list[TaskRange], float]] = (
-            lambda thief, steal: ([], 0.0)
-        )
-        """Takes tasks from the queue that go where their data is; returns them, and for how many
-        seconds they are to stay there."""
+        self._choose = choose
         self.chain: Callable[[list[TaskRange]], tuple[Signed, ...]] = lambda works: ()
         """Returns the grants by which this peer holds tasks. A leader needs none."""
         self._runner = runner
@@ -86,7 +87,7 @@ class Granter:
         if works is not None:
             works, _ = self._fitting(works)
         else:
-            works, stay_s = self.choose(thief, steal)
+            works, stay_s = self._choose(thief, steal)
             works, rest = self._fitting(works or self._take(steal, thieves))
             for work in rest:
                 self._runner.queue.push(work)

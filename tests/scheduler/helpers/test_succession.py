@@ -173,8 +173,8 @@ class Leadership:
         scheduler.recorder = recorder = EventRecorder(JOB, identity.id, log, cast(Any, None), spool)
         scheduler.granted.leaders = recorder.succeed(LEADER.id, epoch)
         if world.job_state.stages:
-            scheduler.replayer = Replayer(
-                Recorded(world.job_state), scheduler, recorder, None, nursery
+            scheduler.start_replay(
+                Replayer(Recorded(world.job_state), scheduler, recorder, None, nursery)
             )
         self.driver = Driver(spool)
         self.producer = Producer(

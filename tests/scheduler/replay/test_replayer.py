@@ -73,7 +73,9 @@ class Led(World):
         recorder = EventRecorder(scheduler.job, ME, self.log, None, self.spool)  # type: ignore[arg-type]
         scheduler.recorder = recorder
         if job_state.stages:
-            scheduler.replayer = Replayer(Recorded(job_state), scheduler, recorder, copies, nursery)
+            scheduler.start_replay(
+                Replayer(Recorded(job_state), scheduler, recorder, copies, nursery)
+            )
         self.producer = Producer(
             scheduler, self.driver.post, nested=False, replayer=scheduler.replayer
         )

@@ -1,0 +1,61 @@
+"""Remembers which peers asked a job's leader for tasks and got none.
+
+The leader *parks* the most recent of these peers: it promises to poke them when new tasks arrive,
+so that they need not poll. It also counts how many peers are looking for tasks, in order to share
+its queue among them and to slow their requests down when there are many.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Callable
+
+from dht.core.identity import PeerId
+from grid.protocol import limits
+
+
+class IdlePeers:
+    """The peers that have no tasks of one job and want some."""
+
+    def __init__(self) -> None:
+        self.parked: OrderedDict[PeerId, None] = OrderedDict()
+        """The peers that wait for a poke, with the longest waiting first."""
+        self._seeking: dict[PeerId, None] = {}
+        """The peers that had nothing to do when they were last heard, whether parked or not."""
+
+    def add(self, peer: PeerId) -> None:
+        """Park a peer that got no tasks. This may push out the peer that has waited longest."""
+        self.parked[peer] = None
+        while len(self.parked) > limits.WAITING_THIEVES_MAX:
+            self.parked.popitem(last=False)
+        if len(self._seeking) < limits.SEEKING_MAX:
+            self._seeking[peer] = None
+
+    def remove(self, peer: PeerId) -> None:
+        """Forget a peer that has been granted tasks or has disconnected."""
+        self.parked.pop(peer, None)
+        self._seeking.pop(peer, None)
+
+    def mark_busy(self, peer: PeerId) -> None:
+        """Stop counting a peer that has found tasks elsewhere. It stays parked."""
+        self._seeking.pop(peer, None)
+
+    def competitors(self, peer: PeerId) -> int:
+        """Return the number of peers among which the queue is shared, including `peer`."""
+        return min(len(self._seeking) + (peer not in self._seeking), limits.WAITING_THIEVES_MAX)
+
+    @property
+    def pause_ms(self) -> int:
+        """The pause between a peer's requests that keeps the total rate within its limit."""
+        return 1000 * len(self._seeking) // limits.THIEVES_PER_S_MAX
+
+    def unpark_oldest(self, count: int) -> list[PeerId]:
+        """Unpark and return up to `count` peers, starting with the one that has waited longest."""
+        return [self.parked.popitem(last=False)[0] for _ in range(min(len(self.parked), count))]
+
+    def unpark_if(self, condition: Callable[[PeerId], bool]) -> list[PeerId]:
+        """Unpark and return the peers that meet the condition."""
+        peers = list(filter(condition, self.parked))
+        for peer in peers:
+            del self.parked[peer]
+        return peers

@@ -1,0 +1,81 @@
+"""Serves tasks that run on helpers and make calls themselves, such as a task that calls `map`.
+
+Only the job's leader can open a stage, which is the set of tasks of one `map` or of one submitted
+function. A helper therefore forwards the frames of such a task to the leader in `Relay` messages,
+and names the task's process by a token. This module runs on the leader. It passes those frames to
+the scheduler, and sends the scheduler's answers back the same way.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from grid.ipc import wire
+from grid.protocol.errors import RefusedError
+from grid.protocol.messages import Relay, RelayClosed
+from grid.storage import payload as payloads
+from grid.storage.job_blobs import JobData, relayed
+from grid.storage.nested_calls import Relays
+
+if TYPE_CHECKING:
+    from dht.core.identity import PeerId
+    from grid.scheduler.scheduler import Scheduler
+    from grid.transport.outgoing import OutgoingQueue
+
+
+class RemoteCalls:
+    """The calls that one job's tasks make from other peers."""
+
+    def __init__(self, scheduler: Scheduler, data: JobData, outgoing: OutgoingQueue) -> None:
+        self._scheduler = scheduler
+        self._data = data
+        self._outgoing = outgoing
+        self._relays = Relays(data, self._serve, self.end)
+
+    async def run(self) -> None:
+        """Fetch the bodies that are too large for a message, until cancelled."""
+        await self._relays.run()
+
+    def take(self, peer: PeerId, message: Relay) -> None:
+        """Take a frame that a helper has forwarded. It is served once its body is here."""
+        self._relays.take(peer, message)
+
+    def forget(self, peer: PeerId, token: int) -> None:
+        """Cancel the calls of a task whose process is gone."""
+        self._relays.forget(peer, token)
+        self._scheduler.close_child((peer, token))
+
+    def end(self, peer: PeerId, token: int, why: str) -> None:
+        """Cancel the calls of a task, and tell its helper to end the task."""
+        self.forget(peer, token)
+        self._outgoing.post(peer, RelayClosed(self._scheduler.job, token, why))
+
+    def lose(self, peer: PeerId) -> None:
+        """Cancel the calls of all tasks on a peer whose connection has ended."""
+        for token in sorted({*self._scheduler.close_children(peer), *self._relays.lose(peer)}):
+            # If the peer has not noticed the broken connection, its task would wait for ever.
+            self._outgoing.post(peer, RelayClosed(self._scheduler.job, token, "dropped"))
+
+    def _serve(self, peer: PeerId, message: Relay, path: Path | None) -> None:
+        """Pass a frame to the scheduler. `path` holds its body if the message does not."""
+        scheduler, token = self._scheduler, message.token
+        frame = relayed(message, wire.from_child_decoder)
+        if isinstance(frame, wire.Stage):
+            stage, task = frame.parent_stage, frame.parent_index
+            is_granted = scheduler.granted.allows(peer, stage, task, task + 1)
+            if not (is_granted and scheduler.gate.admit_call(peer, stage)):
+                self.end(peer, token, "given back")
+                return
+        body: payloads.Payload = message.body
+        if path is not None:
+            body = payloads.whole_file(scheduler.spool.link(str(path)))
+
+        def post(answer: wire.ToChild, data: payloads.Payload) -> None:
+            self._outgoing.post(peer, self._data.relay(token, answer, data))
+
+        try:
+            scheduler.relay_from((peer, token), post, frame, body)
+        except RefusedError as error:
+            payloads.release(body)
+            self.end(peer, token, str(error))

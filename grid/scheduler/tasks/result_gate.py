@@ -1,0 +1,154 @@
+"""Defines the interface through which every result and failure reaches a job's scheduler.
+
+An ordinary job believes the first result of each task, and `OpenGate` passes results straight on.
+A job that was submitted with `--verify` has the gate of `grid.scheduler.verify.gate` instead. That
+gate holds a result back until it has been checked. It also decides which peer runs which task,
+because a check is a second run of a task on a machine that the gate has chosen.
+
+The rest of the scheduler knows only the `ResultGate` protocol, and never asks which gate it has.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Mapping
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
+
+from grid.protocol.messages import Give, Steal
+from grid.protocol.ranges import TaskRange
+
+if TYPE_CHECKING:
+    from dht.core.identity import PeerId
+    from grid.ipc import wire
+    from grid.protocol.job import Stored
+    from grid.protocol.signed import ResultRange
+    from grid.scheduler.tasks.dispatcher import Dispatcher
+    from grid.scheduler.tasks.speculation import Speculator
+    from grid.storage.payload import Payload
+    from grid.worker.stealing.grants import Granter
+
+Granting = Awaitable[tuple[Give, list[TaskRange]] | None]
+"""Resolves to a grant and the tasks in it, or to None if there are no tasks for the peer."""
+
+
+class GateContext(NamedTuple):
+    """The parts of a running job from which its gate is built."""
+
+    scheduler: Dispatcher
+    speculator: Speculator
+    requests: Mapping[PeerId, Steal]
+    """The latest request for tasks from each connected peer that can run the job. It is live."""
+    poke: Callable[[PeerId], None]
+    """Tells a helper to ask for tasks again."""
+
+
+class ResultGate(Protocol):
+    """Decides when the results of one job count, and which peers may produce them."""
+
+    allows_referrals: bool
+    """True if helpers may take tasks from each other. Otherwise only the leader grants tasks."""
+    shortage: str
+    """A sentence about the machines that are lacking for checks, or "" if none is lacking."""
+
+    # ---- what tasks report ----
+
+    def own_result(self, stage: int, lo: int, hi: int, body: Payload, elapsed_us: int) -> None:
+        """Take the results of tasks [lo, hi) from one of the leader's own workers."""
+
+    def helper_result(
+        self, peer: PeerId, key: bytes, result: ResultRange, body: Payload, stored: Stored | None
+    ) -> None:
+        """Take results from the helper `peer`, whose public key is `key`.
+
+        `stored` names the blob that holds `body`, if there is one. Raises RefusedError if the
+        results are invalid, and the caller then still owns `body`.
+        """
+
+    def failure(
+        self, peer: PeerId, stage: int, function: bytes, failure: wire.Failed, exception: bytes
+    ) -> None:
+        """Take the failure of a task on any peer. Raises RefusedError if it is invalid."""
+
+    def intercepts_print(self, data: bytes) -> bool:
+        """Return True if a task's output is a notice for the gate, and must not be shown."""
+
+    def admit_call(self, peer: PeerId, stage: int) -> bool:
+        """Note that a task of `stage` makes calls itself. Return whether it may do so on `peer`."""
+
+    # ---- who runs which task ----
+
+    def has_caught(self, peer: PeerId) -> bool:
+        """Return True if the peer is quarantined for returning a wrong result."""
+
+    def assign(
+        self, granter: Granter, peer: PeerId, steal: Steal, by_stealing: Callable[[], Granting]
+    ) -> Granting:
+        """Choose tasks for a helper that asks. `by_stealing` makes the ordinary choice."""
+
+    def declined(self, work: TaskRange) -> None:
+        """Note that a helper has declined these tasks, and that they are in the queue again."""
+
+    # ---- housekeeping ----
+
+    def held(self) -> list[TaskRange]:
+        """Return the tasks whose results are being held back."""
+
+    def sweep(self, now_s: float, installing: bool) -> None:
+        """Do the work of one heartbeat. `installing` is True while a helper installs packages."""
+
+    def describe(self) -> dict[str, Any]:
+        """Return the counts that `grid show --json` has under the key "verify"."""
+
+
+class OpenGate(ResultGate):
+    """The gate of a job without `--verify`, which passes everything on at once."""
+
+    allows_referrals = True
+    shortage = ""
+
+    def __init__(self, scheduler: Dispatcher) -> None:
+        self._scheduler = scheduler
+
+    def own_result(self, stage: int, lo: int, hi: int, body: Payload, elapsed_us: int) -> None:
+        scheduler = self._scheduler
+        function = scheduler.ledger.stage(stage).function
+        scheduler.complete(scheduler.me, stage, function, lo, hi, lo, body, elapsed_us)
+
+    def helper_result(
+        self, peer: PeerId, key: bytes, result: ResultRange, body: Payload, stored: Stored | None
+    ) -> None:
+        stage, lo, hi, elapsed_us = result.stage, result.lo, result.hi, result.elapsed_us
+        self._scheduler.complete(
+            peer, stage, result.function, lo, hi, result.first, body, elapsed_us, stored
+        )
+        self._scheduler.runner.store.stages[stage].pace.hint(elapsed_us / 1e6 / (hi - lo))
+
+    def failure(
+        self, peer: PeerId, stage: int, function: bytes, failure: wire.Failed, exception: bytes
+    ) -> None:
+        self._scheduler.fail(peer, stage, function, failure, exception)
+
+    def intercepts_print(self, data: bytes) -> bool:
+        return False
+
+    def admit_call(self, peer: PeerId, stage: int) -> bool:
+        return True
+
+    def has_caught(self, peer: PeerId) -> bool:
+        return False
+
+    def assign(
+        self, granter: Granter, peer: PeerId, steal: Steal, by_stealing: Callable[[], Granting]
+    ) -> Granting:
+        return by_stealing()
+
+    def declined(self, work: TaskRange) -> None:
+        pass
+
+    def held(self) -> list[TaskRange]:
+        return []
+
+    def sweep(self, now_s: float, installing: bool) -> None:
+        pass
+
+    def describe(self) -> dict[str, Any]:
+        return {}

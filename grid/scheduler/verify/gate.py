@@ -1,0 +1,122 @@
+"""Builds the `ResultGate` of a job. This is the only module of the package that others import.
+
+The peer that leads a job calls `open_gate` once, before the script has made any call. The scheduler
+then passes every result through the returned gate (`grid.scheduler.tasks.result_gate`). For a job
+with `--verify`, the gate hands results to a `Verifier` and requests for tasks to an `Assignment`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from typing import TYPE_CHECKING, Any
+
+from grid.ipc.verification import LEFT_BEHIND, Mode, parse_mode
+from grid.protocol.job import FAILED
+from grid.protocol.ranges import TaskRange
+from grid.scheduler.recorder import EventRecorder
+from grid.scheduler.tasks.result_gate import GateContext, Granting, OpenGate, ResultGate
+from grid.scheduler.verify.account import Account
+from grid.scheduler.verify.assignment import Assignment
+from grid.scheduler.verify.owners import Owners
+from grid.scheduler.verify.verifier import Members, Verifier
+
+if TYPE_CHECKING:
+    from dht.core.identity import PeerId
+    from dht.core.membership import Chain
+    from grid.ipc import wire
+    from grid.protocol.job import Stored
+    from grid.protocol.messages import Steal
+    from grid.protocol.signed import ResultRange
+    from grid.scheduler.job_run import JobRun
+    from grid.storage.payload import Payload
+    from grid.worker.stealing.grants import Granter
+
+__all__ = ["Members", "count_independent_owners", "open_gate"]
+
+
+def open_gate(run: JobRun, members: Members, context: GateContext) -> ResultGate:
+    """Return the gate that the job's `--verify` option asks for."""
+    options = run.spec.options
+    mode = parse_mode(options.verify)
+    if mode is None:
+        return OpenGate(context.scheduler)
+    recorder = context.scheduler.recorder
+    assert run.replica is not None, f"job {run.job.hex()[:8]} has --verify but no log"
+    assert isinstance(recorder, EventRecorder), f"a verified job has a {type(recorder).__name__}"
+    account = Account(
+        run.replica.job_state.notes,
+        recorder,
+        members.names,
+        lambda why: run.end(FAILED, None, why, "verify"),
+    )
+    gate = _VerifyingGate(mode, context, members, account, options.alone_after_s)
+    # An earlier leader may have died after it caught a liar but before it ended the job.
+    account.save()
+    return gate
+
+
+def count_independent_owners(chains: Iterable[Chain], trusted_owner: bytes) -> int:
+    """Return how many independent votes the machines with these certificate chains would have."""
+    owners = Owners({trusted_owner})
+    return len({owners.of(chain) for chain in chains})
+
+
+class _VerifyingGate:
+    """The gate of a job with `--verify`. `ResultGate` documents its methods."""
+
+    allows_referrals = False
+
+    def __init__(
+        self, mode: Mode, context: GateContext, members: Members, account: Account, wait_s: float
+    ) -> None:
+        self.shortage = ""
+        self._account = account
+        self._verifier = Verifier(mode, context, members, account, self._ballots_changed)
+        self._assignment = Assignment(context, self._verifier, wait_s)
+
+    def _ballots_changed(self) -> None:
+        self._assignment.hand_out()
+
+    def own_result(self, stage: int, lo: int, hi: int, body: Payload, elapsed_us: int) -> None:
+        self._verifier.own_result(TaskRange(stage, lo, hi), body, elapsed_us)
+
+    def helper_result(
+        self, peer: PeerId, key: bytes, result: ResultRange, body: Payload, stored: Stored | None
+    ) -> None:
+        work, signed = TaskRange(result.stage, result.lo, result.hi), (key, result.receipt)
+        self._verifier.result(peer, result.function, work, body, result.elapsed_us, signed)
+
+    def failure(
+        self, peer: PeerId, stage: int, function: bytes, failure: wire.Failed, exception: bytes
+    ) -> None:
+        self._verifier.failure(peer, stage, function, failure, exception)
+
+    def intercepts_print(self, data: bytes) -> bool:
+        if data != LEFT_BEHIND:
+            return False
+        self._account.tell("left", data.decode(), always=True)
+        return True
+
+    def admit_call(self, peer: PeerId, stage: int) -> bool:
+        self._verifier.nesting.add(stage)
+        return self._verifier.is_own(peer)
+
+    def has_caught(self, peer: PeerId) -> bool:
+        return peer in self._account.trust.quarantined
+
+    def assign(
+        self, granter: Granter, peer: PeerId, steal: Steal, by_stealing: Callable[[], Granting]
+    ) -> Granting:
+        return self._assignment.give(granter, peer, steal)
+
+    def declined(self, work: TaskRange) -> None:
+        self._assignment.put_back([work])
+
+    def held(self) -> list[TaskRange]:
+        return self._assignment.waiting()
+
+    def sweep(self, now_s: float, installing: bool) -> None:
+        self.shortage = self._assignment.sweep(now_s, installing)
+
+    def describe(self) -> dict[str, Any]:
+        return self._account.describe()
