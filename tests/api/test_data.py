@@ -219,7 +219,7 @@ def test_file_of_a_notebook_is_read_where_it_lies(
 ) -> None:
     (tmp_path / "a.txt").write_text("here")
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(files_module.unsent, "is_session", lambda setup: True)
+    monkeypatch.setattr(files_module.unsent_messages, "is_session", lambda setup: True)
     monkeypatch.setattr(files_module, "_script_folder", lambda session: str(tmp_path))
     (file,) = grid.files("*.txt")
     monkeypatch.chdir("/")
