@@ -1,7 +1,25 @@
-"""Blobs, their copies on other peers, and a job's output.
+"""The data that a peer stores for jobs: blobs, their copies on other peers, and printed output.
 
-A blob is a file named by the hash of its content. Start with `blobs/store.py`, which keeps them;
-`blobs/fetch.py` gets them from other peers. `copies.py` keeps copies of a job's results on other
-peers, as `copy_plan.py` decides. `job_output.py` holds what the job printed, to be followed while
-it runs.
+A blob is an immutable file that is named by the hash of its content. Start with `blobs/`, which
+stores blobs and transfers them between peers.
+
+Blobs that belong to a job:
+
+- `job_blobs.py` answers a job's processes when they store or request a blob.
+- `stored_blobs.py` counts references, so that `grid.discard` frees only unused blobs.
+- `loans.py` makes blobs readable inside a job's sandbox.
+- `copies.py` keeps copies of a job's blobs on other peers, as `copy_plan.py` decides.
+- `needed.py` encodes the set of blobs that a job still needs after a checkpoint.
+
+Other data of a job:
+
+- `payload.py` holds the pickled arguments and results of tasks.
+- `exchange.py` safely passes files between a job's processes and the peer.
+- `nested_calls.py` keeps a remote task's messages in order while their data is downloaded.
+- `job_output.py` holds what the job has printed, for commands that follow it.
+
+File utilities:
+
+- `trees.py` walks and removes folders that a job may be changing.
+- `disk.py` replaces small files atomically.
 """

@@ -1,15 +1,26 @@
-"""Copies of a job's blobs on several peers: the leader's `CopyManager` asks for them, each peer's
-`CopyHolder` has them.
+"""Keeps copies of a job's blobs on several peers, so that the job survives the loss of a machine.
 
-Which owner pins what in a peer's store:
-- `<job>`: what the job's place here uses at the moment (`grid.storage.job_blobs`), until the place
-  closes;
-- `kept:<job>`: what this peer holds so that the job outlives others: results its recorder stored,
-  blobs it was asked to keep; until the job is over (`CopyHolder.release`), whoever leads meanwhile;
-- `outcome:<job>`: the files of an ended job, until it leaves the archive.
-Rules: "I keep it" is said when the blob was checked and is on the disk; a `Keep` is believed of the
-job's leader only (the caller checks); what a peer keeps for others is bounded in bytes, and never
-counts before it is asked for.
+A blob is a file named by the hash of its content, such as a job's code, an input or a batch of
+results. There are two sides:
+
+- `CopyManager` runs on the job's leader, which is the peer that runs the job's script. It sends a
+  `Keep` message to each peer that should hold a copy, as `copy_plan.py` decides. It also finds a
+  blob again when the leader needs one that it lacks.
+- `CopyHolder` runs on every peer. It downloads the requested blobs and answers with a `Have`
+  message.
+
+A holder confirms a copy only after the blob is verified and flushed to its disk. It limits the
+bytes that it keeps for others. The caller must check that a `Keep` comes from the job's leader.
+
+A pin protects a blob from eviction from a peer's blob store. A job's blobs are pinned under three
+owner names:
+
+- `<job>` pins the blobs that the job's processes on this peer use (`grid.storage.job_blobs`), until
+  the job stops running here.
+- `kept:<job>` pins the copies that this module manages, and the results that this peer recorded as
+  leader. They stay until the job ends (`CopyHolder.release`), even if the leader changes.
+- `outcome:<job>` pins the output files of a finished job, until the job is removed from the
+  archive.
 """
 
 from __future__ import annotations
@@ -43,37 +54,51 @@ if TYPE_CHECKING:
     from grid.storage.blobs.transfer import Read
 
 KEPT_SHARE: Final = 0.5
-"""Of a store's quota, for what a peer keeps because it was asked to."""
+"""The share of the blob store's quota that a peer may use for copies that it was asked to keep."""
 FETCHES_MAX: Final = 4
-"""Blobs fetched at a time in order to keep them; tasks' own fetches must not wait for these."""
+"""The number of copies that a peer downloads at once. It is low so that downloads for running tasks
+do not have to wait.
+"""
 WAITING_MAX: Final = 1024
-"""Blobs a peer was asked to keep and has not answered for; it refuses further ones."""
+"""The number of requested copies that a peer may have pending. It refuses further requests."""
 KEEP_BLOBS_MAX: Final = 256
-"""Blobs of one Keep that are looked at."""
-OVER_MAX: Final = 1024
-"""Ended jobs that are remembered, so that a late Keep pins nothing for ever."""
+"""The number of blobs that are accepted from one `Keep` message. The rest is ignored."""
+ENDED_JOBS_MAX: Final = 1024
+"""The number of finished jobs that a peer remembers. A late `Keep` for such a job is refused,
+because its pins would never be released.
+"""
 GATHER_S: Final = 0.01
-"""Blobs wait so long for company before peers are asked to keep them."""
+"""The delay between a change and the next copy requests, so that several blobs can share one
+message.
+"""
 ASK_S: Final = 2.0
-"""For a peer to say whether it has a blob, dialling it included."""
-COMPANY_S: Final = 0.05
-"""After the first peer that has it: so long others may say so too."""
+"""The timeout for asking a peer whether it has a blob, including the time to connect."""
+MORE_ANSWERS_S: Final = 0.05
+"""The time that we wait for further answers after the first peer has said that it has a blob."""
 SILENT_S: Final = 10.0
-"""A peer that did not answer within ASK_S is asked last for so long."""
+"""The time for which a peer that did not answer within ASK_S is asked only after all other
+peers.
+"""
 READ_BYTES_MAX: Final = 1 << 20
-"""Stored bytes up to this many are handed over in memory, more as a slice of the blob's file."""
+"""The size up to which `CopyManager.fetch` returns data in memory. Larger data is returned as a
+slice of the blob's file.
+"""
 
 Post = Callable[[PeerId, Message], None]
 log = logging.getLogger(__name__)
 
 
 def owner_of(job: JobId) -> str:
-    """The name under which a store pins what is kept for the job."""
+    """Return the owner name under which the blob store pins the copies that are kept for a job."""
     return f"kept:{job.hex()}"
 
 
 class CopyHolder:
-    """One peer's blobs kept for jobs. `bytes_max`: of those that nothing else here needs."""
+    """Keeps copies of blobs on this peer, for all jobs whose leaders ask for them.
+
+    Once the copies take `bytes_max` bytes, a further blob is accepted only if it is already pinned
+    here.
+    """
 
     def __init__(
         self, me: PeerId, store: BlobStore, fetcher: Fetcher, post: Post, bytes_max: int
@@ -86,18 +111,20 @@ class CopyHolder:
         self._post = post
         self._kept: dict[JobId, dict[bytes, int]] = {}
         self._scopes: dict[JobId, dict[trio.CancelScope, bytes]] = {}
-        self._over: OrderedDict[JobId, None] = OrderedDict()
-        self._places = trio.Semaphore(FETCHES_MAX)
+        self._ended_jobs: OrderedDict[JobId, None] = OrderedDict()
+        self._fetch_slots = trio.Semaphore(FETCHES_MAX)
         self._waiting = 0
 
     def jobs(self) -> list[JobId]:
-        """Jobs for which something is kept, or about to be."""
+        """Return the jobs for which this peer keeps or is downloading a copy."""
         return list(dict.fromkeys([*self._kept, *self._scopes]))
 
     # ---- keeping ----
 
     async def answer_keep(self, peer: PeerId, message: Keep) -> None:
-        """Keep what the job's leader asks for, and tell it of each blob whether that worked."""
+        """Store the copies that the job's leader `peer` requests, and report to it which blobs were
+        kept and which were refused.
+        """
         job = JobId(message.job)
         blobs = message.blobs[:KEEP_BLOBS_MAX]
         free = max(0, WAITING_MAX - self._waiting)
@@ -107,6 +134,8 @@ class CopyHolder:
         sources = list(dict.fromkeys([*holders, peer]))
         if blobs[free:]:
             self._post(peer, Have(job, (), tuple(blob for blob, _ in blobs[free:])))
+        # Blobs that are already here share one answer. Each of the others is answered when its
+        # download ends.
         here = [(blob, size) for blob, size in blobs[:free] if self.store.has(BlobId(blob))]
         self._waiting += len(blobs[:free])
         try:
@@ -135,9 +164,13 @@ class CopyHolder:
     async def keep(
         self, job: JobId, blob: bytes, size: int, sources: Sequence[PeerId] = ()
     ) -> bool:
-        """Have the blob here, durable and pinned until the job is over; False if that can't be."""
+        """Keep a blob until the job ends, and download it from `sources` if necessary.
+
+        Return True once the blob is pinned and flushed to the disk. Return False if the job has
+        ended, there is no room, or the blob cannot be downloaded.
+        """
         name = BlobId(blob)
-        if job in self._over:
+        if job in self._ended_jobs:
             return False
         known = blob in self._kept.get(job, {})
         if not known and not self.store.pinned(name) and self.kept_bytes + size > self.bytes_max:
@@ -152,48 +185,56 @@ class CopyHolder:
         with trio.CancelScope() as scope:
             scopes[scope] = blob
             try:
-                await self._have(name, size, sources, owner_of(job))
+                await self._store_durably(name, size, sources, owner_of(job))
                 await trio.lowlevel.checkpoint_if_cancelled()
             except (*BLOB_ERRORS, OSError) as error:
                 log.debug(
                     "blob %s of job %s is not kept: %s", blob.hex()[:12], job.hex()[:8], error
                 )
             else:
-                self._note(job, blob, size)
+                self._count_kept(job, blob, size)
                 return True
             finally:
                 self.kept_bytes -= size
                 del scopes[scope]
                 if not scopes and self._scopes.get(job) is scopes:
                     del self._scopes[job]
-        if scope.cancel_called:  # it was let go while it was being synced, which had pinned it
+        # The copy was released while it was being flushed. The flush pinned it, so it could not be
+        # deleted then.
+        if scope.cancel_called:
             self.store.discard(name)
         if known and not self.store.has(name):
             self.kept_bytes -= self._kept.get(job, {}).pop(blob, 0)
         return False
 
-    async def _have(self, blob: BlobId, size: int, sources: Sequence[PeerId], owner: str) -> None:
+    async def _store_durably(
+        self, blob: BlobId, size: int, sources: Sequence[PeerId], owner: str
+    ) -> None:
         if not await self.store.intact(blob):
-            async with self._places:
+            async with self._fetch_slots:
                 await self.fetcher.ensure(blob, size, sources, owner=owner)
         if self.store.size(blob) != size:
-            raise ValueError(f"the blob has not {size} bytes")
+            raise ValueError(f"the blob has {self.store.size(blob)} bytes, not {size}")
         await self.store.secure(blob, owner)
 
-    def _note(self, job: JobId, blob: bytes, size: int) -> None:
+    def _count_kept(self, job: JobId, blob: bytes, size: int) -> None:
         kept = self._kept.setdefault(job, {})
         if blob not in kept:
             kept[blob] = size
             self.kept_bytes += size
 
     def trim(self, job: JobId, needed: Needed) -> None:
-        """The job has made a checkpoint, and needs no other blobs any more."""
+        """Release the job's copies that are not in `needed`. This is called after the job has made
+        a checkpoint.
+        """
         kept = self._kept.get(job, {})
         self.kept_bytes -= sum(kept.pop(blob) for blob in list(kept) if blob not in needed)
         self.store.trim(owner_of(job), needed)
 
     def discard(self, job: JobId, blobs: Sequence[bytes]) -> None:
-        """Keep these no longer for the job, and delete those that nothing else needs."""
+        """Release these copies and cancel their downloads. Each blob is deleted unless another
+        owner has pinned it.
+        """
         for scope, blob in self._scopes.get(job, {}).items():
             if blob in blobs:
                 scope.cancel()
@@ -203,17 +244,19 @@ class CopyHolder:
             self.store.discard(blob)
 
     def release(self, job: JobId, outcome: Iterable[bytes] = (), *, final: bool = True) -> None:
-        """The job is over: what was kept for it may go, but for the outcome's files that are here
-        (archived jobs only).
+        """Release all of a job's copies, and cancel their downloads.
 
-        final=False: it was not heard of for long, and may come back.
+        The blobs in `outcome` are the output files of an archived job, and are pinned under the
+        owner `outcome:<job>` instead. If `final` is true, the job has ended and later requests for
+        it are refused. Pass False for a job that has only been silent for a long time and may
+        return.
         """
         for blob in outcome:
             self.store.pin(f"outcome:{job.hex()}", BlobId(blob))
         if final:
-            self._over[job] = None
-            while len(self._over) > OVER_MAX:
-                self._over.popitem(last=False)
+            self._ended_jobs[job] = None
+            while len(self._ended_jobs) > ENDED_JOBS_MAX:
+                self._ended_jobs.popitem(last=False)
         for scope in self._scopes.pop(job, {}):
             scope.cancel()
         self.kept_bytes -= sum(self._kept.pop(job, {}).values())
@@ -221,7 +264,10 @@ class CopyHolder:
 
 
 class CopyManager:
-    """The leader's side, for one job in one epoch. `read` reads other peers' blobs."""
+    """Has one job's blobs copied to other peers, and fetches them back when they are needed.
+
+    It runs on the job's leader. A peer that becomes leader creates a new instance.
+    """
 
     def __init__(
         self,
@@ -235,8 +281,12 @@ class CopyManager:
         copies: int,
         result_copies: int = core.RESULT_COPIES,
     ) -> None:
-        """peers: who is connected now. copies: of vital blobs. result_copies: of others that are
-        dearer to make than to copy.
+        """Create a manager. No copies are requested until `run` is running.
+
+        `peers` are the peers that are connected at present. `replicas` are the peers that store the
+        job's event log. `read` reads a range of another peer's blob. `copies` is the number of
+        copies of a vital blob, which is one that cannot be computed again. `result_copies` is the
+        number of copies of a result that takes longer to compute than to copy.
         """
         self.job = job
         self._me = me
@@ -255,7 +305,7 @@ class CopyManager:
             self._plan.up(peer)
         self.set_replicas(replicas)
 
-    # ---- what is to be kept ----
+    # ---- choosing the blobs to keep ----
 
     def add(
         self,
@@ -266,27 +316,37 @@ class CopyManager:
         vital: bool = False,
         holders: Iterable[PeerId] | None = None,
     ) -> bool:
-        """Keep so many copies (0: as many as the job wants of a vital one, else one). holders: who
-        has it; None: this peer, if it does.
+        """Start tracking a blob, so that it gets `copies` copies.
 
-        vital: can't be made again (what a spec or an outcome names), and goes to the job's replicas
-        first. False: the table of results is full, this one is not watched.
+        A `vital` blob cannot be computed again, like the job's code, inputs and output files, and
+        is copied before other blobs. If `copies` is 0, a vital blob gets the job's configured
+        number and any other blob gets one. `holders` are the peers that already have the blob. By
+        default, that is this peer if the blob is in its store.
+
+        Return False if the blob is not tracked because the table of results is full.
         """
         copies = copies or (self._copies if vital else 1)
         if holders is None:
             holders = (self._me,) if self._store.has(BlobId(blob)) else ()
-        added = self._plan.add(blob, size, copies, vital=vital, near=holders)
+        added = self._plan.add(blob, size, copies, vital=vital, unconfirmed=holders)
         self._wake.unpark_all()
         return added
 
     def made(self, blob: bytes, size: int, made_s: float, holders: Iterable[PeerId] = ()) -> None:
-        """Results were stored here: copy those that took longer to make than to copy."""
+        """Track a blob of results that this peer has just stored, and that took `made_s` seconds to
+        compute.
+
+        The blob is copied to another peer only if copying is faster than computing it again.
+        """
         copies = self._result_copies if made_s > size / self._plan.bytes_per_s else 1
         self.add(blob, size, copies=copies, holders=[self._me, *holders])
 
     def recorded(self, blobs: Iterable[Stored]) -> None:
-        """Watch what an earlier leader's events refer to, and copy what has only one holder."""
-        for stored in (each for each in blobs if each.size):  # the others were discarded
+        """Track the blobs that an earlier leader recorded in the job's log, and copy those that
+        have too few holders.
+        """
+        # An entry of size 0 stands for data that was discarded.
+        for stored in (each for each in blobs if each.size):
             here = [self._me] if self._store.has(BlobId(stored.blob)) else []
             self.add(
                 stored.blob,
@@ -296,11 +356,16 @@ class CopyManager:
             )
 
     def watched(self) -> dict[bytes, int]:
-        """Return the blobs that are to be kept, with their sizes."""
+        """Return the size of each tracked blob, by name."""
         return self._plan.sizes()
 
     def release(self, needed: Needed, next_stage: int, helpers: Iterable[PeerId]) -> None:
-        """Have all other blobs deleted, here and elsewhere. See `Release`."""
+        """After a checkpoint, delete the blobs that are not in `needed`, here and on other peers.
+
+        A `Release` message goes to the connected replicas, `helpers` and holders. It also says that
+        the job's stages below `next_stage` are over. If `needed` is too large for a message, the
+        other peers keep their blobs.
+        """
         holders = [
             peer
             for blob in self.watched()
@@ -318,8 +383,9 @@ class CopyManager:
                 self._post(peer, message)
 
     def discard(self, blobs: Iterable[bytes]) -> dict[bytes, list[PeerId]]:
-        """Keep these no longer, unless they are vital. Return the others, with who may have
-        each.
+        """Stop keeping these blobs, except for the vital ones.
+
+        Return a mapping from each discarded blob to the connected peers that may still have it.
         """
         found = {blob: peers for blob in blobs if (peers := self._plan.discard(blob)) is not None}
         self._copy_holder.discard(self.job, list(found))
@@ -327,12 +393,12 @@ class CopyManager:
         return found
 
     def set_replicas(self, replicas: Iterable[PeerId]) -> None:
-        """The job's replica set changed."""
+        """Record a change of the job's replicas, which are the preferred peers for new copies."""
         self._replicas = tuple(replicas)
         self._plan.set_replicas(self._replicas)
         self._wake.unpark_all()
 
-    # ---- what peers say ----
+    # ---- events from other peers ----
 
     def have(
         self,
@@ -341,7 +407,11 @@ class CopyManager:
         refused: Iterable[bytes] = (),
         sizes: Iterable[int] = (),
     ) -> None:
-        """A peer's Have. With sizes: its tasks stored these blobs, so they get a second copy."""
+        """Process a peer's `Have` message, which confirms `blobs` and declines `refused`.
+
+        If `sizes` is given, tasks on that peer have stored the blobs. We then start tracking them,
+        so that they get a second copy.
+        """
         now_s = trio.current_time()
         blobs = tuple(blobs)
         for blob, size in zip(blobs, sizes, strict=False):
@@ -351,27 +421,29 @@ class CopyManager:
             self._plan.kept(peer, blob, now_s)
         for blob in refused:
             self._plan.refused(peer, blob, now_s)
-        self._told()
+        self._notify()
 
     def up(self, peer: PeerId) -> None:
-        """A connection stands."""
+        """Record that a peer has connected."""
         self._silent.pop(peer, None)
         self._plan.up(peer)
-        self._told()
+        self._notify()
 
     def down(self, peer: PeerId) -> None:
-        """A connection ended: what the peer held is copied anew at once."""
+        """Record that a peer has disconnected. Its copies stop counting, so replacements are
+        requested at once.
+        """
         self._plan.down(peer)
-        self._told()
+        self._notify()
 
-    def _told(self) -> None:
+    def _notify(self) -> None:
         self._wake.unpark_all()
         self._changed.unpark_all()
 
-    # ---- asking ----
+    # ---- requesting copies ----
 
     async def run(self) -> None:
-        """Ask peers to keep what is to be kept, until cancelled."""
+        """Send the copy requests that the plan calls for, until cancelled."""
         async with trio.open_nursery() as nursery:
             while True:
                 for order in self._plan.plan(trio.current_time()):
@@ -384,29 +456,30 @@ class CopyManager:
                     await trio.sleep(GATHER_S)
 
     async def _keep_here(self, order: core.Order) -> None:
-        # some are discarded meanwhile
+        # A blob may be discarded while we are storing the ones before it.
         for blob, size in (each for each in order.blobs if each[0] in self._plan):
             kept = await self._copy_holder.keep(self.job, blob, size, order.sources)
             self.have(self._me, (blob,) if kept else (), () if kept else (blob,))
 
-    # ---- looking ----
+    # ---- the state of the copies ----
 
     def is_up(self, peer: PeerId) -> bool:
-        """Whether the peer is connected."""
+        """Return whether the peer is connected."""
         return self._plan.is_up(peer)
 
     def holders(self, blob: bytes) -> list[PeerId]:
-        """Connected peers that have it, this one included, best first."""
+        """Return the connected peers that have the blob, possibly including this one. Peers with a
+        confirmed copy come first.
+        """
         return self._plan.holders(blob)
 
     async def durable(
         self, blobs: Mapping[bytes, int], majority_of: Sequence[PeerId], timeout_s: float
     ) -> bool:
-        """Whether, within the time, more than half of these peers (this one among them, or not)
-        keep all these blobs.
+        """Wait until more than half of the peers in `majority_of` each keep all of `blobs`.
 
-        blobs: name → size; those not watched yet are vital from now on, and here. `run` must be
-        running.
+        Return False if that takes longer than `timeout_s`. `blobs` maps names to sizes. A blob that
+        is not tracked yet must be in this peer's store, and becomes vital. `run` must be running.
         """
         for blob, size in blobs.items():
             if blob not in self._plan:
@@ -425,12 +498,14 @@ class CopyManager:
 
     @property
     def uncopied_bytes(self) -> int:
-        """Size of what one machine alone has, though it shall have copies."""
+        """The total size of the blobs that are still waiting for a copy."""
         return self._plan.uncopied_bytes
 
     async def missing_bytes(self, blobs: Mapping[bytes, int], majority_of: Sequence[PeerId]) -> int:
-        """Return how much has to be copied yet until more than half of these peers keep all
-        blobs.
+        """Estimate how many bytes remain to be copied until a majority of `majority_of` has all of
+        `blobs`.
+
+        The result is the median of the bytes that each of those peers lacks.
         """
         missing = dict.fromkeys(majority_of, 0)
 
@@ -448,7 +523,9 @@ class CopyManager:
     # ---- fetching ----
 
     async def has(self, stored: Stored) -> bool:
-        """Return whether the blob is here, or at a peer that answers."""
+        """Return whether the blob that `stored` refers to is on this peer or on a peer that
+        answers.
+        """
         blob = BlobId(stored.blob)
         for tier in self._tiers(stored):
             if self._store.has(blob) or await self._who_has(blob, tier):
@@ -456,11 +533,12 @@ class CopyManager:
         return self._store.has(blob)
 
     async def fetch(self, stored: Stored) -> Payload | None:
-        """Bytes that an event names: from here, from who is said to hold them, from the replicas,
-        from any connected peer.
+        """Return the range of a blob that an entry in the job's log refers to.
 
-        None: nobody who answers has them, make them again. They are kept here from then on. Raises
-        StoreFull, OSError.
+        If the blob is not on this peer, it is downloaded and then kept here. Its known holders are
+        asked first, then the job's replicas, and then other connected peers. Return None if no peer
+        that answers has the blob, in which case the caller must compute the data again. Raises
+        StoreFull or OSError.
         """
         if min(stored.offset, stored.size) < 0 or stored.offset + stored.size > stored.blob_size:
             return None
@@ -481,7 +559,7 @@ class CopyManager:
                 await self._copy_holder.fetcher.ensure(
                     blob, stored.blob_size, (), more_holders=more, owner=owner_of(self.job)
                 )
-                self._plan.said(self._me, stored.blob)
+                self._plan.note_source(self._me, stored.blob)
                 self._wake.unpark_all()
             return await self._body(stored)
         except (BlobUnavailable, BlobMissing, BadBlob, ValueError) as error:
@@ -500,7 +578,11 @@ class CopyManager:
         return FileSlice(file, stored.offset, stored.size)
 
     def _tiers(self, stored: Stored) -> list[list[PeerId]]:
-        """Return whom to ask, by groups: known holders, replicas, others; silent ones last."""
+        """Return the groups of peers to ask for a blob, in order: known holders, replicas, and
+        other peers.
+
+        Peers that recently failed to answer are moved to the last group.
+        """
         now_s = trio.current_time()
         recorded = [
             *self._plan.holders(stored.blob),
@@ -520,14 +602,16 @@ class CopyManager:
         return [tier for tier in tiers if tier]
 
     async def _who_has(self, blob: BlobId, peers: Sequence[PeerId]) -> list[PeerId]:
-        """Those of the peers that say so, fastest first; all are asked at once."""
+        """Ask all of `peers` at once for one byte of the blob, and return those that send it,
+        fastest first.
+        """
         found: list[PeerId] = []
 
         async def ask(peer: PeerId) -> None:
-            with trio.move_on_after(ASK_S) as patience:
+            with trio.move_on_after(ASK_S) as timeout_scope:
                 try:
                     await self._read(peer, blob, 0, 1)
-                # whatever the network may raise: this peer does not give it
+                # After any network error, we treat the peer as not having the blob.
                 except Exception as error:
                     log.debug(
                         "peer %s does not have blob %s: %s", peer.hex()[:8], blob.hex()[:12], error
@@ -535,9 +619,9 @@ class CopyManager:
                 else:
                     found.append(peer)
                     nursery.cancel_scope.deadline = min(
-                        nursery.cancel_scope.deadline, trio.current_time() + COMPANY_S
+                        nursery.cancel_scope.deadline, trio.current_time() + MORE_ANSWERS_S
                     )
-            if patience.cancelled_caught:
+            if timeout_scope.cancelled_caught:
                 self._silent[peer] = trio.current_time() + SILENT_S
 
         async with trio.open_nursery() as nursery:

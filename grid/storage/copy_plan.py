@@ -1,14 +1,27 @@
-"""Who shall hold copies of a job's blobs: what is kept where, and which peers the leader asks next.
+"""Decides which peers should keep copies of a job's blobs.
 
-Rules:
-- a copy counts when a peer that was asked to keep the blob said that it does (on its disk), and
-  only while that peer is connected;
-- what is missing is asked for at once, inputs, code and outcome before results: of peers that have
-  the bytes already, then of the job's replicas, which are where a later leader looks, and of other
-  connected peers only when those don't suffice;
-- a blob that no connected peer is known to have is looked for at the replicas;
-- what was asked for and is not answered is bounded, and a peer that refuses is left alone a while.
-Deterministic: time is an argument, in seconds of any clock. No I/O.
+A blob is a file named by the hash of its content. If a job's blob exists on only one machine,
+losing that machine loses the blob. The job's leader (the peer that runs its script) therefore asks
+other peers to keep copies. `CopyPlan` tracks where the copies are and chooses the next requests,
+and `copies.py` sends them. This module does no I/O and takes the time as an argument, so it is
+deterministic.
+
+There are two kinds of blob. A *vital* blob, such as the job's code, inputs or output files, cannot
+be computed again. Every other blob is a *result*. Vital blobs are copied first.
+
+- A copy counts only if the peer was asked to keep the blob, has confirmed that it is on its disk,
+  and is still connected.
+- A missing copy is requested at once. Peers that already have the bytes are asked first, because
+  they need no transfer. Next come the job's replicas, which are the peers that store its event log,
+  because a later leader looks for blobs there. Other connected peers come last.
+- If no connected peer is known to have a blob, all replicas are asked to keep it. A replica that
+  still has the blob then confirms it.
+- The number and size of unanswered requests are limited. A peer that refuses a request or does not
+  answer is not asked again for a while.
+
+For example, a result should have two copies and is on the leader L and on the peer H that computed
+it. The plan asks L and H to keep it, and no data is transferred. If H disconnects, the plan asks a
+replica to download the blob from L.
 """
 
 from __future__ import annotations
@@ -22,45 +35,68 @@ from typing import Final, NamedTuple
 from dht.core.identity import PeerId
 
 COPY_BYTES_PER_S: Final = 100e6
-"""What a gigabit network copies: assumed until copies were made. Results that were made faster than
-they are copied have no second copy."""
+"""The copy speed of a gigabit network. We assume this speed unless we measure a lower one. A result
+that was computed faster than it can be copied gets no second copy.
+"""
 MEASURED_BYTES_MIN: Final = 64 << 10
-"""Shorter copies tell of a link's delay, not of how much it carries."""
+"""The smallest transfer that is used to measure the copy speed. The duration of a smaller one
+mostly reflects latency.
+"""
 ASKED_S: Final = 2.0
-"""So many seconds' worth of copies is asked of a peer at a time: what tasks need waits no
-longer.
+"""The limit on a peer's unanswered requests, expressed as the time needed to copy them. Data that
+tasks need then waits at most this long behind copies.
 """
 RESULT_COPIES: Final = 2
-"""Holders of a result that took longer to make than to copy: one may be lost at any time."""
+"""The number of copies of a result that took longer to compute than to copy. With two, any one
+machine may be lost.
+"""
 BLOBS_MAX: Final = 1 << 16
-"""Results watched per job, about 40 MB of tables; further ones have no second copy."""
+"""The number of result blobs that are tracked per job, which takes about 40 MB. Further results get
+no second copy.
+"""
 HOLDERS_MAX: Final = 32
-"""Peers remembered as having the bytes of one blob, and considered for it beside the replicas."""
+"""The number of unconfirmed holders that are remembered for a blob. It also limits how many peers,
+besides the replicas, are considered for a new copy.
+"""
 SOURCES_MAX: Final = 8
-"""Peers named to copy from in one order."""
+"""The number of peers that one request names as sources to download from."""
 SCAN_MAX: Final = 256
-"""Blobs looked at for one plan, so that a plan's cost does not grow with what waits."""
+"""The number of blobs of each kind that one call of `plan` examines, so that its cost does not grow
+with the backlog.
+"""
 ASKS_MAX: Final = 64
-"""Blobs asked for and not answered for, of all peers."""
+"""The limit on unanswered requests to all peers together. Each blob counts as one request."""
 ASKS_PER_PEER_MAX: Final = 16
-"""Of one peer: one message's worth, enough to hide its round trip."""
+"""The limit on unanswered requests to one peer. They fit into one message, and are enough to hide
+its round trip.
+"""
 ASKED_BYTES_PER_PEER_MAX: Final = 64 << 20
-"""The same in bytes; a single blob may be larger."""
-PATIENCE_S: Final = 15.0
-"""For an answer, whatever was asked for, and"""
-PATIENCE_BYTES_PER_S: Final = 1e6
-"""for each byte that the peer was asked to copy: slower than this counts as no answer, or than a
-quarter of what copies take on this network."""
+"""The limit on the total size of the unanswered requests to one peer. A single blob may be
+larger.
+"""
+COPY_TIMEOUT_S: Final = 15.0
+"""The fixed part of a copy request's timeout. The full timeout is COPY_TIMEOUT_S + size / rate,
+where size is the total of the peer's unanswered requests.
+"""
+COPY_TIMEOUT_BYTES_PER_S: Final = 1e6
+"""The rate for computing a copy request's timeout. If a quarter of the measured copy speed is
+lower, that is used instead.
+"""
 BLOB_PAUSE_S: Final = 30.0
-"""Before a peer that refused a blob, or gave no answer, is asked for that one again."""
+"""The time before a peer is asked again for a blob that it refused or did not answer for."""
 PEER_PAUSE_S: Final = 0.5
+"""The time before a peer that has refused a request is asked for any other blob. It doubles with
+each consecutive refusal.
+"""
 PEER_PAUSE_S_MAX: Final = 60.0
-"""Before a peer that refused is asked for anything else; doubles with each refusal in a row."""
+"""The upper limit for the doubling of PEER_PAUSE_S."""
 
 
 @dataclass(frozen=True, slots=True)
 class Order:
-    """`peer` shall keep these (blob, size), copied from `sources` or from the leader."""
+    """A request that `peer` keep `blobs`, which are pairs of name and size. The peer downloads them
+    from `sources` or from the leader.
+    """
 
     peer: PeerId
     blobs: tuple[tuple[bytes, int], ...]
@@ -69,7 +105,7 @@ class Order:
 
 @dataclass(slots=True)
 class _Peer:
-    """A connected one."""
+    """The unanswered requests and the back-off of one connected peer."""
 
     asks: int = 0
     asked_bytes: int = 0
@@ -78,7 +114,10 @@ class _Peer:
 
 
 class _Asked(NamedTuple):
-    """An answer that is waited for. bytes: asked of the peer by then, this blob included."""
+    """An unanswered request, which was made at `since_s` and times out at `until_s`.
+
+    `bytes` is the total size of the peer's unanswered requests at `since_s`, including this one.
+    """
 
     until_s: float
     since_s: float
@@ -87,17 +126,25 @@ class _Asked(NamedTuple):
 
 @dataclass(slots=True)
 class _Blob:
+    """The state of one tracked blob, which should have `copies` copies. Dictionaries with the value
+    None serve as ordered sets.
+    """
+
     size: int
     vital: bool
     copies: int
-    # each of these shall hold it, besides `copies`
     required: dict[PeerId, None] = field(default_factory=dict)
-    holders: dict[PeerId, None] = field(default_factory=dict)  # keep it, and are connected
-    near: dict[PeerId, None] = field(default_factory=dict)  # may have the bytes, connected or not
-    # whether there was somebody to copy from then
+    """The peers that must each keep the blob, even if it has enough copies without them."""
+    holders: dict[PeerId, None] = field(default_factory=dict)
+    """The connected peers that have confirmed a copy."""
+    unconfirmed: dict[PeerId, None] = field(default_factory=dict)
+    """The peers that may have the blob but have no confirmed copy. They need not be connected."""
     asked: dict[PeerId, bool] = field(default_factory=dict)
-    # until when the peer is not asked for this blob
+    """The peers with an unanswered request. The value says whether a source to download from was
+    known when the request was made.
+    """
     paused: dict[PeerId, float] = field(default_factory=dict)
+    """The time until which each peer is not asked for this blob again."""
 
     @property
     def missing(self) -> int:
@@ -105,14 +152,17 @@ class _Blob:
 
     @property
     def complete(self) -> bool:
-        """Enough peers keep the blob or were asked to."""
+        """True if enough peers keep the blob or have been asked to."""
         return self.missing <= 0 and all(
             peer in self.holders or peer in self.asked for peer in self.required
         )
 
 
 class CopyPlan:
-    """One job's table, on its leader. `me` is asked to keep its copies like other peers."""
+    """The table of one job's blobs and their copies.
+
+    `me` is the leader on which the plan runs. It is asked to keep copies like any other peer.
+    """
 
     def __init__(self, me: PeerId) -> None:
         self.me = me
@@ -120,48 +170,59 @@ class CopyPlan:
         self._replicas: tuple[PeerId, ...] = ()
         self._blobs: dict[bytes, _Blob] = {}
         self._results = 0
-        # blobs that the peer was asked for or said to have
+        # For each peer, these are the blobs that it was asked to keep or is reported to have.
         self._known_at: dict[PeerId, dict[bytes, None]] = {}
         self._asked: dict[tuple[PeerId, bytes], _Asked] = {}
-        self._bytes_per_s = math.inf  # of copies so far; infinity: none was made
-        # to be looked at: vital ones, results
-        self._open: tuple[dict[bytes, None], dict[bytes, None]] = ({}, {})
-        self._blocked: dict[bytes, None] = {}  # nobody can be asked now for what they lack
-        self._retry_s = math.inf  # when somebody can
-        self._unseen = False
+        # This is a moving average of the measured copy speed. It is infinite until the first
+        # measurement.
+        self._bytes_per_s = math.inf
+        # These two queues hold the blobs that lack copies: first the vital blobs, then the results.
+        self._queues: tuple[dict[bytes, None], dict[bytes, None]] = ({}, {})
+        # These blobs lack copies, but there is no peer that could be asked at present.
+        self._blocked: dict[bytes, None] = {}
+        # At this time a peer's pause ends, and the blocked blobs are examined again.
+        self._retry_s = math.inf
+        self._scan_incomplete = False
         self.up(me)
 
     # ---- peers ----
 
     def up(self, peer: PeerId) -> None:
-        """The peer is connected: it may hold what it held before."""
+        """Record that a peer has connected. The blobs that it may still have from before are
+        examined again.
+        """
         if peer not in self._peers:
             self._peers[peer] = _Peer()
             for name in self._known_at.get(peer, ()):
                 blob = self._blobs[name]
                 blob.paused.pop(peer, None)
-                if peer in blob.near:
-                    blob.paused.clear()  # there is somebody to copy from
-                self._look_at(name)
+                if peer in blob.unconfirmed:
+                    # Peers that refused the blob may succeed with this peer as a source.
+                    blob.paused.clear()
+                self._requeue(name)
             self._unblock()
 
     def down(self, peer: PeerId) -> None:
-        """The connection ended: its copies don't count until it is back and says so again."""
+        """Record that a peer has disconnected. Its copies do not count until it reconnects and
+        confirms them again.
+        """
         if peer != self.me and self._peers.pop(peer, None) is not None:
             for name in self._known_at.get(peer, ()):
                 blob = self._blobs[name]
                 if self._end_ask(peer, name) is not None or peer in blob.holders:
                     blob.holders.pop(peer, None)
-                    blob.near[peer] = None
-                self._look_at(name)
+                    blob.unconfirmed[peer] = None
+                self._requeue(name)
 
     def set_replicas(self, replicas: Iterable[PeerId]) -> None:
-        """The job's replica set, which is asked first."""
+        """Set the job's replicas, which are preferred for new copies."""
         self._replicas = tuple(replicas)
         self._unblock()
 
     def others(self, name: bytes) -> Iterator[PeerId]:
-        """Return some connected peers, differently ordered per blob to spread the load."""
+        """Return up to HOLDERS_MAX connected peers. The order depends on the blob's name, which
+        spreads the load.
+        """
         return islice(_rotated(tuple(self._peers), name), HOLDERS_MAX)
 
     # ---- blobs ----
@@ -173,9 +234,13 @@ class CopyPlan:
         copies: int,
         *,
         vital: bool = False,
-        near: Iterable[PeerId] = (),
+        unconfirmed: Iterable[PeerId] = (),
     ) -> bool:
-        """Watch a blob, or want more copies. near: who has it. False: the table is full."""
+        """Track a blob, or raise the number of copies for a tracked one.
+
+        `unconfirmed` are the peers that already have the bytes. Return False if the blob is a new
+        result and the table is full.
+        """
         blob = self._blobs.get(name)
         if blob is None:
             if not vital and self._results >= BLOBS_MAX:
@@ -185,53 +250,62 @@ class CopyPlan:
         elif vital and not blob.vital:
             blob.vital = True
             self._results -= 1
-            self._open[1].pop(name, None)
+            self._queues[1].pop(name, None)
         blob.copies = max(blob.copies, copies)
-        for peer in near:
-            self.said(peer, name)
-        self._look_at(name)
+        for peer in unconfirmed:
+            self.note_source(peer, name)
+        self._requeue(name)
         return True
 
     def discard(self, name: bytes) -> list[PeerId] | None:
-        """Remove a blob and return which connected peers may have it; None: it is vital, and
-        stays.
+        """Stop tracking a result, and return the connected peers that may have it.
+
+        A vital blob stays tracked, and None is returned for it.
         """
         if name not in self._blobs:
             return []
         return None if self._blobs[name].vital else list(filter(self.is_up, self.remove(name)))
 
     def remove(self, name: bytes) -> list[PeerId]:
-        """Watch a blob no more. Return who may have it."""
+        """Stop tracking a blob, and return all peers that may have it."""
         peers = [peer for peer, names in self._known_at.items() if name in names]
         for peer in peers:
             self._end_ask(peer, name)
             del self._known_at[peer][name]
-        self._close(name)
+        self._dequeue(name)
         self._results -= not self._blobs.pop(name).vital
         return peers
 
     def require(self, name: bytes, peers: Iterable[PeerId]) -> None:
-        """Each of these peers shall hold the blob (which is watched)."""
+        """Require each of these peers to keep a blob. The blob must already be tracked."""
         self._blobs[name].required.update(dict.fromkeys(peers))
-        self._look_at(name)
+        self._requeue(name)
 
-    def said(self, peer: PeerId, name: bytes) -> None:
-        """The peer has the bytes, though nobody asked it to keep them."""
+    def note_source(self, peer: PeerId, name: bytes) -> None:
+        """Record that a peer has a blob's bytes without a confirmed copy. Other peers can download
+        the blob from it.
+        """
         blob = self._blobs.get(name)
-        if blob is None or peer in blob.holders or peer in blob.near:
+        if blob is None or peer in blob.holders or peer in blob.unconfirmed:
             return
-        if len(blob.near) >= HOLDERS_MAX:
-            del blob.near[next(iter(blob.near))]
+        if len(blob.unconfirmed) >= HOLDERS_MAX:
+            del blob.unconfirmed[next(iter(blob.unconfirmed))]
         if not self._sources(blob):
-            blob.paused.clear()  # whoever refused had nobody to copy from
-        blob.near[peer] = None
+            # The peers that refused the blob had no source until this one, so they may be asked
+            # again.
+            blob.paused.clear()
+        blob.unconfirmed[peer] = None
         self._known_at.setdefault(peer, {})[name] = None
-        self._look_at(name)
+        self._requeue(name)
 
     # ---- answers ----
 
     def kept(self, peer: PeerId, name: bytes, now_s: float) -> None:
-        """The peer says that it keeps the blob. That counts as a copy only if it was asked to."""
+        """Record a peer's answer that it keeps a blob, and update the measured copy speed.
+
+        The answer counts as a copy only if the peer was asked, even if that request has since timed
+        out. Otherwise the peer is only noted as a source.
+        """
         blob = self._blobs.get(name)
         if blob is None or peer not in self._peers:
             return
@@ -239,7 +313,7 @@ class CopyPlan:
         if (
             asked is not None
             and peer != self.me
-            and peer not in blob.near
+            and peer not in blob.unconfirmed
             and asked.bytes >= MEASURED_BYTES_MIN
         ):
             speed = asked.bytes / max(now_s - asked.since_s, 1e-6)
@@ -247,73 +321,80 @@ class CopyPlan:
                 speed if self._bytes_per_s == math.inf else (3 * self._bytes_per_s + speed) / 4
             )
         if self._end_ask(peer, name) is None and peer not in blob.paused:
-            self.said(peer, name)
+            self.note_source(peer, name)
             return
         if not self._sources(blob):
             blob.paused.clear()
         self._peers[peer].refusals = 0
         blob.paused.pop(peer, None)
-        blob.near.pop(peer, None)
+        blob.unconfirmed.pop(peer, None)
         blob.holders[peer] = None
-        self._look_at(name)
+        self._requeue(name)
 
     def refused(self, peer: PeerId, name: bytes, now_s: float) -> None:
-        """The peer can't keep the blob, and does not hold it."""
+        """Record a peer's answer that it does not have a blob and cannot keep it."""
         blob = self._blobs.get(name)
         if blob is None:
             return
         blob.holders.pop(peer, None)
-        blob.near.pop(peer, None)
+        blob.unconfirmed.pop(peer, None)
         could_copy = self._end_ask(peer, name)
-        # else it can copy the blob only now
+        # The peer is not paused if it had no source when it was asked and has one by now.
         if could_copy or (could_copy is False and not self._sources(blob)):
             self._pause(peer, blob, now_s)
-        self._look_at(name)
+        self._requeue(name)
 
-    # ---- what to do ----
+    # ---- planning ----
 
     def plan(self, now_s: float) -> list[Order]:
-        """Whom to ask now for what: the asks are taken as made."""
+        """Expire the requests that have timed out, and return the requests to send next.
+
+        The plan assumes that the caller sends all of them.
+        """
         for (peer, name), asked in list(self._asked.items()):
             if asked.until_s <= now_s:
                 blob = self._blobs[name]
-                blob.near[peer] = None  # it may have copied the blob all the same
+                # The peer may have copied the blob even though it did not answer.
+                blob.unconfirmed[peer] = None
                 self._end_ask(peer, name)
                 self._pause(peer, blob, now_s)
-                self._look_at(name)
+                self._requeue(name)
         if self._retry_s <= now_s:
             self._unblock()
         asks: dict[PeerId, list[bytes]] = {}
         blocked = len(self._blocked)
-        for queue in self._open:
+        for queue in self._queues:
             for name in list(islice(queue, SCAN_MAX)):
                 if len(self._asked) >= ASKS_MAX:
                     break
-                self._place(name, asks, now_s)
-        # they took the place of others
-        self._unseen = len(self._blocked) > blocked and any(self._open)
+                self._request_copies(name, asks, now_s)
+        # Blobs that turned out to be blocked have used up part of this scan. If others are still
+        # queued, the caller should plan again at once.
+        self._scan_incomplete = len(self._blocked) > blocked and any(self._queues)
         return [self._order(peer, names) for peer, names in asks.items()]
 
     def wake_s(self) -> float:
-        """When `plan` may have something new though nothing happened; infinity: never."""
-        if self._unseen:
+        """Return the time at which `plan` should be called again if no event happens first.
+        Infinity means never.
+        """
+        if self._scan_incomplete:
             return -math.inf
         return min(
             self._retry_s, min((asked.until_s for asked in self._asked.values()), default=math.inf)
         )
 
-    # ---- look ----
+    # ---- queries ----
 
     @property
     def bytes_per_s(self) -> float:
-        """What copies take on this network."""
+        """The measured copy speed, limited to COPY_BYTES_PER_S."""
         return min(self._bytes_per_s, COPY_BYTES_PER_S)
 
     @property
     def uncopied_bytes(self) -> int:
-        """Size of the blobs that have fewer copies than they shall have."""
+        """The total size of the blobs that are still waiting for a copy."""
         lacking = {name for peer, name in self._asked if peer != self.me}.union(
-            *self._open, self._blocked
+            *self._queues, self._blocked
         )
         return sum(self._blobs[name].size for name in lacking)
 
@@ -321,27 +402,27 @@ class CopyPlan:
         return name in self._blobs
 
     def sizes(self) -> dict[bytes, int]:
-        """Return the watched blobs."""
+        """Return the size of each tracked blob, by name."""
         return {name: blob.size for name, blob in self._blobs.items()}
 
     def is_up(self, peer: PeerId) -> bool:
-        """Whether the peer is connected."""
+        """Return whether the peer is connected."""
         return peer in self._peers
 
     def keeps(self, peer: PeerId, name: bytes) -> bool:
-        """Whether the peer is connected and has said that it keeps the blob."""
+        """Return whether the peer is connected and has confirmed a copy of the blob."""
         blob = self._blobs.get(name)
         return blob is not None and peer in blob.holders
 
     def holders(self, name: bytes) -> list[PeerId]:
-        """Connected peers that have the blob, those first that keep it."""
+        """Return the connected peers that have the blob. Peers with a confirmed copy come first."""
         blob = self._blobs.get(name)
         return self._sources(blob) if blob is not None else []
 
     # ---- choosing ----
 
-    def _place(self, name: bytes, asks: dict[PeerId, list[bytes]], now_s: float) -> None:
-        """Ask for what a blob lacks, as far as possible."""
+    def _request_copies(self, name: bytes, asks: dict[PeerId, list[bytes]], now_s: float) -> None:
+        """Add requests for a blob's missing copies to `asks`, as far as the limits allow."""
         blob = self._blobs[name]
         sourced = bool(self._sources(blob))
         missing = blob.missing
@@ -363,25 +444,28 @@ class CopyPlan:
                 known.asks += 1
                 known.asked_bytes += blob.size
                 blob.asked[peer] = sourced
-                patience_s = PATIENCE_S + known.asked_bytes / min(
-                    PATIENCE_BYTES_PER_S, self.bytes_per_s / 4
+                timeout_s = COPY_TIMEOUT_S + known.asked_bytes / min(
+                    COPY_TIMEOUT_BYTES_PER_S, self.bytes_per_s / 4
                 )
-                self._asked[peer, name] = _Asked(now_s + patience_s, now_s, known.asked_bytes)
+                self._asked[peer, name] = _Asked(now_s + timeout_s, now_s, known.asked_bytes)
                 self._known_at.setdefault(peer, {})[name] = None
                 asks.setdefault(peer, []).append(name)
                 missing -= 1
             else:
                 no_room = True
-                # waiting for it is cheaper than a copy to a third peer
-                missing -= peer in blob.near
-        self._close(name)
+                # If this busy peer already has the bytes, waiting for it is cheaper than copying
+                # the blob to another peer.
+                missing -= peer in blob.unconfirmed
+        self._dequeue(name)
         if not blob.complete:
-            (self._open[not blob.vital] if no_room else self._blocked)[name] = None
+            (self._queues[not blob.vital] if no_room else self._blocked)[name] = None
 
     def _candidates(self, name: bytes, blob: _Blob, sourced: bool) -> Iterator[PeerId]:
-        """Whom to ask, best first."""
+        """Yield the peers that could be asked to keep a blob, best first. `sourced` says whether
+        any connected peer has it.
+        """
         yield from list(blob.required)
-        yield from list(blob.near)
+        yield from list(blob.unconfirmed)
         yield from _rotated(self._replicas, name)
         if sourced:
             yield from self.others(name)
@@ -396,12 +480,16 @@ class CopyPlan:
         return Order(peer, tuple((name, self._blobs[name].size) for name in names), named)
 
     def _sources(self, blob: _Blob) -> list[PeerId]:
-        return [*blob.holders, *(peer for peer in blob.near if peer in self._peers)]
+        return [*blob.holders, *(peer for peer in blob.unconfirmed if peer in self._peers)]
 
     # ---- bookkeeping ----
 
     def _end_ask(self, peer: PeerId, name: bytes) -> bool | None:
-        """An ask has ended. Returns whether the peer could copy the blob; None: it wasn't asked."""
+        """Remove the request to `peer` for a blob.
+
+        Return whether the blob had a source when the request was made, or None if there was no
+        request.
+        """
         blob = self._blobs[name]
         if self._asked.pop((peer, name), None) is not None and peer in self._peers:
             self._peers[peer].asks -= 1
@@ -415,25 +503,27 @@ class CopyPlan:
             known.paused_until_s = now_s + min(PEER_PAUSE_S * 2**known.refusals, PEER_PAUSE_S_MAX)
             known.refusals = min(known.refusals + 1, 16)
 
-    def _look_at(self, name: bytes) -> None:
-        """Something about the blob changed: have `plan` look at it if it lacks anything."""
-        self._close(name)
+    def _requeue(self, name: bytes) -> None:
+        """Queue a blob for the next call of `plan` if it lacks copies. Call this whenever the
+        blob's state changes.
+        """
+        self._dequeue(name)
         blob = self._blobs[name]
         if not blob.complete:
-            self._open[not blob.vital][name] = None
+            self._queues[not blob.vital][name] = None
 
-    def _close(self, name: bytes) -> None:
-        for table in (*self._open, self._blocked):
+    def _dequeue(self, name: bytes) -> None:
+        for table in (*self._queues, self._blocked):
             table.pop(name, None)
 
     def _unblock(self) -> None:
         self._retry_s = math.inf
         for name in list(self._blocked):
-            self._look_at(name)
+            self._requeue(name)
 
 
 def _rotated(peers: Sequence[PeerId], name: bytes) -> Iterator[PeerId]:
-    """All of them, beginning at one that the blob's name decides."""
+    """Yield all peers, starting at a position that depends on the blob's name."""
     start = int.from_bytes(name[:4]) % len(peers) if peers else 0
     yield from peers[start:]
     yield from peers[:start]

@@ -1,4 +1,8 @@
-"""Small files that are replaced whole."""
+"""Atomic replacement of small files, such as a peer's settings and keys.
+
+These functions call the operating system directly. Code whose disk faults are simulated in tests
+uses `grid.storage.blobs.disk` instead.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +16,12 @@ from grid.platform.files import sync
 
 
 def write_file(path: Path, data: bytes, mode: int = 0o600) -> None:
-    """Replace a small file whole or not at all, durably. Raises OSError."""
+    """Create or replace a file, so that a reader sees either all of the old content or all of the
+    new.
+
+    The content is flushed to the disk before the file is renamed into place. To make sure that the
+    rename also survives a power cut, call `sync_folder` afterwards. Raises OSError.
+    """
     descriptor, temporary = tempfile.mkstemp(prefix=f".{path.name}-", dir=path.parent)
     try:
         with os.fdopen(descriptor, "wb") as file:
@@ -28,9 +37,7 @@ def write_file(path: Path, data: bytes, mode: int = 0o600) -> None:
 
 
 def sync_folder(folder: Path) -> None:
-    """Make the names in a folder survive a power cut, after a rename for example. Raises
-    OSError.
-    """
+    """Make the creations, renames and deletions in a folder survive a power cut. Raises OSError."""
     descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
     try:
         os.fsync(descriptor)

@@ -1,10 +1,14 @@
-"""The one folder through which files pass between a job's processes and their peer.
+"""Passes files safely between a job's processes and the peer (the daemon) on the same machine.
 
-The job can do anything in there, at any moment. So the peer works in a folder of its own, and files
-cross by being renamed, which follows no link and opens nothing. Rules:
-- of a path that a process names only the last part counts;
-- a file is looked at after it has crossed, and must be a regular one;
-- its writer may still have it open: it is never mapped, and what enters the blob store is a copy.
+Large data is passed as files in one shared folder. The job is not trusted, and can change anything
+in that folder at any moment. It could, for example, replace a file with a symbolic link just after
+the peer has checked the file. The peer therefore works in a private folder, and files move between
+the two folders by `rename`, which neither follows a link nor opens the file.
+
+- When a process names a file by its path, only the last part of the path is used.
+- A file is checked after it has moved to the private folder, and must be a regular file.
+- The process that wrote a file may still have it open. The peer must therefore never map such a
+  file into memory, and must copy a sandboxed job's file when it adds it to the blob store.
 """
 
 from __future__ import annotations
@@ -22,12 +26,17 @@ from typing import Final
 from grid.storage import trees
 
 REMOVED_MAX: Final = 1024
-"""Of the files in one folder that are removed while the peer waits. The rest goes with the job."""
+"""The number of files that `remove_folder` deletes in one call, which blocks the peer. Any others
+are deleted when the job's folder is removed.
+"""
 
 
 class Exchange:
-    """folder: the processes'. private: the peer's, on the same disk. hostile: they are in a
-    sandbox.
+    """The pair of folders through which one job passes files.
+
+    `folder` is shared with the job's processes. `private` belongs to the peer and must be on the
+    same file system. `hostile` is true if the processes run in a sandbox and must be assumed to be
+    malicious.
     """
 
     def __init__(self, folder: Path, private: Path, *, hostile: bool = False) -> None:
@@ -37,12 +46,18 @@ class Exchange:
         self._numbers = itertools.count()
 
     def take(self, path: str) -> Path:
-        """Move a process's file to where only the peer can replace it. Raises OSError."""
+        """Move a process's file into the private folder, and return its new path. Raises
+        OSError.
+        """
         with self._opened() as folder:
             return self.take_from(folder, name_of(path))
 
     def take_from(self, folder: int, name: str) -> Path:
-        """The same for a file in any open folder."""
+        """Move the file `name` from the open folder `folder` into the private folder, and return
+        its new path.
+
+        Raises OSError. If the file is not a regular file, it is moved back first.
+        """
         taken = self.private_path()
         os.rename(name, taken, src_dir_fd=folder)
         if not stat.S_ISREG(os.lstat(taken).st_mode):
@@ -52,7 +67,10 @@ class Exchange:
 
     @contextmanager
     def taking(self, path: str) -> Iterator[Path]:
-        """Take a file for the block, and give it back if it is still there then. Raises OSError."""
+        """Move a process's file into the private folder for the duration of a `with` block.
+
+        If the file still exists when the block ends, it is moved back. Raises OSError.
+        """
         taken = self.take(path)
         try:
             yield taken
@@ -61,12 +79,15 @@ class Exchange:
                 self.give(taken, path)
 
     def private_path(self) -> Path:
-        """Return a new path in the peer's folder."""
+        """Return an unused path in the private folder."""
         return self._private / f"file-{next(self._numbers)}"
 
     def give(self, file: Path, path: str) -> Path:
-        """Hand over a file that has no other name, or remove it. Return where it is. Raises
-        OSError.
+        """Move `file` into the shared folder under the last part of `path`, and return its new
+        path.
+
+        The job can then change the file, so it must have no other hard links. If the move fails,
+        the file is deleted and OSError is raised.
         """
         try:
             with self._opened() as folder:
@@ -77,18 +98,20 @@ class Exchange:
         return self.folder / name_of(path)
 
     def open(self, path: str) -> FileIO:
-        """Open a process's file for reading, where it lies. Raises OSError."""
+        """Open a file in the shared folder for reading, without moving it. Raises OSError."""
         with self._opened() as folder:
             return trees.open_file(folder, name_of(path))
 
     def names(self) -> list[str]:
-        """Return what is in the folder."""
+        """Return the sorted names in the shared folder, or an empty list if it cannot be read."""
         with suppress(OSError), self._opened() as folder:
             return sorted(os.listdir(folder))
         return []
 
     def remove_folder(self, name: str) -> None:
-        """Remove a folder of files, if there is one."""
+        """Remove a subfolder of the shared folder and the files directly in it. Errors are
+        ignored.
+        """
         with (
             suppress(OSError),
             self._opened() as folder,
@@ -105,7 +128,9 @@ class Exchange:
 
 
 def name_of(path: str) -> str:
-    """Return the last part of a path. Raises OSError if no file can have that name."""
+    """Return the last part of a path. Raises OSError unless that part is a file name in printable
+    ASCII.
+    """
     name = os.path.basename(path)
     if name in ("", ".", "..") or not (name.isascii() and name.isprintable()):
         raise OSError(errno.EINVAL, "not a file of the job", ascii(path[:200]))

@@ -1,9 +1,13 @@
-"""What a job shows to those who follow it: output so far, prints of tasks, progress, outcome; for
-live and for ended jobs.
+"""Holds a job's printed output and its state, for commands such as `grid logs -f` that follow the
+job.
 
-Following is a long poll: "what is new after these positions?". A poll can be asked again of anybody
-who has the same bytes, so a follower survives the loss of its peer's connection. Rules: logs and
-prints are bounded; output bytes never change.
+The output has two parts. The script's stdout and stderr are stored in files, which stay after the
+job has ended. The prints of tasks are kept in memory, and the oldest are dropped when they exceed a
+size limit.
+
+A follower uses long polling. It sends the positions up to which it has read, and `JobOutput.poll`
+answers as soon as there is something new. The peer keeps no state about followers. A follower that
+loses its connection can therefore repeat the poll at any peer that has the same output.
 """
 
 from __future__ import annotations
@@ -26,15 +30,24 @@ from grid.protocol.job import FINAL, PENDING, Outcome
 from grid.protocol.ranges import RangeSet
 
 CHUNK_BYTES_MAX = 256 << 10
-"""Bytes of one answer."""
+"""The amount of output that one answer to a poll may carry."""
 PRINT_ENTRY_BYTES = 64
-"""What one print costs beside its bytes: many tiny ones are bounded too."""
+"""The overhead that is counted for each print, so that the size limit also bounds many tiny
+prints.
+"""
 PROGRESS_S = 0.2
-"""Progress alone ends a poll only after this time: it may change thousands of times a second."""
+"""The shortest wait before a poll returns only because the job's progress has changed. Progress can
+change thousands of times a second.
+"""
 
 
 class JobLog:
-    """An append-only file of output. Parts may be missing: a replica was away, or crashed."""
+    """The file that holds one output stream of a job's script.
+
+    The file can have gaps, because this peer may have been unreachable or may have crashed while
+    the output was produced. The missing byte ranges are recorded in a second file with the suffix
+    `.missing`.
+    """
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -48,12 +61,15 @@ class JobLog:
             return RangeSet((int(lo), int(hi)) for lo, hi in json.loads(self._sidecar.read_bytes()))
         except FileNotFoundError:
             return RangeSet()
-        # unreadable: better ask others for all of it than show what isn't so
+        # Without the list of gaps, we cannot tell which bytes are valid. All of them count as
+        # missing, so they are fetched from other peers.
         except (OSError, ValueError, TypeError):
             return RangeSet([(0, self.length)] if self.length else [])
 
     def _save_missing(self) -> None:
-        """Save for the next start, unless the disk is full: then the end is missing anyway."""
+        """Save the list of gaps for the next start. Errors are ignored, because on a full disk the
+        end of the output is missing anyway.
+        """
         with contextlib.suppress(OSError):
             if self._missing:
                 new = self._sidecar.with_name(self._sidecar.name + ".new")
@@ -63,7 +79,7 @@ class JobLog:
                 self._sidecar.unlink(missing_ok=True)
 
     def read(self, at: int, size: int) -> bytes:
-        """Up to `size` bytes from position `at`, none beyond the first that is missing."""
+        """Return up to `size` bytes from position `at`, and stop at the first gap."""
         end = min(at + size, self.length)
         for lo, _ in self._missing.intersect(at, end) if 0 <= at < end else ():
             end = min(end, lo)
@@ -74,7 +90,9 @@ class JobLog:
             return file.read(end - at)
 
     def write_at(self, at: int, data: bytes) -> None:
-        """Bytes whose place is known: again, or after a gap. Raises OSError."""
+        """Write `data` at position `at`. The position may be inside the existing output, or beyond
+        its end, which leaves a gap. Raises OSError.
+        """
         self.expect(at)
         with self.path.open("r+b" if self.path.exists() else "w+b") as file:
             file.seek(at)
@@ -85,14 +103,20 @@ class JobLog:
         self.length = max(self.length, at + len(data))
 
     def expect(self, length: int) -> None:
-        """It has this many bytes at least: those that are not here are missing."""
+        """Record that the stream has at least `length` bytes. Any bytes beyond the current end
+        become a gap.
+        """
         if length > self.length:
             self._missing.add(self.length, length)
             self._save_missing()
             self.length = length
 
     def shorten(self, length: int) -> None:
-        """Forget all from byte `length` on: it belongs to another history of the job."""
+        """Cut the stream to `length` bytes.
+
+        This is needed when the rest came from a branch of the job, a separate history after a
+        network split, that this peer has abandoned.
+        """
         if length < self.length:
             with contextlib.suppress(OSError):
                 os.truncate(self.path, length)
@@ -101,15 +125,15 @@ class JobLog:
             self.length = length
 
     def readable(self, at: int) -> bool:
-        """Whether `read` from there returns something."""
+        """Return whether the byte at position `at` is present."""
         return 0 <= at < self.length and at not in self._missing
 
     def missing(self) -> list[tuple[int, int]]:
-        """Ranges of bytes that are not here."""
+        """Return the gaps as half-open byte ranges."""
         return list(self._missing)
 
     def sync(self) -> None:
-        """Have what was written on the disk. Raises OSError."""
+        """Flush the written output to the disk. Raises OSError."""
         if self._unsynced:
             with self.path.open("rb") as file:
                 sync(file.fileno())
@@ -117,17 +141,21 @@ class JobLog:
 
 
 class Prints:
-    """The latest prints of tasks: a ring of bounded bytes, numbered from 0."""
+    """The most recent prints of a job's tasks, in a buffer of limited size.
+
+    Prints are numbered from 0 in order of arrival. Each is a tuple of the peer, the task's stage
+    and index, the file descriptor, and the text.
+    """
 
     def __init__(self) -> None:
         self._lines: deque[tuple[PeerId, int, int, int, bytes]] = deque()
         self._bytes = 0
         self.next = 0
         self.whole = True
-        """Whether none were forgotten."""
+        """True as long as no print has been dropped."""
 
     def add(self, peer: PeerId, stage: int, index: int, fd: int, data: bytes) -> None:
-        """One task's output, in order of arrival."""
+        """Append a print, and drop the oldest prints if the buffer is over its limit."""
         self._lines.append((peer, stage, index, fd, data))
         self._bytes += len(data) + PRINT_ENTRY_BYTES
         self.next += 1
@@ -138,7 +166,11 @@ class Prints:
     def after(
         self, number: int, size: int
     ) -> tuple[list[tuple[PeerId, int, int, int, bytes]], int]:
-        """Entries from `number` on, up to `size` bytes; and the number after them."""
+        """Return the prints from `number` on, and the number of the next print after them.
+
+        The prints total at most `size` bytes, except that the first is returned even if it is
+        larger.
+        """
         first = self.next - len(self._lines)
         start = max(number, first)
         taken: list[tuple[PeerId, int, int, int, bytes]] = []
@@ -150,12 +182,12 @@ class Prints:
         return taken, start + len(taken)
 
     def of_task(self, stage: int, index: int) -> bytes:
-        """What is left of one task's prints."""
+        """Return the concatenated prints of one task that are still in the buffer."""
         return b"".join(data for _, s, i, _, data in self._lines if (s, i) == (stage, index))
 
 
 class JobOutput:
-    """One job's public face on the peer that leads or archives it."""
+    """One job's output, state and outcome, as this peer shows them to followers."""
 
     def __init__(self, folder: Path, clear: bool = False) -> None:
         if clear:
@@ -169,47 +201,57 @@ class JobOutput:
         self.state = PENDING
         self.outcome: Outcome | None = None
         self.held_from: tuple[int, int] | None = None
-        """Where in stdout and stderr the part begins that isn't shown yet."""
+        """The positions in stdout and stderr from which output is withheld from users, or None if
+        all output is shown.
+        """
         self.filling: bytes | None = None
-        """The branch of which parts that are missing are being fetched."""
+        """The id of the job's history (its branch) for which gaps in the output are being fetched
+        from other peers, or None if no fetch is running.
+        """
         self.version = 0
 
     def changed(self) -> None:
-        """Something that a follower shows has changed."""
+        """Wake the waiting polls, because the job's state or progress has changed."""
         self.version += 1
         self.updated.unpark_all()
 
     def write_at(self, fd: int, at: int, data: bytes) -> None:
-        """The script wrote this to its stdout (1) or stderr (2), from byte `at` on. Raises
-        OSError.
+        """Store bytes that the script wrote at position `at` of its stdout (`fd` 1) or stderr (`fd`
+        2). Raises OSError.
         """
         self.log(fd).write_at(at, data)
         self.updated.unpark_all()
 
     def sync(self) -> None:
-        """Have the output on the disk. Raises OSError."""
+        """Flush stdout and stderr to the disk. Raises OSError."""
         self.stdout.sync()
         self.stderr.sync()
 
     def log(self, fd: int) -> JobLog:
-        """Of stdout (1) or stderr (2)."""
+        """Return the stored stdout if `fd` is 1, and the stored stderr otherwise."""
         return self.stdout if fd == 1 else self.stderr
 
     def finish(self, outcome: Outcome) -> None:
-        """The job is over."""
-        assert self.outcome is None
+        """Record how the job has ended, and show any output that was withheld."""
+        assert self.outcome is None, f"the job has already ended in state {self.state}"
         self.outcome, self.held_from = outcome, None
         self.state = outcome.state
         self.changed()
 
     def hold(self, held_from: tuple[int, int] | None) -> None:
-        """Show output only up to there; None: all of it."""
+        """Withhold the output from these positions of stdout and stderr on. None shows all
+        output.
+        """
         if held_from != self.held_from:
             self.held_from = held_from
             self.changed()
 
     def end(self, fd: int, params: Mapping[str, Any]) -> int:
-        """Return how much of a stream a question may be told; replicas may be told all."""
+        """Return the position up to which a poll may read a stream.
+
+        A peer that is filling gaps in its own copy sets "held" in `params`, and may then read
+        withheld output too.
+        """
         length = self.log(fd).length
         return (
             length
@@ -224,7 +266,13 @@ class JobOutput:
         )
 
     async def poll(self, params: dict[str, Any]) -> tuple[dict[str, Any], bytes]:
-        """Wait up to wait_s for something after the given positions (-1: not wanted)."""
+        """Wait for new output, new progress or the job's end, and return a description and the new
+        bytes.
+
+        In `params`, "stdout", "stderr" and "print" are the positions from which to read, and -1
+        skips that stream. "seen" is the last `version` that the follower received. "wait_s" is the
+        longest time to wait.
+        """
         wait_s = min(max(float(params.get("wait_s", 0.0)), 0.0), limits.POLL_S_MAX)
         with trio.move_on_after(wait_s):
             began_s = trio.current_time()

@@ -1,8 +1,12 @@
-"""The blobs that a sandboxed job may read: hard links to the store's files, in a folder of its
-workspace.
+"""Makes blobs readable for a job that runs in a sandbox.
 
-The folder is mounted read-only, and Linux makes no link from one mount to another. So a job sees
-only the blobs that it has named, and can change none.
+A blob is a file named by the hash of its content. The peer's blob store holds the blobs of all
+jobs, so the sandbox hides it. When a job requests a blob, the peer lends it: it creates a hard link
+to the store's file in a folder that the job can see.
+
+That folder is mounted read-only in the sandbox, and Linux does not allow a hard link from one mount
+to another. A job therefore sees only the blobs that it has requested, and cannot change any of
+them.
 """
 
 from __future__ import annotations
@@ -22,9 +26,13 @@ import trio
 from grid.ipc import file_requests, wire
 
 NAMES_MAX: Final = 100_000
-"""That a job gives to blobs here at one time; for more, its processes make symbolic links."""
+"""The limit on the extra links that `Loans.name` keeps for one job at a time. Beyond it, the job's
+processes create symbolic links themselves.
+"""
 CHECKS_PER_LOAN: Final = 2
-"""Older loans that each new one looks at, so that those of deleted blobs can't pile up."""
+"""The number of older loans that are checked whenever a blob is lent. A loan whose blob has been
+deleted is ended, so that such loans cannot pile up.
+"""
 
 
 @dataclass(slots=True)
@@ -35,8 +43,11 @@ class _Loan:
 
 
 class Loans:
-    """One job's. `relinked` is told a blob's ctime before and after a change of its links, in
-    nanoseconds.
+    """The blobs that are lent to one job, as hard links in `folder`.
+
+    Adding or removing a link changes a file's ctime, which the `grid://` file system would take for
+    a sign of damage. After each change, `relinked` is therefore called with the blob's name and the
+    old and new ctime in nanoseconds.
     """
 
     def __init__(self, folder: Path, relinked: Callable[[bytes, int, int], None]) -> None:
@@ -48,8 +59,10 @@ class Loans:
         self._lock = trio.Lock()
 
     async def lend(self, source: Path) -> Path:
-        """Return where the job can read this file of the store, or of its own workspace. Raises
-        OSError.
+        """Return a path at which the job can read the file `source`. Raises OSError.
+
+        A file in the blob store is lent. A file that is already in the job's own folder is returned
+        unchanged.
         """
         if source.is_relative_to(self.folder.parent):
             return source
@@ -57,19 +70,22 @@ class Loans:
         path = self.folder / blob.hex()
         async with self._lock:
             inode = source.stat().st_ino  # noqa: ASYNC240 - a thread would cost fifty times as much
-            # a damaged file was replaced
+            # A different inode means that the store has replaced a damaged file since it was lent.
             if blob not in self._loans or self._loans[blob].inode != inode:
                 self.end(blob)
                 self._end_deleted()
                 try:
                     self._change(blob, source, lambda: os.link(source, path))
-                except OSError:  # another file system
+                # A hard link is impossible if the store is on another file system.
+                except OSError:
                     await trio.to_thread.run_sync(shutil.copyfile, source, path)
                 self._loans[blob] = _Loan(source, inode)
         return path
 
     async def answer(self, ask: Callable[[bytes], Awaitable[str]], request: bytes) -> str:
-        """Pass on a request about grid://, and lend the file that the answer names."""
+        """Forward a request about `grid://` to `ask`, and return the answer. For a read, lend the
+        file in the answer and return the lent path instead.
+        """
         answer = await ask(request)
         if isinstance(file_requests.decoder.decode(request), file_requests.Read) and (
             path := json.loads(answer).get("result")
@@ -78,7 +94,9 @@ class Loans:
         return answer
 
     def name(self, blob: bytes, name: str) -> Path:
-        """Return a path with this last part for a blob that is lent. Raises ValueError, OSError."""
+        """Create another link to a lent blob with the file name `name`, and return its path. Raises
+        ValueError or OSError.
+        """
         loan = self._loans.get(blob)
         if loan is None or "/" in name or name in (".", "..") or self._names >= NAMES_MAX:
             raise ValueError(f"blob {blob.hex()[:12]} can't get that name")
@@ -91,7 +109,7 @@ class Loans:
         return path
 
     def end(self, blob: bytes) -> None:
-        """Remove a blob's links, if it has any."""
+        """End the loan of a blob by removing its links. Do nothing if it is not lent."""
 
         def remove() -> None:
             shutil.rmtree(self.folder / (blob.hex() + wire.NAMES_SUFFIX), ignore_errors=True)
@@ -102,8 +120,10 @@ class Loans:
             self._change(blob, loan.source, remove)
 
     def release(self, needed: Container[bytes]) -> list[bytes]:
-        """End the loans of blobs that the store has deleted. Return the named blobs that aren't
-        needed.
+        """End the loans of blobs that the store has deleted.
+
+        Return the blobs that have links from `Loans.name` and are not in `needed`, so that the
+        caller can delete them.
         """
         self._end_deleted(len(self._loans))
         return [blob for blob, loan in self._loans.items() if loan.names and blob not in needed]
@@ -119,7 +139,8 @@ class Loans:
         for _ in range(min(count, len(self._loans))):
             blob, loan = next(iter(self._loans.items()))
             self._loans.move_to_end(blob)
-            if not loan.names and not loan.source.exists():  # a script may keep a path with a name
+            # A loan with named links is kept, because the script may still use those paths.
+            if not loan.names and not loan.source.exists():
                 self.end(blob)
 
     def _change(self, blob: bytes, source: Path, change: Callable[[], None]) -> None:
@@ -132,4 +153,6 @@ def _changed_ns(path: Path) -> int:
     try:
         return path.stat().st_ctime_ns
     except OSError:
-        return -2  # no stamp of a file, nor that of a missing one
+        # This differs from every real ctime, and from the -1 that `Holdings.stamp` returns for a
+        # missing file.
+        return -2

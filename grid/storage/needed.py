@@ -1,4 +1,10 @@
-"""The blobs that a job still needs after a checkpoint, short enough for one message. No I/O."""
+"""A compact set of the blobs that a job still needs after a checkpoint.
+
+A checkpoint saves the state of a job's script, which makes most earlier results unnecessary. The
+peer that runs the script then sends this set to other peers, and they delete the job's other blobs.
+A blob is named by a 32-byte hash. To fit into one message, the set holds only the first bytes of
+each name.
+"""
 
 from __future__ import annotations
 
@@ -6,13 +12,21 @@ from collections.abc import Iterable
 from typing import Final
 
 PREFIX_BYTES: Final = 6
-"""Of a blob's name. Should two begin alike, one stays that could have gone."""
+"""The number of bytes that are kept of each blob's name. If two names share a prefix, the only harm
+is that an unneeded blob is not deleted.
+"""
 PACKED_BYTES_MAX: Final = 768 << 10
-"""Fits a message. While a job needs more than these 131,072 blobs, other peers keep all."""
+"""The size of the largest encoded set that is sent, which holds 131,072 blobs. If a job needs more,
+no message is sent and the other peers keep all its blobs.
+"""
 
 
 class Needed:
-    """A set of blobs: those given, and those of another one's `pack()`."""
+    """A set of blob names, compared by prefix.
+
+    It contains `blobs` and the names in `packed`, which is the result of `pack` on another
+    instance.
+    """
 
     def __init__(self, blobs: Iterable[bytes], packed: bytes = b"") -> None:
         self._prefixes = {blob[:PREFIX_BYTES] for blob in blobs}
@@ -24,5 +38,5 @@ class Needed:
         return isinstance(blob, bytes) and blob[:PREFIX_BYTES] in self._prefixes
 
     def pack(self) -> bytes:
-        """Return it as it travels."""
+        """Return the set encoded for a message."""
         return b"".join(sorted(self._prefixes))

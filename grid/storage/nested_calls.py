@@ -1,8 +1,14 @@
-"""Frames between a job's leader and tasks on other peers, handed on in order.
+"""Keeps the messages of nested calls in order while their data is downloaded.
 
-A frame with a long body brings its blob's name, and the blob is fetched first. Meanwhile the later
-frames of that task wait here, and nothing else does: whoever handles a peer's messages never waits
-for data.
+A task can itself start tasks, which is called a nested call. Only the job's leader (the peer that
+runs the script) schedules tasks. A task on another peer therefore exchanges frames with the leader,
+and each frame is wrapped in a `Relay` message. A token, which is a number chosen by the task's
+peer, identifies the process that runs the task.
+
+A long frame body is not sent in the message. The message names a blob (a file named by its hash),
+which the receiver must download before it can deliver the frame. The code that receives a peer's
+messages must never wait for a download. `Relays` therefore queues that frame and all later frames
+of the same task, and downloads the blob in the background. Frames of other tasks are not delayed.
 """
 
 from __future__ import annotations
@@ -21,40 +27,48 @@ if TYPE_CHECKING:
     from grid.storage.job_blobs import JobData
 
 WAITING_MAX: Final = 1_024
-"""Frames of one task behind a blob that is fetched: 64 MiB at most."""
+"""The number of one task's frames that may be queued behind a download. They take at most 64
+MiB.
+"""
 
 
 class Relays:
-    """Those of one job on one peer. `run` fetches what they need."""
+    """The queues of one job's incoming frames on this peer. `run` must be running to download their
+    blobs.
+    """
 
     def __init__(
         self,
         data: JobData,
-        hand_on: Callable[[PeerId, Relay, Path | None], None],
+        deliver: Callable[[PeerId, Relay, Path | None], None],
         fail: Callable[[PeerId, int, str], None],
     ) -> None:
-        """hand_on: takes each frame, with the file that has its body, if that is a blob's.
+        """Create empty queues.
 
-        fail: told of a peer, its task's token, and why that task can't go on: a frame is lost.
+        `deliver` is called with the sending peer, the message, and the path of the downloaded body
+        if there is one. `fail` is called with the peer, the task's token and a reason when a frame
+        is lost, so that the task cannot continue.
         """
         self._data = data
-        self._hand_on = hand_on
+        self._deliver = deliver
         self._fail = fail
         self._waiting: dict[tuple[PeerId, int], deque[Relay]] = {}
-        self._begun: list[tuple[tuple[PeerId, int], deque[Relay]]] = []
-        """Those whose first blob nobody fetches yet."""
+        self._new_queues: list[tuple[tuple[PeerId, int], deque[Relay]]] = []
+        """The new queues for which `run` has not started a download yet."""
         self._wake = trio.lowlevel.ParkingLot()
 
     def take(self, peer: PeerId, message: Relay) -> None:
-        """Hand a frame on now, or when its turn has come. Raises what handing on does."""
+        """Deliver a frame at once if possible, and queue it otherwise. An error from an immediate
+        delivery is raised to the caller.
+        """
         key = (peer, message.token)
         waiting = self._waiting.get(key)
         if waiting is None:
             if not message.blob:
-                self._hand_on(peer, message, None)
+                self._deliver(peer, message, None)
                 return
             waiting = self._waiting[key] = deque()
-            self._begun.append((key, waiting))
+            self._new_queues.append((key, waiting))
             self._wake.unpark_all()
         if len(waiting) < WAITING_MAX:
             waiting.append(message)
@@ -62,12 +76,12 @@ class Relays:
             self._lose(key, "it sent more than its peer could take in")
 
     def forget(self, peer: PeerId, token: int) -> None:
-        """The task is gone: what waits isn't handed on."""
+        """Drop the queued frames of a task that has ended."""
         self._waiting.pop((peer, token), None)
 
     def lose(self, peer: PeerId) -> list[int]:
-        """A peer is gone, and its tasks with it. Return the tokens of those that had frames
-        here.
+        """Drop the queued frames from a peer that has disconnected. Return the tokens of the tasks
+        that had queued frames.
         """
         tokens = [key[1] for key in self._waiting if key[0] == peer]
         for token in tokens:
@@ -75,11 +89,11 @@ class Relays:
         return tokens
 
     async def run(self) -> None:
-        """Fetch what frames need, until cancelled."""
+        """Download the blobs of queued frames and deliver the frames in order, until cancelled."""
         async with trio.open_nursery() as nursery:
             while True:
-                while self._begun:
-                    nursery.start_soon(self._drain, *self._begun.pop())
+                while self._new_queues:
+                    nursery.start_soon(self._drain, *self._new_queues.pop())
                 await self._wake.park()
 
     async def _drain(self, key: tuple[PeerId, int], waiting: deque[Relay]) -> None:
@@ -90,8 +104,8 @@ class Relays:
                     path = await self._data.path(message.blob, message.size, [key[0]])
                 if self._waiting.get(key) is waiting:
                     waiting.popleft()
-                    self._hand_on(key[0], message, path)
-            # whatever is wrong with one task's frame costs that task alone
+                    self._deliver(key[0], message, path)
+            # A bad frame must fail only its own task, and not the other tasks or the peer.
             except Exception as error:
                 self._lose(key, str(error))
         if self._waiting.get(key) is waiting:

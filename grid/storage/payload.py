@@ -1,9 +1,13 @@
-"""Opaque bytes of arguments and results as a peer holds them: in memory, or as a slice of a file in
-a spool folder.
+"""Holds the pickled arguments and results of tasks while they pass through a peer.
 
-Rules: nothing here is ever unpickled; a file that several slices share goes when the last of them
-is released; a body is read whole only when it is about to leave this machine or to enter a frame;
-no file is mapped: the process that wrote it could shorten it, which would kill the peer.
+A `Payload` is either `bytes` in the peer's memory or a slice of a file. Large data stays in files
+in a per-job folder, called the spool, or in memory that a job's process shares with the peer.
+
+- The peer treats a payload as opaque bytes, and never unpickles it.
+- Several slices can share a file. The file is deleted when the last of them is released.
+- A payload is read into memory only when it is about to be sent to another machine or to a process.
+- Files are never mapped into memory. The process that wrote a file could truncate it, and reading
+  the mapping would then kill the peer.
 """
 
 from __future__ import annotations
@@ -26,14 +30,24 @@ from grid.protocol.limits import SHARED_BYTES_MAX
 from grid.storage.exchange import Exchange, name_of
 
 HASH_BYTES = 256 << 10
-"""One read, which stays in the processor's cache."""
+"""The number of bytes that are read at a time for hashing. They fit into the processor's cache."""
 READ_BYTES_MAX = capacity.physical_bytes() // 2
+"""The size of the largest payload that is read into memory, which is half of the machine's
+memory.
+"""
 SPARSE_BYTES_MAX = 1 << 30
-"""Holes cost a job nothing, but the peer memory and time. Some file systems make them of zeros."""
+"""The size above which a sandboxed job's file is rejected if it has holes.
+
+A huge sparse file costs the job nothing, but reading it costs the peer memory and time. Smaller
+files may have holes, because some file systems store runs of zeros that way.
+"""
 
 
 class SpoolFile:
-    """A file with owners, unlinked when the last one releases it unless it is someone else's."""
+    """A file with a reference count, `owners`.
+
+    The file is deleted when the last reference is released, unless `owned` is false.
+    """
 
     __slots__ = ("owned", "owners", "path")
 
@@ -43,18 +57,22 @@ class SpoolFile:
         self.owners = 0
 
     def release(self) -> None:
-        """One owner less."""
+        """Release one reference to the file."""
         self.owners -= 1
         if self.owners <= 0 and self.owned:
             Path(self.path).unlink(missing_ok=True)
 
 
 class SharedFile(SpoolFile):
-    """Memory of a child, which it writes anew once we are through with it. We keep a descriptor:
-    the child may end before.
+    """A block of memory that one of the job's processes shares with the peer, and that is read like
+    a file.
 
-    `released` is called once, when there is neither an owner nor a worker that it is lent to: with
-    whether none of those still maps it. Made by a spool, which closes it at the job's end.
+    The peer keeps its own descriptor of the block, because the process may exit first. `owners`
+    counts the references in the peer, and `lent` counts the workers that are reading the block.
+    When both are zero, `released` is called once. Its argument is true if no worker still has the
+    block mapped, so that the process may reuse it.
+
+    `Spool.share` creates instances, and `Spool.close` closes any that remain when the job ends.
     """
 
     __slots__ = ("_fd", "_released", "clean", "lent", "name", "size")
@@ -63,7 +81,9 @@ class SharedFile(SpoolFile):
         self._fd = memory.open_shared(path, SHARED_BYTES_MAX, pid)
         super().__init__(memory.shared_path(self._fd), owned=False)
         self.name = self.path if pid is None else path
-        """For workers, which can't see the peer from a sandbox."""
+        """The path under which workers open the block. It differs from `path` in a sandbox, where
+        workers cannot see the peer's descriptors.
+        """
         self.size = os.fstat(self._fd).st_size
         self._released = released
         self.lent = 0
@@ -74,7 +94,9 @@ class SharedFile(SpoolFile):
         self._settle()
 
     def give_back(self, clean: bool) -> None:
-        """A worker that had it is through. clean: it maps it no longer."""
+        """Record that a worker has finished with the block. `clean` says that the worker has also
+        unmapped it.
+        """
         self.lent -= 1
         self.clean = self.clean and clean
         self._settle()
@@ -85,15 +107,16 @@ class SharedFile(SpoolFile):
             self._released(self.clean)
 
     def close(self) -> None:
-        """Nobody reads it any more. Idempotent."""
+        """Close the peer's descriptor of the block. Further calls do nothing."""
         if self._fd >= 0:
             os.close(self._fd)
-            self._fd, self.path = -1, ""  # the number may be another file's next
+            # The path contains the descriptor's number, which may be reused for another file.
+            self._fd, self.path = -1, ""
 
 
 @dataclass(frozen=True, slots=True)
 class FileSlice:
-    """`length` bytes at `offset` of a file."""
+    """A payload that consists of `length` bytes at `offset` in a file."""
 
     file: SpoolFile
     offset: int
@@ -101,7 +124,7 @@ class FileSlice:
 
     @property
     def whole(self) -> bool:
-        """The slice is all of its file."""
+        """True if the slice covers its whole file."""
         return self.offset == 0 and os.stat(self.file.path).st_size == self.length
 
 
@@ -109,24 +132,26 @@ Payload: TypeAlias = bytes | FileSlice
 
 
 def whole_file(path: str, owned: bool = True) -> FileSlice:
-    """A body that is all of a file. Raises FileNotFoundError."""
+    """Return a payload that covers the whole file at `path`. Raises FileNotFoundError."""
     file = SpoolFile(path, owned)
     file.owners = 1
     return FileSlice(file, 0, os.stat(path).st_size)
 
 
 def size_of(body: Payload) -> int:
-    """In bytes."""
+    """Return a payload's size in bytes."""
     return body.length if isinstance(body, FileSlice) else len(body)
 
 
 def memory_of(body: Payload) -> int:
-    """Bytes that the body takes in this process."""
+    """Return the number of bytes of this process's memory that a payload occupies."""
     return 0 if isinstance(body, FileSlice) else len(body)
 
 
 def read(body: Payload) -> bytes:
-    """The bytes."""
+    """Return a payload's content. Raises OSError if it is too large for memory or its file has
+    shrunk.
+    """
     if isinstance(body, bytes):
         return body
     if not 0 <= body.length <= READ_BYTES_MAX:
@@ -143,13 +168,13 @@ def read(body: Payload) -> bytes:
 
 
 def release(body: Payload) -> None:
-    """The holder is done with it."""
+    """Release a payload's reference to its file, if it has one."""
     if isinstance(body, FileSlice):
         body.file.release()
 
 
 def hash_of(body: Payload) -> bytes:
-    """BLAKE3, 32 bytes."""
+    """Return the 32-byte BLAKE3 hash of a payload."""
     if isinstance(body, bytes):
         return blake3(body).digest()
     with FileIO(body.file.path) as file:
@@ -158,7 +183,7 @@ def hash_of(body: Payload) -> bytes:
 
 
 def hash_into(hasher: blake3, file: FileIO, length: int) -> blake3:
-    """Add a file's next bytes to a hash. Raises OSError."""
+    """Add the next `length` bytes of a file to `hasher`, and return the hasher. Raises OSError."""
     buffer = memoryview(bytearray(HASH_BYTES))
     while length > 0:
         if not (count := file.readinto(buffer[:length])):
@@ -169,9 +194,12 @@ def hash_into(hasher: blake3, file: FileIO, length: int) -> blake3:
 
 
 class Spool:
-    """Numbered files in one folder, which is made for the first of them if it isn't there.
+    """The folder in which a peer keeps one job's payload files. It is created when the first file
+    is written.
 
-    A job's processes may read them. They write to `theirs`: see `Exchange`.
+    The job's processes may read the files in `folder`. They write their own files to the folder
+    `theirs`, from which `take` moves them (see `Exchange`). `hostile` is true if the processes run
+    in a sandbox.
     """
 
     def __init__(self, folder: Path, theirs: Path | None = None, *, hostile: bool = False) -> None:
@@ -183,9 +211,11 @@ class Spool:
     def share(
         self, path: str, released: Callable[[str, bool], None], pid: int | None = None
     ) -> FileSlice:
-        """Return a child's shared memory as a payload; `released` is called at its end.
+        """Return a payload for a block of memory that one of the job's processes shares.
 
-        pid: our number for the child, if it is in a sandbox. Raises OSError.
+        When the block is not used any more, `released` is called with `path` and whether the
+        process may reuse the block. If the process is in a sandbox, `pid` is its process id as the
+        peer sees it. Raises OSError.
         """
         if path in self._shared or len(self._shared) >= BLOCKS_MAX:
             raise OSError(errno.EMFILE, "the script shares too many blocks of memory")
@@ -199,13 +229,15 @@ class Spool:
         return FileSlice(file, 0, file.size)
 
     def close(self) -> None:
-        """The job is over here: let go of what was shared."""
+        """Close all shared blocks, because the job has ended on this peer."""
         for file in self._shared.values():
             file.close()
         self._shared.clear()
 
     def take(self, path: str) -> FileSlice:
-        """Return the file that a process has named as a body. Raises OSError."""
+        """Move a file that a process has written into the spool, and return it as a payload. Raises
+        OSError.
+        """
         body = whole_file(str(self.exchange.take(path)))
         if self.exchange.hostile and body.length > SPARSE_BYTES_MAX:
             with FileIO(body.file.path) as file:
@@ -218,21 +250,25 @@ class Spool:
         return body
 
     def unlink(self, path: str) -> None:
-        """A process is through with a file that it was given. If it names another, its own job
-        fails.
+        """Delete a spool file that a process has finished reading.
+
+        The name is not checked further. A process that names the wrong file can break only its own
+        job.
         """
         with suppress(OSError):
             os.unlink(self.folder / name_of(path))
 
     def path(self, kind: str) -> str:
-        """A name that was not given before."""
+        """Return an unused path in the spool. Its file name starts with `kind`."""
         if not self._number:
             self.folder.mkdir(parents=True, exist_ok=True)
         self._number += 1
         return str(self.folder / f"{kind}-{self._number}")
 
     def write(self, kind: str, data: bytes) -> SpoolFile:
-        """Return a new file with this content, owned by nobody yet. Raises OSError."""
+        """Write `data` to a new file, and return the file with a reference count of zero. Raises
+        OSError.
+        """
         path = self.path(kind)
         try:
             Path(path).write_bytes(data)
@@ -242,7 +278,9 @@ class Spool:
         return SpoolFile(path)
 
     def link(self, path: str) -> str:
-        """Another name, in this folder, for a file elsewhere (a copy where links can't be made)."""
+        """Create a hard link to `path` in the spool, or a copy if linking fails. Return the new
+        path.
+        """
         name = self.path("link")
         try:
             os.link(path, name)
@@ -251,14 +289,18 @@ class Spool:
         return name
 
     def own(self, body: FileSlice) -> FileSlice:
-        """The same bytes in a file of their own; the slice is released. Raises OSError."""
+        """Copy a slice into a file of its own, release the original slice, and return the copy.
+        Raises OSError.
+        """
         file = self.write("copy", read(body))
         file.owners = 1
         release(body)
         return FileSlice(file, 0, body.length)
 
     def as_file(self, body: Payload) -> str:
-        """Return the path of a file with just this payload, written if need be."""
+        """Return the path of a file that contains exactly this payload. The file is written if
+        there is none.
+        """
         if isinstance(body, FileSlice) and body.whole:
             return body.file.path
         return self.write("copy", read(body)).path

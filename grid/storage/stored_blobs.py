@@ -1,8 +1,9 @@
-"""Counts how often a job has stored each blob, so that `grid.discard` frees only what nothing
-needs.
+"""Counts references to the blobs that a job has stored, so that `grid.discard` frees only unused
+blobs.
 
-Blobs are named by their content: two tasks that store the same bytes share one. It goes when it was
-discarded as often as it was stored. In doubt it stays until the job ends. No I/O.
+A blob is named by the hash of its content, so two tasks that store the same bytes share one blob.
+The blob is freed when it has been discarded as often as it was stored. A blob that could not be
+counted is never freed by `grid.discard`. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -13,14 +14,22 @@ from dataclasses import dataclass, field
 from typing import Final, TypeAlias
 
 Task: TypeAlias = tuple[int, int]
-"""A task's stage and number."""
+"""The identity of a task: the number of its stage (such as one `grid.map` call) and its index in
+that stage.
+"""
 
 BLOBS_MAX: Final = 1 << 17
-"""Counted at a time, about 40 MB. After that no new blob is counted, and so none of them freed."""
+"""The number of blobs that can be counted at once, which takes about 40 MB. Once it has been
+reached, new blobs are neither counted nor freed.
+"""
 TASKS_MAX: Final = 8
-"""Remembered as having stored one blob. Further ones run again in a replay after it is freed."""
+"""The number of tasks that are remembered as having stored the same blob. If the blob is freed and
+the script is later replayed on another peer, any further tasks run again.
+"""
 FREED_MAX: Final = 1 << 14
-"""Blobs remembered as freed: only tasks that were running then still ask for them."""
+"""The number of freed blobs that are remembered. Older ones can be forgotten, because only a task
+that was running when a blob was freed can still ask for it.
+"""
 
 
 @dataclass(slots=True)
@@ -30,7 +39,7 @@ class _Count:
 
 
 class StoredBlobs:
-    """Those of one run of a script, on the peer that leads it."""
+    """The reference counts for one run of a job's script, kept on the peer that runs the script."""
 
     def __init__(self) -> None:
         self.freed: OrderedDict[bytes, None] = OrderedDict()
@@ -38,9 +47,10 @@ class StoredBlobs:
         self._overflowed = False
 
     def add(self, blob: bytes, task: Task | None) -> None:
-        """A task, or the script (None), has stored a blob."""
+        """Count that `task` has stored a blob. `task` is None if the script itself stored it."""
         self.freed.pop(blob, None)
-        # for good: a blob left out now would be undercounted later
+        # The flag is never cleared. A blob that we skip here would otherwise get too low a count
+        # later, and be freed while it is in use.
         self._overflowed |= len(self._counts) >= BLOBS_MAX
         if blob in self._counts or not self._overflowed:
             count = self._counts.setdefault(blob, _Count())
@@ -49,25 +59,29 @@ class StoredBlobs:
                 count.tasks.append(task)
 
     def trim(self, needed: Container[bytes]) -> None:
-        """A checkpoint has deleted all other blobs."""
+        """Forget all blobs that are not in `needed`, because a checkpoint has deleted them."""
         self._counts = {blob: count for blob, count in self._counts.items() if blob in needed}
 
     def withdraw(self, blob: bytes) -> None:
-        """Undo an `add`."""
+        """Undo a call of `add`, without marking the blob as freed."""
         self.discard(blob)
         self.freed.pop(blob, None)
 
     def from_task(self, blob: bytes) -> bool:
-        """Return whether a task has stored the blob, and it is still needed."""
+        """Return whether a task has stored the blob and the blob has not been freed."""
         return blob in self._counts and bool(self._counts[blob].tasks)
 
     def disown(self, blob: bytes) -> None:
-        """The record names no task that could make this blob again."""
+        """Forget which tasks stored a blob. This is called when the job's log names no task that
+        could compute the blob again.
+        """
         if blob in self._counts:
             self._counts[blob].tasks.clear()
 
     def discard(self, blob: bytes) -> list[Task] | None:
-        """Count one discard. If that frees the blob, return the tasks that stored it."""
+        """Count one discard of a blob. If that frees the blob, return the tasks that stored it.
+        Otherwise return None.
+        """
         count = self._counts.get(blob)
         if count is None:
             return None

@@ -1,7 +1,13 @@
-"""Walking, reading and removing folders that a job can write to, even while it does.
+"""Walks, reads and removes folder trees that an untrusted job may be changing at the same time.
 
-Rules: each step is one name in a folder that is open, so no link is followed, whenever it appears;
-nothing waits for a pipe; neither modes nor depth keep a tree from being removed. All of it blocks.
+- The job could replace any part of a path with a symbolic link at any moment. Every step therefore
+  opens a single name relative to an open folder, and refuses to follow a link.
+- The job could replace a file with a named pipe. Files are therefore opened in non-blocking mode
+  and then checked.
+- The job could remove permissions or nest folders very deeply. Neither prevents a tree from being
+  removed.
+
+All functions block.
 """
 
 from __future__ import annotations
@@ -18,7 +24,9 @@ from typing import Final
 from grid.platform.files import grant_rights
 
 DEPTH_MAX: Final = 128
-"""Each level that is open takes two descriptors and a stack frame."""
+"""The limit on the nesting of open folders. Each level takes two file descriptors and a stack
+frame.
+"""
 _FOLDER: Final = os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
 
 
@@ -28,7 +36,11 @@ class TooDeepError(Exception):
 
 @contextmanager
 def opened(base: Path | int, name: str, needed: int = stat.S_IRUSR | stat.S_IXUSR) -> Iterator[int]:
-    """Open a folder below `base`, which no job can replace, or which is open. Raises OSError."""
+    """Open the folder at the relative path `name` below `base`, and yield its descriptor.
+
+    `base` is the descriptor of an open folder, or a path that no job can replace. Each folder on
+    the way gets the owner permissions in `needed` if it lacks them. Raises OSError.
+    """
     folder = os.dup(base) if isinstance(base, int) else os.open(base, os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         for part in filter(None, name.split("/")):
@@ -40,18 +52,22 @@ def opened(base: Path | int, name: str, needed: int = stat.S_IRUSR | stat.S_IXUS
 
 
 def _enter(folder: int, name: str, needed: int) -> int:
-    """Open a folder in another, and give its owner the `needed` rights back."""
+    """Open a subfolder of an open folder, after restoring the owner permissions in `needed`."""
     grant_rights(folder, name, stat.S_IFDIR, needed)
     return os.open(name, _FOLDER, dir_fd=folder)
 
 
 def make_readable(folder: int, name: str) -> None:
-    """Let its owner read a regular file in a folder. Raises OSError."""
+    """Give the owner permission to read the regular file `name` in an open folder. Raises
+    OSError.
+    """
     grant_rights(folder, name, stat.S_IFREG, stat.S_IRUSR)
 
 
 def open_file(folder: int, name: str) -> FileIO:
-    """Open a regular file in a folder for reading. Raises OSError."""
+    """Open the file `name` in an open folder for reading. Raises OSError, also if it is not a
+    regular file.
+    """
     fd = os.open(name, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC, dir_fd=folder)
     if not stat.S_ISREG(os.fstat(fd).st_mode):
         os.close(fd)
@@ -60,8 +76,9 @@ def open_file(folder: int, name: str) -> FileIO:
 
 
 def walk(folder: int, prefix: str = "") -> Iterator[tuple[str, os.stat_result]]:
-    """Yield the name and status of all below a folder, but for what vanishes. Raises TooDeepError,
-    OSError.
+    """Yield the relative path and the status of every entry below an open folder.
+
+    Entries that disappear during the walk are skipped. Raises TooDeepError or OSError.
     """
     if prefix.count("/") > DEPTH_MAX:
         raise TooDeepError(f"folders are nested more than {DEPTH_MAX} deep")
@@ -76,7 +93,9 @@ def walk(folder: int, prefix: str = "") -> Iterator[tuple[str, os.stat_result]]:
 
 
 def remove(path: Path) -> None:
-    """Remove a tree, as far as it can be. No job can replace the folder that it lies in."""
+    """Remove a tree as far as possible, and ignore errors. No job may be able to replace the parent
+    folder of `path`.
+    """
     with suppress(OSError), opened(path.parent, "") as top:
         pending = [path.name]
         while pending:
@@ -84,7 +103,11 @@ def remove(path: Path) -> None:
 
 
 def _remove(folder: int, name: str, levels: int, top: int, pending: list[str]) -> None:
-    """What lies more than `levels` deep is moved to `top`, and is `pending` there."""
+    """Remove the entry `name` of an open folder, and descend at most `levels` levels.
+
+    A folder that lies deeper is moved into the folder `top`, and its new name is appended to
+    `pending` for a later pass.
+    """
     with suppress(OSError):
         os.unlink(name, dir_fd=folder)
         return

@@ -65,7 +65,7 @@ def test_speed_of_copies_is_that_of_the_last_ones() -> None:
     plan.set_replicas([ME, A])
     assert plan.bytes_per_s == copy_plan.COPY_BYTES_PER_S
     for number, took_s in enumerate([0.5, 0.5, 0.5, 4.0]):
-        plan.add(name(number), 1_000_000, 2, near=(ME,))
+        plan.add(name(number), 1_000_000, 2, unconfirmed=(ME,))
         assert asked(plan.plan(10.0 * number)).keys() == {ME, A}
         plan.kept(ME, name(number), 10.0 * number)  # here already: that tells of no link
         plan.kept(A, name(number), 10.0 * number + took_s)
@@ -76,12 +76,12 @@ def test_speed_of_copies_is_that_of_the_last_ones() -> None:
 def test_slow_link_gets_few_copies_at_a_time_and_more_patience() -> None:
     plan = table(A)
     plan.set_replicas([ME, A])
-    plan.add(name(0), 1_000_000, 2, near=(ME,))
+    plan.add(name(0), 1_000_000, 2, unconfirmed=(ME,))
     plan.plan(0.0)
     plan.kept(ME, name(0), 0.0)
     plan.kept(A, name(0), 10.0)
     for number in range(1, 10):
-        plan.add(name(number), 1_000_000, 2, near=(ME,))
+        plan.add(name(number), 1_000_000, 2, unconfirmed=(ME,))
     assert len(asked(plan.plan(10.0))[A]) == 1
     assert len(short(plan)) == 9
     assert plan.uncopied_bytes == 9_000_000
@@ -94,7 +94,7 @@ def test_slow_link_gets_few_copies_at_a_time_and_more_patience() -> None:
 
 def test_who_has_the_bytes_already_is_asked_before_anyone_copies() -> None:
     plan = table(A, B, C)
-    plan.add(name(1), 10, 2, near=(ME, C))
+    plan.add(name(1), 10, 2, unconfirmed=(ME, C))
     orders = asked(plan.plan(0.0))
     assert orders == {ME: [name(1)], C: [name(1)]}
     assert plan.plan(0.0) == []
@@ -107,17 +107,17 @@ def test_who_has_the_bytes_already_is_asked_before_anyone_copies() -> None:
 def test_vital_blobs_go_to_replicas_first_then_to_others() -> None:
     plan = table(*PEERS)
     plan.set_replicas([ME, D, B])
-    plan.add(name(1), 10, 3, vital=True, near=(ME,))
+    plan.add(name(1), 10, 3, vital=True, unconfirmed=(ME,))
     assert asked(plan.plan(0.0)).keys() == {ME, D, B}
-    plan.add(name(2), 10, 5, vital=True, near=(ME,))
+    plan.add(name(2), 10, 5, vital=True, unconfirmed=(ME,))
     assert asked(plan.plan(0.0)).keys() > {ME, D, B}
 
 
 def test_vital_blobs_are_asked_for_before_results() -> None:
     plan = table(A)
     for number in range(2 * copy_plan.ASKS_MAX):
-        plan.add(name(number), 10, 2, near=(ME,))
-    plan.add(name(-1), 10, 2, vital=True, near=(ME,))
+        plan.add(name(number), 10, 2, unconfirmed=(ME,))
+    plan.add(name(-1), 10, 2, vital=True, unconfirmed=(ME,))
     orders = asked(plan.plan(0.0))
     assert name(-1) in orders[A]
     assert name(-1) in orders[ME]
@@ -128,7 +128,7 @@ def test_result_copies_lie_on_the_replicas_alone_where_a_later_leader_looks() ->
     replicas = [ME, *PEERS[:4]]
     plan.set_replicas(replicas)
     for number in range(200):
-        plan.add(name(number), 10, 2, near=(ME,))
+        plan.add(name(number), 10, 2, unconfirmed=(ME,))
     loads = {peer: len(blobs) for peer, blobs in obey(plan).items()}
     assert short(plan) == []
     assert loads.keys() == set(replicas)
@@ -138,7 +138,7 @@ def test_result_copies_lie_on_the_replicas_alone_where_a_later_leader_looks() ->
 def test_others_hold_copies_where_the_replicas_do_not_suffice() -> None:
     plan = table(A, B, C)
     plan.set_replicas([ME, A])
-    plan.add(name(1), 10, 2, near=(ME,))
+    plan.add(name(1), 10, 2, unconfirmed=(ME,))
     orders = plan.plan(0.0)
     assert asked(orders) == {ME: [name(1)], A: [name(1)]}
     plan.refused(A, name(1), 0.0)
@@ -148,28 +148,28 @@ def test_others_hold_copies_where_the_replicas_do_not_suffice() -> None:
 def test_in_flight_is_bounded_for_each_peer_and_in_bytes() -> None:
     plan = table(A, B)
     for number in range(500):
-        plan.add(name(number), 10, 3, near=(ME,))
+        plan.add(name(number), 10, 3, unconfirmed=(ME,))
     orders = asked(plan.plan(0.0))
     assert {peer: len(blobs) for peer, blobs in orders.items()} == dict.fromkeys(
         (ME, A, B), copy_plan.ASKS_PER_PEER_MAX
     )
     large = table(A)
     for number in range(10):
-        large.add(name(number), copy_plan.ASKED_BYTES_PER_PEER_MAX - 1, 2, near=(ME,))
+        large.add(name(number), copy_plan.ASKED_BYTES_PER_PEER_MAX - 1, 2, unconfirmed=(ME,))
     assert {peer: len(blobs) for peer, blobs in asked(large.plan(0.0)).items()} == {ME: 1, A: 1}
 
 
 def test_no_third_peer_copies_what_waits_for_room_at_who_has_it() -> None:
     plan = table(A, B)
     for number in range(100):
-        plan.add(name(number), 10, 2, near=(ME, A))
+        plan.add(name(number), 10, 2, unconfirmed=(ME, A))
     assert obey(plan).keys() == {ME, A}
 
 
 def test_everything_is_asked_for_in_the_end_though_little_at_a_time() -> None:
     plan = table(A, B)
     for number in range(1000):
-        plan.add(name(number), 10, 3, near=(ME,))
+        plan.add(name(number), 10, 3, unconfirmed=(ME,))
     obey(plan)
     assert short(plan) == []
     assert not plan._asked
@@ -177,7 +177,7 @@ def test_everything_is_asked_for_in_the_end_though_little_at_a_time() -> None:
 
 def test_required_peers_are_asked_beyond_the_wanted_copies() -> None:
     plan = table(A, B, C)
-    plan.add(name(1), 10, 1, vital=True, near=(ME,))
+    plan.add(name(1), 10, 1, vital=True, unconfirmed=(ME,))
     obey(plan)
     plan.require(name(1), [ME, B, D])
     assert asked(plan.plan(0.0)) == {B: [name(1)]}
@@ -192,7 +192,7 @@ def test_required_peers_are_asked_beyond_the_wanted_copies() -> None:
 
 def test_lost_holder_is_replaced_at_once() -> None:
     plan = table(A, B)
-    plan.add(name(1), 10, 2, near=(ME, A))
+    plan.add(name(1), 10, 2, unconfirmed=(ME, A))
     obey(plan)
     plan.down(A)
     [order] = plan.plan(1.0)
@@ -201,7 +201,7 @@ def test_lost_holder_is_replaced_at_once() -> None:
 
 def test_holder_that_returns_is_asked_for_its_word_and_nothing_is_copied() -> None:
     plan = table(A)
-    plan.add(name(1), 10, 2, near=(ME,))
+    plan.add(name(1), 10, 2, unconfirmed=(ME,))
     obey(plan)
     plan.down(A)
     assert plan.plan(1.0) == []
@@ -211,7 +211,7 @@ def test_holder_that_returns_is_asked_for_its_word_and_nothing_is_copied() -> No
 
 def test_peer_that_refuses_is_left_alone_for_a_while_and_another_asked() -> None:
     plan = table(A)
-    plan.add(name(1), 10, 2, near=(ME,))
+    plan.add(name(1), 10, 2, unconfirmed=(ME,))
     plan.plan(0.0)
     plan.kept(ME, name(1), 0.0)
     plan.refused(A, name(1), 0.0)
@@ -227,7 +227,7 @@ def test_peer_that_refuses_is_left_alone_for_a_while_and_another_asked() -> None
 def test_full_peer_is_not_asked_blob_by_blob() -> None:
     plan = table(A)
     for number in range(2000):
-        plan.add(name(number), 10, 2, near=(ME,))
+        plan.add(name(number), 10, 2, unconfirmed=(ME,))
     count, now_s = 0, 0.0
     while now_s < 60.0:
         for order in plan.plan(now_s):
@@ -243,7 +243,7 @@ def test_full_peer_is_not_asked_blob_by_blob() -> None:
 
 def test_silent_peer_counts_as_refusing_after_a_patience_that_grows_with_the_bytes() -> None:
     plan = table(A)
-    plan.add(name(1), 10_000_000, 2, near=(ME,))
+    plan.add(name(1), 10_000_000, 2, unconfirmed=(ME,))
     plan.plan(0.0)
     plan.kept(ME, name(1), 0.0)
     plan.up(B)
@@ -255,11 +255,11 @@ def test_silent_peer_counts_as_refusing_after_a_patience_that_grows_with_the_byt
 
 def test_unasked_word_is_a_place_to_copy_from_and_no_copy() -> None:
     plan = table(A, B)
-    plan.add(name(1), 10, 1, near=())
+    plan.add(name(1), 10, 1, unconfirmed=())
     for order in plan.plan(0.0):
         plan.refused(order.peer, name(1), 0.0)
     plan.up(C)
-    plan.said(C, name(1))
+    plan.note_source(C, name(1))
     plan.kept(C, name(1), 0.0)
     assert not plan.keeps(C, name(1))
     assert asked(plan.plan(0.0)) == {C: [name(1)]}
@@ -269,7 +269,7 @@ def test_unasked_word_is_a_place_to_copy_from_and_no_copy() -> None:
 
 def test_peer_that_comes_back_is_asked_again_though_it_gave_no_answer_before() -> None:
     plan = table(A)
-    plan.add(name(1), 10, 2, near=(ME,))
+    plan.add(name(1), 10, 2, unconfirmed=(ME,))
     plan.plan(0.0)
     plan.kept(ME, name(1), 0.0)
     assert plan.plan(20.0) == []
@@ -281,7 +281,7 @@ def test_peer_that_comes_back_is_asked_again_though_it_gave_no_answer_before() -
 def test_blob_whose_recorded_holder_is_gone_is_looked_for_at_the_replicas() -> None:
     plan = table(*PEERS[1:])
     plan.set_replicas([ME, D])
-    plan.add(name(1), 10, 1, near=(A,))
+    plan.add(name(1), 10, 1, unconfirmed=(A,))
     orders = plan.plan(0.0)
     assert asked(orders) == {ME: [name(1)], D: [name(1)]}
     assert all(order.sources == () for order in orders)
@@ -295,9 +295,9 @@ def test_blob_whose_recorded_holder_is_gone_is_looked_for_at_the_replicas() -> N
 def test_many_blobs_that_nobody_can_take_hold_up_none_that_somebody_can() -> None:
     plan = table(A)
     for number in range(2 * copy_plan.SCAN_MAX):
-        plan.add(name(number), 10, 3, near=(ME, A))
+        plan.add(name(number), 10, 3, unconfirmed=(ME, A))
     obey(plan)
-    plan.add(name(-1), 10, 2, near=(ME,))
+    plan.add(name(-1), 10, 2, unconfirmed=(ME,))
     plan.set_replicas([A])  # all are looked at again
     assert name(-1) in obey(plan)[A]
 
@@ -305,7 +305,7 @@ def test_many_blobs_that_nobody_can_take_hold_up_none_that_somebody_can() -> Non
 def test_who_refused_while_nobody_had_the_blob_is_asked_again_once_somebody_has() -> None:
     plan = table(A, B)
     plan.set_replicas([ME, A, B])
-    plan.add(name(1), 10, 3, vital=True, near=())
+    plan.add(name(1), 10, 3, vital=True, unconfirmed=())
     for order in plan.plan(0.0):
         if order.peer == B:
             plan.kept(B, name(1), 0.0)
@@ -321,10 +321,17 @@ def test_table_of_results_is_bounded_and_vital_blobs_always_fit(
 ) -> None:
     plan = table()
     monkeypatch.setattr(copy_plan, "BLOBS_MAX", 3)
-    assert [plan.add(name(n), 1, 1, near=(ME,)) for n in range(4)] == [True, True, True, False]
-    assert plan.add(name(9), 1, 1, vital=True, near=(ME,))
-    assert plan.add(name(0), 1, 1, vital=True, near=(ME,))  # becomes vital: room for a result
-    assert plan.add(name(5), 1, 1, near=(ME,))
+    assert [plan.add(name(n), 1, 1, unconfirmed=(ME,)) for n in range(4)] == [
+        True,
+        True,
+        True,
+        False,
+    ]
+    assert plan.add(name(9), 1, 1, vital=True, unconfirmed=(ME,))
+    assert plan.add(
+        name(0), 1, 1, vital=True, unconfirmed=(ME,)
+    )  # becomes vital: room for a result
+    assert plan.add(name(5), 1, 1, unconfirmed=(ME,))
 
 
 # ---- all together
@@ -356,7 +363,7 @@ class World(RuleBasedStateMachine):
         blob = name(number)
         self.disks[at].add(blob)
         self.wanted[blob] = max(copies, self.wanted.get(blob, 0))
-        assert self.plan.add(blob, 1 + number, copies, vital=vital, near=(at,))
+        assert self.plan.add(blob, 1 + number, copies, vital=vital, unconfirmed=(at,))
 
     @rule(peer=st.sampled_from(PEERS), wiped=st.booleans())
     def toggle(self, peer: PeerId, wiped: bool) -> None:

@@ -1,4 +1,8 @@
-"""What a blob is (bytes named by their BLAKE3 hash, moved in 1 MiB chunks), and its errors."""
+"""The basic definitions for blobs: names, size limits, chunks and errors.
+
+A blob is an immutable sequence of bytes. Its name, or id, is the BLAKE3 hash of those bytes, so any
+peer can verify a blob that it receives. Peers transfer a large blob in chunks of 1 MiB.
+"""
 
 from __future__ import annotations
 
@@ -9,45 +13,58 @@ from typing import NewType, TypeAlias
 from blake3 import blake3
 
 BlobId = NewType("BlobId", bytes)
-"""32 bytes: BLAKE3 of the content."""
+"""The name of a blob: the 32-byte BLAKE3 hash of its content."""
 Buffer: TypeAlias = bytes | bytearray | memoryview
 
 BLOB_ID_BYTES = 32
 CHUNK_BYTES = 1 << 20
-"""What one read moves and what one holder can be blamed for."""
+"""The size of a chunk. Each chunk is requested and verified on its own, so bad data can be traced
+to the peer that sent it.
+"""
 BLOB_BYTES_MAX = 1 << 40
-"""A terabyte: its list of chunk hashes is 32 MB. Nothing larger is accepted from others."""
+"""The size of the largest blob that is accepted from another peer. The list of chunk hashes for a
+blob of this size (a terabyte) takes 32 MB.
+"""
 SMALL_BYTES_MAX = 64 << 10
-"""Blobs up to this size may live in memory and share files; drivers cut segments of this size."""
+"""The size up to which a blob may be kept in memory, or share a file with other blobs. A job's
+script sends task arguments in pieces of about this size.
+"""
 HASH_LIST_SUFFIX = b"#"
-"""Reading a blob's id with this suffix returns the BLAKE3 of its chunks, 32 bytes each."""
+"""A suffix for the blob id in a read request. It asks for the list of the blob's chunk hashes, 32
+bytes each, instead of the content.
+"""
 CHECKED_SUFFIX = b"!"
-"""Reading a blob's id with this suffix returns its bytes, which the holder checks
-(`checked.py`).
+"""A suffix for the blob id in a read request. It asks the serving peer to verify the bytes before
+it sends them (see `checked.py`).
 """
 HASH_LIST_CHUNKS_MAX = 8192
-"""Chunk hashes in one such read: 256 KiB."""
+"""The largest number of chunk hashes that one read request returns. They take 256 KiB."""
 PARALLEL_HASH_BYTES_MIN = 1 << 20
-"""Below this, waking more threads costs more than the hash."""
+"""The size from which data is hashed by several threads. For less data, waking the threads takes
+longer than the hashing.
+"""
 
 
 class BlobMissing(Exception):
-    """The blob isn't here (any more)."""
+    """The blob is not in the store."""
 
 
 class BadBlob(Exception):
-    """Bytes do not hash to the name they came under."""
+    """The hash of the received bytes differs from the name of the blob that was requested."""
 
 
 class StoreFull(Exception):
-    """No room for a blob: the quota is in use, or the disk is full."""
+    """A blob cannot be stored, because the quota is used up or the disk is full."""
 
     def __init__(self, folder: Path, wanted_bytes: int, reason: str) -> None:
         super().__init__(f"no room in {folder} for {wanted_bytes} bytes: {reason}")
 
 
 class BlobUnavailable(Exception):
-    """No peer that was asked could give the blob. `tried` maps each to the reason, one line."""
+    """No peer that was asked could provide the blob.
+
+    The attribute `tried` maps each peer that was asked to a one-line reason.
+    """
 
     def __init__(self, blob: BlobId, tried: Mapping[bytes, str]) -> None:
         self.blob = blob
@@ -63,7 +80,7 @@ BLOB_ERRORS = (BlobUnavailable, BlobMissing, BadBlob, StoreFull, ValueError)
 
 
 def blob_id(*buffers: Buffer) -> BlobId:
-    """Name of the concatenation of `buffers`."""
+    """Return the name of the blob whose content is the concatenation of `buffers`."""
     hasher = blake3(
         max_threads=blake3.AUTO if total_bytes(buffers) >= PARALLEL_HASH_BYTES_MIN else 1
     )
@@ -73,7 +90,7 @@ def blob_id(*buffers: Buffer) -> BlobId:
 
 
 def blob_id_from_hex(text: str) -> BlobId:
-    """Parse 64 lower-case hex digits; ValueError otherwise."""
+    """Parse a blob name from 64 lower-case hex digits. Raises ValueError for any other text."""
     if len(text) != 2 * BLOB_ID_BYTES or text.strip("0123456789abcdef"):
         raise ValueError(f"{text[:80]!r} is no blob name")
     return BlobId(bytes.fromhex(text))
@@ -84,16 +101,16 @@ def total_bytes(buffers: tuple[Buffer, ...]) -> int:
 
 
 def hash_list_name(blob: BlobId) -> bytes:
-    """What to read for the list of a blob's chunk hashes."""
+    """Return the name to put in a read request in order to get the blob's list of chunk hashes."""
     return blob + HASH_LIST_SUFFIX
 
 
 def chunk_count(size: int) -> int:
-    """Number of chunks of a blob; an empty blob has none."""
+    """Return the number of chunks in a blob of `size` bytes. An empty blob has no chunks."""
     return -(-size // CHUNK_BYTES)
 
 
 def chunk_span(size: int, index: int) -> tuple[int, int]:
-    """(offset, length) of a chunk."""
+    """Return the offset and the length of chunk number `index` in a blob of `size` bytes."""
     offset = index * CHUNK_BYTES
     return offset, min(CHUNK_BYTES, size - offset)

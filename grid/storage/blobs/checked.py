@@ -1,8 +1,12 @@
-"""Reads of a part of a blob that are checked against its name, for peers that don't fetch the rest.
+"""Verifies the bytes that this peer sends to a peer that downloads only part of a blob.
 
-A name is the hash of the whole. So the holder reads the blob once, checks the name and notes a
-checksum for each block on the way. From then on it checks the blocks that a read touches. A blob
-that fails either check is dropped, and the reader turns to another holder.
+A blob is named by the hash of its whole content, so a reader that downloads only a range cannot
+verify that range. The serving peer therefore does the verification (`serving.py` calls this
+module). At the first such request, it reads the whole blob, compares the hash with the blob's name,
+and remembers a short checksum for each 256 KiB block. For every request, it then compares the
+blocks that it reads with those checksums.
+
+A blob that fails either check is deleted from the store, and the reader asks another peer.
 """
 
 from __future__ import annotations
@@ -21,16 +25,20 @@ from grid.storage.blobs.disk import Disk, read_range
 from grid.storage.blobs.store import BlobStore
 
 BLOCK_BYTES = 256 << 10
-"""Hashed in 0.1 ms, which is what a read costs anyway."""
+"""The number of bytes that one checksum covers. Hashing a block takes 0.1 ms, about as long as
+reading it.
+"""
 CHECKSUM_BYTES = 8
 KEPT_BYTES_MAX = 32 << 20
-"""Of checksums in memory: those of a terabyte."""
+"""The most memory that cached checksums may take. This is enough for a terabyte of blobs."""
 KEPT_BLOBS_MAX = 1 << 16
-"""Blobs whose checksums are in memory: 15 MB for the table itself."""
+"""The largest number of blobs whose checksums are cached. The table itself then takes 15 MB."""
 
 
 class CheckedReads:
-    """Those of one store."""
+    """Reads verified ranges from one blob store, and caches the block checksums of recently read
+    blobs.
+    """
 
     def __init__(self, store: BlobStore) -> None:
         self._store = store
@@ -39,7 +47,10 @@ class CheckedReads:
         self._locks: WeakValueDictionary[BlobId, trio.Lock] = WeakValueDictionary()
 
     async def read(self, blob: BlobId, offset: int, length: int) -> bytes:
-        """Return up to a chunk of a blob. Raises BlobMissing, ValueError."""
+        """Return a verified range of a blob. The range may be at most one chunk (1 MiB) long.
+
+        Raises BlobMissing if the blob is absent or damaged, and ValueError if the range is invalid.
+        """
         size = self._store.size(blob)
         if size is None:
             raise BlobMissing(blob.hex())
@@ -75,6 +86,9 @@ def _sum_blocks(data: bytes) -> bytes:
 
 
 def _scan(blob: BlobId, disk: Disk, path: Path, size: int) -> bytes:
+    """Read a whole blob and return its block checksums. Raises OSError if the content does not
+    match the name.
+    """
     whole, checksums = blake3(), bytearray()
     for offset in range(0, size, CHUNK_BYTES):
         data = read_range(disk, path, offset, min(CHUNK_BYTES, size - offset))
@@ -88,6 +102,7 @@ def _scan(blob: BlobId, disk: Disk, path: Path, size: int) -> bytes:
 def _read_checked(
     checksums: bytes, disk: Disk, path: Path, size: int, offset: int, length: int
 ) -> bytes:
+    """Read the blocks that contain a range, verify their checksums, and return the range."""
     first, end = offset // BLOCK_BYTES, -(-(offset + length) // BLOCK_BYTES)
     start = first * BLOCK_BYTES
     data = read_range(disk, path, start, min(size, end * BLOCK_BYTES) - start)

@@ -1,9 +1,12 @@
-"""The disk as the blob store sees it: a seam where a simulated world tears writes, fails and fills
-up.
+"""Low-level file operations for the blob store and for other code that must survive disk faults.
 
-Calls follow `os`: they block, raise OSError, and may write less than asked. `run` is where slow
-ones go: a thread on a real disk, inline in a simulation. Threads here never touch the store's own
-state.
+Every operation that may fail goes through the `Disk` interface. `RealDisk` calls the operating
+system. Tests and simulations substitute a disk that tears writes, fails or fills up.
+
+The methods of `Disk` behave like the functions in `os`: they block, they raise OSError, and a write
+may be short. The functions in this module block and raise OSError too. Pass slow calls to
+`Disk.run`, which uses a thread on a real disk and runs them inline in a simulation. Code that runs
+in such a thread must not touch the store's in-memory state.
 """
 
 from __future__ import annotations
@@ -27,25 +30,34 @@ T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
 
 DISK_THREADS_MAX = 4
-"""Blocking disk calls at once: they keep a disk busy and leave the cores to the workers."""
+"""The number of blocking disk calls that may run at once. Four keep a disk busy and leave the cores
+free for tasks.
+"""
 FULL_ERRORS = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
 FILE_MODE = 0o444
-"""Published blobs are read-only: users' processes map them."""
+"""The permissions of a stored blob. It is read-only because users' processes map it into memory."""
 READ_BYTES = 1 << 20
 WRITE_BYTES_MAX = 64 << 20
-"""One write call; Linux itself stops at 2 GiB."""
+"""The largest number of bytes passed to one write call. Linux itself writes at most 2 GiB per
+call.
+"""
 
 
 BLOCK_BYTES = 4096
 
 
 def allocated(size: int) -> int:
-    """Bytes a file of this size takes on a usual file system; what quotas count."""
+    """Return `size` rounded up to whole disk blocks. Quotas count this number, because it is the
+    space that a file takes on a typical file system.
+    """
     return -(-size // BLOCK_BYTES) * BLOCK_BYTES
 
 
 class Disk(Protocol):
-    """What may fail. All else (listing, stat, making folders) is done with `os` directly."""
+    """The file operations into which a test can inject faults.
+
+    Other operations, such as listing a folder, `stat` and `mkdir`, use `os` directly.
+    """
 
     def open(self, path: Path, flags: int, mode: int = FILE_MODE) -> int: ...
 
@@ -117,7 +129,10 @@ def write_all(disk: Disk, fd: int, data: Buffer, offset: int) -> int:
 def write_file(
     disk: Disk, path: Path, buffers: tuple[Buffer, ...], *, sync: bool, mode: int = FILE_MODE
 ) -> None:
-    """Create `path` with this content; on any error it does not exist afterwards."""
+    """Create a new file that contains the concatenation of `buffers`.
+
+    If `sync` is true, the content is flushed to the disk. If writing fails, the file is removed.
+    """
     fd = disk.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode)
     try:
         try:
@@ -144,7 +159,11 @@ def replace_file(disk: Disk, path: Path, data: bytes, mode: int = FILE_MODE) -> 
 
 
 def hash_file(disk: Disk, path: Path) -> BlobId:
-    """Return a file's BLAKE3 by plain reads, which survive a bad sector or a shrinking file."""
+    """Return the BLAKE3 hash of a file.
+
+    The file is read rather than mapped, so a bad sector or a shrinking file cannot crash the
+    process.
+    """
     hasher = blake3()
     fd = disk.open(path, os.O_RDONLY)
     try:
@@ -158,13 +177,20 @@ def hash_file(disk: Disk, path: Path) -> BlobId:
 
 
 def hash_mapped(path: Path, size: int) -> BlobId:
-    """Return a file's BLAKE3 through a map: twice as fast, for files that nobody shrinks."""
+    """Return the BLAKE3 hash of a file by mapping it into memory.
+
+    This is twice as fast as `hash_file`, but it is safe only if no other process can shrink the
+    file.
+    """
     hasher = blake3(max_threads=blake3.AUTO if size >= PARALLEL_HASH_BYTES_MIN else 1)
     return BlobId(hasher.update_mmap(path).digest())
 
 
 def read_range(disk: Disk, path: Path, offset: int, length: int) -> bytes:
-    """Return exactly these bytes of a file, never waiting on a pipe. Raises OSError."""
+    """Return exactly `length` bytes from `offset`. Raises OSError if the file is too short.
+
+    The file is opened in non-blocking mode, so the call cannot hang if `path` is a named pipe.
+    """
     fd = disk.open(path, os.O_RDONLY | os.O_NONBLOCK)
     try:
         return _read_exactly(disk, fd, offset, length)
@@ -173,7 +199,10 @@ def read_range(disk: Disk, path: Path, offset: int, length: int) -> bytes:
 
 
 def hash_chunks(disk: Disk, path: Path, size: int, first: int, last: int) -> bytes:
-    """BLAKE3 of chunks [first, last) of a file, 32 bytes each; OSError if it is shorter."""
+    """Return the concatenated 32-byte hashes of the chunks [first, last) of a file.
+
+    Raises OSError if the file ends before those chunks do.
+    """
     hashes = bytearray()
     fd = disk.open(path, os.O_RDONLY)
     try:
@@ -186,16 +215,20 @@ def hash_chunks(disk: Disk, path: Path, size: int, first: int, last: int) -> byt
 
 
 def take_file(disk: Disk, path: Path, temp: Path, size: int, *, move: bool, sync: bool) -> BlobId:
-    """Turn someone's file of `size` bytes into a read-only one at `temp`, renamed or copied; return
-    its hash.
+    """Move the file at `path` to `temp`, make it read-only, and return its hash.
 
-    Raises OSError, or ValueError if it is no regular file of that size; it stands at `path` again
-    then.
+    If `move` is true, the file is renamed. Otherwise it is copied and the original is deleted. If
+    `sync` is true, the content is flushed to the disk.
+
+    Raises ValueError if the file is not a regular file of `size` bytes, and OSError if the disk
+    fails. After an error, the file is at `path` again.
     """
     try:
         if move:
             disk.replace(path, temp)
-            _check_regular(temp, size)  # before anything follows a link: only we reach it now
+            # `chmod` would follow a symbolic link. The check is made after the rename, when no
+            # other process can swap the file.
+            _check_regular(temp, size)
             os.chmod(temp, FILE_MODE)
             found = hash_mapped(temp, size)
         else:
@@ -259,7 +292,7 @@ def sync_file(disk: Disk, path: Path) -> None:
 
 
 def sync_folder(disk: Disk, folder: Path) -> None:
-    """Make renames in a folder survive a power cut."""
+    """Make the creations, renames and deletions in a folder survive a power cut."""
     fd = disk.open(folder, os.O_RDONLY | os.O_DIRECTORY)
     try:
         disk.fsync(fd)
@@ -268,6 +301,8 @@ def sync_folder(disk: Disk, folder: Path) -> None:
 
 
 def unlink_quietly(disk: Disk, path: Path) -> None:
-    """Unlink where failing to is no news: the next start cleans up."""
+    """Delete a file and ignore errors. Use this where a leftover file is harmless or is cleaned up
+    at the next start.
+    """
     with suppress(OSError):
         disk.unlink(path)

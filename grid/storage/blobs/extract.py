@@ -1,9 +1,14 @@
-"""Files cut out of a pack, written below one folder and nowhere else.
+"""Copies a job's input files out of a pack into the job's input folder.
 
-Rules this file keeps: no link is followed on the way to a file (jobs may write in that folder).
-Each file appears under its name whole and read-only, or not at all. It is a copy, never another
-name of its pack, for a task that is root may write to it (where the file system can, the kernel
-lets the two share their blocks until then). Everything here blocks; it runs in threads.
+A pack is a blob that holds the contents of one or more input files, one after the other.
+`inputs.py` calls this module from a thread, because every function here blocks.
+
+- The job may be able to write to the folder. No symbolic link is followed on the way to a file, so
+  the job cannot redirect a write to another place.
+- Each file appears under its final name complete and read-only, or not at all.
+- A task that runs as root can write even to a read-only file. Each file is therefore a copy and
+  never a hard link to the pack. On file systems that support it, the kernel lets the copy share
+  disk blocks with the pack until it is changed.
 """
 
 from __future__ import annotations
@@ -23,7 +28,10 @@ _numbers = count(1)
 
 
 class Extractor:
-    """Writes files below `folder`, which must exist. Good for one thread; close it."""
+    """Writes input files below `folder`, which must exist.
+
+    An instance may be used by only one thread, and must be closed after use.
+    """
 
     def __init__(self, folder: Path) -> None:
         self._root = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
@@ -31,12 +39,14 @@ class Extractor:
         self._parent = os.dup(self._root)
 
     def close(self) -> None:
-        """Release the folders."""
+        """Close the file descriptors of the open folders."""
         os.close(self._parent)
         os.close(self._root)
 
     def extract(self, source: int, file: InputFile) -> None:
-        """Write one file; `source` is the open pack. Raises OSError."""
+        """Copy one input file out of the pack that is open as the descriptor `source`. Raises
+        OSError.
+        """
         name = self._enter(file.name)
         temp = f".grid-{next(_numbers)}.tmp"
         try:
@@ -48,7 +58,9 @@ class Extractor:
             raise
 
     def _enter(self, name: str) -> str:
-        """Make and open the folder of a file; return the rest of its name."""
+        """Create and open the parent folder of the file `name`, and return the last part of the
+        name.
+        """
         folder, _, last = name.rpartition("/")
         if folder != self._parent_name:
             opened = os.dup(self._root)
@@ -84,7 +96,10 @@ class Extractor:
 
 
 def _step(folder: int, part: str) -> int:
-    """Go one folder down, made if need be; the old descriptor is closed on success."""
+    """Open the subfolder `part` of an open folder, and create it first if it is missing.
+
+    On success, the descriptor `folder` is closed and the subfolder's descriptor is returned.
+    """
     with suppress(FileExistsError):
         os.mkdir(part, 0o755, dir_fd=folder)
     inner = os.open(

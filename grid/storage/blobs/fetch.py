@@ -1,14 +1,13 @@
-"""Getting blobs from other peers: one transfer a blob however many ask for it, verified before
-anyone sees it.
+"""Downloads blobs from other peers into this peer's blob store.
 
-Rules this file keeps:
+A blob is a file named by the hash of its content. Each peer has one `Fetcher`, which jobs and the
+`grid://` file system share. The fetcher coordinates the callers, and `transfer.py` performs each
+download.
 
-- nothing enters the store that does not hash to its name;
-- callers who want the same blob share one transfer: the first one's task runs it, the others wait;
-  if it is cancelled the next one carries on with the chunks that are there;
-- chunks in memory are bounded for all fetches together.
-
-transfer.py has the protocol between several holders; here is who may ask.
+- A blob enters the store only after its hash has been verified.
+- Callers that want the same blob share one download. The first caller runs it while the others
+  wait. If the first caller is cancelled, the next one resumes with the chunks that have arrived.
+- All downloads share one limit on the number of chunks in memory.
 """
 
 from __future__ import annotations
@@ -30,18 +29,25 @@ from grid.storage.blobs.transfer import Read, Transfer
 from grid.transport.meter import Meter
 
 CHUNKS_IN_FLIGHT_MAX = 32
-"""Chunks asked for at a time by all fetches of this peer: 32 MiB of memory."""
+"""The number of chunks that all of a peer's downloads together may request at once. They take 32
+MiB of memory.
+"""
 
 LOOK_S = 2.0
-"""For a short answer that can be done without."""
+"""The timeout for asking a peer which chunks it has. It is short because a download can continue
+without the answer.
+"""
 
 Request: TypeAlias = Callable[[PeerId, bytes, float], Awaitable[bytes]]
-"""(peer, message, timeout in seconds) → its answer. May raise anything."""
+"""A function that takes a peer, an encoded message and a timeout in seconds, and returns the peer's
+answer. It may raise any exception.
+"""
 MoreHolders: TypeAlias = Callable[[BlobId], Awaitable[Sequence[PeerId]]]
+"""A function that searches for further peers that have a blob."""
 
 
 class _Shared:
-    """Those who want one blob just now."""
+    """The state that is shared by all callers that currently want the same blob."""
 
     def __init__(self) -> None:
         self.lock = trio.Lock()
@@ -51,7 +57,11 @@ class _Shared:
 
 
 class Fetcher:
-    """`read(peer, name, offset, length)` returns bytes of a peer's blob; see `BlobServer.read`."""
+    """Downloads blobs into `store`.
+
+    The function `read(peer, name, offset, length)` must return a range of another peer's blob. On
+    that peer, `BlobServer.read` answers the request.
+    """
 
     def __init__(
         self,
@@ -61,26 +71,31 @@ class Fetcher:
         request: Request | None = None,
         me: bytes = b"",
     ) -> None:
-        """request: for short questions, which must not wait behind chunks. me: this peer, so that
-        each begins a large blob at another chunk.
+        """Create a fetcher.
+
+        `request` sends short queries separately from `read`, so that they do not queue behind
+        chunks. `me` is this peer's id. It selects the chunk at which large downloads start, so that
+        different peers start at different chunks and can then exchange them.
         """
         self.store = store
         self.meter = Meter()
         self._read_unmeasured = read
-        self._places = trio.Semaphore(chunks_in_flight_max)
+        self._chunk_slots = trio.Semaphore(chunks_in_flight_max)
         self._shared: dict[BlobId, _Shared] = {}
         self._request = request
         self._first = int.from_bytes(me[:4])
 
     async def look(self, peer: PeerId, blob: BlobId) -> Chunks:
-        """Return what a peer has of a blob, and who else fetches it; nothing if it gives no
-        answer.
+        """Ask a peer which chunks of a blob it has, and which other peers are downloading the blob.
+
+        The result is empty if the peer does not answer in time.
         """
         if self._request is not None:
             with trio.move_on_after(LOOK_S):
                 try:
                     found = decode(await self._request(peer, encode(Fetching(blob)), LOOK_S))
-                except Exception:  # whatever the network may raise: it has told nothing
+                # Any network error counts as an empty answer.
+                except Exception:
                     return Chunks()
                 if isinstance(found, Chunks):
                     return found
@@ -100,15 +115,20 @@ class Fetcher:
         more_holders: MoreHolders | None = None,
         owner: str = "",
     ) -> Path:
-        """A read-only file with the blob, fetched if it isn't here; pinned for `owner` if one is
-        given.
+        """Return the path of a read-only file with the blob, and download the blob first if
+        necessary.
 
-        holders: whom to ask, best first; more_holders is awaited when none of them is left. Raises
-        BlobUnavailable, StoreFull, OSError.
+        `holders` lists the peers to ask, best first. If all of them fail, `more_holders` is called
+        to find others. If `owner` is given, the blob is pinned under that name, which protects it
+        from eviction.
+
+        Raises BlobUnavailable, StoreFull or OSError, and ValueError if `size` is out of range.
         """
         await self.ensure(blob, size, holders, more_holders=more_holders, owner=owner)
         path = await self.store.path(blob)
-        if path is None:  # evicted or damaged since: unlikely enough to let the caller decide
+        # The blob was evicted or damaged just after the download. That is rare, so the caller
+        # decides whether to try again.
+        if path is None:
             raise BlobUnavailable(blob, {})
         return path
 
@@ -121,7 +141,11 @@ class Fetcher:
         more_holders: MoreHolders | None = None,
         owner: str = "",
     ) -> None:
-        """Like `fetch`, but a small blob stays in memory: read it by `store.read`."""
+        """Download a blob into the store unless it is already there.
+
+        The arguments and errors are those of `fetch`. Unlike `fetch`, this method does not give a
+        small blob a file of its own. Read the blob with `store.read`.
+        """
         if not 0 <= size <= BLOB_BYTES_MAX:
             raise ValueError(f"no blob has {size} bytes")
         shared = self._shared.setdefault(blob, _Shared())
@@ -147,14 +171,16 @@ class Fetcher:
         into: Path,
         more_holders: MoreHolders | None = None,
     ) -> None:
-        """Write a range of a blob to the new file `into`. Raises BlobUnavailable, OSError,
-        ValueError.
+        """Download `length` bytes at `offset` of a blob into the new file `into`.
+
+        Nothing is added to the store. If the download fails or is cancelled, the file is removed.
+        Raises BlobUnavailable or OSError, and ValueError if the range is invalid.
         """
         if not 0 <= offset <= offset + length <= size <= BLOB_BYTES_MAX:
             raise ValueError(f"[{offset}, {offset + length}) is no range of a blob of {size} bytes")
         look = partial(self.look, blob=blob)
         transfer = Transfer(
-            self.store, self._read, self._places, blob, size, holders, more_holders, "", look
+            self.store, self._read, self._chunk_slots, blob, size, holders, more_holders, "", look
         )
         disk = self.store.disk
         fd = disk.open(into, os.O_WRONLY | os.O_CREAT | os.O_EXCL)
@@ -183,13 +209,13 @@ class Fetcher:
             and failure.tried.keys() >= set(holders)
             and (shared.asked_for_more or more_holders is None)
         ):
-            # whoever had the lock before asked the same peers just now
+            # The caller that held the lock before us has just tried the same peers and failed.
             raise BlobUnavailable(blob, failure.tried)
         look = partial(self.look, blob=blob)
         transfer = Transfer(
             self.store,
             self._read,
-            self._places,
+            self._chunk_slots,
             blob,
             size,
             holders,

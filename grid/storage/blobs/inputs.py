@@ -1,14 +1,16 @@
-"""A job's input files on this peer: extracted from their packs below one folder when a task first
-opens them.
+"""Makes a job's input files available on this peer when they are needed.
 
-Rules this file keeps:
+Input files are sent to peers in packs. A pack is a blob (a file named by its hash) that holds
+either one large file or about a megabyte of small files. The job's manifest lists the pack and
+offset of each file. When a task first opens an input file, `InputTree` fetches the pack and
+extracts it into the job's input folder.
 
-- a file is at its place whole, read-only, and only after its pack was verified; asking again costs
-  a stat;
-- a pack is extracted whole, by one task at a time: it is one large file, or a megabyte of small
-  ones, which are wanted next;
-- names come from a checked manifest (manifest.py), files are written without following links
-  (extract.py).
+- A file appears in the folder complete and read-only, and only after its pack has been verified. A
+  later request for the file costs one `stat` call.
+- A pack is always extracted whole, because its other files are likely to be needed next. Only one
+  caller at a time extracts a given pack.
+- A job cannot cause writes outside the folder: `manifest.py` validates the file names, and
+  `extract.py` follows no symbolic links.
 """
 
 from __future__ import annotations
@@ -30,14 +32,16 @@ from grid.storage.blobs.store import BlobStore
 
 
 class BlobPaths(Protocol):
-    """Where packs come from: the job's data, or anything with holders to ask."""
+    """A source of packs. In a running job, this is the job's `JobData`."""
 
     def path(self, blob: bytes, size: int, /) -> Awaitable[Path]:
-        """A verified file with the blob, fetched if need be, that stays while the job does."""
+        """Return the path of a verified file with the blob, and fetch the blob if necessary. The
+        file must remain for as long as the job is on this peer.
+        """
 
 
 class InputTree:
-    """Made by `open`."""
+    """The folder with one job's input files on this peer. Create an instance with `open`."""
 
     def __init__(
         self, store: BlobStore, blobs: BlobPaths, manifest: Manifest, folder: Path
@@ -45,10 +49,13 @@ class InputTree:
         self.manifest = manifest
         self.folder = folder
         self.room_bytes = math.inf
-        """For more files. A manifest can cut any number out of the same few bytes."""
+        """The number of bytes that may still be extracted. A limit is needed because a manifest can
+        list any number of files that all refer to the same bytes of a pack.
+        """
         self._store = store
         self._blobs = blobs
-        # packs extracted by this process: what stood there before is not trusted
+        # These are the packs that this process has extracted. Files that were in the folder earlier
+        # are not trusted.
         self._done: set[BlobId] = set()
         self._locks: dict[BlobId, trio.Lock] = {}
 
@@ -56,31 +63,36 @@ class InputTree:
     async def open(
         cls, store: BlobStore, blobs: BlobPaths, manifest: Path, folder: Path
     ) -> InputTree:
-        """Read the manifest, make the folder. Raises ValueError for a bad manifest, OSError."""
+        """Read the manifest and create the folder. Raises ValueError if the manifest is invalid,
+        and OSError.
+        """
         checked = await store.disk.run(Manifest.read, manifest)
         await store.disk.run(lambda: folder.mkdir(parents=True, exist_ok=True))
         return cls(store, blobs, checked, folder)
 
     async def materialize(self, name: str) -> Path:
-        """The path of an input file, made if need be.
+        """Return the path of the input file `name`, and extract the file first if necessary.
 
-        Raises FileNotFoundError (not in the manifest), StoreFull, OSError, and whatever the pack's
-        fetch raises.
+        Raises FileNotFoundError if the manifest does not list the name. Also raises StoreFull,
+        OSError, and any error from fetching the pack.
         """
         file = self.manifest.files.get(name)
         if file is None:
             raise FileNotFoundError(
                 f"{name!r} is not among the job's input files: add it with --file"
             )
-        await self._extracted(self.manifest.packs[file.pack], file)
+        await self._ensure_extracted(self.manifest.packs[file.pack], file)
         return self.folder / name
 
     async def lay_out(self, place: Callable[[str], Path | None], *, fetch: bool) -> None:
-        """Put links where the input files belong; what lies there already stays.
+        """Create symbolic links to the input files at the paths where the job expects them.
 
-        `place`: where the file of this name belongs, None: nowhere else. fetch: they lead somewhere
-        at once, not only after `prefetch`. Raises StoreFull, OSError, and whatever the fetch
-        raises.
+        `place` maps the name of an input file to the path for its link, or to None if it needs no
+        link. A path that already exists is left unchanged. If `fetch` is true, the linked files are
+        extracted before this method returns. Otherwise the links dangle until the files are
+        extracted, for example by `prefetch`.
+
+        Raises StoreFull, OSError, and any error from fetching a pack.
         """
 
         def link() -> list[Pack]:
@@ -98,13 +110,16 @@ class InputTree:
                 await self.prefetch(pack.blob)
 
     async def prefetch(self, blob: bytes) -> None:
-        """Bring the files of a pack here; ignore other blobs. Raises what `lay_out` raises."""
+        """Fetch and extract the pack `blob`. Do nothing if the blob is not one of the job's packs.
+
+        Raises StoreFull, OSError, and any error from fetching the pack.
+        """
         pack = self.manifest.packs.get(BlobId(blob))
         if pack is not None:
-            await self._extracted(pack, pack.files[0])
+            await self._ensure_extracted(pack, pack.files[0])
 
-    async def _extracted(self, pack: Pack, file: InputFile) -> None:
-        """Extract a pack, unless that was done and this file of it is still there."""
+    async def _ensure_extracted(self, pack: Pack, file: InputFile) -> None:
+        """Extract a pack, unless it was already extracted and its file `file` is still in place."""
         async with self._locks.setdefault(pack.blob, trio.Lock()):
             if pack.blob in self._done and self._present(file):
                 return
@@ -128,7 +143,10 @@ class InputTree:
             self._done.add(pack.blob)
 
     def _present(self, file: InputFile) -> bool:
-        """Return whether it is still there. A thread would cost fifty times the stat."""
+        """Return whether an extracted file is still in place, read-only and of the right size.
+
+        The `stat` call blocks, but running it in a thread would take fifty times as long.
+        """
         try:
             status = os.lstat(self.folder / file.name)
         except OSError:

@@ -1,8 +1,14 @@
-"""Where the store's files stand: `root/ab/cdef…` blobs, `partial/` unfinished fetches, `tmp/` and
-`packs/` scratch.
+"""The paths of the files in a blob store.
 
-Scratch is emptied at the start; nothing that was not put there by a store is ever deleted or looked
-into.
+A blob is a file named by the hash of its content. The store's root folder contains:
+
+- `ab/cdef…`, the blob whose hash in hex is `abcdef…`;
+- `partial/`, the downloads that have not finished;
+- `tmp/`, the files that are being written;
+- `packs/`, the files in which many small blobs are stored together.
+
+`tmp/` and `packs/` are emptied when the store starts. Elsewhere, a file that does not have a blob's
+name is never read or deleted.
 """
 
 from __future__ import annotations
@@ -16,12 +22,18 @@ from grid.storage.blobs.blob import BlobId, blob_id_from_hex
 from grid.storage.blobs.disk import Disk
 
 SHARDS = tuple(f"{number:02x}" for number in range(256))
-"""One folder for each first byte: a million blobs are 4,000 files a folder. Each is made when it is
-first needed, as removing 256 of them with a throwaway grid takes a second on some disks."""
+"""The names of the blob folders, one for each value of a hash's first byte.
+
+With a million blobs, each folder has about 4,000 files. A folder is created only when it is needed,
+because deleting all 256 when a temporary grid ends takes a second on some disks.
+"""
 
 
 class Layout:
-    """Paths under `root`. Making one creates the folders and empties scratch; raises OSError."""
+    """The paths below a store's `root` folder.
+
+    The constructor creates the fixed folders and empties `tmp/` and `packs/`. It raises OSError.
+    """
 
     def __init__(self, root: Path) -> None:
         self.root = root
@@ -35,37 +47,42 @@ class Layout:
             folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         self.device = os.stat(self._tmp).st_dev
         self.synced: set[Path] = set()
-        """Folders of blobs whose own names are known to survive a power cut."""
+        """The blob folders whose entries in `root` have been flushed to the disk, so that the
+        folders survive a power cut.
+        """
 
     def path(self, blob: BlobId) -> Path:
-        """The file of a blob."""
+        """Return the path of a blob's file."""
         name = blob.hex()
         return self.root.joinpath(name[:2], name[2:])
 
     def name(self, blob: BlobId) -> str:
-        """The same as text: making a `Path` costs more than a stat."""
+        """Return the path of a blob's file as a string. Frequent callers use this, because building
+        a `Path` takes longer than a `stat` call.
+        """
         name = blob.hex()
         return f"{self.root}/{name[:2]}/{name[2:]}"
 
     def move_in(self, disk: Disk, temp: Path, blob: BlobId) -> None:
-        """Give a file its blob's name. Raises OSError."""
+        """Rename the file `temp` to the path of `blob`. Raises OSError."""
         path = self.path(blob)
-        # mkdir would wait for the root's lock each time
+        # We check first, because `mkdir` waits for the kernel's lock on the root folder even if the
+        # subfolder exists.
         if not os.path.isdir(os.path.dirname(path)):
             path.parent.mkdir(mode=0o700)
         disk.replace(temp, path)
 
     def partial(self, blob: BlobId) -> Path:
-        """The file of a fetch that isn't finished."""
+        """Return the path of the file for a blob's unfinished download."""
         return self._partial / blob.hex()
 
     def temp(self) -> Path:
-        """A new name for a file that is being written."""
+        """Return an unused path for a temporary file."""
         self._temps += 1
         return self._tmp / str(self._temps)
 
     def blobs(self) -> list[tuple[BlobId, os.stat_result]]:
-        """Every blob's file, oldest first."""
+        """Return the name and file status of every stored blob, oldest first."""
         there = set(os.listdir(self.root))
         found = [
             each
@@ -76,7 +93,7 @@ class Layout:
         return sorted(found, key=lambda each: each[1].st_mtime_ns)
 
     def partials(self) -> list[tuple[BlobId, os.stat_result]]:
-        """Every unfinished fetch's file, oldest first."""
+        """Return the blob name and file status of every unfinished download, oldest first."""
         return sorted(_named_files(self._partial, ""), key=lambda each: each[1].st_mtime_ns)
 
 
@@ -87,5 +104,6 @@ def _named_files(folder: Path, prefix: str) -> Iterator[tuple[BlobId, os.stat_re
                 try:
                     blob = blob_id_from_hex(prefix + file.name)
                 except ValueError:
-                    continue  # not ours
+                    # The store did not create this file.
+                    continue
                 yield blob, file.stat(follow_symlinks=False)

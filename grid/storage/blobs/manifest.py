@@ -1,10 +1,15 @@
-"""The list of a job's input files, as it came with the job: JSON `[[name, size, pack, offset,
-[mode, time]], …]`.
+"""Parses and validates the manifest, which is the list of a job's input files.
 
-A pack is a blob (64 hex digits) that holds one file or many, one after the other; it ends with its
-last file. Rules this file keeps: nothing of a manifest is believed. Names stay below the folder
-they are extracted to, no file is also a folder, numbers are in bounds; else ValueError, with one
-line.
+The contents of input files are stored in packs. A pack is a blob (a file named by its hash) that
+holds one or more input files one after the other, and ends where its last file ends. The manifest
+is a JSON list with one row for each input file:
+
+    [name, size, pack's hash in hex, offset in the pack, [mode, modification time]]
+
+The manifest arrives with the job, possibly from another machine, so it is not trusted. Every name
+must stay inside the folder into which the files are extracted, no name may be both a file and a
+folder, and all numbers must be within bounds. A violation raises ValueError with a one-line
+message.
 """
 
 from __future__ import annotations
@@ -21,13 +26,16 @@ import msgspec
 from grid.storage.blobs.blob import BLOB_BYTES_MAX, BlobId, blob_id_from_hex
 
 MANIFEST_BYTES_MAX = 256 << 20
-"""Over two million files with names of a hundred characters."""
+"""The size of the largest manifest that is accepted. It is meant for about two million files."""
 FILES_MAX = 1 << 21
 NAME_BYTES_MAX = 4000
-"""With the folder's path in front it must stay under Linux's PATH_MAX of 4096."""
+"""The longest name of an input file. Together with the path of the input folder, a name must fit
+into Linux's PATH_MAX of 4096 bytes.
+"""
 PART_BYTES_MAX = 255
+"""The longest part of a name between two slashes."""
 TIME_MAX = 1 << 33
-"""Seconds: the year 2242."""
+"""The limit on modification times, in seconds since 1970. It falls in the year 2242."""
 
 
 class _Row(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -35,12 +43,13 @@ class _Row(msgspec.Struct, array_like=True, frozen=True, gc=False):
     size: int
     pack: str
     offset: int
-    state: Any = None  # [mode, time of the last change in seconds]
+    # If present, this is the pair [mode, modification time in seconds].
+    state: Any = None
 
 
 @dataclass(frozen=True, slots=True)
 class InputFile:
-    """One input file and where its bytes are."""
+    """An input file, with the location of its content in a pack."""
 
     name: str
     size: int
@@ -51,7 +60,7 @@ class InputFile:
 
 
 class Pack:
-    """A blob with files, by offset."""
+    """A blob that contains input files. `files` is sorted by offset."""
 
     def __init__(self, blob: BlobId, files: list[InputFile]) -> None:
         self.blob = blob
@@ -60,7 +69,7 @@ class Pack:
 
 
 class Manifest:
-    """Files by name, packs by blob."""
+    """A job's input files, indexed by name in `files` and grouped by blob in `packs`."""
 
     def __init__(self, files: Iterable[InputFile]) -> None:
         self.files: dict[str, InputFile] = {}
@@ -80,7 +89,7 @@ class Manifest:
 
     @classmethod
     def read(cls, path: Path) -> Manifest:
-        """Read and check a manifest, blocking. Raises ValueError, OSError."""
+        """Read and validate a manifest file. The call blocks, and raises ValueError or OSError."""
         with path.open("rb") as file:
             text = file.read(MANIFEST_BYTES_MAX + 1)
         if len(text) > MANIFEST_BYTES_MAX:

@@ -1,4 +1,8 @@
-"""Fetches that were broken off: their files wait for the next attempt, until the room is needed."""
+"""Tracks the files that interrupted downloads have left in the blob store.
+
+Such a file is kept so that the next download of the same blob can resume from it. The store deletes
+these files first when it needs disk space.
+"""
 
 from __future__ import annotations
 
@@ -9,11 +13,15 @@ from grid.storage.blobs.disk import Disk, allocated, unlink_quietly
 from grid.storage.blobs.layout import Layout
 
 PARTIAL_AGE_S_MAX = 24 * 3600
-"""A fetch not taken up again within a day is not worth its space."""
+"""The age above which an interrupted download is deleted when the store starts. After a day, it is
+unlikely to be resumed.
+"""
 
 
 class Partials:
-    """Of one store. Sizes are whole blocks."""
+    """The interrupted downloads of one blob store. All sizes are rounded up to whole disk
+    blocks.
+    """
 
     def __init__(self, layout: Layout, disk: Disk, now_s: float) -> None:
         self._layout = layout
@@ -27,19 +35,25 @@ class Partials:
 
     @property
     def used_bytes(self) -> int:
-        """Return the disk bytes that all of them take."""
+        """The disk space that all interrupted downloads take together."""
         return sum(self._sizes.values())
 
     def take(self, blob: BlobId) -> int:
-        """Somebody goes on with this fetch. Returns the bytes its file took; 0 if there is none."""
+        """Stop tracking a download because it is being resumed. Return the size of its file, or 0
+        if there is no file.
+        """
         return self._sizes.pop(blob, 0)
 
     def leave(self, blob: BlobId, size: int) -> None:
-        """This fetch was broken off."""
+        """Record that the download of `blob` was interrupted and has left a file of `size`
+        bytes.
+        """
         self._sizes[blob] = size
 
     def free(self, wanted: int) -> int:
-        """Delete the longest abandoned ones to free `wanted` bytes; return the bytes freed."""
+        """Delete files, oldest first, until `wanted` bytes are freed or no file is left. Return the
+        number of bytes freed.
+        """
         freed = 0
         while freed < wanted and self._sizes:
             blob, size = self._sizes.popitem(last=False)

@@ -1,45 +1,61 @@
-"""Who needs which blob: owners (jobs) pin names, whether the blobs are here yet or not."""
+"""Records which blobs the blob store must not evict.
+
+A pin says that an owner needs a blob. An owner is any string, usually derived from a job's id. The
+store evicts only blobs that have no pin. A blob can be pinned before it is in the store, so that it
+is protected from the moment it arrives.
+"""
 
 from __future__ import annotations
 
 from grid.storage.blobs.blob import BlobId
 
 OWNER_SHARE = 0.9
-"""Of the room that others leave: a shuffle may be large, but the next job must still get in."""
+"""The share that one owner may pin of the space that other owners have not pinned. A job may need a
+lot of space, for example for a shuffle, but some must remain for the next job.
+"""
 
 
 class Pins:
-    """Blobs by owner, in order (so that what follows is the same in each run), counted by blob."""
+    """The pins of one blob store.
+
+    Each owner's blobs are kept in insertion order, so that simulations behave the same in every
+    run.
+    """
 
     def __init__(self) -> None:
         self._owners: dict[str, dict[BlobId, int]] = {}
         self._counts: dict[BlobId, int] = {}
         self._sizes: dict[BlobId, int] = {}
         self.bytes_of: dict[str, int] = {}
-        """What each owner pins, of the blobs that were here when it last pinned them."""
+        """The number of bytes that each owner has pinned. A blob counts only if it was in the store
+        when the owner last pinned it.
+        """
         self.total_bytes = 0
         self.doomed: set[BlobId] = set()
+        """The blobs that the store deletes as soon as their last pin is dropped."""
 
     def __contains__(self, blob: BlobId) -> bool:
         return blob in self._counts
 
     def of(self, owner: str) -> list[BlobId]:
-        """Return what `owner` pins."""
+        """Return the blobs that `owner` has pinned."""
         return list(self._owners.get(owner, ()))
 
     def doom(self, owner: str) -> None:
-        """Have all that `owner` pins deleted when its last pin goes, and not kept in case it is
-        wanted again.
+        """Mark all blobs that `owner` has pinned, so that each is deleted when its last pin is
+        dropped. An unmarked blob would stay in the store as a cache entry.
         """
         self.doomed.update(self._owners.get(owner, ()))
 
     def room_bytes(self, owner: str, quota_bytes: int) -> int:
-        """Return how much more `owner` may pin in a store of this size."""
+        """Return how many more bytes `owner` may pin in a store whose quota is `quota_bytes`."""
         own = self.bytes_of.get(owner, 0)
         return int(OWNER_SHARE * (quota_bytes - self.total_bytes + own)) - own
 
     def add(self, owner: str, blob: BlobId, size: int = 0) -> None:
-        """Idempotent. size: 0 if it isn't here."""
+        """Pin a blob for `owner`. `size` is 0 if the blob is not in the store. Pinning a blob again
+        only updates its size.
+        """
         pins = self._owners.setdefault(owner, {})
         if blob not in pins:
             self._counts[blob] = self._counts.get(blob, 0) + 1
@@ -48,7 +64,9 @@ class Pins:
         pins[blob] = self._sizes[blob] = size
 
     def drop(self, owner: str, blob: BlobId | None = None) -> list[BlobId]:
-        """Drop one pin of `owner`, or all; return the blobs nobody pins any more."""
+        """Drop the owner's pin on `blob`, or all its pins if `blob` is None. Return the blobs that
+        have lost their last pin.
+        """
         pins = self._owners.get(owner, {})
         dropped = list(pins) if blob is None else [blob] if blob in pins else []
         for each in dropped:

@@ -1,8 +1,8 @@
-"""How full the store's disk is: room is reserved before bytes are written, and made by deleting
-what may go.
+"""Counts the disk space that the blob store uses, and keeps it within the store's quota.
 
-Rule this file keeps: a reservation never takes `used_bytes` over `quota_bytes`, and ends either as
-the bytes of a published file or given back.
+The store reserves space before it writes a file. If the quota would be exceeded, `Room` first has
+the store delete data that is not needed. A reservation never raises `used_bytes` above
+`quota_bytes`. Every reservation either becomes the space of a stored file or is released.
 """
 
 from __future__ import annotations
@@ -18,7 +18,12 @@ T = TypeVar("T")
 
 
 class Room:
-    """Sizes are whole blocks. `sources` delete things, cheapest loss first."""
+    """The disk space account of one blob store. All sizes are rounded up to whole disk blocks.
+
+    `sources` are the functions that can free space, starting with the one whose data is least
+    valuable. Each takes the number of bytes wanted, deletes files, and returns the number of bytes
+    freed.
+    """
 
     def __init__(
         self, folder: Path, quota_bytes: int, sources: Sequence[Callable[[int], int]]
@@ -29,21 +34,28 @@ class Room:
         self._sources = sources
 
     def reserve(self, size: int) -> None:
-        """Count `size` bytes as used, evicting if need be. Raises StoreFull."""
+        """Count `size` bytes as used, and evict data first if the quota requires it. Raises
+        StoreFull.
+        """
         over = self.used_bytes + size - self.quota_bytes
         if over > 0 and size <= self.quota_bytes:
             self.free(over)
         if self.used_bytes + size > self.quota_bytes:
-            reason = f"{self.used_bytes} of its {self.quota_bytes} bytes are in use by live jobs; raise the quota"
+            reason = (
+                f"{self.used_bytes} of its {self.quota_bytes} bytes are in use by live jobs; "
+                "raise the quota"
+            )
             raise StoreFull(self.folder, size, reason)
         self.used_bytes += size
 
     def release(self, size: int) -> None:
-        """Give bytes back."""
+        """Count `size` bytes as free again."""
         self.used_bytes -= size
 
     def free(self, wanted: int) -> int:
-        """Delete what may go until `wanted` bytes are freed; return the bytes freed."""
+        """Evict data until `wanted` bytes are freed or nothing more can be evicted. Return the
+        number of bytes freed.
+        """
         freed = 0
         for source in self._sources:
             if freed < wanted:
@@ -52,11 +64,12 @@ class Room:
         return freed
 
     async def write(self, disk: Disk, size: int, write: Callable[[], T]) -> T:
-        """Reserve room for a file of `size` bytes and run `write` in a thread; on a full disk evict
-        and try once more.
+        """Reserve space for a file of `size` bytes, then run `write` in a thread and return its
+        result.
 
-        On success the reservation is the caller's; on any error it is given back. Raises StoreFull,
-        OSError.
+        If the disk is full, data is evicted and `write` runs once more. On success, the caller is
+        responsible for the reservation. On any error, the reservation is released. Raises StoreFull
+        or OSError.
         """
         taken = allocated(size)
         self.reserve(taken)
@@ -67,7 +80,11 @@ class Room:
             raise
 
     async def retry(self, disk: Disk, size: int, write: Callable[[], T]) -> T:
-        """Run `write` in a thread; on a full disk make room and retry. Raises StoreFull."""
+        """Run `write` in a thread. If the disk is full, try to free `size` bytes and run it once
+        more.
+
+        Raises StoreFull if the disk remains full, and OSError for other failures.
+        """
         try:
             return await disk.run(write)
         except OSError as error:
@@ -82,5 +99,5 @@ class Room:
         raise self.disk_full(size)
 
     def disk_full(self, size: int) -> StoreFull:
-        """The error for a disk with no space left."""
+        """Return the error to raise when the disk itself has no space for `size` bytes."""
         return StoreFull(self.folder, size, "the disk is full; free some space on it")

@@ -1,8 +1,16 @@
-"""Answers to other peers' reads: of blobs held here, of chunks of those that are being fetched, of
-the lists of their chunks' hashes, and of who fetches a blob, too.
+"""Answers other peers' requests for blobs. This is the server side of `fetch.py`.
 
-Who asks that last question is named to the next ones that ask. So a blob that many need is taken
-from its first holder about once: those that fetch it exchange what they have.
+A blob is a file named by the hash of its content, and is transferred in chunks of 1 MiB. Another
+peer can ask for:
+
+- a range of a blob that is in this peer's store;
+- a chunk that has already arrived of a blob that this peer is still downloading;
+- the list of a blob's chunk hashes;
+- the chunks that this peer has of a blob, and the other peers that are downloading it.
+
+The server remembers which peers have asked the last question, and includes them in its later
+answers. Peers that download the same blob thus find each other and exchange chunks. The peer that
+had the blob first then has to send it only about once.
 """
 
 from __future__ import annotations
@@ -29,19 +37,25 @@ from grid.storage.blobs.disk import hash_chunks
 from grid.storage.blobs.store import BlobStore
 
 HASH_LISTS_MAX = 64
-"""Answers remembered, as several thieves ask for the same: 16 MiB at worst."""
+"""The number of chunk hash lists that are cached, because several peers often ask for the same
+list. They take at most 16 MiB.
+"""
 SWARMS_MAX = 64
-"""Blobs of which it is remembered who fetches them, and"""
+"""The number of blobs for which the server remembers the downloading peers."""
 FETCHING_MAX = 64
-"""peers remembered for each: who is named changes with each answer, so all hear of each other."""
+"""The number of downloading peers that are remembered for each blob. Each answer names the peers
+that asked most recently, so over time they all learn of each other.
+"""
 PEERS_NAMED = 8
-"""In one answer."""
+"""The number of other downloading peers that one answer names."""
 FETCHING_S = 10.0
-"""Who has not asked for so long has the blob, or has given up."""
+"""The time after a peer's last query at which we assume that it has finished or abandoned its
+download.
+"""
 
 
 class BlobServer:
-    """Serves one store."""
+    """Serves the blobs of one store to other peers."""
 
     def __init__(self, store: BlobStore) -> None:
         self._store = store
@@ -50,7 +64,13 @@ class BlobServer:
         self._fetching: OrderedDict[BlobId, OrderedDict[PeerId, float]] = OrderedDict()
 
     async def read(self, name: bytes, offset: int, length: int) -> bytes | None:
-        """Return bytes of a blob or of its `hash_list_name`; None if they aren't here."""
+        """Return a range of the data that `name` refers to, or None if the data is missing or the
+        request is invalid.
+
+        `name` is a blob id with an optional suffix. HASH_LIST_SUFFIX selects the list of chunk
+        hashes instead of the content. CHECKED_SUFFIX has this peer verify the range before it is
+        returned.
+        """
         try:
             if len(name) == BLOB_ID_BYTES:
                 return (
@@ -78,7 +98,9 @@ class BlobServer:
         return part if part is not None else await self._store.read(blob, offset, length)
 
     def fetching(self, peer: PeerId, message: Fetching) -> Chunks:
-        """Tell a peer who else fetches a blob, and which of its chunks are here."""
+        """Return the chunks of a blob that this peer has or has requested, and the other peers that
+        are downloading it. Remember that `peer` is downloading it too.
+        """
         blob = BlobId(message.blob)
         size, coming = self._store.size(blob), set[int]()
         if size is not None:
@@ -105,7 +127,10 @@ class BlobServer:
     async def chunk_hashes(
         self, blob: BlobId, first: int = 0, count: int = HASH_LIST_CHUNKS_MAX
     ) -> bytes:
-        """Return the BLAKE3 of up to `count` chunks. Raises BlobMissing, ValueError."""
+        """Return the concatenated hashes of up to `count` chunks, starting with chunk `first`.
+
+        Raises BlobMissing, or ValueError if `first` or `count` is out of range.
+        """
         if first < 0 or not 0 < count <= HASH_LIST_CHUNKS_MAX:
             raise ValueError(f"{count} chunks from {first} on are no part of a list")
         size = self._store.size(blob)

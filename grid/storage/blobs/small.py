@@ -1,14 +1,17 @@
-"""Small blobs that nobody needs after a restart: in memory first, spilled many to a file.
+"""Keeps the blob store's small blobs in memory, or packed together in larger files.
 
-A job of a million segments must not become a million files, so when the memory bound is reached the
-oldest blobs are written together into one *pack* file. Rules this file keeps:
+A job can produce a million small blobs, and a file for each would be too expensive. Small blobs
+that need not survive a restart are therefore kept in memory. When the memory limit is reached, the
+least recently used blobs are spilled: they are written together into one file, called a pack.
 
-- at most `memory_bytes_max` in memory, overhead counted;
-- a pack is written once, never changed, and unlinked with its last blob; packs do not outlive the
-  process;
-- what comes back from a pack is hashed again: a damaged blob is forgotten, never returned.
+- The store spills whenever memory use, including the overhead of each entry, is above
+  `memory_bytes_max`.
+- A pack is written once and never changed. It is deleted with its last blob, or at the next start
+  of the process.
+- A blob is hashed again whenever it is read from a pack. A damaged blob is never returned.
 
-Disk bytes are accounted by the caller: methods return what they took or freed.
+The caller, `BlobStore`, does the accounting of disk space. The methods here return the number of
+disk bytes that they have used or freed.
 """
 
 from __future__ import annotations
@@ -22,15 +25,19 @@ from grid.storage.blobs.blob import BlobId, blob_id
 from grid.storage.blobs.disk import Disk, allocated, unlink_quietly, write_file
 
 MEMORY_BYTES_MAX = 64 << 20
-"""For all jobs of a peer together."""
+"""The memory limit for the small blobs of all of a peer's jobs together."""
 PACK_BYTES = 8 << 20
-"""Spilled at a time: a few milliseconds of writing."""
+"""The number of bytes that are spilled at a time. Writing them takes a few milliseconds."""
 OVERHEAD_BYTES = 256
-"""What an entry costs in memory beside its bytes (dict slots, two objects)."""
+"""The memory that an entry takes in addition to its content, for two objects and their dictionary
+slots.
+"""
 COMPACT_LIVE_FRACTION_MAX = 0.5
-"""Packs less alive than this are worth rewriting when room is short."""
+"""The largest share of a pack that may still be in use for `compact` to rewrite the pack."""
 COMPACT_PACKS_MAX = 8
-"""Rewritten at a time: at most 32 MiB of live blobs in memory meanwhile."""
+"""The number of packs that one call of `compact` rewrites. It holds at most 32 MiB of their blobs
+in memory.
+"""
 
 
 class _Pack:
@@ -39,12 +46,13 @@ class _Pack:
     def __init__(self, path: Path) -> None:
         self.path = path
         self.size = 0
-        self.live: dict[BlobId, tuple[int, int]] = {}  # offset, length
+        # This maps each blob that is still in use to its offset and length in the file.
+        self.live: dict[BlobId, tuple[int, int]] = {}
         self.live_bytes = 0
 
 
 class SmallBlobs:
-    """See the module."""
+    """The small blobs of one store. Packs are written to `folder`."""
 
     def __init__(self, folder: Path, disk: Disk, memory_bytes_max: int = MEMORY_BYTES_MAX) -> None:
         self._folder = folder
@@ -57,13 +65,17 @@ class SmallBlobs:
         self.memory_bytes = 0
 
     def put(self, blob: BlobId, data: bytes) -> None:
-        """Keep a blob in memory. The caller spills while `over`."""
+        """Keep a blob in memory. To enforce the memory limit, the caller must call `spill` while
+        `over` is true.
+        """
         if blob not in self._memory and blob not in self._packed:
             self._memory[blob] = data
             self.memory_bytes += len(data) + OVERHEAD_BYTES
 
     def get(self, blob: BlobId) -> bytes | None:
-        """Return the blob's bytes; None if it isn't here or was damaged (then `drop` it)."""
+        """Return a blob's content, or None if the blob is absent or damaged. The caller should
+        `drop` a damaged blob.
+        """
         data = self._memory.get(blob)
         if data is not None:
             self._memory.move_to_end(blob)
@@ -73,16 +85,18 @@ class SmallBlobs:
 
     @property
     def in_memory(self) -> KeysView[BlobId]:
-        """Blobs that take no disk, least recently used first."""
+        """The blobs that are in memory, least recently used first."""
         return self._memory.keys()
 
     @property
     def over(self) -> bool:
-        """Whether memory is over its bound."""
+        """True if the blobs in memory exceed the memory limit."""
         return self.memory_bytes > self._memory_bytes_max
 
     def spill(self) -> tuple[list[BlobId], int]:
-        """Write the longest unused blobs into one pack; return them and the disk bytes taken."""
+        """Move the least recently used blobs into a new pack. Return those blobs and the disk space
+        that the pack takes.
+        """
         batch: list[tuple[BlobId, bytes]] = []
         size = 0
         for blob, data in self._memory.items():
@@ -97,7 +111,7 @@ class SmallBlobs:
         return [blob for blob, _ in batch], allocated(pack.size)
 
     def drop(self, blob: BlobId) -> int:
-        """Forget a blob; return the disk bytes that freed."""
+        """Remove a blob, and return the number of disk bytes that this has freed."""
         data = self._memory.pop(blob, None)
         if data is not None:
             self.memory_bytes -= len(data) + OVERHEAD_BYTES
@@ -108,7 +122,9 @@ class SmallBlobs:
         return 0 if pack.live else self._unlink(pack)
 
     def compact(self) -> int:
-        """Rewrite packs that are mostly dead; return the disk bytes freed. Raises OSError."""
+        """Combine packs that consist mostly of removed blobs into one new pack. Return the number
+        of disk bytes freed. Raises OSError.
+        """
         sparse = [
             p for p in self._packs.values() if p.live_bytes <= p.size * COMPACT_LIVE_FRACTION_MAX
         ]
@@ -124,7 +140,8 @@ class SmallBlobs:
         taken = allocated(self._write(batch).size) if batch else 0
         for pack in sparse:
             for blob in pack.live:
-                if self._packed[blob] is pack:  # damaged, hence not moved
+                # A blob that still points to the old pack was damaged, so it was not copied.
+                if self._packed[blob] is pack:
                     del self._packed[blob]
         return sum(self._unlink(p) for p in sparse) - taken
 

@@ -1,16 +1,25 @@
-"""The blob store of a peer: files named by their content; small blobs in memory until they spill.
+"""The blob store, in which a peer keeps blobs on its own machine.
 
-Rules:
+A blob is an immutable file that is named by the hash of its content. The store is a cache with a
+disk quota. To protect a blob from eviction, a caller pins it under an owner name, which is a string
+such as a job's id.
 
-- a file gets its final name only when it is whole (and synced, where durability was promised);
-  what a crash left behind is removed at the next start;
-- content is checked before its first use after a restart, and whenever the file has changed. What
-  does not match its name is dropped, never returned;
-- the quota evicts the least recently used blobs that nobody pins. Pinned ones never go: StoreFull
-  instead. After a restart all are pinned by RESTART until the peer has read its jobs again;
-- small blobs that need not survive a restart stay in memory, bounded, and spill many to a file.
+The store keeps these rules:
 
-State changes only on trio's thread, between awaits. One process per root.
+- A file gets its final name only when it is complete. If the caller asked for durability, the file
+  is on the disk before the call returns. Temporary files left by a crash are removed at the next
+  start.
+- A blob is hashed before its first use after a restart, and again whenever its file has changed. A
+  blob whose content does not match its name is deleted and never returned.
+- When the quota is reached, the least recently used unpinned blobs are evicted. If that frees too
+  little space, the call raises StoreFull.
+- Pins are not saved. After a restart, all blobs are therefore pinned by the owner RESTART.
+  The peer drops those pins later, when its jobs have had time to pin their blobs again.
+- Small blobs that need not survive a restart stay in memory up to a limit, and are then packed
+  together into larger files (see `small.py`).
+
+The store's state changes only on trio's thread, between awaits. Only one process may use a store's
+folder at a time.
 """
 
 from __future__ import annotations
@@ -43,27 +52,38 @@ from grid.storage.blobs.small import MEMORY_BYTES_MAX, PACK_BYTES, SmallBlobs
 from grid.storage.blobs.writer import Writer
 
 RESTART = "restart"
-"""Owner of the pins on all that was found at the start."""
+"""The owner name under which the store pins all blobs that it finds when it starts."""
 UNWANTED_MAX = 1024
-"""Blobs that the next `trim` tries again to delete: a sync may pin them for a moment."""
+"""The number of blobs that `trim` remembers in order to try deleting them again at its next call. A
+deletion can fail because a blob is pinned briefly while it is flushed to the disk.
+"""
 READ_BYTES_MAX = 16 << 20
-"""One read; requests of others are 1 MiB."""
+"""The largest range that `read` returns. Other peers request at most 1 MiB at a time."""
 
 
 class _Entry:
-    """A blob held. stamp: the file's mtime when its content last matched; None: not checked yet."""
+    """The store's record of one blob.
+
+    `stamp` is the file's mtime when its content was last verified, or None if it has not been
+    verified yet.
+    """
 
     __slots__ = ("durable", "size", "small", "stamp")
 
     def __init__(self, size: int, *, small: bool, stamp: int | None = None) -> None:
         self.size = size
-        self.small = small  # in memory or a pack, not in a file of its own
+        # A small blob is in memory or in a pack, and has no file of its own.
+        self.small = small
         self.stamp = stamp
         self.durable = False
 
 
 class BlobStore:
-    """Blobs on this machine. `clock` (wall seconds) dates abandoned fetches only."""
+    """The blobs on this machine.
+
+    `clock` returns the wall-clock time in seconds. It is used only to find the age of interrupted
+    downloads.
+    """
 
     def __init__(
         self,
@@ -76,11 +96,12 @@ class BlobStore:
         self.root = root
         self.disk: Disk = disk or RealDisk()
         self._entries: dict[BlobId, _Entry] = {}
-        # on disk and unpinned; least recently used first
+        # These blobs can be evicted, because they are on disk and unpinned. The least recently used
+        # one is first.
         self._idle: OrderedDict[BlobId, None] = OrderedDict()
         self.pins = Pins()
         self.writing: dict[BlobId, Writer] = {}
-        """What is being fetched."""
+        """The writers of the blobs that are being downloaded."""
         self._syncs = 0
         self._unwanted: list[BlobId] = []
         self._layout = Layout(root)
@@ -95,15 +116,16 @@ class BlobStore:
             self._room.used_bytes += allocated(status.st_size)
             self.pins.add(RESTART, blob)
 
-    # ---- in ----
+    # ---- adding blobs ----
 
     async def put(
         self, *buffers: Buffer, durable: bool = False, owner: str = "", blob: BlobId | None = None
     ) -> BlobId:
-        """Store the concatenation of `buffers`, pinned for `owner` if given; return its name.
+        """Store the concatenation of `buffers` as a blob, and return the blob's name.
 
-        durable: it survives a power cut once this returns. blob: its hash, if known. Raises
-        StoreFull, OSError.
+        If `owner` is given, the blob is pinned for it. If `durable` is true, the blob survives a
+        power cut once this method returns. A caller that already knows the hash can pass it as
+        `blob`. Raises StoreFull or OSError.
         """
         size = total_bytes(buffers)
         if size <= SMALL_BYTES_MAX and not durable:
@@ -121,12 +143,14 @@ class BlobStore:
                 self.disk, size, lambda: files.write_file(self.disk, temp, buffers, sync=durable)
             )
             synced = self._publish(temp, blob, size) and durable
-        return await self._keep(blob, durable=durable, synced=synced, owner=owner)
+        return await self._pin_and_sync(blob, durable=durable, synced=synced, owner=owner)
 
     def put_now(self, buffers: Sequence[Buffer], owner: str = "") -> BlobId:
-        """Store a small blob without awaiting; now and then this writes a pack of 8 MiB.
+        """Store a small blob synchronously, and return its name.
 
-        Raises StoreFull, OSError, ValueError (it is larger than SMALL_BYTES_MAX).
+        When the memory for small blobs is full, this call blocks while it writes 8 MiB of them to
+        disk. Raises StoreFull or OSError, and ValueError if the blob is larger than
+        SMALL_BYTES_MAX.
         """
         data = b"".join(buffers)
         if len(data) > SMALL_BYTES_MAX:
@@ -134,7 +158,7 @@ class BlobStore:
         blob = blob_id(data)
         entry = self._entries.get(blob)
         if entry is not None and not entry.small and not self._unchanged(blob, entry):
-            self._judge(blob, entry, self._hash_now(blob))
+            self._record_check(blob, entry, self._hash_now(blob))
         if blob not in self._entries:
             while self._small.over:
                 self._spill()
@@ -153,11 +177,15 @@ class BlobStore:
         guard: bool = False,
         shared: bool = False,
     ) -> BlobId:
-        """Move a file into the store, or copy it if it has other names or is on another disk.
+        """Move the file at `path` into the store, and return the blob's name.
 
-        guard: its writer isn't trusted and may still have it open, so it is copied. shared: its
-        other names are only read from now on, so it need not be. Raises StoreFull (the file stays),
-        OSError, ValueError (no regular file, or it changed meanwhile).
+        The file is renamed if that is safe. It is copied and then deleted if it is on another file
+        system, has other hard links, or if `guard` is true. Pass `guard` when an untrusted process
+        may still have the file open. Pass `shared` to promise that the other hard links will only
+        be read, which avoids the copy. `durable` and `owner` are as in `put`.
+
+        Raises StoreFull, in which case the file stays at `path`. Raises ValueError if the file is
+        not a regular file or changes during the call, and OSError if the disk fails.
         """
         status = os.lstat(path)
         size = status.st_size
@@ -177,21 +205,25 @@ class BlobStore:
             lambda: files.take_file(self.disk, path, temp, size, move=move, sync=durable),
         )
         synced = self._publish(temp, blob, size) and durable
-        return await self._keep(blob, durable=durable, synced=synced, owner=owner)
+        return await self._pin_and_sync(blob, durable=durable, synced=synced, owner=owner)
 
     def open_writer(self, blob: BlobId, size: int) -> Writer:
-        """Begin or resume the fetch of a blob by chunks. Raises StoreFull, OSError, ValueError."""
+        """Return a writer for downloading a blob chunk by chunk. It resumes an interrupted download
+        if there is one.
+
+        Raises StoreFull or OSError, and ValueError if `size` is out of range.
+        """
         if not 0 <= size <= BLOB_BYTES_MAX:
             raise ValueError(f"no blob has {size} bytes")
         if blob in self.writing:
-            raise RuntimeError("this blob has a writer already")
+            raise RuntimeError(f"blob {blob.hex()[:12]} has a writer already")
         room, taken = self._room, allocated(size)
         room.release(self._partials.take(blob))
         room.reserve(taken)
 
         async def publish(path: Path, durable: bool, owner: str) -> None:
             synced = self._publish(path, blob, size) and durable
-            await self._keep(blob, durable=durable, synced=synced, owner=owner)
+            await self._pin_and_sync(blob, durable=durable, synced=synced, owner=owner)
 
         def ended(published: bool, kept: bool) -> None:
             self.writing.pop(blob, None)
@@ -208,39 +240,45 @@ class BlobStore:
         self.writing[blob] = writer
         return writer
 
-    # ---- out ----
+    # ---- reading blobs ----
 
     def has(self, blob: BlobId) -> bool:
-        """Whether the blob is held (its content may yet turn out to be damaged)."""
+        """Return whether the blob is in the store, without checking it for damage."""
         return blob in self._entries
 
     def size(self, blob: BlobId) -> int | None:
-        """Bytes of a blob that is held, else None."""
+        """Return the blob's size in bytes, or None if the blob is not in the store."""
         entry = self._entries.get(blob)
         return entry.size if entry else None
 
     async def intact(self, blob: BlobId, again: bool = False) -> bool:
-        """Whether the blob is held and its file is what it should be; a damaged one is dropped.
-        again: hash it anyway.
+        """Return whether the blob is in the store and undamaged. A damaged blob is deleted.
+
+        The file is hashed only if it has not been verified since it last changed, or if `again` is
+        true.
         """
         entry = self._entries.get(blob)
         if entry is None or entry.small or (not again and self._unchanged(blob, entry)):
             return entry is not None
-        self._judge(blob, entry, await self.disk.run(self._hash_now, blob))
+        self._record_check(blob, entry, await self.disk.run(self._hash_now, blob))
         return blob in self._entries
 
     async def path(self, blob: BlobId) -> Path | None:
-        """Return a read-only file with the blob's content; None if it isn't held, or was damaged.
+        """Return the path of a read-only file with the blob's content, or None if the blob is
+        absent or damaged.
 
-        Pin the blob first: eviction deletes the file. Raises StoreFull, OSError.
+        Pin the blob first, because eviction deletes the file. A small blob is written to a file of
+        its own, which may raise StoreFull or OSError.
         """
-        if not await self.intact(blob) or not await self._in_file(blob):
+        if not await self.intact(blob) or not await self._ensure_own_file(blob):
             return None
         self._touch(blob)
         return self._layout.path(blob)
 
     async def read(self, blob: BlobId, offset: int, length: int) -> bytes:
-        """Return bytes of a blob, 16 MiB at most. Raises BlobMissing, ValueError."""
+        """Return a range of a blob, at most 16 MiB long. Raises BlobMissing, or ValueError if the
+        range is invalid.
+        """
         if not await self.intact(blob):
             raise BlobMissing(blob.hex())
         size = self._entries[blob].size
@@ -253,33 +291,40 @@ class BlobStore:
         return await self.from_file(blob, files.read_range, offset, length)
 
     def read_now(self, blob: BlobId) -> bytes | None:
-        """All of a small blob if it is in memory or in a pack, else None."""
+        """Return the whole content of a blob that is in memory or in a pack. Return None for any
+        other blob.
+        """
         entry = self._entries.get(blob)
         if entry is None or not entry.small:
             return None
         data = self._small.get(blob)
         if data is None:
-            self._forget(blob)  # its pack was damaged
+            # The pack file that contained the blob is damaged.
+            self._forget(blob)
         return data
 
-    # ---- keeping ----
+    # ---- pins and the quota ----
 
     def pin(self, owner: str, blob: BlobId) -> None:
-        """Keep a blob (held already, or as soon as it is) while `owner` wants it. Idempotent."""
+        """Protect a blob from eviction until `owner` unpins it. The blob need not be in the store
+        yet, and pinning it twice is harmless.
+        """
         self.pins.add(owner, blob, self.size(blob) or 0)
         self._idle.pop(blob, None)
 
     async def secure(self, blob: BlobId, owner: str) -> None:
-        """Pin a blob that is held, so that it survives a power cut once this returns.
+        """Pin a stored blob for `owner` and flush it to the disk, so that it survives a power cut.
 
-        Raises BlobMissing (it isn't held, or was damaged), StoreFull, OSError.
+        Raises BlobMissing if the blob is absent or damaged. Also raises StoreFull or OSError.
         """
         if not await self.intact(blob):
             raise BlobMissing(blob.hex())
-        await self._keep(blob, durable=True, synced=False, owner=owner)
+        await self._pin_and_sync(blob, durable=True, synced=False, owner=owner)
 
     def unpin(self, owner: str, blob: BlobId | None = None) -> None:
-        """Drop one pin of `owner`, or all of them. What nobody pins may be evicted from now on."""
+        """Drop the owner's pin on `blob`, or all its pins if `blob` is None. A blob without pins
+        may be evicted.
+        """
         for freed in self.pins.drop(owner, blob):
             if freed in self.pins.doomed:
                 self.pins.doomed.remove(freed)
@@ -287,11 +332,13 @@ class BlobStore:
             self._touch(freed)
 
     def pinned_by(self, owner: str) -> list[BlobId]:
-        """Return what `owner` pins."""
+        """Return the blobs that `owner` has pinned."""
         return self.pins.of(owner)
 
     def trim(self, owner: str, needed: Container[bytes]) -> None:
-        """Drop the pins of `owner` on all other blobs, and delete those that nobody else pins."""
+        """Drop the owner's pins on all blobs that are not in `needed`, and delete those blobs
+        unless another owner has pinned them.
+        """
         for blob in self.pins.of(owner):
             if blob not in needed:
                 self.unpin(owner, blob)
@@ -299,11 +346,11 @@ class BlobStore:
         self._unwanted = [blob for blob in self._unwanted if not self.discard(blob)][-UNWANTED_MAX:]
 
     def pinned(self, blob: BlobId) -> bool:
-        """Whether anybody pins the blob."""
+        """Return whether any owner has pinned the blob."""
         return blob in self.pins
 
     def discard(self, blob: BlobId) -> bool:
-        """Delete a blob unless it is pinned; whether it is gone."""
+        """Delete a blob unless it is pinned. Return whether the blob is absent afterwards."""
         if blob not in self.pins:
             self._forget(blob)
             if writer := self.writing.get(blob):
@@ -311,9 +358,11 @@ class BlobStore:
         return blob not in self._entries
 
     def leave_free(self, wanted: int) -> int:
-        """Delete unpinned blobs until the disk has so many free bytes; return what is free then.
+        """Evict unpinned blobs until the disk has `wanted` free bytes, if possible. Return the
+        number of free bytes.
 
-        The quota is a share of what was free at the start: others may have filled the disk since.
+        The quota alone does not guarantee free space. It is a share of the space that was free when
+        the peer started, and other programs may have filled the disk since.
         """
         free = self.disk.available_bytes(self.root)
         while free < wanted and self._room.free(wanted - free):
@@ -321,22 +370,26 @@ class BlobStore:
         return free
 
     def extend_quota(self, more_bytes: int) -> None:
-        """Make room for blobs that count against a quota of their own; take it back if negative."""
+        """Raise the quota by `more_bytes`, or lower it if the number is negative.
+
+        The `grid://` file system calls this for its blobs, because they count against a separate
+        quota.
+        """
         self._room.quota_bytes += more_bytes
 
     @property
     def quota_bytes(self) -> int:
-        """Disk bytes it may take."""
+        """The disk space that the store may use."""
         return self._room.quota_bytes
 
     @property
     def used_bytes(self) -> int:
-        """Disk bytes taken (whole blocks), reservations included."""
+        """The disk space that is used or reserved, rounded up to whole blocks for each file."""
         return self._room.used_bytes
 
     @property
     def memory_bytes(self) -> int:
-        """Bytes of small blobs in memory."""
+        """The memory that small blobs take."""
         return self._small.memory_bytes
 
     def __len__(self) -> int:
@@ -345,10 +398,11 @@ class BlobStore:
     # ---- files ----
 
     def _publish(self, temp: Path, blob: BlobId, size: int) -> bool:
-        """Give a whole file, whose room is reserved, its name; return whether it was used.
+        """Rename the complete file `temp` to the blob's path, and return whether it was used.
 
-        A file that is there already stays if it is known to be good. Never awaits, so no eviction
-        can come in between.
+        The caller must have reserved the file's space. If the blob already has a verified file,
+        that file stays and `temp` is deleted. This method never awaits, so no eviction can
+        interrupt it.
         """
         entry = self._entries.get(blob)
         if entry is not None and not entry.small and self._unchanged(blob, entry):
@@ -368,14 +422,21 @@ class BlobStore:
         self._touch(blob)
         return True
 
-    async def _keep(self, blob: BlobId, *, durable: bool, synced: bool, owner: str) -> BlobId:
-        """Pin a published blob and, if `durable`, sync it. synced: its content is synced."""
+    async def _pin_and_sync(
+        self, blob: BlobId, *, durable: bool, synced: bool, owner: str
+    ) -> BlobId:
+        """Pin a stored blob for `owner`, and make it survive a power cut if `durable` is true.
+
+        `synced` says that the file's content has already been flushed, so that only its folder
+        remains to be flushed.
+        """
         if owner:
             self.pin(owner, blob)
         self._touch(blob)
         if durable:
             self._syncs += 1
-            pin = f"sync {self._syncs}"  # no eviction before it is durable
+            # This temporary pin prevents eviction while the blob is being flushed.
+            pin = f"sync {self._syncs}"
             self.pin(pin, blob)
             try:
                 await self._sync(blob, synced)
@@ -384,7 +445,7 @@ class BlobStore:
         return blob
 
     async def _sync(self, blob: BlobId, synced: bool) -> None:
-        if not await self._in_file(blob):
+        if not await self._ensure_own_file(blob):
             raise BlobMissing(blob.hex())
         entry, path = self._entries[blob], self._layout.path(blob)
         if not entry.durable:
@@ -396,8 +457,10 @@ class BlobStore:
                 self._layout.synced.add(path.parent)
             entry.durable = True
 
-    async def _in_file(self, blob: BlobId) -> bool:
-        """See to it that a blob has a file of its own; False if it got lost."""
+    async def _ensure_own_file(self, blob: BlobId) -> bool:
+        """Make sure that a blob has a file of its own. Return False if the blob is absent or
+        damaged.
+        """
         entry = self._entries.get(blob)
         if entry is None or not entry.small:
             return entry is not None
@@ -412,7 +475,10 @@ class BlobStore:
         return True
 
     async def from_file(self, blob: BlobId, read: Callable[..., bytes], *args: int) -> bytes:
-        """Return `read(disk, path, *args)`, run in a thread. Raises BlobMissing."""
+        """Run `read(disk, path, *args)` on the blob's file in a thread, and return the result.
+
+        If `read` raises OSError, the blob is deleted and BlobMissing is raised.
+        """
         try:
             return await self.disk.run(lambda: read(self.disk, self._layout.path(blob), *args))
         except OSError:
@@ -427,7 +493,9 @@ class BlobStore:
         return entry.stamp == status.st_mtime_ns and entry.size == status.st_size
 
     def _hash_now(self, blob: BlobId) -> int | None:
-        """The mtime of a file whose content matches its name, else None. Runs in threads."""
+        """Hash a blob's file. Return its mtime if the content matches the name, and None otherwise.
+        This may run in a thread.
+        """
         path = self._layout.path(blob)
         try:
             stamp = os.stat(path, follow_symlinks=False).st_mtime_ns
@@ -435,15 +503,19 @@ class BlobStore:
         except OSError:
             return None
 
-    def _judge(self, blob: BlobId, entry: _Entry, stamp: int | None) -> None:
+    def _record_check(self, blob: BlobId, entry: _Entry, stamp: int | None) -> None:
+        """Apply a result of `_hash_now`: record the mtime of a good file, or delete a damaged
+        blob.
+        """
         if stamp is not None:
             entry.stamp = stamp
         elif self._entries.get(blob) is entry:
             self._forget(blob)
 
-    # ---- room ----
+    # ---- eviction ----
 
     def _touch(self, blob: BlobId) -> None:
+        """Mark a blob as the most recently used one, if it can be evicted."""
         if blob in self._entries and blob not in self.pins and blob not in self._small.in_memory:
             self._idle[blob] = None
             self._idle.move_to_end(blob)
@@ -452,7 +524,9 @@ class BlobStore:
         self._room.release(self._delete(blob))
 
     def _delete(self, blob: BlobId) -> int:
-        """Delete a blob; return the disk bytes that freed (the caller gives them back)."""
+        """Delete a blob, and return the number of disk bytes freed. The caller must subtract them
+        from the used space.
+        """
         entry = self._entries.pop(blob, None)
         self._idle.pop(blob, None)
         if entry is None:
@@ -463,7 +537,9 @@ class BlobStore:
         return allocated(entry.size)
 
     def _spill(self) -> None:
-        """Move the oldest small blobs to disk; where there is no room, drop the unpinned ones."""
+        """Move the least recently used small blobs from memory to disk. If there is no disk space,
+        delete the unpinned blobs in memory instead.
+        """
         reserved = allocated(min(self._small.memory_bytes, PACK_BYTES + SMALL_BYTES_MAX))
         try:
             self._room.reserve(reserved)
@@ -494,4 +570,5 @@ class BlobStore:
         try:
             return self._small.compact()
         except OSError:
-            return 0  # no room to make room
+            # Compacting writes a new pack first, which can fail on a full disk.
+            return 0

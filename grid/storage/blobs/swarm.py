@@ -1,11 +1,24 @@
-"""The chunks of one blob on their way here, from all who have them.
+"""Decides which chunk of a large blob to request from which peer, in the manner of BitTorrent.
 
-- Holders have the whole blob. Others that fetch it, too, are learnt of from them after SCOUT_S, and
-  give what they have by then.
-- Each peer begins at another chunk, and holders are asked first for what nobody else has. So a blob
-  that many fetch leaves its first holder about once, however many they are.
-- Faster peers get more to do. Towards the end idle ones are asked again for chunks that others have
-  been owing for long: a stalled peer delays nobody.
+Often many peers need the same blob at once, for example a job's input file, and only one peer has
+it. If each downloaded the whole blob from that peer, its link would be the bottleneck. The
+downloaders therefore exchange chunks (pieces of 1 MiB) among themselves. `transfer.py` runs one
+`Swarm` on the downloading peer.
+
+There are two kinds of source. A *holder* has the whole blob. A *partial source* is another peer
+that is downloading the blob and has only some chunks.
+
+- Every POLL_S, the swarm asks the holders which other peers are downloading the blob, and asks
+  those peers which chunks they have.
+- Each peer starts at a different chunk, and first asks holders only for chunks that no partial
+  source has or has requested. A holder therefore sends each chunk only about once, however many
+  peers download the blob.
+- A source gets a new request whenever it has answered one, so faster sources deliver more chunks.
+- When a request is overdue, an idle source is asked for the same chunk. A stalled peer therefore
+  cannot hold up the end of the download.
+
+For example, A holds a blob of 100 chunks. B starts at chunk 0 and C starts at chunk 50. Each gets
+about half of the chunks from A and the other half from the other downloader.
 """
 
 from __future__ import annotations
@@ -23,75 +36,101 @@ from grid.storage.blobs.blob import BLOB_ID_BYTES, BlobId, chunk_span
 from grid.storage.blobs.writer import Writer
 
 SOURCES_AT_ONCE = 6
-"""More holders rarely make it faster; the others are reserves."""
+"""The number of holders that are used at the start. More rarely make a download faster, so further
+holders are kept in reserve.
+"""
 OTHERS_MAX = 8
-"""Peers that fetch the blob, too, and are asked for what they have."""
+"""The largest number of partial sources that a download uses."""
 CHUNKS_PER_SOURCE = 4
-"""In flight from one source: covers a round trip of 30 ms at 1 Gbit/s. It begins with one."""
+"""The largest number of outstanding requests to one source. It covers a round trip of 30 ms at 1
+Gbit/s. A new source gets one request until it has answered.
+"""
 SLOW_S = 0.25
-"""Where a chunk takes longer, two at a time keep the link busy. More would only be chosen before it
-is known what others have by then."""
+"""The time per chunk above which a source gets only two requests at once. Two keep such a slow link
+busy. Further requests would only fix the choice of chunks early, before we learn which chunks
+partial sources have.
+"""
 OVERDUE_S = 1.0
-"""When an idle source may be asked for what another one owes, or a holder for what others have; on
-slow links later: after OVERDUE_CHUNKS times what a chunk takes."""
+"""The shortest time after which a request is overdue, so that an idle source may be asked for the
+same chunk. A holder that has had no request for a rare chunk for this time may also be asked for
+chunks that partial sources have.
+"""
 OVERDUE_CHUNKS = 4
-SCOUT_S = 0.5
-"""Between two questions who else has what. A blob that is here by then needs no others."""
-SCOUT_S_PER_CHUNK = 1e-5
-"""More, for a very large blob: an answer takes a hundredth of that to read."""
+"""The multiple of the typical time per chunk that replaces OVERDUE_S on slow links, where it is
+longer.
+"""
+POLL_S = 0.5
+"""The interval at which sources are asked which chunks they have and which peers are downloading. A
+download that finishes sooner uses only holders.
+"""
+POLL_S_PER_CHUNK = 1e-5
+"""The time that is added to POLL_S for each chunk of the blob. Answers about very large blobs are
+long, and processing one takes about a hundredth of the added time.
+"""
 CANDIDATES = 16
-"""Chunks of a peer among which the rarest is taken."""
+"""The number of a partial source's chunks that are compared in order to pick the rarest."""
 PASSED_OVER_MAX = 1024
-"""Chunks that are not asked of a holder because others have them, for each that is: a
-millisecond.
+"""The largest number of chunks that are skipped in one search for a chunk that only holders have.
+It limits the search to about a millisecond.
 """
 FAILURES_MAX = 3
-"""In a row; then a source is dropped for this transfer."""
+"""The number of consecutive failures after which a source is dropped from the download."""
 PAUSE_S = 0.2
-"""Before a source that failed is asked again, times its failures."""
+"""The pause before a failed source is asked again, for each of its consecutive failures."""
 
 Ask = Callable[["Source", bytes, int, int], Awaitable[bytes | None]]
 Look = Callable[[PeerId], Awaitable[Chunks]]
 
 
 class Source:
-    """One peer in one transfer. doubt: why its chunks are not believed under the current list."""
+    """The state of one peer from which a blob is being downloaded."""
 
     def __init__(self, peer: PeerId, chunks: RangeSet | None = None) -> None:
-        """chunks: those that it has; None: all."""
+        """Create a source that has the given `chunks`. None means that the peer has the whole
+        blob.
+        """
         self.peer = peer
         self.chunks = chunks
         self.offers = RangeSet()
-        """Those that may be asked of it yet."""
+        """The chunks that this partial source has and that we may still request from it."""
         self.at_once = 1
-        """How many chunks to ask for at a time."""
-        self._here = b""  # its last word, so that only what is new is looked at
+        """The number of requests that may be outstanding at this source."""
+        # These bitmaps come from the source's last report. They list the chunks that it has and the
+        # chunks that it has requested.
+        self._here = b""
         self._coming = b""
         self.failures = 0
         self.failed_s = -math.inf
-        self.gone = ""  # why it is dropped for good
+        self.gone = ""
+        """The reason why the source was dropped from this download, or "" if it was not."""
         self.doubt = ""
+        """The reason why the source is suspended, or "" if it is not. A source is suspended when
+        one of its chunks contradicts the current list of chunk hashes, which may itself turn out to
+        be false.
+        """
 
     @property
     def usable(self) -> bool:
-        """Whether it may be asked."""
+        """True if the source is neither dropped nor suspended."""
         return not self.gone and not self.doubt
 
     @property
     def pause_s(self) -> float:
-        """How long to wait before it is asked again."""
+        """The time to wait before the next request to this source."""
         return PAUSE_S * self.failures if self.usable else 0.0
 
     def has(self, index: int) -> bool:
-        """Whether it has this chunk, as far as is known."""
+        """Return whether the source is known to have chunk `index`."""
         return self.chunks is None or index in self.chunks
 
     def expects(self, index: int) -> bool:
-        """Whether this chunk is on its way to it."""
+        """Return whether the source has reported that it is downloading chunk `index`."""
         return index // 8 < len(self._coming) and bool(self._coming[index // 8] >> index % 8 & 1)
 
     def learn(self, found: Chunks) -> bool:
-        """Take its word of what it has; return whether that is more than before."""
+        """Record a partial source's report of its chunks. Return whether they differ from its
+        previous report.
+        """
         assert self.chunks is not None
         before, self._here, self._coming = (
             self._here.ljust(len(found.here), b"\0"),
@@ -106,7 +145,11 @@ class Source:
         return before != found.here
 
     def fail(self, asked_s: float, why: str) -> None:
-        """A connection that breaks fails everything asked for before; that counts once."""
+        """Count the failure of a request that was sent at the time `asked_s`.
+
+        A broken connection fails all outstanding requests together. To count that only once, a
+        request that was sent before the last counted failure is ignored.
+        """
         if asked_s > self.failed_s:
             self.failures += 1
             self.failed_s = trio.current_time()
@@ -115,7 +158,7 @@ class Source:
 
 
 class _Ask:
-    """A chunk on its way from one source."""
+    """An outstanding request to one source for one chunk."""
 
     def __init__(self, source: Source) -> None:
         self.source = source
@@ -124,27 +167,30 @@ class _Ask:
 
 
 class Swarm:
-    """Fetches the missing chunks until all are there or no holder is usable."""
+    """Downloads a blob's missing chunks until the blob is complete or no holder is usable."""
 
     def __init__(
         self,
         blob: BlobId,
         ask: Ask,
         look: Look,
-        places: trio.Semaphore,
+        chunk_slots: trio.Semaphore,
         writer: Writer,
         hashes: bytes,
         holders: Sequence[Source],
         first: int,
     ) -> None:
-        """ask: one read; None if it failed. look: what a peer has of the blob, by its own word.
-        places: chunks that this peer may have in memory. holders: who has the whole blob, best
-        first. first: decides at which chunk this peer begins.
+        """Prepare a download into `writer`, with each chunk verified against the list `hashes`.
+
+        `ask` performs one read and returns None if it fails. `look` asks a peer which chunks it
+        has. `chunk_slots` limits the chunks that all of this peer's downloads have in memory.
+        `holders` are the peers that have the whole blob, best first. The download starts at chunk
+        `first`, modulo the number of chunks.
         """
         self._blob = blob
         self._ask = ask
         self._look = look
-        self._places = places
+        self._chunk_slots = chunk_slots
         self._writer = writer
         self._hashes = hashes
         self._holders = tuple(holders)
@@ -153,7 +199,7 @@ class Swarm:
         self._working = 0
         self._asks: dict[int, list[_Ask]] = {}
         self._chunk_s = 0.0
-        """What a chunk takes from question to answer, lately."""
+        """A moving average of the time from requesting a chunk to receiving it."""
         self._changed = trio.Event()
         self._complete = trio.Event()
         self._broken: Exception | None = None
@@ -163,28 +209,34 @@ class Swarm:
         ]
         missing.sort(key=lambda index: (index < start, index))
         self._missing: OrderedDict[int, None] = OrderedDict.fromkeys(missing)
-        """Chunks that are to be asked for."""
+        """The chunks that still have to be requested, except those in `_shared`."""
         self._shared: OrderedDict[int, None] = OrderedDict()
-        """More of them, which others than the holders have, too."""
+        """The chunks that still have to be requested and that a partial source has or is
+        downloading.
+        """
         self._rare_s = -math.inf
-        """When a holder was last asked for what nobody else had."""
-        self._news_s = -math.inf
-        """When a chunk came last, here or to one of the others."""
+        """The time at which a holder was last asked for a chunk that no partial source had."""
+        self._progress_s = -math.inf
+        """The time at which a chunk last arrived here, or a partial source last reported new
+        chunks.
+        """
 
     async def run(self) -> None:
-        """Raises StoreFull (what was written is discarded), OSError."""
-        async with trio.open_nursery() as scouting:
+        """Run the download. If a write raises StoreFull or OSError, the chunks written so far are
+        discarded and the error is raised.
+        """
+        async with trio.open_nursery() as polling:
             async with trio.open_nursery() as nursery:
                 self._nursery = nursery
                 for _ in range(SOURCES_AT_ONCE):
                     self._start_source()
-                scouting.start_soon(self._scout)
-            scouting.cancel_scope.cancel()
+                polling.start_soon(self._poll_sources)
+            polling.cancel_scope.cancel()
         if self._broken is not None:
             self._writer.discard()
             raise self._broken
 
-    # ---- who gives ----
+    # ---- finding sources ----
 
     def _start_source(self) -> None:
         if self._reserves:
@@ -193,25 +245,25 @@ class Swarm:
 
     async def _work_source(self, source: Source) -> None:
         async with trio.open_nursery() as nursery:
-            for place in range(min(CHUNKS_PER_SOURCE, self._writer.chunks)):
-                nursery.start_soon(self._work, source, place)
+            for lane in range(min(CHUNKS_PER_SOURCE, self._writer.chunks)):
+                nursery.start_soon(self._work, source, lane)
         if not source.usable:
             self._start_source()
         self._working -= 1
 
-    async def _scout(self) -> None:
-        """Ask who else fetches the blob, and what they have by now."""
+    async def _poll_sources(self) -> None:
+        """Periodically ask the holders for other downloaders, and ask those for their chunks."""
         while True:
-            await trio.sleep(SCOUT_S + SCOUT_S_PER_CHUNK * self._writer.chunks)
+            await trio.sleep(POLL_S + POLL_S_PER_CHUNK * self._writer.chunks)
             async with trio.open_nursery() as nursery:
                 for source in list(self._sources.values()):
                     if source.usable:
-                        nursery.start_soon(self._look_at, source)
+                        nursery.start_soon(self._poll_source, source)
             while self._working and self._reserves and self._working < SOURCES_AT_ONCE + OTHERS_MAX:
                 self._start_source()
             self._wake()
 
-    async def _look_at(self, source: Source) -> None:
+    async def _poll_source(self, source: Source) -> None:
         found = await self._look(source.peer)
         if source.chunks is not None:
             if (
@@ -219,25 +271,30 @@ class Swarm:
                 and len(found.here) == -(-self._writer.chunks // 8)
                 and source.learn(found)
             ):
-                self._news_s = trio.current_time()
+                self._progress_s = trio.current_time()
             return
         for peer in map(PeerId, found.peers):
             if peer not in self._sources and len(self._sources) < len(self._holders) + OTHERS_MAX:
                 self._sources[peer] = other = Source(peer, RangeSet())
                 self._reserves[other] = None
 
-    # ---- what is asked of whom ----
+    # ---- requesting chunks ----
 
-    async def _work(self, source: Source, place: int) -> None:
+    async def _work(self, source: Source, lane: int) -> None:
+        """Request one chunk after another from a source. Each source has several such tasks,
+        numbered by `lane`.
+        """
         while source.usable and not self._writer.complete:
             changed = self._changed
-            index = self._next(source) if place < source.at_once else None
+            index = self._next(source) if lane < source.at_once else None
             if index is None:
                 if (
                     not any(holder.usable for holder in self._holders)
-                    and self._news_s <= self._overdue_s()
+                    and self._progress_s <= self._overdue_s()
                 ):
-                    return  # what is missing has to be found elsewhere
+                    # No holder is left and no chunks are arriving, so the caller must find new
+                    # holders.
+                    return
                 with trio.move_on_after(OVERDUE_S):
                     await changed.wait()
                 continue
@@ -251,13 +308,13 @@ class Swarm:
                 self._broken = error
                 self._nursery.cancel_scope.cancel()
             finally:
-                self._settle(index, ask)
+                self._finish_request(index, ask)
             if source.pause_s:
                 with trio.move_on_after(source.pause_s):
                     await self._complete.wait()
 
     def _next(self, source: Source) -> int | None:
-        """Choose the chunk to ask of it."""
+        """Return the next chunk to request from `source`, or None if there is none at present."""
         now_s = trio.current_time()
         overdue_s = self._overdue_s()
         index = self._rare(now_s, overdue_s) if source.chunks is None else self._offered(source)
@@ -273,12 +330,14 @@ class Swarm:
         return None
 
     def _overdue_s(self) -> float:
-        """What was due at this time should be here by now."""
+        """Return the cutoff time: a request that was sent before it is overdue."""
         return trio.current_time() - max(OVERDUE_S, OVERDUE_CHUNKS * self._chunk_s)
 
     def _rare(self, now_s: float, overdue_s: float) -> int | None:
-        """One that only holders have, and nobody else expects; or any when there was none for
-        long.
+        """Choose a chunk to request from a holder, or return None.
+
+        Chunks that no partial source has or is downloading come first. The other chunks are chosen
+        only if no such rare chunk has been found since the time `overdue_s`.
         """
         for _ in range(PASSED_OVER_MAX):
             if not self._missing:
@@ -297,7 +356,9 @@ class Swarm:
         )
 
     def _offered(self, source: Source) -> int | None:
-        """One of those that this peer has, the rarest of some."""
+        """Choose a chunk to request from a partial source: the rarest among the next few that it
+        has.
+        """
         while source.offers:
             lo, hi = source.offers.take_first(CANDIDATES)
             wanted = [
@@ -311,7 +372,7 @@ class Swarm:
         return None
 
     def _owners(self, index: int) -> int:
-        """Return how many of the others that fetch the blob have this chunk."""
+        """Return the number of usable partial sources that have chunk `index`."""
         return sum(
             source.chunks is not None and index in source.chunks
             for source in self._sources.values()
@@ -321,7 +382,7 @@ class Swarm:
     async def _chunk(self, source: Source, index: int) -> None:
         offset, length = chunk_span(self._writer.size, index)
         at = index * BLOB_ID_BYTES
-        async with self._places:
+        async with self._chunk_slots:
             asked_s = trio.current_time()
             data = await self._ask(source, self._blob, offset, length)
             if data is None:
@@ -332,12 +393,16 @@ class Swarm:
             if not await self._writer.write(index, data, self._hashes[at : at + BLOB_ID_BYTES]):
                 source.doubt = f"sent other bytes than those of chunk {index}"
 
-    def _settle(self, index: int, ask: _Ask) -> None:
-        """A chunk came, or didn't: whoever waits may look again."""
+    def _finish_request(self, index: int, ask: _Ask) -> None:
+        """Clean up after a request has ended, and wake the idle tasks.
+
+        If the chunk has arrived, duplicate requests for it are cancelled. If its last request has
+        failed, the chunk returns to the front of the queue.
+        """
         asks = self._asks[index]
         asks.remove(ask)
         if index in self._writer.have:
-            self._news_s = trio.current_time()
+            self._progress_s = trio.current_time()
             for other in asks:
                 other.scope.cancel()
         elif not asks:

@@ -1,14 +1,25 @@
-"""One blob's way here from several holders at once, none of whom is believed.
+"""Downloads one blob from several other peers, without trusting any of them.
 
-- A blob of up to one chunk is its own proof: ask one holder after the other.
-- A larger one needs a list of chunk hashes; one holder (the *giver*) is asked for it. Chunks come
-  from all holders, faster ones get more to do. A holder whose chunk contradicts the list is
-  dropped, its chunk fetched elsewhere. `swarm.py` has who is asked for what.
-- When all chunks are there and the whole still has the wrong hash, or when nobody's chunks fit the
-  list, the list was a lie: the giver is dropped, verdicts based on its list are void, and it begins
-  anew with what matches the next list.
-- A holder that fails is asked again after a pause, FAILURES_MAX times; one that says it has no such
-  blob is not.
+A blob is named by the hash of its whole content. The peers that have it are called its holders, and
+any of them may be slow, fail or send wrong data. `fetch.py` creates one `Transfer` for each
+download.
+
+A blob of at most one chunk (1 MiB) is simple. We ask one holder after another until the received
+bytes have the right hash.
+
+For a larger blob, the final hash cannot show which holder sent a wrong chunk. We therefore first
+ask one holder for a list of the hashes of all chunks. We then download chunks from all holders in
+parallel (`swarm.py` schedules that) and check each chunk against the list. A holder whose chunk
+contradicts the list is suspended, and the chunk is requested from another holder.
+
+The list itself may be false. That shows in one of two ways: either all chunks match the list but
+the whole blob has the wrong hash, or no holder's chunks match the list. We then drop the holder
+that sent the list, lift all suspensions, and start again with a list from another holder. Chunks on
+disk that match the new list are kept. In every case, the blob enters the store only if its whole
+content matches its name.
+
+A holder whose request fails is asked again after a pause, until it has failed `swarm.FAILURES_MAX`
+times in a row. A holder that says that it lacks the blob is dropped at once.
 """
 
 from __future__ import annotations
@@ -38,32 +49,41 @@ from grid.storage.blobs.writer import Writer
 from grid.transport import errors as transport
 
 Read: TypeAlias = Callable[[PeerId, bytes, int, int], Awaitable[bytes]]
-"""(peer, name, offset, length) → the bytes. May raise anything; BlobMissing means: not held."""
+"""A function that takes a peer, a blob's name, an offset and a length, and returns those bytes from
+that peer. It may raise any exception. BlobMissing means that the peer does not have the blob.
+"""
 Write: TypeAlias = Callable[[bytes, int], Awaitable[object]]
-"""Takes bytes of a part and their offset in it, in any order. May raise OSError."""
+"""A function that receives a piece of a requested range and the piece's offset within that range.
+Pieces arrive in any order. The function may raise OSError.
+"""
 
 READ_S = 5.0
-"""Patience with one read, whatever its length; and for each byte of it:"""
+"""The fixed part of the timeout for one read."""
 READ_S_PER_BYTE = 25e-6
-"""A megabyte that takes over half a minute (40 kB/s) counts as a failure."""
+"""The time that is added to a read's timeout for each requested byte. A read thus fails if it is
+slower than 40 kB/s, or about half a minute per megabyte.
+"""
 SCAN_S_PER_BYTE = 2e-8
-"""Before its first checked read, a holder reads the whole blob: at 50 MB/s or more."""
+"""The time that is added to the timeout of a partial read for each byte of the whole blob. Before
+it answers the first such read, the holder verifies the whole blob, which we assume to run at 50
+MB/s or more.
+"""
 PART_READS_MAX = 4
-"""Chunks of one part that are asked for at a time: they keep a gigabit busy."""
+"""The number of chunks that a partial download requests at once. Four keep a gigabit link busy."""
 MORE_HOLDERS_ROUNDS_MAX = 3
-"""How often further holders are asked for."""
+"""The number of times that one download may search for further holders."""
 
 NOT_HELD = (BlobMissing, transport.BlobMissing)
 
 
 class Transfer:
-    """Brings one blob into the store. Not reusable."""
+    """The download of one blob, or of one range of it. An instance can be used only once."""
 
     def __init__(
         self,
         store: BlobStore,
         read: Read,
-        places: trio.Semaphore,
+        chunk_slots: trio.Semaphore,
         blob: BlobId,
         size: int,
         holders: Sequence[PeerId],
@@ -72,12 +92,16 @@ class Transfer:
         look: Look,
         first: int = 0,
     ) -> None:
-        """look: see `Swarm`. first: decides at which chunk this peer begins, if it isn't the only
-        one.
+        """Prepare a download from `holders`. If all of them fail, `more_holders` is called to find
+        others.
+
+        `chunk_slots` limits the chunks that all of this peer's downloads have in memory. The stored
+        blob is pinned for `owner`. `look` asks a peer which chunks it has. The download starts at
+        chunk `first`, modulo the number of chunks.
         """
         self._store = store
         self._read = read
-        self._places = places
+        self._chunk_slots = chunk_slots
         self.blob = blob
         self.size = size
         self._holders = {peer: Source(peer) for peer in holders}
@@ -88,7 +112,11 @@ class Transfer:
         self._first = first
 
     async def run(self) -> None:
-        """Raises BlobUnavailable, StoreFull, OSError. What came stays for the next attempt."""
+        """Download the whole blob into the store. Raises BlobUnavailable, StoreFull or OSError.
+
+        If the download is cancelled or runs out of holders, the chunks that have arrived stay on
+        disk for the next attempt.
+        """
         if self.size <= CHUNK_BYTES:
             await self._run_single()
             return
@@ -102,7 +130,9 @@ class Transfer:
     # ---- holders ----
 
     async def _usable(self) -> list[Source]:
-        """Return holders to ask, best first; look for more if need be."""
+        """Return the holders that may be asked, best first. If there are none, search for more or
+        raise BlobUnavailable.
+        """
         while True:
             usable = [holder for holder in self._holders.values() if holder.usable]
             if usable:
@@ -116,7 +146,9 @@ class Transfer:
                 self._holders.setdefault(peer, Source(peer))
 
     async def _best(self) -> Source:
-        """The next one to ask, after a pause if all have failed lately. Raises BlobUnavailable."""
+        """Return the holder to ask next. If even the best holder has just failed, pause first.
+        Raises BlobUnavailable.
+        """
         best = (await self._usable())[0]
         await trio.sleep(best.pause_s)
         return best
@@ -124,36 +156,42 @@ class Transfer:
     async def ask(
         self, holder: Source, name: bytes, offset: int, length: int, extra_s: float = 0.0
     ) -> bytes | None:
-        """One read; None if it failed, which the holder's account shows then."""
+        """Read a range from one holder, with `extra_s` added to the usual timeout.
+
+        If the read fails, record the failure in `holder` and return None.
+        """
         asked_s = trio.current_time()
         error = ""
         try:
-            with trio.move_on_after(READ_S + extra_s + length * READ_S_PER_BYTE) as patience:
+            with trio.move_on_after(READ_S + extra_s + length * READ_S_PER_BYTE) as timeout_scope:
                 data = await self._read(holder.peer, name, offset, length)
                 if len(data) == length:
                     holder.failures = 0
                     return data
                 error = f"sent {len(data)} bytes instead of {length}"
-            if patience.cancelled_caught:
+            if timeout_scope.cancelled_caught:
                 error = f"took over {trio.current_time() - asked_s:.0f} s"
         except NOT_HELD:
             holder.gone = "does not hold it"
             return None
-        # whatever the network may raise: this holder's, and nobody else's, failure
+        # Any network error counts against this holder only, and must not end the download.
         except Exception as failure:
             error = f"{type(failure).__name__}: {failure}".splitlines()[0]
         holder.fail(asked_s, error)
         return None
 
-    # ---- a part ----
+    # ---- downloading a range ----
 
     async def read_part(self, offset: int, length: int, write: Write) -> None:
-        """Read a range instead of the whole; nothing enters the store. Raises BlobUnavailable,
-        OSError.
+        """Download only a range of the blob and pass it to `write`. Nothing is added to the store.
+
+        A range cannot be checked against the blob's name, so the holder verifies it instead (see
+        `checked.py`). Raises BlobUnavailable or OSError.
         """
         starts = iter(range(0, length, CHUNK_BYTES))
         errors: list[Exception] = []
-        choosing = trio.Lock()  # so that one at a time looks for more holders
+        # The lock keeps several tasks from searching for more holders at once.
+        choosing = trio.Lock()
 
         async def read_chunks() -> None:
             try:
@@ -178,19 +216,19 @@ class Transfer:
         while True:
             async with choosing:
                 holder = await self._best()
-            async with self._places:
+            async with self._chunk_slots:
                 data = await self.ask(
                     holder, self.blob + CHECKED_SUFFIX, offset, length, self.size * SCAN_S_PER_BYTE
                 )
             if data is not None:
                 return data
 
-    # ---- one chunk ----
+    # ---- downloading a blob of one chunk ----
 
     async def _run_single(self) -> None:
         while True:
             holder = await self._best()
-            async with self._places:
+            async with self._chunk_slots:
                 data = await self.ask(holder, self.blob, 0, self.size) if self.size else b""
                 if data is not None:
                     if blob_id(data) == self.blob:
@@ -198,11 +236,13 @@ class Transfer:
                         return
                     holder.gone = "sent other bytes than those of the blob"
 
-    # ---- many chunks ----
+    # ---- downloading a blob of several chunks ----
 
     async def _attempt(self, writer: Writer) -> bool:
-        """Fetch what one hash list covers; return whether the blob is published."""
-        giver, hashes = await self._list()
+        """Get a list of chunk hashes and download the chunks. Return True if the blob is stored,
+        and False if the list was false.
+        """
+        list_source, hashes = await self._fetch_hash_list()
         await writer.recheck(hashes)
         while not writer.complete:
             try:
@@ -210,36 +250,51 @@ class Transfer:
             except BlobUnavailable:
                 if not any(holder.doubt for holder in self._holders.values()):
                     raise
-                self._retract(giver, "gave a list of chunk hashes nobody's chunks match")
+                self._reject_hash_list(
+                    list_source, "gave a list of chunk hashes nobody's chunks match"
+                )
                 return False
             await Swarm(
-                self.blob, self.ask, self._look, self._places, writer, hashes, holders, self._first
+                self.blob,
+                self.ask,
+                self._look,
+                self._chunk_slots,
+                writer,
+                hashes,
+                holders,
+                self._first,
             ).run()
         try:
             await writer.publish(owner=self._owner)
         except BadBlob:
-            self._retract(giver, "gave a false list of chunk hashes")
+            self._reject_hash_list(list_source, "gave a false list of chunk hashes")
             return False
         return True
 
-    async def _list(self) -> tuple[Source, bytes]:
-        """The list of chunk hashes, and whom it is from."""
+    async def _fetch_hash_list(self) -> tuple[Source, bytes]:
+        """Download the list of chunk hashes. Return the holder that sent it, and the list."""
         total = chunk_count(self.size) * BLOB_ID_BYTES
         page = HASH_LIST_CHUNKS_MAX * BLOB_ID_BYTES
         while True:
-            giver = await self._best()
+            list_source = await self._best()
             hashes = bytearray()
             while len(hashes) < total:
                 part = await self.ask(
-                    giver, hash_list_name(self.blob), len(hashes), min(page, total - len(hashes))
+                    list_source,
+                    hash_list_name(self.blob),
+                    len(hashes),
+                    min(page, total - len(hashes)),
                 )
                 if part is None:
                     break
                 hashes += part
             else:
-                return giver, bytes(hashes)
+                return list_source, bytes(hashes)
 
-    def _retract(self, giver: Source, why: str) -> None:
-        giver.gone = why
+    def _reject_hash_list(self, list_source: Source, why: str) -> None:
+        """Drop a holder that sent a false list, and lift the suspensions that were based on that
+        list.
+        """
+        list_source.gone = why
         for holder in self._holders.values():
             holder.doubt = ""

@@ -1,13 +1,14 @@
-"""A blob that arrives chunk by chunk, in any order, and can be taken up again after a crash.
+"""Writes a downloaded blob to disk chunk by chunk, so that the download can resume after a crash.
 
-Rules this file keeps:
+A blob is a file named by the hash of its content. Its chunks of 1 MiB may arrive in any order, and
+chunk number i belongs at offset i * CHUNK_BYTES. The downloader has a list with the expected hash
+of each chunk.
 
-- the file stands under `partial/` until all of it hashes to the blob's name, only then it is
-  renamed into the store;
-- which chunks are there is not written down anywhere: after a restart the file is compared with the
-  list of chunk hashes, so a torn or lost write is merely a chunk that is missing;
-- chunks are numbered as `chunk_span` has them; a chunk is written only if it has the hash it should
-  have.
+- A chunk is written only if it has the expected hash.
+- The file stays in the store's `partial/` folder until its whole content matches the blob's name.
+  Only then is it renamed into the store.
+- No record of the written chunks is saved. To resume, the writer compares the file with the list of
+  chunk hashes. A torn or lost write then simply counts as a missing chunk.
 """
 
 from __future__ import annotations
@@ -39,7 +40,11 @@ from grid.storage.blobs.room import Room
 
 
 class Writer:
-    """From `BlobStore.open_writer`. End it by `publish`, `close` (to resume) or `discard`."""
+    """The file of one download in progress. `BlobStore.open_writer` creates instances.
+
+    Finish with `publish` to add the blob to the store, with `close` to keep the chunks for a later
+    attempt, or with `discard` to delete them.
+    """
 
     def __init__(
         self,
@@ -54,33 +59,41 @@ class Writer:
         self.blob = blob
         self.size = size
         self.chunks = chunk_count(size)
-        self.have = RangeSet()  # chunks that are on disk and good
+        self.have = RangeSet()
+        """The chunks that are written and verified."""
         self.coming: set[int] = set()
-        """Chunks that were asked for."""
+        """The chunks that have been requested and have not arrived yet."""
         self.resumable = True
-        """Whether `close` keeps what has come."""
+        """True if `close` should keep the written chunks for a later attempt."""
         self._disk = disk
         self._room = room
         self._path = path
         self._publish = publish
         self._ended = ended
-        self._fresh = not path.exists()  # nothing to find there
+        # A new file has no chunks, so `recheck` need not read it.
+        self._fresh = not path.exists()
         self._fd = disk.open(path, os.O_RDWR | os.O_CREAT, 0o600)
         os.ftruncate(self._fd, size)
 
     async def recheck(self, hashes: bytes) -> None:
-        """Make `have` the chunks on disk that match this list (32 bytes a chunk)."""
+        """Set `have` to the chunks in the file that match `hashes`, which has 32 bytes for each
+        chunk.
+        """
         if len(hashes) != self.chunks * BLOB_ID_BYTES:
-            raise ValueError("not a list of this blob's chunk hashes")
+            raise ValueError(
+                f"not a list of this blob's chunk hashes: {len(hashes)} bytes "
+                f"for {self.chunks} chunks"
+            )
         self.have.clear()
         if not self._fresh:
             self.have.update(await self._disk.run(self._matching, hashes))
 
     async def write(self, index: int, data: bytes, digest: bytes) -> bool:
-        """Write one chunk if its hash is `digest`; False if it isn't. Raises StoreFull, OSError.
+        """Write a chunk if it has the right length and the hash `digest`, and return whether it was
+        written.
 
-        Other writes may be under way in threads: whoever began them ends the writer once all are
-        through.
+        Several writes may run in threads at once. The caller must wait for all of them before it
+        finishes the writer. Raises StoreFull or OSError.
         """
         offset, length = chunk_span(self.size, index)
         if len(data) != length:
@@ -92,8 +105,10 @@ class Writer:
         return good
 
     async def read(self, offset: int, length: int) -> bytes | None:
-        """Return bytes of chunks that are there; None if they aren't, or the blob is whole by
-        now.
+        """Return a range of the blob from the written chunks.
+
+        Return None if one of the chunks is missing or the file cannot be read, for example because
+        it has just moved into the store.
         """
         if not self.have.covers(offset // CHUNK_BYTES, -(-(offset + length) // CHUNK_BYTES)):
             return None
@@ -104,11 +119,15 @@ class Writer:
 
     @property
     def complete(self) -> bool:
-        """Whether every chunk is there."""
+        """True if every chunk has been written."""
         return self.have.covers(0, self.chunks)
 
     async def publish(self, durable: bool = False, owner: str = "") -> None:
-        """Check all of it and make it part of the store. Raises BadBlob (still open), OSError."""
+        """Verify the whole file and move it into the store.
+
+        Raises BadBlob if the content does not match the blob's name. The writer then stays open.
+        Also raises OSError.
+        """
         found = await self._disk.run(self._whole, durable)
         if found != self.blob:
             self.have.clear()
@@ -118,7 +137,9 @@ class Writer:
         await self._publish(self._path, durable, owner)
 
     def close(self) -> None:
-        """End for now; chunks that are there are kept for the next writer. Idempotent."""
+        """Close the file, and keep its chunks for a later attempt if `resumable` is true. Further
+        calls do nothing.
+        """
         if self._fd >= 0:
             self._shut()
             keep = self.resumable and bool(self.have)
@@ -127,7 +148,7 @@ class Writer:
             self._ended(False, keep)
 
     def discard(self) -> None:
-        """End and delete. Idempotent."""
+        """Close and delete the file. Further calls do nothing."""
         self.have.clear()
         self.close()
 
@@ -142,6 +163,9 @@ class Writer:
         return True
 
     def _whole(self, durable: bool) -> BlobId:
+        """Return the hash of the whole file. If it is correct, make the file read-only, and flush
+        it if `durable` is true.
+        """
         found = hash_file(self._disk, self._path)
         if found == self.blob:
             os.fchmod(self._fd, FILE_MODE)
