@@ -1,1 +1,22 @@
-"""Accepts, hosts, leads and reports the jobs on this peer."""
+"""Accepts, stores and leads the jobs on this peer, and answers questions about all jobs.
+
+A job's calls, results and output are recorded in a Raft log, of which several peers store a
+replica. The peer that leads the log also runs the job's script.
+
+The life of a job:
+
+- `submission.py` turns a packed script into a signed job, and chooses its replicas.
+- `hosted_jobs.py` follows the logs that have a replica here. It starts a job's script when this
+  peer becomes the leader.
+- `led_jobs.py` connects such a run to other peers. It uses `verification.py` for `--verify`, and
+  `need_gate.py` for features that older peers lack.
+- `gossip.py` spreads announcements of jobs through the grid, and `leader_check.py` checks a peer's
+  claim to be a job's leader.
+
+Questions about jobs:
+
+- `job_answers.py` answers questions about the jobs that this peer has.
+- `queries.py` finds the peer that can answer a question about any job.
+- `job_list.py` merges the peers' lists for `grid jobs`.
+- `owner_requests.py` removes an ended job from all machines for `grid forget`.
+"""

@@ -1,9 +1,17 @@
-"""News of jobs among neighbours, and who the neighbours are.
+"""Spreads announcements of jobs through the grid, and chooses the neighbours to send them to.
 
-Every peer keeps connections to up to NEIGHBOURS others (all of them in a small grid): the nearest
-by id, so that the graph hangs together, and random ones, so that it is shallow. News is verified
-once and passed on once; who tells what is over (an earlier leader that came back, a branch that
-lost) is told what replaced it. Where two ends of a job meet, both sides hear of both.
+A job's leader signs an announcement of the job's state and sends it to its neighbours. Each peer
+verifies a new announcement once, stores it on its board (its table of known jobs), and forwards it
+once. In this way every peer learns which jobs exist and who leads them.
+
+Each peer stays connected to up to `limits.NEIGHBOURS` others, which in a small grid is all of them.
+Half are the peers nearest by id, which keeps the graph connected. The rest are random, which keeps
+its paths short.
+
+A neighbour may send an outdated announcement, for example from a former leader that has come back.
+It is then sent the announcement that replaced it. After a network split, a job can also have ended
+twice, in two branches (separate histories). A peer that sees both endings makes sure that its
+neighbours hear of both.
 """
 
 from __future__ import annotations
@@ -35,17 +43,21 @@ if TYPE_CHECKING:
 
 NEIGHBOUR_CHECK_S: Final = 1.0
 FIRST_CHECK_S: Final = 1 / 16
-"""After the start, then twice as long each time, so that newcomers soon have neighbours."""
+"""The first pause between two checks of the neighbours. The pause doubles up to
+`NEIGHBOUR_CHECK_S`, so a new peer finds neighbours quickly.
+"""
 RECHOOSE_S: Final = 60.0
-"""Random neighbours are chosen anew this often, so that an unlucky graph doesn't stay."""
+"""The random neighbours are chosen again this often, so that a badly connected graph doesn't
+last.
+"""
 CORRECTED_MAX: Final = 1_024
-"""Peers and jobs for which the time of the last correction is remembered."""
+"""The number of (peer, job) pairs for which the time of the last correction is remembered."""
 log = logging.getLogger(__name__)
 
 
 @dataclass
 class Gossip:
-    """Spreads announcements of jobs."""
+    """Receives and forwards announcements, and keeps this peer's neighbours connected."""
 
     me: PeerId
     grid: bytes
@@ -57,26 +69,29 @@ class Gossip:
     rng: random.Random
     heard: Callable[[JobId, Entry], None]
     witnesses: Witnesses
-    _kept: set[PeerId] = field(default_factory=set, init=False)
+    _neighbours: set[PeerId] = field(default_factory=set, init=False)
     _corrected: OrderedDict[tuple[PeerId, JobId], float] = field(
         default_factory=OrderedDict, init=False
     )
 
-    # ---- news ----
+    # ---- announcements ----
 
     def tell(self, announcement: Announcement) -> None:
-        """Tell the neighbours of a job that this peer leads."""
+        """Publish an announcement of a job that this peer leads."""
         self.hear(announcement, None)
 
     def hear(self, announcement: Announcement, by: PeerId | None) -> None:
-        """Take in an announcement and pass it on if it is new. by: the neighbour; None: this peer.
+        """Verify an announcement, store it, and forward it if it is new.
 
-        Raises RefusedError, BadSignature, MembershipError, CodecError.
+        `by` is the neighbour that sent it, or None if it is this peer's own. An announcement of a
+        new leader may be accepted only later, after the job's replicas have confirmed it. Raises
+        RefusedError, BadSignature, MembershipError or CodecError if the announcement is invalid.
         """
         job = job_id(announcement.spec.payload)
         spec = self.board.spec(job)
         if spec is None:
-            # a revoked member's job must be able to end
+            # The job of a revoked member must still be able to end, so a final announcement needs
+            # only a correctly signed chain of certificates. So does this peer's own announcement.
             ending = by is None or announcement.state in FINAL
             check = partial(verify_chain, self.grid, now_s=ANY_TIME) if ending else self.check
             job, spec = open_spec(announcement.spec, check, self.grid)
@@ -90,13 +105,14 @@ class Gossip:
                 known.voters if known else (),
                 known.announcement if known else None,
             )
-            self.witnesses.check(job, spec, announcement, by, partial(self._believe, job, spec, by))
+            self.witnesses.check(job, spec, announcement, by, partial(self._accept, job, spec, by))
         else:
-            self._believe(job, spec, by, announcement)
+            self._accept(job, spec, by, announcement)
 
-    def _believe(
+    def _accept(
         self, job: JobId, spec: JobSpec, by: PeerId | None, announcement: Announcement
     ) -> None:
+        """Store and forward a verified announcement, and correct its sender if it is outdated."""
         before = self.board.get(job)
         end = (
             before.announcement
@@ -105,7 +121,8 @@ class Gossip:
         )
         fresh = self.board.hear(job, spec, announcement, trio.current_time())
         entry = self.board.get(job)
-        if entry is None:  # the table is full of jobs that matter more
+        # The board is full of more important jobs.
+        if entry is None:
             return
         if fresh and announcement.leader != self.me:
             self.mesh.learn(PeerId(announcement.leader), [announcement.leader_address])
@@ -115,14 +132,18 @@ class Gossip:
                 if peer != by and peer != announcement.leader:
                     self.outgoing.post(peer, announcement)
         if end is not None and end.branch.name != entry.announcement.branch.name:
-            # where the other end is known, nobody may have heard of this one
+            # Another branch's ending has replaced the one that this peer knew. The peers on that
+            # side may never have heard of the replaced ending.
             for peer in self.mesh.neighbours():
                 self.outgoing.post(peer, end)
         if by is not None and wins(standing(entry.announcement), standing(announcement)):
             self._correct(by, job, entry, announcement)
 
     def _correct(self, by: PeerId, job: JobId, entry: Entry, announcement: Announcement) -> None:
-        """Tell a neighbour that it is behind; seldom, as its message may have taken long."""
+        """Send the current announcement to a neighbour that has sent an outdated one.
+
+        Corrections are rate-limited, because the neighbour's message may merely have been delayed.
+        """
         known = entry.announcement
         if entry.live and (announcement.branch.name, announcement.epoch) == (
             known.branch.name,
@@ -139,18 +160,20 @@ class Gossip:
         self.outgoing.post(by, entry.announcement)
 
     def wanted(self, peer: PeerId) -> None:
-        """Answer a neighbour that asks for all live jobs."""
+        """Send the announcements of all running jobs to a neighbour that has asked for them."""
         for _, entry in self.board.live(trio.current_time()):
             self.outgoing.post(peer, entry.announcement)
 
     def up(self, peer: PeerId) -> None:
-        """A connection to a peer stands."""
-        if peer in self._kept:
+        """Greet a peer that has just connected, if it is one of the chosen neighbours."""
+        if peer in self._neighbours:
             self._greet(peer)
 
     def _greet(self, peer: PeerId) -> None:
-        """Ask a new neighbour what it knows, and tell it how branches ended: its side may have come
-        to another end.
+        """Ask a new neighbour for its running jobs, and send it the endings of jobs that branched.
+
+        The neighbour may have been on the other side of a network split, where such a job ended
+        differently.
         """
         for message in (JobsWanted(), *self.board.ended_branches()):
             self.outgoing.post(peer, message)
@@ -166,15 +189,15 @@ class Gossip:
             contacts = {
                 contact.id: contact for contact in self.node.contacts() if contact.id != self.me
             }
-            gone = self._kept - set(contacts)
+            gone = self._neighbours - set(contacts)
             if (
                 gone
                 or now_s - chosen_s >= RECHOOSE_S
-                or len(self._kept) < min(limits.NEIGHBOURS, len(contacts))
+                or len(self._neighbours) < min(limits.NEIGHBOURS, len(contacts))
             ):
                 chosen_s = now_s
                 self._choose(set(contacts))
-            for peer in sorted(self._kept):
+            for peer in sorted(self._neighbours):
                 self.mesh.keep(peer, [contacts[peer].address] if peer in contacts else [])
             await trio.sleep(pause_s)
             pause_s = min(2 * pause_s, NEIGHBOUR_CHECK_S)
@@ -186,8 +209,8 @@ class Gossip:
         ]
         rest = sorted(peers - set(near))
         chosen = {*near, *self.rng.sample(rest, min(len(rest), limits.NEIGHBOURS - len(near)))}
-        for peer in sorted(self._kept - chosen):
+        for peer in sorted(self._neighbours - chosen):
             self.mesh.unkeep(peer)
-        for peer in sorted((chosen - self._kept).intersection(self.mesh.connected())):
+        for peer in sorted((chosen - self._neighbours).intersection(self.mesh.connected())):
             self._greet(peer)
-        self._kept = chosen
+        self._neighbours = chosen

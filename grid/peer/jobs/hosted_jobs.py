@@ -1,9 +1,26 @@
-"""The jobs whose log has a replica on this peer. It leads those whose log it leads.
+"""Follows the jobs whose log has a replica on this peer, and runs those that this peer leads.
 
-- A job's output and outcome are what its log says, on every replica alike. The leader only proposes
-  them.
-- A job has one run at a time here: the next begins when the last has cleaned up.
-- A run whose leader has lost the log does and says nothing any more.
+Every submitted job has a Raft log that records its calls, results, output and outcome.
+`grid.replication` maintains the replicas of that log, and calls the methods of `HostedJobs` when
+something happens to one. This module reacts in three ways:
+
+1. When an event is committed, it writes the event's output to the job's files, or records the job's
+   outcome. It also pins the blobs (files in the content-addressed store) that the event refers to,
+   so that they are not evicted.
+2. When this peer is elected as the log's leader, it starts a *run*, which executes the job's script
+   and schedules its tasks. When the leadership is lost, it abandons the run.
+3. When this peer has missed a part of the output, it fetches that part from other replicas.
+
+If a majority of the replicas is lost, the survivors continue in a *branch*, which is a separate
+history of the job. A parameter named `history` holds the name of a branch. The output files always
+belong to one branch, and are truncated when the replica switches to another.
+
+These rules hold:
+
+- A job's output and outcome come from its committed log, on the leader as on every other replica.
+  The leader only proposes them.
+- A job has at most one run on this peer. The next run starts when the last has cleaned up.
+- A run that has lost its leadership takes no further action and sends no further messages.
 """
 
 from __future__ import annotations
@@ -68,13 +85,13 @@ if TYPE_CHECKING:
 
 FILL_AGAIN_S: Final = 1.0
 FILLS_MAX: Final = 10_000
-"""Pieces of missing output that are asked for; a gigabyte takes about 4,000."""
+"""The most requests that are made for a job's missing output. A gigabyte takes about 4,000."""
 log = logging.getLogger(__name__)
 
 
 @dataclass
 class HostedJobs:
-    """The hosted jobs. `grid.replication` calls the hooks."""
+    """Connects this peer's replicas of job logs to the jobs' files, blobs and runs."""
 
     jobs: JobRegistry
     led: LedJobs
@@ -84,29 +101,34 @@ class HostedJobs:
     copy_holder: CopyHolder
     nursery: Nursery
     replicas: ReplicaManager = field(init=False)
-    """Set by whoever builds both: it calls the hooks here."""
+    """The manager that calls this object's hooks. Each needs the other, so `Peer` sets this
+    later.
+    """
     run_changed: trio.lowlevel.ParkingLot = field(
         default_factory=trio.lowlevel.ParkingLot, init=False
     )
-    """Wakes those who wait for a run to begin or end."""
+    """Tasks wait here for any run to begin or end."""
     _replacing: set[JobId] = field(default_factory=set, init=False)
     _leading: WeakValueDictionary[JobId, trio.Lock] = field(
         default_factory=WeakValueDictionary, init=False
     )
-    """Held while a job runs here. It outlives `HostedJob`: the replica may be replaced
-    meanwhile.
+    """A lock for each job, which is held during a run. It is not part of `HostedJob`, because that
+    object can be replaced together with its replica while a run is still cleaning up.
     """
 
-    # ---- jobs that begin ----
+    # ---- new jobs ----
 
     async def found(
         self, spec: JobSpec, signed: SignedSpec, blobs: Sequence[BlobRef], pins: str, key: bytes
     ) -> JobId:
-        """Accept a job submitted here. It is led, and its log on a majority's disks, when this
-        returns.
+        """Create the log of a job that was submitted here, and return the job's id.
 
-        pins: the owner of `blobs`, all that the job needs, in the store. The job owns them
-        afterwards. Raises GridError, OSError: then nothing of it is kept.
+        When this returns, a majority of the replicas has the log on disk, and the job has had its
+        first leader. `blobs` are all the files that the job needs. They are pinned in the store
+        under the name `pins`, and the job takes those pins over. `key` decrypts the job's
+        environment variables.
+
+        If this raises GridError or OSError, or is cancelled, nothing of the job is kept.
         """
         job = job_id(signed.payload)
         candidates = [PeerId(peer) for peer in spec.replicas]
@@ -124,26 +146,32 @@ class HostedJobs:
         finally:
             self.store.unpin(pins)
         while replica.leads() and job not in self.jobs.led and held.output.outcome is None:
-            # nothing rings when another member comes to lead
+            # Nothing wakes this task if another peer becomes the leader, so it checks periodically.
             with trio.move_on_after(limits.HEARTBEAT_S):
                 await self.run_changed.park()
         return job
 
-    async def durable(self, job: JobId, tell: Callable[[int], Awaitable[None]]) -> str:
-        """Wait until a majority of the replicas has all files, or the job is over. Returns a
-        warning, or "".
+    async def durable(self, job: JobId, report_missing: Callable[[int], Awaitable[None]]) -> str:
+        """Wait until a majority of the job's replicas has all its files, or the job has ended.
 
-        tell: called now and then with how many bytes are to be copied yet.
+        Return "" if the job no longer depends on this machine's copies, and a warning for the user
+        otherwise. `report_missing` is called periodically with the number of bytes that remain to
+        be copied.
         """
         held, run = self.jobs.hosted.get(job), self.jobs.led.get(job)
         if held is None or held.output.outcome is not None:
             return ""
         if run is None or run.replica is None:
-            return "another machine runs the job already: leave this one on for some seconds, until its files are copied"
+            return (
+                "another machine runs the job already: leave this one on for some seconds, until "
+                "its files are copied"
+            )
         replica = run.replica
         if len(replica.voters) == 1:
             return "leave this machine on: no other one keeps a copy of the job"
-        copied = run.copies is None or await until_copied(replica, run.copies, held.output, tell)
+        copied = run.copies is None or await until_copied(
+            replica, run.copies, held.output, report_missing
+        )
         if held.output.outcome is not None:
             return ""
         if not copied:
@@ -155,41 +183,42 @@ class HostedJobs:
         return ""
 
     def copies(self, job: JobId) -> list[PeerId]:
-        """Return the other peers that keep the job's log, while it runs."""
+        """Return the other peers that store a replica of a running job's log."""
         held, replica = self.jobs.hosted.get(job), self.replicas.get(job)
         if replica is None or (held is not None and held.output.outcome is not None):
             return []
         return [peer for peer in replica.voters if peer != self.jobs.me]
 
     async def given_up(self) -> None:
-        """Return when no job is led here that others could lead."""
+        """Wait until this peer leads no job that has a replica on another peer."""
         while any(
             run.replica is not None and len(run.replica.voters) > 1
             for run in self.jobs.led.values()
         ):
             await self.run_changed.park()
 
-    # ---- the log's hooks ----
+    # ---- hooks that `grid.replication` calls ----
 
     def enlisted(self, replica: Replica) -> None:
-        """A replica is here: founded by this peer, at another's request, or found on the disk."""
+        """Start hosting the job of a replica that was just created or loaded from disk."""
         held = self.jobs.host(replica.job, replica.info.signed, replica.spec, replica.info.lineage)
         held.replica = replica
         for blob, _ in replica.info.blobs:
-            self._keep(replica.job, blob)
+            self._pin_if_stored(replica.job, blob)
 
     def applied(self, replica: Replica, event: JobEvent) -> None:
-        """Act on an event of the log that is final."""
+        """Apply a committed event of the job's log to the job's output, blobs or outcome."""
         held = self.jobs.hosted.get(replica.job)
         if held is None or held.history != replica.branch.name:
             return
-        if isinstance(event, RangeDone | SegmentsCut):  # nearly all of them are
+        # Nearly all events are of these two types, so they are handled first.
+        if isinstance(event, RangeDone | SegmentsCut):
             where = event.result if isinstance(event, RangeDone) else event.arguments
             if isinstance(where, Stored):
-                self._keep(replica.job, where.blob)
+                self._pin_if_stored(replica.job, where.blob)
             for _, blobs in event.blobs if isinstance(event, RangeDone) else ():
                 for stored in blobs:
-                    self._keep(replica.job, stored.blob)
+                    self._pin_if_stored(replica.job, stored.blob)
             return
         match event:
             case Output(at=at, data=data) | Told(at=at, data=data):
@@ -203,32 +232,36 @@ class HostedJobs:
                         run.disk_failed(error)
             case Checkpointed(blobs=named):
                 for blob, _ in named:
-                    self._keep(replica.job, blob)
+                    self._pin_if_stored(replica.job, blob)
             case Confirmed():
                 held.output.hold(None)
             case Ended(outcome, shown):
                 held.shown = unpack_shown(shown)
                 self._ended(held, replica, unpack_outcome(outcome), replica.branch.name)
 
-    def _keep(self, job: JobId, blob: bytes) -> None:
-        """Pin a blob that the log names, if it is here."""
+    def _pin_if_stored(self, job: JobId, blob: bytes) -> None:
+        """Pin a blob that the job's log refers to, if this peer stores it."""
         if self.store.has(blob):  # type: ignore[arg-type]
             self.store.pin(owner_of(job), blob)  # type: ignore[arg-type]
 
     def compacting(self, replica: Replica) -> None:
-        """Sync the output: a snapshot is about to replace the events that it came from."""
+        """Sync the output files, because a snapshot is about to replace the log's output events."""
         held = self.jobs.hosted.get(replica.job)
         if held is not None:
             try:
                 held.output.sync()
-            # after a power cut, output that is missing here comes from others
+            # If a power cut then loses some output, it is fetched from other replicas.
             except OSError as error:
                 log.warning("the output of %s can't be kept here: %s", replica.spec.name, error)
 
     def restored(self, replica: Replica) -> None:
-        """Catch up with a snapshot, which may have replaced events that this peer has not seen."""
+        """Bring the job's files up to date after its replica has loaded a snapshot.
+
+        The snapshot may replace events that this peer has never applied, and it may belong to
+        another branch.
+        """
         held = self.jobs.hosted.get(replica.job)
-        # what is final here stays, whatever another branch has
+        # Once this peer has an outcome, a snapshot from another branch doesn't change it.
         if held is None or held.output.outcome is not None:
             return
         output, provisional = held.output, replica.job_state.provisional
@@ -242,14 +275,14 @@ class HostedJobs:
         self._restore_output(replica, output)
         self._begin_filling(held.job, held.output, held.history)
         for stored in replica.job_state.blobs():
-            self._keep(replica.job, stored.blob)
+            self._pin_if_stored(replica.job, stored.blob)
         if replica.job_state.outcome is not None:
             self._ended(
                 held, replica, unpack_outcome(replica.job_state.outcome), replica.branch.name
             )
 
     def _restore_output(self, replica: Replica, output: JobOutput) -> None:
-        """Write the part of the output that the log's state has."""
+        """Write the output that the replica's state contains, and mark the rest as expected."""
         try:
             for fd, length in replica.job_state.output_length.items():
                 kept = bytes(replica.job_state.output[fd])
@@ -260,7 +293,7 @@ class HostedJobs:
             log.warning("the output of %s can't be kept here: %s", replica.spec.name, error)
 
     def _begin_filling(self, job: JobId, output: JobOutput, history: bytes) -> None:
-        """Fetch output that is missing here. history: the branch that it belongs to."""
+        """Start fetching the missing output of the branch `history`, unless that is in progress."""
         if (output.stdout.missing() or output.stderr.missing()) and output.filling != history:
             output.filling = history
             self.nursery.start_soon(self._fill, job, output, history)
@@ -268,7 +301,9 @@ class HostedJobs:
     async def _fill(self, job: JobId, output: JobOutput, history: bytes) -> None:
         try:
             for _ in range(FILLS_MAX):
-                if output.filling != history:  # the files have another branch's output now
+                # The fetch was called off, for example because the files have switched to another
+                # branch.
+                if output.filling != history:
                     return
                 for fd, name in ((1, "stdout"), (2, "stderr")):
                     for lo, _ in output.log(fd).missing()[:1]:
@@ -285,7 +320,7 @@ class HostedJobs:
     async def _fill_from(
         self, job: JobId, output: JobOutput, history: bytes, fd: int, name: str, at: int
     ) -> bool:
-        """Fetch one piece from whichever replica has it; return whether one has."""
+        """Fetch the output at offset `at` from any replica that has it. Return whether one had."""
         params = {
             "stdout": -1,
             "stderr": -1,
@@ -306,16 +341,20 @@ class HostedJobs:
         return False
 
     def _ended(self, held: HostedJob, replica: Replica, outcome: Outcome, history: bytes) -> None:
-        """history: the branch that the outcome belongs to."""
+        """Record the job's outcome, which belongs to the branch `history`. Later outcomes are
+        ignored.
+        """
         output = held.output
         if output.outcome is not None:
             return
         if held.history != history:
             held.enter(history, (0, 0))
-        elif output.stdout.missing() or output.stderr.missing():  # the disk was full for a while
+        # Output can be missing because the disk was full for a while.
+        elif output.stdout.missing() or output.stderr.missing():
             self._restore_output(replica, output)
         for fd, length in ((1, outcome.stdout_bytes), (2, outcome.stderr_bytes)):
-            output.log(fd).expect(length)  # this peer was away when the rest was written
+            # This peer may have been unreachable while the last output was written.
+            output.log(fd).expect(length)
         self._begin_filling(held.job, held.output, held.history)
         try:
             output.sync()
@@ -332,11 +371,11 @@ class HostedJobs:
             run.announce()
 
     def took_over(self, replica: Replica, term: int) -> None:
-        """Lead the job, as this peer now leads its log."""
+        """Start a run of the job, because this peer has become the leader of its log."""
         self.nursery.start_soon(self._lead, replica, term)
 
     def stepped_down(self, replica: Replica, why: str) -> None:
-        """Stop leading the job, as another peer leads its log."""
+        """Abandon the job's run, because this peer has lost the leadership of its log."""
         run = self.jobs.led.get(replica.job)
         if run is not None and run.replica is replica:
             log.debug(
@@ -345,7 +384,9 @@ class HostedJobs:
             run.abandon()
 
     def changed(self, replica: Replica) -> None:
-        """Announce that other peers keep the log, or endorse its leader."""
+        """Announce the job again after its replicas, or their endorsements of the leader,
+        changed.
+        """
         run = self.jobs.led.get(replica.job)
         if run is not None and run.replica is replica:
             if run.copies is not None:
@@ -353,7 +394,11 @@ class HostedJobs:
             run.announce()
 
     def gone(self, replica: Replica) -> None:
-        """Forget or archive a job whose replica was removed; another branch's may be left."""
+        """Handle the removal of a replica from this peer.
+
+        If this peer also has a replica of another branch of the running job, switch to it.
+        Otherwise stop hosting the job, and archive it if it has ended.
+        """
         held = self.jobs.hosted.get(replica.job)
         if held is None or held.replica is not replica:
             return
@@ -369,10 +414,13 @@ class HostedJobs:
             self.jobs.archive(replica.job, replica.spec, outcome, held.describe())
         self.jobs.release(replica.job, keep=replica.fate in (FAILED, BROKEN))
 
-    # ---- other peers ----
+    # ---- messages from other peers ----
 
     def keep(self, peer: PeerId, message: Keep | Discard) -> None:
-        """Keep copies of blobs, or no longer, as a job's leader asks. Raises RefusedError."""
+        """Store or discard copies of a job's blobs, as the message asks.
+
+        Raises RefusedError unless the sender is the job's leader.
+        """
         replica, entry = (
             self.replicas.get(JobId(message.job)),
             self.jobs.board.get(JobId(message.job)),
@@ -388,8 +436,10 @@ class HostedJobs:
             self.nursery.start_soon(self.copy_holder.answer_keep, peer, message)
 
     def release(self, peer: PeerId, message: Release) -> None:
-        """Delete what a job needs no more, unless the log here still names it. Raises
-        RefusedError.
+        """Release the blobs that a job has stopped needing, except those that the log here refers
+        to.
+
+        Raises RefusedError unless the sender is the job's leader.
         """
         job = JobId(message.job)
         replica, helped = self.replicas.get(job), self.helper.jobs.get(job)
@@ -402,13 +452,15 @@ class HostedJobs:
             helped.remote.handle(peer, message)
 
     def release_unknown(self) -> None:
-        """Release the copies kept for jobs that nobody has spoken of for long."""
+        """Release the blobs of jobs that have no replica here and are not on the board of known
+        jobs.
+        """
         for job in self.copy_holder.jobs():
             if self.jobs.board.get(job) is None and self.replicas.get(job) is None:
                 self.copy_holder.release(job, final=False)
 
     def heard(self, job: JobId, entry: Entry) -> None:
-        """Take in a verified announcement of a job that another peer leads."""
+        """Pass a verified announcement of a job on to the parts of this peer that depend on it."""
         announcement = entry.announcement
         self.helper.heard(job, entry)
         if announcement.state in FINAL:
@@ -423,8 +475,10 @@ class HostedJobs:
         )
 
     async def _compare_outcome(self, job: JobId) -> None:
-        """Where both sides of a cut have finished the job, put the outcome that counts in the place
-        of this branch's.
+        """Replace the archived outcome if the announced one belongs to another branch.
+
+        This happens when both sides of a network split have finished the job. The announcement that
+        this peer has kept names the branch that wins.
         """
         try:
             while (mine := self.jobs.describe(job).get("branch", "")) and (
@@ -437,6 +491,9 @@ class HostedJobs:
             self._replacing.discard(job)
 
     async def _replace_outcome(self, job: JobId, history: bytes) -> bool:
+        """Fetch the outcome of the branch `history` and archive it. Return whether a peer had
+        it.
+        """
         for peer in self.queries.holders(job)[:HOLDERS_ASKED]:
             with suppress(ControlError, CodecError, OSError):
                 shown, data = await self.queries.request(peer, job, "outcome", {})
@@ -451,7 +508,9 @@ class HostedJobs:
         return False
 
     def standing(self, job: JobId) -> tuple[Standing, PeerId, float] | None:
-        """Return what was announced of a job last, its leader, and how many seconds ago that was."""
+        """Return the rank, the leader and the age in seconds of a job's best announcement, if
+        any.
+        """
         entry = self.jobs.board.get(job)
         if entry is None:
             return None
@@ -464,13 +523,13 @@ class HostedJobs:
         )
 
     def is_final(self, job: JobId) -> bool:
-        """See `grid.replication.recovery.Knowledge`."""
+        """Return whether this peer has the job's outcome, or had it before removing the job."""
         held = self.jobs.hosted.get(job)
         archived = job in self.jobs.archived or self.jobs.archived.was_removed(job)
         return archived or (held is not None and held.output.outcome is not None)
 
     async def learn_outcome(self, replica: Replica, peers: Sequence[PeerId]) -> bool:
-        """See `grid.replication.recovery.Knowledge`."""
+        """Fetch and record the job's outcome from one of `peers`. Return whether one had it."""
         held = self.jobs.hosted.get(replica.job)
         for peer in peers if held is not None else ():
             try:
@@ -490,6 +549,7 @@ class HostedJobs:
     # ---- leading ----
 
     async def _lead(self, replica: Replica, term: int) -> None:
+        """Run the job once its previous run has finished, if this peer still leads in `term`."""
         held = self.jobs.hosted.get(replica.job)
         if held is None:
             return
@@ -498,19 +558,25 @@ class HostedJobs:
                 if replica.job_state.outcome is None:
                     with contained(f"leading job {replica.job.hex()[:8]}") as faults:
                         await self._lead_now(held, replica, term)
-                    if faults:  # not even its end could be told: another member may do better
+                    # The run could not even record a failure. Stop this replica so that another
+                    # peer takes over.
+                    if faults:
                         replica.stop(FAILED)
-                else:  # the leader before may have told nobody
+                # The job has ended, but the previous leader may have died before announcing that.
+                else:
                     self.led.announce_state(replica.info.signed, term, held.output.state, replica)
 
     async def _lead_now(self, held: HostedJob, replica: Replica, term: int) -> None:
         job = replica.job
+        # This peer may have been running tasks for the previous leader. The new run gets their
+        # results.
         offers = await self.helper.hand_over(job)
         run = self.jobs.led[job] = self.led.new_run(replica, term, held.output)
         run.early.extend((self.jobs.me, message) for message in offers)
         announced = self.jobs.board.get(job)
         if RUNNING in (held.state, announced and announced.announcement.state):
-            run.output.state = RUNNING  # it began under an earlier leader
+            # The job was started by an earlier leader.
+            run.output.state = RUNNING
         run.announce()
         self.run_changed.unpark_all()
         try:

@@ -1,8 +1,15 @@
-"""Answers questions about the jobs that this peer leads, keeps a replica of, or has archived.
+"""Answers questions about the jobs that this peer leads, stores a replica of, or has archived.
 
-An answer is JSON with an optional raw body; `grid.protocol.answers` describes the shapes. A replica
-answers for a running job only if the question asks for that ("replica": true), because the leader
-knows more.
+Commands such as `grid show`, `grid logs` and `grid cancel` become questions, which `queries.py`
+sends to the peer that has the job. This module is the answering side, both for other peers and for
+this peer itself. An answer consists of JSON and an optional body of raw bytes.
+`grid.protocol.answers` describes the shapes.
+
+A running job's leader knows more than the peers that only store a replica of the job's log. A
+replica therefore answers for a running job only if the question allows that with "replica": true.
+
+The most frequent question is "poll", a long poll for new output. It comes from a follower, which is
+the part of a peer that streams a job's output to a command.
 """
 
 from __future__ import annotations
@@ -32,49 +39,55 @@ from grid.scheduler.waiting import explain, leaderless, why_held
 from grid.storage.job_output import JobOutput
 
 CANCEL_S: Final = 8.0
-"""For a cancelled job's outcome to become final; less than another peer waits for the answer."""
-FILES_BYTES_MAX: Final = 512 << 10
-"""One part of a list of files. A message has room for twice as much."""
-LIST_BYTES_MAX: Final = 1 << 20
-LISTED_MAX: Final = 2_000
-"""The size of a list of jobs for another peer, which must fit a message, and the jobs considered
-for it.
+"""The time to wait for a cancellation to be committed to the job's log. It is shorter than the time
+for which another peer waits for the answer.
 """
+FILES_BYTES_MAX: Final = 512 << 10
+"""The size of one part of a list of output files. A message has room for twice as much."""
+LIST_BYTES_MAX: Final = 1 << 20
+"""The size limit of a list of jobs for another peer, which must fit into one message."""
+LISTED_MAX: Final = 2_000
+"""The number of archived jobs that are considered for a list that includes older jobs."""
 MATCHES_MAX: Final = 8
-"""Archived jobs that are listed because they fit a name or the beginning of an id."""
+"""The number of archived jobs that a search by name, or by the start of an id, returns."""
 REMOVED_HINT: Final = "for its output and files, submit it again"
 Reply: TypeAlias = tuple[Any, bytes]
 
 
 class ListQuestion(msgspec.Struct, frozen=True):
-    """The parameters of the method "jobs". Peers that keep only recent jobs ignore them."""
+    """The parameters of the method "jobs". Releases that keep only recent jobs ignore them."""
 
     older: bool = False
-    """List as many jobs as fit the answer, and not only the recent ones."""
+    """True to list as many jobs as fit into the answer, and not only the recent ones."""
     match: str = ""
-    """Also list the jobs with this name, or with this beginning of an id, however old they are."""
+    """A name or the start of an id. Matching jobs are listed however old they are."""
 
 
 @dataclass
 class JobAnswers:
-    """Answers for one peer."""
+    """Answers questions from the jobs in this peer's registry."""
 
     jobs: JobRegistry
     check_cancel: Callable[[JobRun, PeerId, bool], None]
-    """Raises ControlError unless the member may cancel the run; True: it insists."""
+    """A function that raises ControlError unless a member may cancel a job. Its flag is
+    `--force`.
+    """
     refusing: Callable[[JobSpec], list[dict[str, Any]]] = lambda spec: []
-    """Returns which machines refuse a job, and why."""
+    """A function that returns which machines refuse to run a job, as reasons for `grid explain`."""
     for_owner: Callable[[JobId, str, PeerId], Awaitable[None]] | None = None
-    """Carries out "forget" and "fetched": see `grid.peer.jobs.owner_requests`."""
+    """The handler of the methods "forget" and "fetched" (see `grid.peer.jobs.owner_requests`)."""
 
     async def answer(self, job: JobId, method: str, params: dict[str, Any], asker: PeerId) -> Reply:
-        """Return the answer to a member's question about a job. Raises ControlError."""
+        """Return the answer to the question `method` that the member `asker` has about a job.
+
+        Raises ControlError. Its code tells the asker whether another peer may have the answer.
+        """
         run, source = self.jobs.running(job), self.jobs.get(job)
         if source is None and self.jobs.archived.was_removed(job):
             error = removed_error(self.jobs.archived, job, self.jobs.names([self.jobs.me]))
-            # A peer that doesn't know this code gives up when a leader answers with it, but not
-            # when one of several replicas does. It must go on to the replicas, which may have the
-            # job.
+            # Older releases don't know the code "removed". If they get it from a leader, they give
+            # up, although a replica may still have the job. Questions meant for a leader are
+            # therefore answered with "unknown-job", which makes the asker try the replicas.
             if not params.get("replica") and method not in ("cancel", "credentials", "forget"):
                 raise ControlError("unknown-job", error.message, error.hint)
             raise error
@@ -90,7 +103,7 @@ class JobAnswers:
         if isinstance(source, HostedJob) and source.output.outcome is None:
             if not params.get("replica"):
                 raise ControlError("not-leader", f"this peer does not run job {job.hex()[:12]}")
-            return await self._answer_following(source, method, params)
+            return await self._answer_as_replica(source, method, params)
         output = source.output
         match method:
             case "poll":
@@ -108,7 +121,8 @@ class JobAnswers:
                 return {"state": output.state}, b""
             case "explain":
                 return {"reasons": self._explain(run) if run is not None else []}, b""
-            case "outcome" if output.outcome is not None:  # for a replica that missed the end
+            # A replica that missed the end of the job asks for this.
+            case "outcome" if output.outcome is not None:
                 return source.describe(), codec.encode(output.outcome)
         raise ControlError("unknown-method", f"a job has no {method!r}")
 
@@ -134,7 +148,10 @@ class JobAnswers:
         return Answer(json.dumps(result).encode(), body)
 
     def _list(self, question: ListQuestion) -> bytes:
-        """Return as many rows of `grid jobs` as fit a message: running jobs, then the newest."""
+        """Return as many rows of `grid jobs` as fit into a message.
+
+        Matches and running jobs come first, and then the newest of the ended jobs.
+        """
         archive = self.jobs.archived
         wanted = dict.fromkeys(
             archive.matching(question.match, MATCHES_MAX) if question.match else ()
@@ -150,15 +167,16 @@ class JobAnswers:
             rows.append(row)
         return f"[{','.join(rows)}]".encode()
 
-    async def _answer_following(
+    async def _answer_as_replica(
         self, hosted: HostedJob, method: str, params: dict[str, Any]
     ) -> Reply:
+        """Answer a question about a running job from this peer's replica of its log."""
         match method:
             case "poll":
                 if hosted.replica is not None and hosted.replica.empty:
                     raise ControlError("not-here", "nothing of the job's log has reached this peer")
                 history = hosted.history.hex()
-                params = await _following(hosted.output, history, params)
+                params = await _verify_shown_output(hosted.output, history, params)
                 answer, body = await hosted.output.poll(
                     {**params, "print": -1, "seen": hosted.output.version}
                 )
@@ -187,7 +205,7 @@ class JobAnswers:
         )
 
     async def _poll(self, run: JobRun | None, source: KnownJob, params: dict[str, Any]) -> Reply:
-        """Return what is new of a job that is led here, or over."""
+        """Return the new output and progress of a job that is led here or has ended."""
         # Followers ask many times a second, so the cost must not grow with the number of stages.
         describe = (
             run.describe
@@ -195,10 +213,11 @@ class JobAnswers:
             else lambda _stages_max: source.describe()
         )
         history = describe(0).get("branch", "")
-        params = await _following(source.output, history, params)
+        params = await _verify_shown_output(source.output, history, params)
         answer, body = await source.output.poll(params)
         answer["history"] = params.get("history", history)
-        # else it has yet to get the output
+        # If "history" is still in the parameters, the follower's output could not be verified yet,
+        # so it must poll again.
         answer["final"] = answer["final"] and "history" not in params
         if source.output.held_from is not None and run is not None:
             answer["held"] = why_held(run, self.jobs.names)
@@ -215,15 +234,19 @@ class JobAnswers:
         return _with_outcome(answer, source.output), body
 
     def _task_log(self, source: KnownJob, stage: int, index: int) -> Reply:
-        """Return what a task printed, and its error. Raises ControlError unless the job has this
-        task.
+        """Return the text that a task printed, and its error.
+
+        Raises ControlError if the job has no such task, or if only the job's leader could know.
         """
         shown, task = source.describe(), f"{stage}:{index}"
         prints, error = source.output.prints, self.jobs.error_of(source.job, stage, index)
         if printed := prints.of_task(stage, index):
             return {"error": error}, printed
         if shown["leader"] != self.jobs.me.hex():
-            text = "what tasks printed was kept only by the machine that ran the script, which can't be reached"
+            text = (
+                "what tasks printed was kept only by the machine that ran the script, which "
+                "can't be reached"
+            )
             raise ControlError(
                 "not-here", text, f"task {task} failed: {error.splitlines()[-1]}" if error else ""
             )
@@ -246,7 +269,11 @@ class JobAnswers:
         }, b""
 
     async def _cancel(self, run: JobRun) -> None:
-        """Return once the job is over: a later leader might not know what is not final yet."""
+        """Cancel a job, and wait until the cancellation is committed to its log.
+
+        Before that, a new leader could take over without knowing of the cancellation. Raises
+        ControlError if this peer loses the leadership, or if `CANCEL_S` passes.
+        """
         run.end(CANCELLED, None, "")
         with trio.move_on_after(CANCEL_S):
             while run.output.outcome is None:
@@ -263,11 +290,14 @@ class JobAnswers:
 
 
 def removed_error(archive: Archive, job: JobId, machine: str) -> ControlError:
-    """Return the error for a job that this peer, which people call `machine`, has removed."""
+    """Return the error for a job that this peer has removed. `machine` is this peer's name."""
     tombstone, text = archive.tombstone(job), f"job {job.hex()[:8]} was removed from {machine}"
     if row := tombstone.get("row"):
         when = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(row["removed_s"]))
-        text = f"job {job.hex()[:8]} ({row['name']}, {row['ended_as']}) was removed from {machine} at {when}: {tombstone['why']}"
+        text = (
+            f"job {job.hex()[:8]} ({row['name']}, {row['ended_as']}) was removed from {machine} "
+            f"at {when}: {tombstone['why']}"
+        )
     return ControlError(REMOVED, text, REMOVED_HINT)
 
 
@@ -277,11 +307,19 @@ def _with_outcome(answer: dict[str, Any], output: JobOutput) -> dict[str, Any]:
     return answer
 
 
-async def _following(output: JobOutput, history: str, params: dict[str, Any]) -> dict[str, Any]:
-    """Return the question of a follower, checked: what it has shown is in this history of the job.
+async def _verify_shown_output(
+    output: JobOutput, history: str, params: dict[str, Any]
+) -> dict[str, Any]:
+    """Check that a follower's earlier output matches this peer's, and return the poll to serve.
 
-    While there is less output here than it has shown, it gets none, and keeps the history that it
-    names. Raises ControlError.
+    After a network split, a job can have several branches (separate histories) with different
+    output. `history` names the branch that this peer has. If the poll names another branch, the
+    hashes in its "shown" are compared with the output here.
+
+    - If the branch or the output matches, the parameters are returned without "history".
+    - If this peer has less output so far than the follower has shown, the returned parameters keep
+      "history" and request no output. The check is then repeated at the next poll.
+    - If the output differs, or a part of it is missing here, ControlError is raised.
     """
     _check_here(output, params)
     if params.get("history", history) == history:
@@ -293,23 +331,29 @@ async def _following(output: JobOutput, history: str, params: dict[str, Any]) ->
         if len(data) < hi - lo and hi <= output.log(fd).length:
             raise ControlError("not-here", "this peer lacks a part of the job's output")
         if digest_of(data) != digest:
-            text = "the output so far is not the job's: this machine had lost the others, and they went on without it"
+            text = (
+                "the output so far is not the job's: this machine had lost the others, and they "
+                "went on without it"
+            )
             raise ControlError("other-output", text, "for the whole output, type: grid result JOB")
     return {key: value for key, value in params.items() if key != "history"}
 
 
 def _check_here(output: JobOutput, params: dict[str, Any]) -> None:
-    """Raise ControlError if this peer lacks the output at one of the positions."""
+    """Raise ControlError if a requested position lies in a gap in this peer's copy of the
+    output.
+    """
     logs = ((output.stdout, params.get("stdout", -1)), (output.stderr, params.get("stderr", -1)))
     if any(0 <= at < each.length and not each.readable(at) for each, at in logs):
         raise ControlError("not-here", "no peer that answers has that part of the job's output")
 
 
 def _files(outcome: Outcome | None, first: int) -> Reply:
-    """Return the outcome's entries from `first` on, as many as fit into a message.
+    """Return the job's output files from index `first` on, as many as fit into a message.
 
-    The body is b"more" or b"end". Peers that don't know of parts ask with -1, and get the whole
-    list without a body. They also answer in that way, whatever they are asked.
+    The body of the reply is b"more" or b"end". Older releases don't split the list. Their questions
+    arrive with `first` = -1, and get the whole list with an empty body. They also answer every
+    question in that form.
     """
     files = outcome.files if outcome else ()
     if first < 0:

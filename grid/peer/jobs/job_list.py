@@ -1,4 +1,8 @@
-"""The list of all jobs that this peer knows, or any other that it can reach."""
+"""Builds the list for `grid jobs`, and finds the job that a name or a short id stands for.
+
+No single peer knows every job. This module asks other peers for their lists and merges them with
+this peer's own. If several peers report the same job, the best informed row is used (see `_rank`).
+"""
 
 from __future__ import annotations
 
@@ -29,14 +33,16 @@ ASK_S: Final = 2.0
 PEERS_ASKED_MAX: Final = 32
 ID_CHARS: Final = 64
 MACHINES_MAX: Final = 9
-"""Named in a row: the leader, and those that did most."""
+"""The number of machines that a row names: the leader, and those that did the most work."""
 ROWS_BYTES_MAX: Final = 3 << 20
-"""So that the list fits into a reply: about 6,000 jobs. `JobList.rest` has the others."""
+"""The size limit that lets the list fit into one reply. It allows about 6,000 jobs, and
+`JobList.rest` yields the others.
+"""
 
 
 @dataclass
 class JobList:
-    """Rows as `grid jobs --json` shows them."""
+    """Produces the rows that `grid jobs --json` prints."""
 
     jobs: JobRegistry
     node: Node
@@ -46,21 +52,23 @@ class JobList:
     async def rows(
         self, leaders: set[str] | None = None, older: bool = False
     ) -> list[dict[str, Any]]:
-        """Return a row for each running or recent job, the newest first.
+        """Return a row for each running or recent job, newest first.
 
-        leaders (hex): ask only these peers. older: ask them for as many jobs as they can send.
+        If `leaders` is given, only the peers with those ids (in hex) are asked. If `older` is true,
+        the peers are asked for as many jobs as they can send.
         """
         table = {row["id"]: row for row in await self._elsewhere(leaders, older=older)}
         me = self.jobs.me.hex()
         for job, row in self.jobs.known([JobId(bytes.fromhex(job)) for job in table]).items():
             known = table.get(job.hex())
-            if known is None or _rank(row, me) >= _rank(known, known["told_by"]):
+            if known is None or _rank(row, me) >= _rank(known, known["sender"]):
                 table[job.hex()] = row
         gone = {peer.hex() for peer in self.presence.gone()}
         rows, room = [], ROWS_BYTES_MAX
-        # no peer crowds out the others' jobs
-        for row in sorted(table.values(), key=lambda row: row.pop("told_as", 0)):
-            row.pop("told_by", None)
+        # Rows are taken in the order of their positions in the peers' lists. If the reply
+        # overflows, one peer's long list therefore can't crowd out the jobs of the others.
+        for row in sorted(table.values(), key=lambda row: row.pop("position", 0)):
+            row.pop("sender", None)
             self._name_machines(row, gone)
             if (room := room - len(json.dumps(row))) < 0:
                 break
@@ -68,7 +76,9 @@ class JobList:
         return sorted(rows, key=lambda row: -row["submitted_s"])
 
     def rest(self, listed: list[dict[str, Any]]) -> Iterator[list[dict[str, Any]]]:
-        """Yield the rows of all other jobs of this peer's archive in batches, the newest first."""
+        """Yield the rows of this peer's archived jobs that are not in `listed`, in batches, newest
+        first.
+        """
         archive, gone = self.jobs.archived, {peer.hex() for peer in self.presence.gone()}
         seen = {row["id"] for row in listed}
         jobs = [job for job in archive.newest(archive.count_listed()) if job.hex() not in seen]
@@ -88,14 +98,17 @@ class JobList:
         return row
 
     async def resolve(self, text: str) -> str:
-        """Return the full id of the newest job with that name, or of the one whose id begins so.
+        """Return the full id of the newest job named `text`, or else of the job whose id starts
+        with it.
 
-        Raises ControlError when there is none, or more than one id begins so.
+        Other peers are asked only if this peer knows no match. Raises ControlError if no job
+        matches, or if several ids start with `text`.
         """
         if len(text) == ID_CHARS and not set(text) - set("0123456789abcdef"):
             return text
         here = self.jobs.known(self.jobs.archived.matching(text, MATCHES_MAX))
-        # as `name_hash` does; JSON takes no lone surrogates
+        # JSON can't hold lone surrogates, so they are escaped in the same way as for the archive's
+        # index.
         match = text.encode(errors="backslashreplace").decode()
         for elsewhere in (False, True):
             rows = await self._elsewhere(match=match) if elsewhere else list(here.values())
@@ -116,7 +129,11 @@ class JobList:
     async def _elsewhere(
         self, leaders: set[str] | None = None, **question: Any
     ) -> list[dict[str, Any]]:
-        """Return what other peers know, the best row of each job. question: see `ListQuestion`."""
+        """Ask other peers for their lists, and return the best row for each job.
+
+        `question` holds the fields of a `ListQuestion`. Each row gets two temporary keys: "sender"
+        is the peer that sent it, and "position" is its index in that peer's list.
+        """
         contacts = [contact for contact in self.node.contacts() if contact.id != self.jobs.me]
         if leaders is not None:
             contacts = [contact for contact in contacts if contact.id.hex() in leaders]
@@ -137,8 +154,8 @@ class JobList:
                 return
             for place, row in enumerate(rows):
                 known = found.get(row["id"])
-                if known is None or _rank(row, peer.hex()) > _rank(known, known["told_by"]):
-                    found[row["id"]] = row | {"told_by": peer.hex(), "told_as": place}
+                if known is None or _rank(row, peer.hex()) > _rank(known, known["sender"]):
+                    found[row["id"]] = row | {"sender": peer.hex(), "position": place}
 
         with trio.move_on_after(ASK_S):
             async with trio.open_nursery() as nursery:
@@ -147,13 +164,17 @@ class JobList:
         return list(found.values())
 
 
-def _rank(row: dict[str, Any], told_by: str) -> tuple[bool, bool, bool, int, bool]:
-    """Return a key by which the better of two rows of a job is greater.
+def _rank(row: dict[str, Any], sender: str) -> tuple[bool, bool, bool, int, bool]:
+    """Return a sort key that is greater for the more reliable of two rows about one job.
 
-    Best is the row of a peer that keeps the ended job, which only such a peer shows by knowing the
-    time of the end. Then come a tombstone, hearsay of the end, a later epoch, and the leader's own
-    row.
+    `sender` is the peer that reported the row. From best to worst, the criteria are:
+
+    1. The sender keeps the ended job. Only such a peer knows the time of the end.
+    2. The sender has removed the job.
+    3. The sender has heard that the job has ended.
+    4. The row has a later epoch (term of leadership).
+    5. The sender is the job's leader.
     """
     ended = row["state"] in FINAL
     kept = ended and row.get("ended_s") is not None
-    return kept, row["state"] == REMOVED, ended, int(row.get("epoch", 1)), row["leader"] == told_by
+    return kept, row["state"] == REMOVED, ended, int(row.get("epoch", 1)), row["leader"] == sender

@@ -1,8 +1,13 @@
-"""An owner's requests about ended jobs, which go to every machine that keeps them.
+"""Sends and handles the requests that a job's owner makes to every machine that keeps the job.
 
-"forget" removes a job, and "fetched" says that its results have been received, so that it may be
-evicted before others. Both are methods of `Ask` that only peers with the feature `FORGET` get. Each
-machine checks for itself that the sender's certificate names the job's owner.
+The owner is the user who submitted the job. There are two requests, both about ended jobs:
+
+- "forget" removes the job. `grid forget` sends it.
+- "fetched" reports that the owner has downloaded the job's results, so that this job may be evicted
+  before others when disk space is short.
+
+Both are methods of the `Ask` message, and are sent only to peers that announce the feature
+`FORGET`. Each receiver checks for itself that the sender's certificate names the job's owner.
 """
 
 from __future__ import annotations
@@ -27,40 +32,43 @@ if TYPE_CHECKING:
     from grid.peer.jobs.queries import JobQueries
 
 CLOSING_S: Final = 8.0
-"""The wait for the replicas of a job that has just ended to close its log. The asker waits
-longer.
+"""The time that "forget" waits for the log of a job that has just ended to be closed. It is shorter
+than the time for which the sender waits.
 """
 MACHINES_ASKED_MAX: Final = 64
-"""Machines that are asked to forget a job: its replicas, and then others that are connected."""
+"""The number of machines that are asked to forget a job. Its replicas are chosen first, and then
+other connected peers.
+"""
 DOWNLOADS_MAX: Final = 32
-"""Jobs whose files are being downloaded at once, as far as this peer keeps track of them."""
+"""The number of jobs whose unfinished downloads this peer tracks at once."""
 FORGOTTEN: Final = "its owner asked for that (grid forget)"
 
 
 @dataclass
 class OwnerRequests:
-    """Both sides of these requests on one peer."""
+    """Sends this machine's requests, and handles those of other machines."""
 
     jobs: JobRegistry
     queries: JobQueries
     membership: Membership
     nursery: Nursery
     _missing: dict[JobId, set[str]] = field(default_factory=dict, init=False)
-    """The blobs of each result that a command has been told of, but has not downloaded yet."""
+    """The ids of the blobs (stored files) that a command has yet to download, for each job."""
 
     # ---- asking ----
 
     async def forget(self, job: JobId) -> dict[str, Any]:
-        """Remove a job wherever possible, and return where it was removed and where it is still
-        kept.
+        """Remove a job from every reachable machine, and return where it was and wasn't removed.
 
-        Raises ControlError if the job is unknown, has not ended, or is another owner's.
+        Raises ControlError if the job is unknown, has not ended, or belongs to another owner.
         """
         replicas: list[str] = self.jobs.archived.tombstone(job).get("holders", [])
         try:
             shown = (await self.queries.ask(job, "show", {}))[0]
         except ControlError as error:
-            if error.code != REMOVED:  # else a machine that was off may still have it
+            # Even if the job is reported as removed, a machine that was switched off may still have
+            # it.
+            if error.code != REMOVED:
                 raise
         else:
             self._check_owner(
@@ -102,8 +110,8 @@ class OwnerRequests:
         if peer == self.jobs.me:
             await self.queries.local.answer(job, "forget", {}, peer)
             return
-        # Every release answers this if it has the job. It also connects, so that the hello is
-        # known.
+        # Every release answers this question if it has the job. Asking also opens a connection,
+        # whose handshake shows which features the peer has.
         await self.queries.request_unproved(peer, job, "credentials", {})
         if not self._understands(peer):
             raise ControlError("too-old", "it runs an older release, which can't forget jobs")
@@ -117,8 +125,9 @@ class OwnerRequests:
         return hello is not None and features.FORGET in hello.features
 
     def result_sent(self, job: JobId, files: Iterable[dict[str, Any]]) -> None:
-        """Note that a command has a job's outcome. The job is fetched once it has these files,
-        too.
+        """Record that a command has received a job's outcome, which lists `files`.
+
+        The job counts as fetched once the command has also downloaded those files.
         """
         self._missing[job] = {file["blob"] for file in files if file["whole"]}
         if len(self._missing) > DOWNLOADS_MAX:
@@ -126,7 +135,7 @@ class OwnerRequests:
         self.blob_sent(job, "")
 
     def blob_sent(self, job: JobId, blob: str) -> None:
-        """Note that a command has downloaded a blob of a job's files."""
+        """Record that a command has downloaded a blob. After the last one, send "fetched"."""
         missing = self._missing.get(job)
         if missing is None:
             return
@@ -134,10 +143,10 @@ class OwnerRequests:
         if not missing:
             del self._missing[job]
             for peer in (self.jobs.me, *filter(self._understands, self.queries.replicas(job))):
-                self.nursery.start_soon(self._tell_fetched, peer, job)
+                self.nursery.start_soon(self._send_fetched, peer, job)
 
-    async def _tell_fetched(self, peer: PeerId, job: JobId) -> None:
-        # a machine that misses this only keeps the job for longer
+    async def _send_fetched(self, peer: PeerId, job: JobId) -> None:
+        # A machine that misses this request merely keeps the job for longer.
         with contextlib.suppress(ControlError):
             if peer == self.jobs.me:
                 await self.queries.local.answer(job, "fetched", {}, peer)
@@ -147,7 +156,7 @@ class OwnerRequests:
     # ---- answering ----
 
     async def answer(self, job: JobId, method: str, asker: PeerId) -> None:
-        """Carry out a request about a job that this peer has. Raises ControlError."""
+        """Carry out "forget" or "fetched" for a job that this peer has. Raises ControlError."""
         source, entry = self.jobs.get(job), self.jobs.board.get(job)
         assert source is not None
         self._check_owner(asker, job, source.spec.owner.hex(), source.spec.owner_name)
@@ -170,14 +179,19 @@ class OwnerRequests:
             )
 
     def _check_owner(self, asker: PeerId, job: JobId, owner: str, owner_name: str) -> None:
-        """Raise ControlError unless the asker is a machine of this owner, and may submit jobs."""
+        """Raise ControlError unless `asker` is a machine of `owner` and has the role to submit
+        jobs.
+        """
         certificate = self.membership.certificate
         if asker != self.jobs.me:
             if (hello := self.queries.mesh.hello(asker)) is None:
                 raise ControlError("refused", "the peer that asks is not connected")
             certificate = hello.chain[-1]
         if certificate.owner.hex() != owner:
-            text = f"job {job.hex()[:8]} is {owner_name or owner[:8]}'s, and only its owner can forget it"
+            text = (
+                f"job {job.hex()[:8]} is {owner_name or owner[:8]}'s, and only its owner can "
+                "forget it"
+            )
             raise ControlError("not-owner", text, "type this on the machine where it was submitted")
         if not certificate.roles & Role.SUBMIT:
             text = "this machine's membership doesn't let it forget jobs"

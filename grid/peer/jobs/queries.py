@@ -1,17 +1,24 @@
-"""Asks whoever leads or keeps a job, and goes on asking when that peer goes away.
+"""Finds a peer that can answer a question about a job, and retries when peers fail.
 
-A question goes to this peer itself if it leads the job or has its outcome, else to the leader that
-was announced last.
+A user may run `grid show`, `grid logs` or `grid cancel` on any machine, but only some peers have
+the job: its leader, which runs the script, and the peers that store a replica of its log. The
+leader can also change at any moment. `JobQueries.ask` hides all this from the commands. It tries
+these places in order:
 
-- A leader that can't be reached, or has stopped leading, is not an error yet: the question is put
-  again when a newer one is announced.
-- Meanwhile, and for a job that has ended, replicas may answer, this peer's own first. What they say
-  is committed.
-- A peer that isn't known here as a replica is asked nothing before it has proved that it is or was
-  one.
-- A job is called removed only after every machine that may still keep it has been asked.
-- After GIVE_UP_S without an answer there is an error. Polls of a job that has a replica here never
-  give up.
+1. This peer, if it leads the job or has the job's outcome.
+2. The leader that was announced most recently.
+3. This peer's own replica.
+4. The other known replicas.
+5. Other connected peers, which may have become replicas without an announcement.
+
+Replicas report only what is committed to the log, so their answers are safe to use while the job
+has no leader or after it has ended. Only the first two places are tried for "cancel". If no place
+answers, the search starts again at the next announcement or after `RETRY_S`.
+
+- A peer that is not known to be a replica must first prove that it is or was one.
+- A job is reported as removed only after every machine that may still keep it has been asked.
+- After `GIVE_UP_S` without an answer, the question fails. Polls for the output of a job with a
+  replica here don't fail in this way, because that replica keeps answering them.
 """
 
 from __future__ import annotations
@@ -43,19 +50,25 @@ if TYPE_CHECKING:
     from grid.transport.mesh import Mesh
 
 RECOVERY_S: Final = 6.0
-"""After this time, replicas that have lost their majority go on without it."""
+"""The time after which replicas that have lost their majority continue without it."""
 GIVE_UP_S: Final = limits.JOB_FORGET_S + RECOVERY_S
-"""By then a living leader would have been heard of, and a new one elected."""
+"""The time after which a question fails. It is long enough to hear from a live leader, or for the
+replicas to elect a new one.
+"""
 RETRY_S: Final = 1.0
-"""Between attempts while nothing new is announced."""
+"""The pause between two attempts if no new announcement arrives."""
 RETRY_LEADER_S: Final = 5.0
-"""Before a leader that could not be reached is asked again: connecting takes time."""
+"""The pause before an unreachable leader is asked again. It is longer, because connecting is
+slow.
+"""
 HOLDERS_ASKED: Final = 8
-"""Peers asked at once for a job whose leader does not answer; jobs rarely have more replicas."""
+"""The number of peers that are asked at once if the leader doesn't answer. Jobs rarely have more
+replicas.
+"""
 HOLDER_POLL_S: Final = 2.0
-"""A long poll at a replica is this short: a new leader may answer the next."""
+"""The longest wait of a poll at a replica. It is short so that a new leader can soon take over."""
 STARTED_S: Final = 5.0
-"""For a peer that has just started to hear of the jobs that others know."""
+"""The time that a peer needs after its start to hear of the jobs that other peers know."""
 ELSEWHERE: Final = frozenset(
     {
         "not-leader",
@@ -70,12 +83,12 @@ ELSEWHERE: Final = frozenset(
     }
     | {REMOVED}
 )
-"""Codes of errors after which another peer may have the answer."""
+"""The error codes after which another peer may still have the answer."""
 
 
 @dataclass
 class JobQueries:
-    """Questions about any job."""
+    """Asks questions about any job in the grid, on behalf of this peer."""
 
     local: JobAnswers
     mesh: Mesh
@@ -83,7 +96,7 @@ class JobQueries:
     announced: trio.lowlevel.ParkingLot = field(
         default_factory=trio.lowlevel.ParkingLot, init=False
     )
-    """Wakes those who wait for an announcement of a job."""
+    """Tasks wait here for the next announcement of any job."""
     _began_s: float = field(default_factory=trio.current_time, init=False)
 
     def __post_init__(self) -> None:
@@ -93,18 +106,24 @@ class JobQueries:
         self.announced.unpark_all()
 
     async def ask(self, job: JobId, method: str, params: dict[str, Any]) -> Reply:
-        """Return the answer of whoever leads or keeps the job, now or soon. Raises ControlError."""
+        """Return the answer of a peer that leads or keeps the job, waiting for one if necessary.
+
+        Raises ControlError if the question is refused, or if no peer answers in time.
+        """
         return await _Question(self, job, method, params).put()
 
     async def request(self, peer: PeerId, job: JobId, method: str, params: dict[str, Any]) -> Reply:
-        """Return the answer of one of the job's replicas. Raises ControlError, also if the peer is
-        none.
+        """Ask one peer, and return its answer.
+
+        Raises ControlError if the request fails, or if the peer can't prove that it is or was a
+        replica of the job.
         """
         if peer not in self.replicas(job) and not await self._proves(peer, job):
             raise _unknown(job)
         return await self.request_unproved(peer, job, method, params)
 
     async def _proves(self, peer: PeerId, job: JobId) -> bool:
+        """Return whether the peer presents valid signatures that made it a replica of the job."""
         try:
             _, credentials = await self.request_unproved(peer, job, "credentials", {})
             signed, lineage = codec.decode(credentials, tuple[SignedSpec, Lineage])
@@ -113,7 +132,8 @@ class JobQueries:
             )
             prove(lineage, job, spec, peer)
         except ControlError as error:
-            # its proof went with the job, and its word only chooses an error
+            # A peer that has removed the job has deleted its proof too. Believing it is harmless,
+            # since that only affects which error the user sees.
             if error.code == REMOVED:
                 raise
             return False
@@ -124,7 +144,7 @@ class JobQueries:
     async def request_unproved(
         self, peer: PeerId, job: JobId, method: str, params: dict[str, Any]
     ) -> Reply:
-        """Return the answer of any member, replica or not. Raises ControlError."""
+        """Ask one peer without checking that it is a replica. Raises ControlError."""
         wait_s = float(params.get("wait_s", 0.0)) + limits.CONTROL_TIMEOUT_S
         question = encode(Ask(method, json.dumps({**params, "job": job.hex()}).encode()))
         name = self.local.jobs.names([peer])
@@ -140,7 +160,9 @@ class JobQueries:
         raise ControlError("leader-unreachable", f"{name} gave no answer")
 
     def holders(self, job: JobId) -> list[PeerId]:
-        """Return the other peers that may have something of a job, the likeliest first."""
+        """Return the other peers that may store data of a job: its replicas, then all connected
+        peers.
+        """
         return list(dict.fromkeys((*self.replicas(job), *self.mesh.connected())))
 
     def replicas(self, job: JobId) -> list[PeerId]:
@@ -157,7 +179,7 @@ class JobQueries:
 
 
 class _Question:
-    """One question until its answer."""
+    """The state of one call of `JobQueries.ask`."""
 
     def __init__(
         self, queries: JobQueries, job: JobId, method: str, params: dict[str, Any]
@@ -167,7 +189,8 @@ class _Question:
         self._until_s = trio.current_time() + min(
             float(params.get("wait_s", 0.0)), limits.POLL_S_MAX
         )
-        # leaderships that did not answer, and when
+        # This maps each leadership (a leader in one epoch) that failed to answer to the time of the
+        # failure.
         self._unreached: dict[tuple[Any, ...], float] = {}
         self._error = _unknown(job)
 
@@ -183,16 +206,16 @@ class _Question:
                 continue
             now_s = trio.current_time()
             began_s = now_s if began_s is None else began_s
-            self._check_patience(now_s - began_s)
-            await self._news()
+            self._raise_if_hopeless(now_s - began_s)
+            await self._wait_for_announcement()
 
-    def _check_patience(self, waited_s: float) -> None:
-        """Raise ControlError when there is no hope for an answer any more."""
+    def _raise_if_hopeless(self, waited_s: float) -> None:
+        """Raise ControlError if waiting any longer is unlikely to produce an answer."""
         entry, hosted = self._jobs.board.get(self._job), self._jobs.hosted.get(self._job)
         if self._prints_lost():
             raise self._error
         if hosted is None and (removed := self._removed(entry)) is not None:
-            # else its holders may not be connected yet
+            # A peer that has just started may not be connected yet to the peers that keep the job.
             if entry is not None or not self._queries.just_started():
                 raise removed
         elif hosted is not None:
@@ -208,18 +231,27 @@ class _Question:
             if not self._queries.just_started():
                 raise self._error
         elif not entry.live and self._error.code == "not-here":
-            text = f"the stored output of {entry.spec.name} is incomplete on all machines that can be reached"
-            hint = f"start the machines under 'copies on' in grid show {self._job.hex()[:8]}, or submit the job again"
+            text = (
+                f"the stored output of {entry.spec.name} is incomplete on all machines that can "
+                "be reached"
+            )
+            hint = (
+                f"start the machines under 'copies on' in grid show {self._job.hex()[:8]}, or "
+                "submit the job again"
+            )
             raise ControlError("leader-unreachable", text, hint)
         elif not entry.live or waited_s > GIVE_UP_S:
             leader, role = self._jobs.names([entry.leader]), "runs" if entry.live else "ran"
-            text = f"neither {leader}, which {role} {entry.spec.name}, nor another machine that keeps it can be reached"
+            text = (
+                f"neither {leader}, which {role} {entry.spec.name}, nor another machine that "
+                "keeps it can be reached"
+            )
             hint = "if one of them comes back, so does the job: try again"
             raise ControlError("leader-unreachable", f"{text} ({self._error.message})", hint)
 
     def _removed(self, entry: Entry | None) -> ControlError | None:
-        """Return the error for a job that nobody has served, if there is reason to call it
-        removed.
+        """Return the "removed" error if the evidence suggests that the job was removed, else
+        None.
         """
         if self._jobs.archived.was_removed(self._job):
             return removed_error(self._jobs.archived, self._job, self._jobs.names([self._jobs.me]))
@@ -228,16 +260,22 @@ class _Question:
         if self._error.code == REMOVED:
             return self._error
         if entry is not None and not entry.live and self._error.code == "unknown-job":
-            # All its holders have answered. Older releases leave no tombstones, and ours don't last
-            # forever.
-            text = f"job {self._job.hex()[:8]} ({entry.spec.name}) has ended and was removed: no machine keeps it"
+            # Every peer that was asked says that it doesn't know the job. Older releases keep no
+            # record of removed jobs, and this release doesn't keep such records forever.
+            text = (
+                f"job {self._job.hex()[:8]} ({entry.spec.name}) has ended and was removed: no "
+                "machine keeps it"
+            )
             return ControlError(REMOVED, text, REMOVED_HINT)
         return None
 
     # ---- places to ask ----
 
     def _situation(self) -> tuple[Any, ...]:
-        """Return what changes when another place may have the answer."""
+        """Return a value that changes whenever another place may have become the right one to ask.
+
+        Its first item is True if this peer leads the job or has its outcome.
+        """
         entry, hosted = self._jobs.board.get(self._job), self._jobs.hosted.get(self._job)
         over = self._job in self._jobs.archived or (
             hosted is not None and hosted.output.outcome is not None
@@ -246,7 +284,7 @@ class _Question:
         return here, _leadership(entry), entry is None or entry.live, over
 
     async def _ask_around(self) -> Reply | None:
-        """Ask each place once, until the situation changes."""
+        """Ask each place in turn. Stop at the first answer, or when `_situation` changes."""
         known = self._situation()
         places = [self._here, self._leader]
         if self._method != "cancel":
@@ -260,7 +298,7 @@ class _Question:
     async def _here(self) -> Reply | None:
         """Ask this peer if it leads the job, or keeps its outcome."""
         return (
-            await self._attempt(lambda: self._answer_here(self._now()))
+            await self._attempt(lambda: self._answer_here(self._current_params()))
             if self._situation()[0]
             else None
         )
@@ -275,26 +313,27 @@ class _Question:
             return None
         known = self._situation()
         answer = await self._attempt(
-            lambda: self._queries.request(leader, self._job, self._method, self._now())
+            lambda: self._queries.request(leader, self._job, self._method, self._current_params())
         )
         if answer is None and self._situation() == known:
             self._unreached[leadership] = trio.current_time()
             if self._error.code == "not-leader":
-                with suppress(TransportError):  # it knows who leads instead
+                # The former leader knows its successor, so ask it for its announcements.
+                with suppress(TransportError):
                     await self._queries.mesh.send(leader, encode(JobsWanted()))
         return answer
 
     async def _own_replica(self) -> Reply | None:
         if self._job not in self._jobs.hosted:
             return None
-        answer = await self._attempt(lambda: self._answer_here(self._now(RETRY_S)))
+        answer = await self._attempt(lambda: self._answer_here(self._current_params(RETRY_S)))
         return answer if answer is not None and self._useful(answer) else None
 
     async def _replicas(self) -> Reply | None:
         return await self._holders(self._queries.replicas(self._job)[:HOLDERS_ASKED])
 
     async def _unannounced(self) -> Reply | None:
-        """Ask peers that may have become replicas unannounced."""
+        """Ask the other connected peers, unless the job's leader has announced it recently."""
         entry, known = self._jobs.board.get(self._job), self._queries.replicas(self._job)
         if _recently_live(entry):
             return None
@@ -303,7 +342,7 @@ class _Question:
         )
 
     async def _holders(self, holders: list[PeerId]) -> Reply | None:
-        """Ask other peers that may have a replica or the outcome; return the first useful answer."""
+        """Ask `holders` concurrently, and return the first useful answer."""
         waits_here = (
             self._method == "poll"
             and self._job in self._jobs.hosted
@@ -311,7 +350,7 @@ class _Question:
         )
         if waits_here or not holders:
             return None
-        params = self._now(HOLDER_POLL_S)
+        params = self._current_params(HOLDER_POLL_S)
 
         async def ask_all() -> Reply | None:
             found: list[Reply] = []
@@ -322,10 +361,12 @@ class _Question:
                     try:
                         answer = await self._queries.request(peer, self._job, self._method, params)
                     except ControlError as error:
-                        self._note(error)
+                        self._remember_error(error)
                         if error.code in ELSEWHERE:
                             return
-                        refused.append(error)  # one peer's no doesn't beat another's answer
+                        # One peer's refusal must not hide another's answer, so the others get a
+                        # little more time.
+                        refused.append(error)
                         nursery.cancel_scope.deadline = (
                             trio.current_time() + HOLDER_POLL_S + RETRY_S
                         )
@@ -347,7 +388,11 @@ class _Question:
     # ---- one attempt ----
 
     async def _attempt(self, ask: Callable[[], Awaitable[Reply | None]]) -> Reply | None:
-        """Return the answer; None if another place may have a better one. Raises ControlError."""
+        """Call `ask`, and cancel it if `_situation` changes.
+
+        Return its answer, or None if another place should be tried. A ControlError is raised only
+        if its code is not in `ELSEWHERE`.
+        """
         known = self._situation()
         answer: Reply | None = None
         error: ControlError | None = None
@@ -355,7 +400,7 @@ class _Question:
 
             async def watch() -> None:
                 while self._situation() == known:
-                    await self._news()
+                    await self._wait_for_announcement()
                 nursery.cancel_scope.cancel()
 
             nursery.start_soon(watch)
@@ -365,7 +410,7 @@ class _Question:
                 error = caught
             nursery.cancel_scope.cancel()
         if error is not None:
-            self._note(error)
+            self._remember_error(error)
             if error.code not in ELSEWHERE:
                 raise error
         return answer
@@ -373,13 +418,13 @@ class _Question:
     async def _answer_here(self, params: dict[str, Any]) -> Reply:
         return await self._queries.local.answer(self._job, self._method, params, self._jobs.me)
 
-    async def _news(self) -> None:
-        """Wait for an announcement, but not for long."""
+    async def _wait_for_announcement(self) -> None:
+        """Wait for the next announcement of any job, for at most `RETRY_S`."""
         with trio.move_on_after(RETRY_S):
             await self._queries.announced.park()
 
-    def _note(self, error: ControlError) -> None:
-        """Keep the error that says most."""
+    def _remember_error(self, error: ControlError) -> None:
+        """Remember the most informative error so far, which is raised if no peer answers."""
         if self._error.code == REMOVED and error.code != "not-here":
             return
         if not self._prints_lost() and (
@@ -388,13 +433,18 @@ class _Question:
             self._error = error
 
     def _prints_lost(self) -> bool:
-        """Return whether a replica has said that only the leader of the ended job had what is
-        wanted.
+        """Return whether the question is for a task's printed text that a replica has said is lost.
+
+        Only the job's leader stores that text, so no other replica needs to be asked.
         """
         return self._method == "task_log" and self._error.code == "not-here"
 
-    def _now(self, replica_wait_s: float | None = None) -> dict[str, Any]:
-        """Return the parameters with the time left to wait; replica_wait_s: ask a replica."""
+    def _current_params(self, replica_wait_s: float | None = None) -> dict[str, Any]:
+        """Return the question's parameters, with "wait_s" reduced to the time that is left.
+
+        If `replica_wait_s` is given, the parameters allow a replica to answer, and it waits for at
+        most that long.
+        """
         params = dict(self._params)
         if "wait_s" in params:
             params["wait_s"] = max(0.0, self._until_s - trio.current_time())
@@ -403,7 +453,10 @@ class _Question:
         return params
 
     def _useful(self, answer: Reply) -> bool:
-        """Return whether a replica's answer is new, or there is no time left to wait for more."""
+        """Return whether a replica's answer should be passed to the caller.
+
+        An empty answer to a poll is passed on only if the job has ended or the poll's time is up.
+        """
         if self._method != "poll":
             return True
         return (

@@ -1,7 +1,13 @@
-"""Makes a signed job of what a command has staged.
+"""Turns a submission from this machine's user into a signed job.
 
-Files become durable blobs, pinned under one name until the job has taken them over. A submission
-that is wrong leaves nothing behind but a one-line error.
+`grid submit` packs a script into files in the peer's staging folder, and sends the peer a
+dictionary (the submission) with their paths and the job's options. This module moves those files
+into the peer's store, where they become blobs that are named by their hashes. It then builds the
+job's description (the `JobSpec`), chooses the peers that will store replicas of the job's log, and
+signs the spec.
+
+The blobs are pinned under a temporary name, so that the store can't evict them before the job takes
+them over. A rejected submission releases its pins and produces a one-line error.
 """
 
 from __future__ import annotations
@@ -40,12 +46,15 @@ if TYPE_CHECKING:
     from grid.transport.mesh import Mesh
 
 CANDIDATES_ASKED: Final = 2
-"""Peers to choose a job's replicas from, for each that is wanted: the oldest of so many."""
+"""The number of connected peers to choose from for each replica that a job wants. The choice
+prefers the peers that have been running the longest.
+"""
 CANDIDATES_S: Final = 0.5
-"""For connections to them, when a job is submitted before there are enough."""
+"""The time that a submission waits for more connections if it has too few candidates."""
 SEARCHED_MAX: Final = 256
+"""The number of further peers to connect to when no connected peer can run a job."""
 SEARCH_S: Final = 3.0
-"""So many more peers are tried, for so long, when no connected one may or can run a job."""
+"""The time limit for making those connections."""
 
 
 @dataclass
@@ -57,7 +66,7 @@ class Submissions:
     node: Node
     mesh: Mesh
     choose: Callable[[JobSpec], list[PeerId]]
-    """Returns the peers to keep a job's log, this one first."""
+    """A function that returns the peers that will store a job's log, with this peer first."""
     rng: random.Random
     access: Access
     check_owners: Callable[[JobSpec, Access], None] = lambda spec, access: None
@@ -65,14 +74,20 @@ class Submissions:
     def check_allowed(self) -> None:
         """Raise ControlError unless this member may submit jobs."""
         if not self.membership.roles & Role.SUBMIT:
-            hint = "to change its role, type grid leave --forget, then join with an invite from: grid invite --role member"
+            hint = (
+                "to change its role, type grid leave --forget, then join with an invite from: "
+                "grid invite --role member"
+            )
             raise ControlError("role", "this machine's membership doesn't let it submit jobs", hint)
 
     async def accept(
         self, submission: dict[str, Any], pins: str
     ) -> tuple[JobSpec, SignedSpec, list[BlobRef], bytes]:
-        """Return the job's spec, plain and signed, its pinned blobs and its key. Raises
-        ControlError.
+        """Store a submission's files, and return its spec, its signed spec, its blobs and its key.
+
+        The blobs are pinned under the name `pins`. The key decrypts the job's environment
+        variables, and is empty if there are none. Raises ControlError if the submission is
+        rejected. The pins are then released, as they are on cancellation.
         """
         self.check_allowed()
         key = secrets.token_bytes(sealing.KEY_BYTES) if submission.get("env") else b""
@@ -99,17 +114,20 @@ class Submissions:
         return spec, sign_spec(spec, self.membership.identity, self.membership.chain), blobs, key
 
     def notes(self, spec: JobSpec) -> list[str]:
-        """Return what a job's submitter should know about where it runs."""
+        """Return notes for the submitter about machines that refuse the job or lack a sandbox."""
         notes = [reason["text"] for reason in self.access.explain(spec)]
         if not self.access.own().sandbox and not self.access.refusal(spec):
             notes.append(
-                "this machine has no sandbox: here the job has all your user's rights. See: grid doctor"
+                "this machine has no sandbox: here the job has all your user's rights. See: grid "
+                "doctor"
             )
         return notes
 
     async def _place(self, spec: JobSpec, here: bool) -> JobSpec:
-        """Return the spec with its replicas. Raises ControlError if no peer may run it, or (here)
-        not this one.
+        """Return the spec with the peers that will store its replicas filled in.
+
+        Raises ControlError if no peer may run the job. If `here` is true, the job has to run on
+        this machine, so ControlError is also raised if this peer refuses it.
         """
         if spec.needs and (lacking := self.access.missing(self.membership.identity.id, spec)):
             text = f"the job needs {in_words(lacking)}, which this machine's running peer lacks"
@@ -122,22 +140,29 @@ class Submissions:
             self.access.runners(self.mesh.connected(), spec)
         )
         await self._connect(self.node.contacts(), missing, CANDIDATES_S)
-        if self.access.refusal(spec):  # of a peer's own job, that can only be for the network
+        # A peer refuses its own job only if the job asks for network access that the peer doesn't
+        # allow.
+        if self.access.refusal(spec):
             if here:
-                text = "the database is asked from this machine, which doesn't allow jobs to use the network"
+                text = (
+                    "the database is asked from this machine, which doesn't allow jobs to use "
+                    "the network"
+                )
                 raise ControlError(Refusal.NETWORK.value, text, ALLOW_NETWORK)
             if not self.access.runners(self.mesh.connected(), spec):
                 await self.connect_widely()
             if not self.access.runners(self.mesh.connected(), spec):
                 text = "the job asks for the network, which no machine that would run it allows"
-                wary = [
+                distrusting = [
                     each["text"]
                     for each in self.access.explain(spec)
                     if each["code"] == Refusal.TRUST.value
                 ]
-                hint = ". ".join([f"on this machine or another one, type: {ALLOW_NETWORK}", *wary])
+                hint = ". ".join(
+                    [f"on this machine or another one, type: {ALLOW_NETWORK}", *distrusting]
+                )
                 raise ControlError(Refusal.NETWORK.value, text, hint)
-            # one to lead it
+            # Only a replica can lead the job, so another peer must have one.
             spec = replace(
                 spec, options=replace(spec.options, replicas=max(2, spec.options.replicas))
             )
@@ -148,7 +173,7 @@ class Submissions:
         await self._connect(await self.node.crawl(), SEARCHED_MAX, SEARCH_S)
 
     async def _connect(self, contacts: Iterable[Contact], count: int, timeout_s: float) -> None:
-        """Connect to so many more of these peers."""
+        """Connect to `count` random contacts that are not connected yet, for up to `timeout_s`."""
         connected = {self.membership.identity.id, *self.mesh.connected()}
         others = [contact for contact in contacts if contact.id not in connected]
 
@@ -165,6 +190,9 @@ class Submissions:
     async def _make(
         self, submission: dict[str, Any], pins: str, key: bytes
     ) -> tuple[JobSpec, list[BlobRef]]:
+        """Move the submission's files into the store, and return the unsigned spec and its
+        blobs.
+        """
         store = self.store
         store.leave_free(limits.FREE_BYTES_MIN)
         options = submission.get("options") or {}
@@ -219,7 +247,7 @@ class Submissions:
 
 
 def job_options(options: dict[str, Any]) -> JobOptions:
-    """Return the options of a job from those of `grid submit`, with defaults for the rest."""
+    """Return a job's options from those given to `grid submit`, with defaults for the rest."""
     return JobOptions(
         retries=int(options.get("retries") or 0),
         task_timeout_s=float(options.get("task-timeout") or 0.0),

@@ -1,8 +1,13 @@
-"""Who may say what to this peer, and which peers run which jobs (`grid.protocol.policy`).
+"""Decides who may send each message to this peer, and which peers may run a job.
 
-- The router asks `Access.check` before any handler. A message without a line in RULES is refused.
-- A sender's roles are those of the certificate that it showed for its connection.
-- Handlers check what depends on a job's state, such as who leads it.
+Two things about a peer determine what it may do. Its *roles* (such as work, submit and admin) are
+in the certificate that it presented when it connected. Its *policy* says whether it has a sandbox,
+whom it trusts, and whether it allows jobs to use the network. `Access` tracks both for every
+connected peer, and applies the rules of `grid.protocol.policy` to them.
+
+The router calls `Access.check` before it passes a message to a handler. A message whose type is not
+in `RULES` is refused. Conditions that depend on a job's state, such as whether the sender is the
+job's leader, are checked by the handlers.
 """
 
 from __future__ import annotations
@@ -40,7 +45,7 @@ LEFT_OUT_NAMED_MAX: Final = 16
 
 
 class Who(enum.Enum):
-    """Who may send a message."""
+    """The classes of senders. Each value is the wording that an error message uses."""
 
     MEMBER = "any member"
     WORKER = "a member with the role to work, or the job's submitter"
@@ -48,20 +53,28 @@ class Who(enum.Enum):
 
 
 RULES: Final[dict[type[messages.Message], Who]] = {
-    # anybody passes news on; `open_spec` checks the submitter's role
+    # Any member forwards announcements. `open_spec` checks the role of the job's submitter.
     messages.Announcement: Who.MEMBER,
     messages.JobsWanted: Who.MEMBER,
     messages.PolicyChanged: Who.MEMBER,
-    messages.Ask: Who.MEMBER,  # reads, but for "cancel": see `check_cancel`
-    messages.Survey: Who.MEMBER,  # anybody checks claims to lead a job
+    # All questions but "cancel", "forget" and "fetched" only read. Their handlers check those
+    # three.
+    messages.Ask: Who.MEMBER,
+    # Any member may need to check a peer's claim to lead a job.
+    messages.Survey: Who.MEMBER,
     messages.Renew: Who.MEMBER,
     messages.RosterDigest: Who.MEMBER,
     messages.RosterWanted: Who.MEMBER,
-    messages.Evidence: Who.MEMBER,  # it is signed
-    messages.Fetching: Who.MEMBER,  # who knows a blob's hash may read it
-    messages.Files: Who.MEMBER,  # see `grid.filesystem.access`
-    messages.Steal: Who.RUNNER,  # the answer has the job's key
-    # What helpers say. Results still count that were made before a peer's policy changed.
+    # Evidence is signed, so its sender doesn't matter.
+    messages.Evidence: Who.MEMBER,
+    # Any member that knows the hash of a stored file may read that file.
+    messages.Fetching: Who.MEMBER,
+    # The file system checks permissions itself.
+    messages.Files: Who.MEMBER,
+    # The answer contains the key to the job's environment variables.
+    messages.Steal: Who.RUNNER,
+    # Helpers, the peers that run a job's tasks, send these. They need only WORKER, so that results
+    # still count if they were computed before the helper's policy changed.
     messages.GrantTaken: Who.WORKER,
     messages.GrantChain: Who.WORKER,
     messages.Claims: Who.WORKER,
@@ -71,7 +84,7 @@ RULES: Final[dict[type[messages.Message], Who]] = {
     messages.FindBlob: Who.WORKER,
     messages.Relay: Who.WORKER,
     messages.RelayClosed: Who.WORKER,
-    # What leaders say.
+    # The leader of a job sends these.
     messages.Poke: Who.WORKER,
     messages.Beat: Who.WORKER,
     messages.Accepted: Who.WORKER,
@@ -80,7 +93,7 @@ RULES: Final[dict[type[messages.Message], Who]] = {
     messages.Keep: Who.WORKER,
     messages.Discard: Who.WORKER,
     messages.Release: Who.WORKER,
-    # What replicas say.
+    # The peers that store a job's log send these.
     messages.Enlist: Who.WORKER,
     messages.Mail: Who.WORKER,
     messages.Dismissed: Who.WORKER,
@@ -91,38 +104,41 @@ RULES: Final[dict[type[messages.Message], Who]] = {
 
 @dataclass
 class Access:
-    """The roles and policies of this peer and the connected ones. own: returns this peer's
-    policy.
-    """
+    """The roles and policies of this peer and of the connected peers."""
 
     membership: Membership
     own: Callable[[], Policy]
+    """A function that returns this peer's current policy."""
     mesh: Mesh
     jobs: JobRegistry
     _peers: dict[PeerId, tuple[Certificate, Policy]] = field(default_factory=dict, init=False)
-    """Kept until a connection's last message is handled, which is longer than the mesh does."""
+    """The certificate and policy of each connected peer. The mesh forgets a connection as soon as
+    it closes, but an entry here stays until the connection's last message has been handled.
+    """
 
     def up(self, peer: PeerId, hello: Hello) -> None:
-        """A connection stands."""
-        self._peers[peer] = _told(hello)
+        """Record the certificate and policy of a peer that has connected."""
+        self._peers[peer] = _certificate_and_policy(hello)
 
     def down(self, peer: PeerId) -> None:
-        """A connection has ended."""
+        """Forget a peer whose connection has ended."""
         self._peers.pop(peer, None)
 
     def changed(self, peer: PeerId, message: messages.PolicyChanged) -> None:
-        """A peer has another policy than when it connected."""
+        """Record the new policy of a connected peer."""
         self._peers[peer] = self._peers[peer][0], message.policy
 
     def _of(self, peer: PeerId) -> tuple[Certificate, Policy] | None:
         if peer == self.jobs.me:
             return self.membership.certificate, self.own()
-        return self._peers.get(peer) or (_told(hello) if (hello := self.mesh.hello(peer)) else None)
+        return self._peers.get(peer) or (
+            _certificate_and_policy(hello) if (hello := self.mesh.hello(peer)) else None
+        )
 
     # ---- who runs what ----
 
     def features_of(self, peer: PeerId) -> Collection[str] | None:
-        """Return the features of this peer or a connected one, and None for any other."""
+        """Return the optional features of this peer or a connected peer, or None for any other."""
         if peer == self.jobs.me:
             return self.jobs.board.needs.own
         return hello.features if (hello := self.mesh.hello(peer)) else None
@@ -133,7 +149,7 @@ class Access:
         return needs.missing(spec, self.features_of(peer) or ()) if needs.of(spec) else ()
 
     def refusal(self, spec: JobSpec) -> Refusal | None:
-        """Return why this peer doesn't run a job; None if it does."""
+        """Return the reason why this peer refuses to run a job, or None if it may run the job."""
         refusal = policy.refusal(self.membership.certificate, self.own(), spec)
         return refusal or (Refusal.FEATURE if self.missing(self.jobs.me, spec) else None)
 
@@ -142,7 +158,9 @@ class Access:
         return policy.trusts(self.membership.certificate, self.own(), spec)
 
     def runs(self, peer: PeerId, spec: JobSpec) -> bool:
-        """Return whether a peer is this one or connected, and may run a job."""
+        """Return whether a peer may run a job. The answer is False for a peer that isn't
+        connected.
+        """
         known = self._of(peer)
         return (
             known is not None
@@ -151,12 +169,13 @@ class Access:
         )
 
     def runners(self, peers: Iterable[PeerId], spec: JobSpec) -> list[PeerId]:
-        """Return those of the peers that `runs` is true of."""
+        """Return those of `peers` that may run the job."""
         return [peer for peer in peers if self.runs(peer, spec)]
 
     def explain(self, spec: JobSpec) -> list[dict[str, Any]]:
-        """Return which machines don't run a job though they could be told to, as reasons of `grid
-        explain`.
+        """Return reasons for `grid explain` that name the machines that don't run a job.
+
+        A machine is named only if its user can fix the cause, by changing a setting or by updating.
         """
         refusing: dict[Refusal, list[PeerId]] = {}
         for peer in (self.jobs.me, *sorted(self.mesh.connected())):
@@ -167,7 +186,10 @@ class Access:
             ):
                 refusing.setdefault(why, []).append(peer)
         texts = {
-            why: f"{some(peers, self.jobs.names)} won't run the job: {why.reason}. There, type: {why.remedy(spec)}"
+            why: (
+                f"{some(peers, self.jobs.names)} won't run the job: {why.reason}. There, type: "
+                f"{why.remedy(spec)}"
+            )
             for why, peers in refusing.items()
         }
         return [
@@ -175,7 +197,9 @@ class Access:
         ] + self._left_out(spec)
 
     def _left_out(self, spec: JobSpec) -> list[dict[str, Any]]:
-        """Return the machines that lack features of a job, as reasons of `grid explain`."""
+        """Return reasons for `grid explain` that name the machines that lack features the job
+        needs.
+        """
         lacking: dict[tuple[str, ...], list[PeerId]] = {}
         for peer in (self.jobs.me, *sorted(self.mesh.connected())):
             if (
@@ -196,10 +220,12 @@ class Access:
             reasons.append({"code": Refusal.FEATURE.value, "text": text, "tasks": 0})
         return reasons
 
-    # ---- who says what ----
+    # ---- who may send what ----
 
     def check(self, peer: PeerId, message: messages.Message) -> None:
-        """Raise RefusedError unless a peer may send this. Raises CodecError."""
+        """Raise RefusedError unless `peer` may send this message, or CodecError if it is
+        malformed.
+        """
         who, known = RULES.get(type(message)), self._of(peer)
         if who is None or known is None:
             raise RefusedError(f"{type(message).__name__} is not expected here")
@@ -216,8 +242,12 @@ class Access:
             raise RefusedError(f"only {who.value} may send {type(message).__name__}")
 
     def _spec_of(self, message: Any) -> JobSpec | None:
+        """Return the description of the job that a message is about, or None if the job is
+        unknown.
+        """
         if isinstance(message, messages.Enlist):
-            return codec.decode(message.spec.payload, JobSpec)  # its handler checks the signature
+            # The message's handler checks the spec's signature.
+            return codec.decode(message.spec.payload, JobSpec)
         about = (
             codec.decode(message.signed.payload, Completion)
             if isinstance(message, messages.Completed)
@@ -227,16 +257,18 @@ class Access:
         return known.spec if known is not None else self.jobs.board.spec(JobId(about.job))
 
     def may_submit(self, peer: PeerId) -> bool:
-        """Return whether a peer is this one or connected, and has the role to submit."""
+        """Return whether this peer or a connected peer has the role to submit jobs."""
         known = self._of(peer)
         return known is not None and bool(known[0].roles & Role.SUBMIT)
 
     def works_for(self, peer: PeerId, job: bytes, grants: Sequence[Signed]) -> bool:
-        """Return whether a peer leads a running job, or has shown a chain of grants from one of its
-        leaders.
+        """Return whether a peer works on a running job, which lets it write to grid:// for that
+        job.
 
-        Raises NoAnswer, on which a writer asks again, if news of the job or its leader may be on
-        their way.
+        The peer must be the job's leader, or present in `grants` a chain of signed task assignments
+        that starts at one of the job's leaders. Raises NoAnswer if this peer can't decide yet,
+        because an announcement of the job or of a new leader may still be in transit. The writer
+        then asks again.
         """
         if not job:
             return False
@@ -258,8 +290,10 @@ class Access:
         return True
 
     def check_cancel(self, run: JobRun, by: PeerId, force: bool) -> None:
-        """Raise ControlError unless a job is the member's own, or it insists (force) and is an
-        admin.
+        """Raise ControlError unless the member `by` may cancel the job.
+
+        A member with the role to submit may cancel its owner's jobs. With `force`, an admin may
+        cancel any job.
         """
         known = self._of(by)
         if known is None:
@@ -272,7 +306,10 @@ class Access:
             )
         if known[0].owner != run.spec.owner and not (force and known[0].roles & Role.ADMIN):
             owner = run.spec.owner_name or run.spec.owner.hex()[:8]
-            mine = "if the machines are all yours, join them with what this prints: grid invite --same-owner"
+            mine = (
+                "if the machines are all yours, join them with what this prints: grid invite "
+                "--same-owner"
+            )
             admin = (
                 "this machine is no admin"
                 if force
@@ -281,12 +318,15 @@ class Access:
             raise ControlError("not-owner", f"the job is {owner}'s", f"{admin}; {mine}")
 
 
-def _told(hello: Hello) -> tuple[Certificate, Policy]:
+def _certificate_and_policy(hello: Hello) -> tuple[Certificate, Policy]:
     return hello.chain[-1], placement.policy(hello.info)
 
 
 def _is_storage(message: messages.Message) -> bool:
-    """Members of any role keep copies of blobs, and the catalogue of grid://."""
+    """Return whether a message only concerns storage, for which a member needs no special role.
+
+    Members of every role store copies of files, and replicas of the catalogue of grid://.
+    """
     if isinstance(message, messages.Have):
         return not (message.sizes or message.tasks)
     return isinstance(message, messages.Mail) and message.job == CATALOGUE

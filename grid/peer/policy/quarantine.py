@@ -1,9 +1,16 @@
-"""The peers that were caught at a wrong result, each with the evidence, which outlasts a restart.
+"""Bars peers that were proven to have returned a wrong result from running further jobs.
 
-Rules:
-- a peer checks evidence before it keeps it, and passes it on once;
-- it bars the accused from the jobs of the judge's owner, and from nobody else's: whoever writes a
-  script can make any machine's result differ, so a wider ban would let members frame each other.
+With `--verify`, several machines run the same task and sign the hash of their results. If one
+disagrees with the others, the job's leader acts as the judge: it signs a verdict that contains the
+conflicting signatures. That is the *evidence*, and what it proves is a *finding* (see
+`grid.protocol.evidence`).
+
+Each peer verifies new evidence, forwards it once to its connected peers, and saves it so that it
+survives a restart. A finding expires after a fixed time.
+
+The accused peer is barred only from the jobs of the judge's owner (the user to whom that machine
+belongs). The author of a script can make any machine's result differ on purpose, so a wider ban
+would let members frame each other.
 """
 
 from __future__ import annotations
@@ -25,12 +32,14 @@ from grid.replication import aside
 from grid.storage.disk import write_file
 
 FINDINGS_MAX: Final = 32
-"""Of this peer's owner, and as many of all others together: at most 2.5 MB, as a rule 100 KB."""
+"""The number of findings that are kept for this peer's own owner. As many again are kept for all
+other owners together. They typically take 100 KB, and at most 2.5 MB.
+"""
 log = logging.getLogger(__name__)
 
 
 class Quarantine:
-    """One peer's. post: sends a message; connected: who is there to be told."""
+    """The findings that this peer knows, with their evidence."""
 
     def __init__(
         self,
@@ -40,6 +49,10 @@ class Quarantine:
         post: Callable[[PeerId, Evidence], None],
         connected: Callable[[], Iterable[PeerId]],
     ) -> None:
+        """Load the evidence that is saved at `path`.
+
+        `post` sends a message to a peer, and `connected` returns the peers to forward evidence to.
+        """
         self._path = path
         self._membership = membership
         self._wall_s = wall_s
@@ -58,19 +71,27 @@ class Quarantine:
         return kept is not None and self._wall_s() < kept[0].until_s
 
     def findings(self) -> list[Finding]:
-        """Return those that are in force."""
+        """Return the findings that have not expired."""
         self._kept = {key: kept for key, kept in self._kept.items() if self.bars(*key)}
         return [finding for finding, _ in self._kept.values()]
 
     def accuse(self, task: int, receipts: tuple[Signed, Signed, Signed]) -> None:
-        """Sign a verdict, and tell all. See `Verdict`."""
+        """Sign a verdict about a task, and send it to all connected peers.
+
+        `receipts` are the signed result hashes of the accused, of the judge, and of another
+        witness.
+        """
         identity = self._membership.identity
         verdict = sign(Verdict(task, receipts, int(self._wall_s())), VERDICT_DOMAIN, identity)
-        with suppress(MembershipError):  # this peer's certificate has run out
+        # This fails if this peer's own certificate has expired.
+        with suppress(MembershipError):
             self.hear(identity.id, Evidence(verdict, self._membership.chain))
 
     def hear(self, sender: PeerId, evidence: Evidence) -> None:
-        """Take evidence. Raises RefusedError, BadSignature, CodecError, MembershipError."""
+        """Verify new evidence, forward it and save it.
+
+        Raises RefusedError, BadSignature, CodecError or MembershipError if the evidence is invalid.
+        """
         if any(evidence == known for _, known in self._kept.values()) or not self._keep(evidence):
             return
         for peer in self._connected():
@@ -82,11 +103,14 @@ class Quarantine:
             log.warning("evidence of a wrong result can't be saved: %s", error)
 
     def up(self, peer: PeerId) -> None:
-        """A peer has connected: it may have missed some."""
+        """Send all current evidence to a peer that has just connected and may have missed it."""
         for finding in self.findings():
             self._post(peer, self._kept[finding.owner, finding.peer][1])
 
     def _keep(self, evidence: Evidence) -> bool:
+        """Verify evidence and store its finding. Return False if it is redundant or over the
+        limit.
+        """
         now_s, owner = self._wall_s(), self._membership.owner
         finding = check_evidence(
             evidence, lambda chain: self._membership.check(chain, now_s), now_s

@@ -1,4 +1,9 @@
-"""What this peer has refused since it started, for `grid status --json` and `grid doctor`."""
+"""Summarises the network traffic that this peer has rejected since it started.
+
+The DHT, the connections between peers, and the message router each count events by name. This
+module picks out the counters that stand for rejections, and formats them for `grid status --json`
+and `grid doctor`.
+"""
 
 from __future__ import annotations
 
@@ -10,14 +15,16 @@ ORDINARY: Final = frozenset(
     {"received", "sent", "late", "no_token", "own", "store_unanswered"}
     | {"accepted", "connections", "dials", "joins", "verdict_duplicate"}
 )
-"""Counters of what is no refusal."""
+"""The counters that record normal activity and not a rejection."""
 FLOODS: Final = ("throttled", "handshakes_delayed", "half_open_cut")
-"""These stay at 0 unless somebody sends far more than peers do."""
+"""The counters that stay at 0 unless a sender produces far more traffic than a peer would."""
 
 
 def refusals(**layers: Mapping[str, int]) -> dict[str, dict[str, int]]:
-    """Return the counts by layer and reason. Some come about in any grid: a late answer, a peer
-    that restarts.
+    """Return the nonzero counts of rejections, by layer and reason.
+
+    Some rejections occur in every healthy grid, for example when an answer is late or a peer
+    restarts.
     """
     return {
         layer: {
@@ -30,7 +37,7 @@ def refusals(**layers: Mapping[str, int]) -> dict[str, dict[str, int]]:
 
 
 def check(refused: Mapping[str, Mapping[str, int]]) -> dict[str, Any]:
-    """Return the line of `grid doctor`."""
+    """Return the line of `grid doctor` for these counts. It warns only if the port was flooded."""
     counts = ", ".join(f"{layer}: {sum(reasons.values()):,}" for layer, reasons in refused.items())
     if any(reason in reasons for reasons in refused.values() for reason in FLOODS):
         hint = (

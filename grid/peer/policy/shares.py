@@ -1,5 +1,8 @@
-"""What a machine's owner lets into its sandboxes: folders (`--share`, GRID_SHARE) and GPUs (`--tag
-gpu`).
+"""Decides which of this machine's folders and GPUs a job's sandbox can access.
+
+By default, a sandboxed job can't see the user's files or the GPUs. The machine's owner shares
+folders with `grid join --share` or the environment variable GRID_SHARE, and shares the GPUs with
+`--tag gpu`. This module validates those settings and builds the peer's `Sandbox` from them.
 """
 
 from __future__ import annotations
@@ -18,7 +21,10 @@ from grid.worker.sandbox.visible import GPU_TAG
 
 
 def parse_shares(texts: Iterable[str]) -> tuple[str, ...]:
-    """Return each "PATH[:rw]" with an absolute path; "" stands for none. Raises ConfigError."""
+    """Return each "PATH" or "PATH:rw" with its path made absolute. Empty strings are skipped.
+
+    Raises ConfigError if a path doesn't exist, or if sharing it would defeat the sandbox.
+    """
     shares = []
     for text in filter(None, texts):
         path = os.path.abspath(os.path.expanduser(re.sub(":r[ow]$", "", text)))
@@ -36,14 +42,17 @@ def parse_shares(texts: Iterable[str]) -> tuple[str, ...]:
 
 
 def shares_in_environment() -> list[str]:
-    """Return each "PATH[:rw]" of GRID_SHARE, as it is written."""
+    """Split GRID_SHARE at its colons, keeping a suffix ":ro" or ":rw" with its path."""
     return [
         text for text in re.split(":(?!r[ow](?::|$))", os.environ.get("GRID_SHARE", "")) if text
     ]
 
 
 def sandbox_of(probe: Probe, home: Home, options: JoinOptions) -> Sandbox | None:
-    """Return how a peer makes sandboxes, if it can. Raises ConfigError."""
+    """Return this peer's sandbox configuration, or None if bubblewrap can't be used here.
+
+    Raises ConfigError if a shared path is invalid or lies inside the peer's home folder.
+    """
     if not probe.bwrap:
         return None
     shares = [*(options.shares or ()), *parse_shares(shares_in_environment())]
@@ -52,7 +61,7 @@ def sandbox_of(probe: Probe, home: Home, options: JoinOptions) -> Sandbox | None
             raise ConfigError(
                 "usage", f"{path} is the peer's own, which no job may see", "share another folder"
             )
-    # over NFS, other machines' homes lie there
+    # The default location of homes is hidden too. Over NFS, it may contain other machines' homes.
     hidden = home.path, platformdirs.user_state_path("peergrid")
     return Sandbox(
         probe.bwrap,

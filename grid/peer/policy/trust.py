@@ -1,9 +1,14 @@
-"""Whom this peer trusts (`grid trust`), and with that its policy.
+"""The list of machines that this peer trusts, which the user edits with `grid trust`.
 
-- A name or the beginning of an id is looked up once, when it is typed. Only the whole id counts.
-- Machines of the same owner are trusted only once this home has made or used an invite with
-  `--same-owner`: an admin can sign a certificate that names any owner.
-- The list is for one grid. A damaged one trusts nobody.
+A machine without a sandbox runs jobs with all of its user's rights, so it accepts only the jobs of
+trusted machines. The list holds machine ids and the two groups "all" and "owner". From the list,
+this module derives the `Policy` that the peer announces to others.
+
+- A name or the start of an id is resolved once, when the user types it. Only the full id is used
+  afterwards.
+- An admin can sign a certificate that names any owner. Machines of the same owner are therefore
+  trusted automatically only after this machine has made or used an invite with `--same-owner`.
+- The list applies to one grid. If its file is damaged, no machine is trusted.
 """
 
 from __future__ import annotations
@@ -27,14 +32,21 @@ ALL: Final = "all"
 OWNER: Final = "owner"
 GROUPS: Final = {ALL: "all members", OWNER: "the machines that share its owner"}
 PREFIX_CHARS_MIN: Final = 4
-"""A shorter word is more likely a mistyped name."""
+"""The shortest accepted start of an id. A shorter word is more likely to be a mistyped name."""
 _ID: Final = re.compile(r"[0-9a-f]{40}")
 
 
 class TrustList:
-    """names: of those trusted, by id or group. sandbox: whether this machine has one."""
+    """The saved trust list of one peer. `names` maps each trusted id or group to its display
+    name.
+    """
 
     def __init__(self, path: Path, membership: Membership, sandbox: Probe, network: bool) -> None:
+        """Load the list from `path`.
+
+        `sandbox` says whether this machine can sandbox jobs, and `network` whether it allows them
+        to use the network.
+        """
         self.on_change: Callable[[], None] = lambda: None
         self.was_changed = False
         self._path = path
@@ -64,7 +76,10 @@ class TrustList:
     async def add(
         self, words: Sequence[str], members: Callable[[], Awaitable[Mapping[str, str]]]
     ) -> None:
-        """Trust all of these, or raise ControlError. members: returns the grid's names by id."""
+        """Trust the machines and groups that `words` name. On a ControlError, none is added.
+
+        `members` returns the names of the grid's machines, keyed by id.
+        """
         known = {**self.names, **await members()} if set(words) - set(GROUPS) else {}
         keys = [
             word if _ID.fullmatch(word) else _find(word, known, "grid status") for word in words
@@ -72,11 +87,14 @@ class TrustList:
         self._save(self.names | {key: GROUPS.get(key) or known.get(key) or key[:8] for key in keys})
 
     def add_owner(self) -> None:
-        """Trust the machines of this one's owner. Raises ControlError."""
+        """Trust the machines that have the same owner as this one. Raises ControlError."""
         self._save(self.names | {OWNER: GROUPS[OWNER]})
 
     def remove(self, words: Sequence[str]) -> None:
-        """Trust these no longer; "all": nobody. Raises ControlError."""
+        """Stop trusting the machines and groups in `words`. Raises ControlError.
+
+        The word "all" empties the list.
+        """
         if ALL in self.names and ALL not in words:
             raise ControlError(
                 "trusts-all", "this machine trusts all members", "first type: grid trust --drop all"
@@ -105,7 +123,7 @@ class TrustList:
 
     @property
     def whose(self) -> str:
-        """Whose jobs are trusted, in words."""
+        """A phrase for messages that says whose jobs this machine trusts."""
         if ALL in self.names:
             return "the jobs of all members"
         return "only its own jobs" + f" and those of {', '.join(self.names.values())}" * bool(
@@ -114,7 +132,7 @@ class TrustList:
 
     @property
     def warning(self) -> str:
-        """What its user must know if this machine has no sandbox; else ""."""
+        """The warning for a machine that has no sandbox, or "" if it has one."""
         why = self._sandbox.why
         return (
             why
@@ -150,10 +168,15 @@ class TrustList:
 
 
 def _find(word: str, names: Mapping[str, str], listing: str) -> str:
-    """Return the one id, or group, that a word stands for. Raises ControlError."""
+    """Return the id or group that a word stands for, or raise ControlError unless there is just
+    one.
+
+    `listing` is the command that the error suggests for seeing the names.
+    """
     if word in GROUPS:
         return word
-    # a machine could call itself by the id of one that is away
+    # A word that looks like an id never matches a name. Otherwise a machine could gain trust by
+    # naming itself after the id of a machine that is offline.
     is_id = re.fullmatch(r"[0-9a-f]{8,}", word)
     found = [
         key

@@ -1,4 +1,9 @@
-"""What `grid submit -d` waits for: a job's files are on enough machines to outlive this one."""
+"""Waits, for `grid submit -d`, until a job's files have been copied to other machines.
+
+A user who submits a job with `-d` may switch the machine off as soon as the command returns. At
+first, only that machine has the job's code and input files. The command therefore waits until a
+majority of the job's replicas (the peers that store its log) has them too.
+"""
 
 from __future__ import annotations
 
@@ -13,18 +18,23 @@ if TYPE_CHECKING:
     from grid.storage.job_output import JobOutput
 
 DURABLE_S: Final = 600.0
-"""For a job's files to reach a majority of its replicas, before `submit -d` warns."""
-TOLD_S: Final = 1.0
-"""Between two words about what is missing."""
+"""The time that the files have to reach a majority of the replicas before `grid submit -d`
+warns.
+"""
+REPORT_EVERY_S: Final = 1.0
+"""The interval between two progress reports."""
 
 
 async def until_copied(
-    replica: Replica, copies: CopyManager, output: JobOutput, tell: Callable[[int], Awaitable[None]]
+    replica: Replica,
+    copies: CopyManager,
+    output: JobOutput,
+    report_missing: Callable[[int], Awaitable[None]],
 ) -> bool:
-    """Wait until a majority of the replicas has all files, the job is over, or DURABLE_S have
-    passed.
+    """Wait until a majority of the job's replicas has all its files, and return True.
 
-    tell: called now and then with how many bytes are to be copied yet. Returns whether they have.
+    Return False if the job ends or `DURABLE_S` passes first. `report_missing` is called
+    periodically with the number of bytes that remain to be copied.
     """
     blobs, copied = dict(replica.info.blobs), False
 
@@ -33,14 +43,14 @@ async def until_copied(
             await output.updated.park()
         nursery.cancel_scope.cancel()
 
-    async def keep_telling() -> None:
+    async def keep_reporting() -> None:
         while True:
-            await trio.sleep(TOLD_S)
-            await tell(await copies.missing_bytes(blobs, replica.voters))
+            await trio.sleep(REPORT_EVERY_S)
+            await report_missing(await copies.missing_bytes(blobs, replica.voters))
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(until_over)
-        nursery.start_soon(keep_telling)
+        nursery.start_soon(keep_reporting)
         copied = await copies.durable(blobs, replica.voters, DURABLE_S)
         nursery.cancel_scope.cancel()
     return copied

@@ -1,14 +1,17 @@
 """Finds out whether this machine can start a job, by trying it.
 
-No list of conditions could answer that question. The job's Python may be missing, the package index
-may be out of reach, the disk may be full, and the sandbox or a worker may refuse to start. A trial
-therefore does all that a leader does before it runs the script: it opens a workspace with the job's
-Python, packages and input files, starts one worker, and closes everything again. The installed
-packages stay in the cache, so a later takeover is quick.
+A job's leader asks this question before it hands the job over to another machine, and so does `grid
+submit -d` before it lets the user switch off. No list of conditions could answer it. The job's
+Python may be missing, the package index may be unreachable, the disk may be full, and the sandbox
+or a worker may fail to start.
 
-A trial runs only when somebody asks. After a failure the answer stays "unable" until a later trial
+A *trial* therefore does everything that a leader does before it runs the script. It opens a
+workspace with the job's Python, packages and input files, starts one worker process, and closes
+everything again. The installed packages stay in the cache, so a later takeover is quick.
+
+A trial runs only on request. After a failure, the answer stays "unable" until a later trial
 succeeds, and the pause between trials doubles. A job that waits for days thus causes few
-installations, and still goes on by itself when the cause has gone.
+installations, but still continues by itself once the cause is fixed.
 """
 
 from __future__ import annotations
@@ -35,11 +38,11 @@ from grid.worker.scheduler_link import SchedulerLink
 from grid.worker.workspace import Services, open_workspace
 
 RETRY_S_MIN: Final = 10.0
-"""The pause after the first failure. A network that was only briefly gone is back by then."""
+"""The pause after the first failed trial. It is long enough for a brief network outage to end."""
 RETRY_S_MAX: Final = 300.0
-"""The longest pause, and so the longest that a job still waits after its machine was repaired."""
+"""The longest pause between trials. It bounds how long a job waits after a machine is repaired."""
 REASON_CHARS_MAX: Final = 1_000
-"""A reason is cut to this length, which holds the few lines with which uv explains a failure."""
+"""The length to which a reason is cut. The few lines of an error from the installer uv fit."""
 
 PREPARING: Final = Prepared("preparing")
 READY: Final = Prepared("ready")
@@ -53,7 +56,7 @@ def unable(reason: str) -> Prepared:
 
 @dataclass
 class _Record:
-    """The result of this machine's attempts at one job."""
+    """The state of this machine's attempts to start one job."""
 
     answer: Prepared = PREPARING
     pause_s: float = 0.0
@@ -61,12 +64,12 @@ class _Record:
     trial: trio.CancelScope | None = None
     """The scope of the trial that is running, if there is one."""
     interruptions: int = 0
-    """The number of times that this machine gave up the job after its script had started."""
+    """The number of times that workers failed to start here while the job's script was running."""
 
 
 @dataclass
 class Readiness:
-    """This machine's ability to start each of the jobs that it was asked about."""
+    """Runs trials, and remembers for each job whether this machine can start it."""
 
     services: Services
     jobs: JobRegistry
@@ -78,7 +81,10 @@ class Readiness:
         self.jobs.board.listeners.append(self._forget_if_over)
 
     def answer(self, peer: PeerId, request: Prepare) -> Prepared:
-        """Answer another peer. Raises RefusedError unless it leads the job or has submitted it."""
+        """Answer another peer's request to prepare a job.
+
+        Raises RefusedError unless that peer leads the job or has submitted it.
+        """
         job = JobId(request.job)
         entry = self.jobs.board.get(job)
         if entry is None or not entry.live or peer not in (entry.leader, first_leader(entry.spec)):
@@ -89,7 +95,11 @@ class Readiness:
         return self.check(job, entry.spec, request.key)
 
     def check(self, job: JobId, spec: JobSpec, key: bytes) -> Prepared:
-        """Return what is known so far, and begin a trial in the background if one is due."""
+        """Return whether this machine is ready, unable or still preparing, and start a trial if
+        due.
+
+        The trial runs in the background. `key` decrypts the job's environment variables.
+        """
         if refusal := self.services.refusal(spec):
             return unable(refusal.reason)
         if self.is_leaving():
@@ -105,24 +115,24 @@ class Readiness:
         return record.answer
 
     def is_in_doubt(self, job: JobId) -> bool:
-        """Return True if the last attempt to start the job here failed, or its first trial is
+        """Return True if the last attempt to start the job here failed, or the first is still
         running.
         """
         return job in self._records and self._records[job].answer != READY
 
     def failed(self, job: JobId, reason: str) -> None:
-        """Record that the job could not be started here, and put off the next trial."""
+        """Record that the job could not be started here, and postpone the next trial."""
         log.warning("job %s can't start here: %s", job.hex()[:8], reason)
         record = self._record(job)
         record.answer = unable(reason)
-        # A success doesn't shorten the pause. Otherwise a fault that only the real start meets
-        # would send the job back and forth between two machines at full speed.
+        # A successful trial doesn't reset the pause. Otherwise a fault that occurs only in a real
+        # start would send the job back and forth between two machines at full speed.
         record.pause_s = min(max(2 * record.pause_s, RETRY_S_MIN), RETRY_S_MAX)
         record.retry_at_s = trio.current_time() + record.pause_s
 
     def count_interruption(self, job: JobId) -> int:
-        """Record that the running script had to be given up here. Return how often that
-        happened.
+        """Count one more failure of the job's workers while its script ran here. Return the
+        total.
         """
         record = self._record(job)
         record.interruptions += 1
@@ -165,8 +175,8 @@ class Readiness:
             return [peer for peer in known if peer != services.me]
 
         data = JobData(job, services.store, services.fetcher, holders)
-        # This peer may be helping with the job meanwhile. Closing the trial must not release the
-        # blobs of that other workspace.
+        # This peer may be running tasks of the job in another workspace. The trial pins its files
+        # under a name of its own, so that closing it doesn't release the files of that workspace.
         data.owner = f"trial:{job.hex()}"
         no_scheduler = cast(SchedulerLink, None)  # No task is queued, so nothing is reported.
         async with trio.open_nursery() as nursery:

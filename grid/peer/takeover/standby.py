@@ -1,8 +1,12 @@
 """Waits, for `grid submit -d`, until another machine has shown that it could take a job over.
 
-Copies of the job's log and files are not enough for that. A machine that has them may still lack
-the job's Python or be unable to install its packages, and the job would then wait until the laptop
-is opened again.
+A user who submits a job with `-d` may switch the machine off as soon as the command returns. Copies
+of the job's log and files don't make that safe. A machine that has them may still lack the job's
+Python or be unable to install its packages, and the job would then stall until the submitting
+machine is back.
+
+Only a voter, which is a voting member of the job's Raft group, can become the leader. This module
+therefore runs a search (see `successors.py`) until another voter reports that it is ready.
 """
 
 from __future__ import annotations
@@ -22,15 +26,16 @@ if TYPE_CHECKING:
     from grid.replication.replica import Replica
 
 STANDBY_S: Final = 60.0
-"""`grid submit -d` waits this long for another machine to prepare the job. Usual packages are
-installed in that time, and somebody who wants to leave is not kept waiting for much longer."""
+"""The time that `grid submit -d` waits for another machine to prepare the job. It is enough to
+install typical packages, without keeping a user who wants to leave waiting for long.
+"""
 
 
 async def until_standby(candidates: Candidates, job: JobId) -> tuple[str, list[str]]:
-    """Wait until another voter is ready, none can be, the job is over, or STANDBY_S have passed.
+    """Wait until another voter is ready, none can be, the job ends, or `STANDBY_S` has passed.
 
-    Returns a warning and the lines that explain it. The warning is "" if this machine may be
-    closed.
+    Return a warning and the lines that explain it. The warning is "" if this machine may be
+    switched off.
     """
     held = candidates.jobs.hosted.get(job)
     if held is None or (replica := held.replica) is None:
@@ -42,7 +47,8 @@ async def until_standby(candidates: Candidates, job: JobId) -> tuple[str, list[s
             if search.ready_voters:
                 note_startable(replica)
                 return "", []
-            # Until the job has started here it may yet fail, which the user should hear now.
+            # Keep waiting until the job has started here, so that the user hears if it fails to
+            # start.
             if search.is_exhausted and held.state == RUNNING:
                 break
             await search.pause()
@@ -52,13 +58,17 @@ async def until_standby(candidates: Candidates, job: JobId) -> tuple[str, list[s
     if untested := search.untested_voters:
         names = candidates.jobs.names(untested)
         reasons.append(
-            f"an earlier release of the grid can't be asked whether it can run the job: upgrade {names}"
+            "an earlier release of the grid can't be asked whether it can run the job: upgrade "
+            f"{names}"
         )
     return "leave this machine on: no other one has shown that it can run the job", reasons
 
 
 def _observed(candidates: Candidates, replica: Replica, peer: PeerId) -> Prepared | None:
-    """Judge a peer that can't be asked. It is also ready if it is running the script or tasks."""
+    """Infer the readiness of a peer whose release can't be asked. Return None if it is unknown.
+
+    A peer that is running the job's script or its tasks is ready. Otherwise the job's log decides.
+    """
     run, entry = candidates.jobs.running(replica.job), candidates.jobs.board.get(replica.job)
     if entry is not None and (entry.leader, entry.announcement.state) == (peer, RUNNING):
         return READY

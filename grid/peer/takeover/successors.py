@@ -1,13 +1,16 @@
 """Searches for another machine that can take a job over.
 
-A leader that can't start its job searches, and so does `grid submit -d` before it lets the user
-close the laptop. Both ask other peers to prepare the job (`grid.peer.takeover.readiness`), and go
-on asking until one is ready. The job's voters are asked first, because only a voter can lead. If
-none of them can run the job, the other connected peers are asked, and one that is ready is made a
-voter.
+A job's leader searches if it can't start the job itself. `grid submit -d` searches before it lets
+the user switch the machine off. A search repeatedly asks other peers to prepare the job (see
+`grid.peer.takeover.readiness`) until one is ready.
 
-A peer of a release without the feature `PREPARE` can't be asked. It is judged by what it has done
-as a helper, and it stays untested if it has done nothing.
+Only a *voter*, which is a voting member of the job's Raft group, can become the leader, so the
+voters are asked first. If none of them can run the job, the other connected peers (the *outsiders*)
+are asked too. An outsider that is ready is then recruited as a voter.
+
+A peer of an older release, without the feature `PREPARE`, can't be asked. Its readiness is inferred
+from whether it has run tasks of the job or has reported that it can't. If it has done neither, it
+counts as *untested*.
 """
 
 from __future__ import annotations
@@ -37,38 +40,46 @@ if TYPE_CHECKING:
 PAUSE_S_MIN: Final = 0.02
 PAUSE_S_MAX: Final = 1.0
 """The pause between two rounds of questions is a quarter of the search's age, within these bounds.
-A job without packages is prepared in a tenth of a second, and `grid submit -d` waits for that."""
+Early rounds are frequent because a job without packages is prepared in a tenth of a second, and the
+user of `grid submit -d` is waiting.
+"""
 ANSWER_S: Final = 2.0
-"""A peer has this long to answer one question. It answers from memory."""
+"""The time that a peer has to answer. It can be short, since the peer doesn't wait for its
+trial.
+"""
 SILENT_S: Final = 10.0
-"""A connected peer that doesn't answer counts as preparing for this long. It may be busy, or news
-of the job may not have reached it yet."""
+"""A connected peer that doesn't answer counts as preparing for this long. It may be busy, or the
+job's announcement may not have reached it yet.
+"""
 OBSERVE_S: Final = limits.LEASE_S
-"""A peer that can't be asked is judged only after this time. By then it has told the leader if it
-can't run the job, and if it has handed the job over because it is leaving, it has left."""
+"""The delay before the readiness of a peer that can't be asked is inferred. By then, the peer has
+reported to the leader if it can't run the job. If it gave the job up because it was leaving the
+grid, it has left by then.
+"""
 VOTERS_FIRST_S: Final = 10.0
-"""While a voter is still preparing, other peers are left alone for this long."""
+"""Outsiders are not asked for this long, provided that some voter is still preparing."""
 OUTSIDERS_MAX: Final = 8
-"""At most this many peers that are not voters are asked in one round, so that a large grid doesn't
-install a job's packages everywhere at once."""
+"""The number of outsiders that are asked in one round. The limit keeps a large grid from installing
+a job's packages everywhere at once.
+"""
 RECRUIT_S: Final = 15.0
-"""If a ready peer has not become a voter in this time, the next ready one gets its turn."""
+"""If a ready outsider has not become a voter in this time, the next ready one is tried."""
 WIDEN_S: Final = 30.0
 """A search that has run out of peers connects to more members of the grid this often."""
 REASONS_MAX: Final = 5
-"""People are shown this many different reasons why machines can't start a job."""
+"""The number of different reasons that the user is shown for why machines can't start a job."""
 
 
 @dataclass(frozen=True)
 class Candidates:
-    """The parts of a peer that a search uses."""
+    """The peer's registry of jobs, connections and access rules, as a search needs them."""
 
     jobs: JobRegistry
     mesh: Mesh
     may_run: Callable[[PeerId, JobSpec], bool]
-    """Returns True if a peer is connected, and its role and policy let it run a job."""
+    """A function that returns True if a peer is connected, and its role and policy allow a job."""
     connect_widely: Callable[[], Awaitable[None]]
-    """Connects to members of the grid that this peer has no connection to."""
+    """A function that connects to further members of the grid."""
 
     def can_be_asked(self, peer: PeerId) -> bool:
         """Return True if a connected peer understands `Prepare`."""
@@ -77,8 +88,9 @@ class Candidates:
 
 
 class Search:
-    """One search for one job. Its owner calls `ask`, looks at the answers, and calls `pause`, in a
-    loop.
+    """A search for a machine that can take one job over.
+
+    The caller runs a loop in which it calls `ask`, inspects the answers, and calls `pause`.
     """
 
     def __init__(
@@ -87,9 +99,14 @@ class Search:
         replica: Replica,
         observed: Callable[[PeerId], Prepared | None],
     ) -> None:
-        """`observed` judges a peer that can't be asked, and returns None if nothing is known."""
+        """Start a search for the job of `replica`.
+
+        `observed` infers the readiness of a peer that can't be asked, or returns None if it can't.
+        """
         self.answers: dict[PeerId, Prepared | None] = {}
-        """The latest answer of each connected peer that was asked. None means that it has none."""
+        """The latest answer of each peer that was asked, or None if the peer is silent or
+        untested.
+        """
         self._candidates = candidates
         self._replica = replica
         self._observed = observed
@@ -105,7 +122,7 @@ class Search:
 
     @property
     def untested_voters(self) -> list[PeerId]:
-        """The other voters that can't be asked, and of which nothing is known."""
+        """The other voters that can't be asked, and whose readiness could not be inferred."""
         unknown = [peer for peer, answer in self.answers.items() if answer is None]
         return [
             peer
@@ -115,15 +132,13 @@ class Search:
 
     @property
     def is_exhausted(self) -> bool:
-        """True if every connected peer that could take over was asked, and none is or is getting
-        ready.
-        """
+        """True if every eligible peer has been asked, and none is ready or still preparing."""
         return all(
             self.answers.get(peer, PREPARING) not in (PREPARING, READY) for peer in self._eligible()
         )
 
     async def ask(self) -> None:
-        """Ask one round of peers, and have a ready one made a voter if no voter is ready."""
+        """Ask one round of peers. If only outsiders are ready, recruit one of them as a voter."""
         eligible = self._eligible()
         for peer in [peer for peer in self._asked_s if peer not in eligible]:
             del self._asked_s[peer], self._heard_s[peer], self.answers[peer]
@@ -133,7 +148,7 @@ class Search:
             self.answers.get(peer, PREPARING) == PREPARING for peer in voters
         ):
             outsiders = []
-        outsiders.sort(key=self._turn)
+        outsiders.sort(key=self._outsider_order)
         async with trio.open_nursery() as nursery:
             for peer in (*voters, *outsiders[:OUTSIDERS_MAX]):
                 nursery.start_soon(self._ask, peer)
@@ -151,8 +166,9 @@ class Search:
             self._widened_s = trio.current_time()
 
     def explain(self, own: Prepared | None = None) -> list[dict[str, Any]]:
-        """Return the state of each machine as reasons of `grid explain`. `own` is this
-        machine's.
+        """Return reasons for `grid explain` that say which machines are preparing or unable.
+
+        `own` is this machine's own answer, if it should be included.
         """
         jobs = self._candidates.jobs
         by_answer: dict[Prepared, list[PeerId]] = {}
@@ -196,9 +212,11 @@ class Search:
         ]
         return sorted(peer for peer in peers if candidates.may_run(peer, replica.spec))
 
-    def _turn(self, peer: PeerId) -> tuple[bool, float, bool]:
-        """Order outsiders: those at work on the question, then the longest unasked, helpers
-        first.
+    def _outsider_order(self, peer: PeerId) -> tuple[bool, float, bool]:
+        """Return the sort key that decides which outsiders are asked in a round.
+
+        Peers that are preparing or ready come first, and then those that were asked longest ago.
+        Ties favour the peers that have run tasks of the job.
         """
         is_busy = self.answers.get(peer) in (PREPARING, READY)
         return (
