@@ -25,16 +25,16 @@ import trio
 
 from dht.core.identity import PeerId
 from dht.supervision import Overseer
-from grid.filesystem import keepers, voters, witnesses
+from grid.filesystem import keepers, witnesses
 from grid.filesystem.catalogue import CONFLICTS, Catalogue
 from grid.filesystem.events import Confirmed, Event, Merge, Operation, Outcome
-from grid.filesystem.messages import Commit, Seen, Standing, Status, masked
+from grid.filesystem.messages import VOTERS, Commit, Enlist, Seen, Standing, Status, masked
 from grid.filesystem.peers import NoAnswer, Peers
 from grid.filesystem.replica import CatalogueReplica, open_journal
 from grid.protocol.branches import Branch
 from grid.protocol.job import SignedSpec
 from grid.protocol.messages import Mail
-from grid.replication import aside
+from grid.replication import aside, membership, placement, survey
 from grid.replication.journal.journal import (
     Journal,
     JournalDamaged,
@@ -61,6 +61,8 @@ ALONE_S: Final = 15.0
 """Awake and without a leader, before a branch: elections, restarts and a laptop's network take
 less.
 """
+SILENT_S: Final = 10.0
+"""A peer that merely restarts is back by then."""
 log = logging.getLogger(__name__)
 
 
@@ -310,7 +312,7 @@ class Group:
             replica.united = all(
                 each.standing.history == mine.history for each in statuses.values() if each.standing
             )
-            replica.complete = await voters.mend(replica, self._peers, statuses)
+            replica.complete = await _repair_members(replica, self._peers, statuses)
             await self._confirm(replica, statuses)
 
     async def _branch(self, replica: CatalogueReplica) -> None:
@@ -361,10 +363,68 @@ def _is_to_branch(replica: CatalogueReplica, standings: list[Standing]) -> bool:
     """Return whether no leader can be elected, and this replica has the longest log of those that
     answer.
     """
-    config = replica.raft.log.config
     ours = [each for each in standings if each.history == replica.history]
-    if not ours or any(each.leader for each in ours):
+    if not ours:
         return False
-    if sum(each.node in map(masked, config.voters) for each in ours) >= config.quorum:
+    verdict = survey.decide(
+        masked(replica.raft.node),
+        [masked(node) for node in replica.raft.log.config.voters],
+        {each.node: each.end for each in ours},
+        has_leader=any(each.leader for each in ours),
+        break_tie=max,
+    )
+    return verdict.step is survey.Step.OPEN
+
+
+async def _repair_members(
+    replica: CatalogueReplica, peers: Peers, statuses: dict[PeerId, Status]
+) -> bool:
+    """Make the next change of members, if one is due. Return True if the group is complete.
+
+    A group is complete when it has `VOTERS` voters, or when no further peer is willing to join.
+    """
+    raft, config = replica.raft, replica.raft.log.config
+    if not (membership.is_settled(raft) and replica.leads()):
         return False
-    return max(ours, key=lambda each: (each.end, each.node)).node == masked(replica.raft.node)
+    started = {
+        peer: placement.started_s(hello.info, float("inf"))
+        for peer, status in statuses.items()
+        if not status.leaving and (hello := peers.mesh.hello(peer)) is not None
+    }
+    spare = placement.newcomers(started, (PeerId(node.peer) for node in config.members))
+    lost = _member_to_remove(replica, statuses, bool(spare))
+    if changed := membership.next_config(raft, VOTERS, lost):
+        replica.loop.push(fx.Change(changed))
+    if changed or config.learners:
+        return False
+    for peer in spare if membership.has_vacancy(config, VOTERS) else ():
+        with suppress(NoAnswer):
+            newcomer = await peers.ask(peer, Enlist(replica.history, raft.term), NodeId | None)
+            if newcomer is not None and newcomer.peer == peer:
+                if raft.log.config == config:
+                    replica.loop.push(fx.Change(membership.with_learner(config, newcomer)))
+                return False
+    if statuses[peers.me].leaving and len(config.voters) > 1:
+        replica.loop.push(fx.Resign())
+    return True
+
+
+def _member_to_remove(
+    replica: CatalogueReplica, statuses: dict[PeerId, Status], has_spare: bool
+) -> NodeId | None:
+    """Return a member whose peer is leaving the grid, or a silent member that the group can spare.
+
+    A silent voter may come back with its log intact. It is therefore removed only if its peer
+    answers although its replica does not, if a spare peer can replace it, or if at least three
+    voters remain.
+    """
+    config = replica.raft.log.config
+    can_spare_any = has_spare or len(config.voters) > 3
+    for node, progress in replica.raft.progress.items():
+        status = statuses.get(PeerId(node.peer))
+        if status is not None and status.leaving:
+            return node
+        is_silent = boot_time_s() - progress.contact_s > SILENT_S
+        if is_silent and (can_spare_any or status is not None or node in config.learners):
+            return node
+    return None

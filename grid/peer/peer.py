@@ -67,7 +67,7 @@ from grid.protocol import limits, messages
 from grid.protocol.gossip.job_board import JobBoard
 from grid.protocol.job import FINAL, JobSpec, open_spec
 from grid.replication import aside
-from grid.replication.replicas import ReplicaManager
+from grid.replication.replicas import Admission, Environment, ReplicaManager
 from grid.storage import trees
 from grid.storage.blobs.fetch import Fetcher
 from grid.storage.blobs.store import BlobStore
@@ -403,18 +403,22 @@ class Peer:
             home.jobs,
             self.identity,
             mesh,
-            rng,
-            machine.journal_disk(),
-            hosted,
-            check=lambda signed: open_spec(signed, check, membership.grid),
+            hooks=hosted,
             knowledge=hosted,
-            wall=machine.wall_s,
-            entropy=machine.entropy,
-            has_left=node.has_left,
-            revoked=lambda: self.members.out,
-            runs=may_run,
-            needs=self.board.needs,
-            at=machine.at,
+            environment=Environment(
+                disk=machine.journal_disk(),
+                rng=rng,
+                entropy=machine.entropy,
+                wall=machine.wall_s,
+                at=machine.at,
+            ),
+            admission=Admission(
+                check=lambda signed: open_spec(signed, check, membership.grid),
+                has_left=node.has_left,
+                runs=may_run,
+                revoked=lambda: self.members.out,
+                needs=self.board.needs,
+            ),
         )
         jobs.why_leaderless = replicas.waiting
         members = self.members = Members(

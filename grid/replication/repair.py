@@ -33,10 +33,11 @@ import trio
 from dht.core.identity import PeerId
 from grid.protocol.errors import NotLeadingError
 from grid.protocol.messages import Enlist
+from grid.replication import membership
 from grid.replication.client import ReplicaClient
 from grid.replication.placement import newcomers
 from grid.replication.raft.limits import ELECTION_S
-from grid.replication.raft.messages import Config, NodeId, config_of
+from grid.replication.raft.messages import Config, NodeId
 from grid.replication.state.events import Confirmed, Needed
 from grid.replication.survey import RECOVERY_S
 
@@ -109,7 +110,7 @@ class GroupRepair:
                 self._confirm(self._replica.job_state.provisional)
             if self._replica.job_state.outcome is not None:
                 self._dissolve()
-            elif self._replica.leads() and self._settled():
+            elif self._replica.leads() and membership.is_settled(self._replica.raft):
                 if not (needs and await self._meet(needs)):
                     await self._mend()
             elif not self._replica.leads():
@@ -123,10 +124,6 @@ class GroupRepair:
         ):
             with suppress(NotLeadingError):
                 replica.propose([Confirmed()])
-
-    def _settled(self) -> bool:
-        raft = self._replica.raft
-        return raft.log.config_index <= raft.commit
 
     # ---- needs ----
 
@@ -173,45 +170,44 @@ class GroupRepair:
         if self._replacing_since_s is None:
             self._replacing_since_s = now_s
         others = [node for node in config.members if node != replica.node]
-        wanted = max(1, replica.spec.options.replicas)
+        is_oversized = len(config.voters) > self._size
         is_late = now_s - self._replacing_since_s > REPLACE_S
         if now_s - self._replacing_since_s < RETRY_S and not self._newcomers():
             self._shunned.clear()
         if lost := [node for node in others if self._is_lost(node)]:
-            self._change(config, remove=lost[0])
+            replica.change(membership.without(config, lost[0]))
         elif any(self._client.features_of(PeerId(node.peer)) is None for node in others):
             return
         elif learners := [node for node in unfit if node in config.learners]:
             self._drop(config, learners[0])
-        elif is_late or len(config.voters) > wanted or not (config.learners or self._newcomers()):
+        elif is_late or is_oversized or not (config.learners or self._newcomers()):
             self._drop(config, unfit[0])
         elif not config.learners:
             await self._grow()
         elif ready := [node for node in config.learners if replica.raft.caught_up(node)]:
-            self._promote(config, ready[0])
+            replica.change(membership.promoted(config, ready[0]))
 
     def _drop(self, config: Config, node: NodeId) -> None:
         self._dropped = node
-        self._change(config, remove=node)
+        self._replica.change(membership.without(config, node))
 
     # ---- members
     # -----------------------------------------------------------------------------------------------------
 
     async def _mend(self) -> None:
         """Make the one change that is due, if any."""
-        raft = self._replica.raft
-        config = raft.log.config
-        silent = [node for node in config.members if node != raft.node and self._is_lost(node)]
-        wanted = max(1, self._replica.spec.options.replicas)
-        if gone := self._to_remove(config, silent):
-            self._change(config, remove=gone)
-        elif ready := [node for node in config.learners if raft.caught_up(node)]:
-            if len(config.voters) < wanted or ready[0].peer == self._replica.recruit:
-                self._promote(config, ready[0])
-            else:
-                self._change(config, remove=ready[0])
-        elif not config.learners and (len(config.members) < wanted or self._can_recruit()):
+        replica = self._replica
+        config = replica.raft.log.config
+        silent = [node for node in config.members if node != replica.node and self._is_lost(node)]
+        lost = self._to_remove(config, silent)
+        if changed := membership.next_config(replica.raft, self._size, lost, replica.recruit):
+            replica.change(changed)
+        elif membership.has_vacancy(config, self._size) or self._can_recruit():
             await self._grow()
+
+    @property
+    def _size(self) -> int:
+        return max(1, self._replica.spec.options.replicas)
 
     def _is_lost(self, node: NodeId) -> bool:
         if self._client.has_left(PeerId(node.peer)):
@@ -238,14 +234,6 @@ class GroupRepair:
         smaller = (len(config.voters) - len(silent)) // 2 + 1 < config.quorum
         return silent[0] if silent and (smaller or self._newcomers()) else None
 
-    def _change(self, config: Config, remove: NodeId) -> None:
-        self._replica.change(
-            config_of(set(config.voters) - {remove}, set(config.learners) - {remove})
-        )
-
-    def _promote(self, config: Config, learner: NodeId) -> None:
-        self._replica.change(config_of((*config.voters, learner), set(config.learners) - {learner}))
-
     def _newcomers(self) -> list[PeerId]:
         now_s = self._clock()
         shunned = [peer for peer, until_s in self._shunned.items() if now_s < until_s]
@@ -255,33 +243,27 @@ class GroupRepair:
         return sorted(found, key=lambda peer: peer != self._replica.recruit)
 
     def _can_recruit(self) -> bool:
-        return self._replica.recruit is not None and self._replica.recruit in self._newcomers()
+        recruit, learners = self._replica.recruit, self._replica.raft.log.config.learners
+        return not learners and recruit is not None and recruit in self._newcomers()
 
     async def _grow(self) -> None:
         """Ask the best peer that is no member to become a learner."""
-        found = self._newcomers()
-        if not found:
+        replica, candidates = self._replica, self._newcomers()
+        if not candidates:
             return
-        self._shunned[found[0]] = self._clock() + SHUN_S
-        info = self._replica.info
-        enlist = Enlist(info.signed, info.branch, info.blobs, self._replica.key, info.lineage)
-        incarnation = await self._client.enlist(found[0], enlist)
-        raft = self._replica.raft
-        config = raft.log.config
-        if self._replica.needs.missing(
-            self._replica.spec, self._client.features_of(found[0]) or ()
-        ):
-            return  # A need has arisen meanwhile. Its replica is still empty, and ends by itself.
-        if (
-            incarnation is not None
-            and self._replica.leads()
-            and self._settled()
-            and found[0] not in self._replica.members
-        ):
-            self._replica.change(
-                config_of(config.voters, (*config.learners, NodeId(found[0], incarnation)))
-            )
-            del self._shunned[found[0]]
+        peer, info = candidates[0], replica.info
+        self._shunned[peer] = self._clock() + SHUN_S
+        enlist = Enlist(info.signed, info.branch, info.blobs, replica.key, info.lineage)
+        incarnation = await self._client.enlist(peer, enlist)
+        if replica.needs.missing(replica.spec, self._client.features_of(peer) or ()):
+            # The job has come to need a feature that the peer lacks. The peer's replica is still
+            # empty, so it will stop by itself.
+            return
+        may_change = replica.leads() and membership.is_settled(replica.raft)
+        if incarnation is not None and may_change and peer not in replica.members:
+            learner = NodeId(peer, incarnation)
+            replica.change(membership.with_learner(replica.raft.log.config, learner))
+            del self._shunned[peer]
 
     # ---- the end
     # -----------------------------------------------------------------------------------------------------

@@ -16,6 +16,7 @@ import logging
 import random
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
@@ -43,7 +44,7 @@ from grid.protocol.messages import (
     Survey,
     Surveyed,
 )
-from grid.replication import aside, placement
+from grid.replication import aside, membership, placement
 from grid.replication.branch_choice import BranchChoice, surveyed
 from grid.replication.client import Links, ReplicaClient, collect_endorsements
 from grid.replication.journal.journal import (
@@ -81,7 +82,37 @@ GIVEN_UP_MAX: Final = 64
 writes to this peer."""
 log = logging.getLogger(__name__)
 
-Check = Callable[[SignedSpec], tuple[JobId, JobSpec]]
+
+@dataclass(frozen=True, kw_only=True)
+class Environment:
+    """The disk, clocks and randomness that replicas use. Tests and simulations replace them."""
+
+    disk: Disk
+    rng: random.Random
+    entropy: Callable[[int], bytes]
+    """Returns the given number of unpredictable bytes."""
+    wall: Callable[[], float]
+    """Returns the Unix time."""
+    clock: Callable[[], float] = boot_time_s
+    """Returns a monotonic time that keeps running while the machine is suspended."""
+    at: FaultHook = no_fault
+    """Is called at each step of a journal's write, so that a simulation can crash there."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Admission:
+    """The checks that decide which jobs this peer accepts and which peers may be in their groups."""
+
+    check: Callable[[SignedSpec], tuple[JobId, JobSpec]]
+    """Verifies a job's signed description, and returns the job's id and the description."""
+    has_left: Callable[[PeerId], bool]
+    """Returns whether a peer has announced that it is leaving the grid."""
+    runs: Callable[[PeerId, JobSpec], bool] = lambda peer, spec: True
+    """Returns whether a peer is allowed to run a job."""
+    revoked: Callable[[], Iterable[bytes]] = tuple
+    """Returns the peers whose membership of the grid was revoked."""
+    needs: NeedTable | None = None
+    """The table of the features that each job requires of its peers."""
 
 
 class ReplicaManager:
@@ -92,41 +123,27 @@ class ReplicaManager:
         folder: Path,
         identity: Identity,
         links: Links,
-        rng: random.Random,
-        disk: Disk,
         hooks: Hooks,
-        *,
-        check: Check,
         knowledge: Knowledge,
-        wall: Callable[[], float],
-        entropy: Callable[[int], bytes],
-        has_left: Callable[[PeerId], bool],
-        runs: Callable[[PeerId, JobSpec], bool] = lambda peer, spec: True,
-        needs: NeedTable | None = None,
-        revoked: Callable[[], Iterable[bytes]] = tuple,
-        clock: Callable[[], float] = boot_time_s,
-        at: FaultHook = no_fault,
+        environment: Environment,
+        admission: Admission,
     ) -> None:
-        """check: `open_spec` of the grid. clock: counts suspend. wall: unix time. has_left: whether
-        a peer that is gone has said goodbye. runs: whether a peer may run a job. revoked: returns
-        the peers that were thrown out. at: for simulations.
-        """
         self.me = identity.id
         self.changed = trio.lowlevel.ParkingLot()
         """Woken when a replica comes or goes."""
-        self._store = ReplicaStore(folder, disk, at)
+        self._store = ReplicaStore(folder, environment.disk, environment.at)
         self._identity = identity
-        self._client = ReplicaClient(identity, links, clock, wall, has_left, runs)
-        self._needs = needs or NeedTable()
-        self._revoked = revoked
-        self._rng = rng
+        self._client = ReplicaClient(
+            identity, links, environment.clock, environment.wall, admission.has_left, admission.runs
+        )
+        self._needs = admission.needs or NeedTable()
+        self._admission = admission
+        self._environment = environment
         self._hooks = hooks
-        self._check = check
         self._knowledge = knowledge
-        self._clock = clock
-        self._entropy = entropy
+        self._clock = environment.clock
         self._held: dict[JobId, dict[bytes, Replica]] = {}
-        self._branches = BranchChoice(self.me, self._client, knowledge, clock)
+        self._branches = BranchChoice(self.me, self._client, knowledge, self._clock)
         self._recoveries: dict[Replica, QuorumRecovery] = {}
         self._busy: dict[JobId, trio.Lock] = {}
         # foundings: job, branch, own incarnation
@@ -217,7 +234,7 @@ class ReplicaManager:
                 self._hooks,
                 self._client.mail,
                 self._clock,
-                random.Random(self._rng.getrandbits(64)),
+                random.Random(self._environment.rng.getrandbits(64)),
                 collect=partial(self._running.start_soon, self._begin_leading),
                 settled=lambda replica: self._branches.settle(replica, self._of(replica.job)),
                 found=found,
@@ -242,7 +259,7 @@ class ReplicaManager:
 
     async def _run(self, replica: Replica, loaded: bool) -> None:
         """Run one replica, with what looks after it, to its end."""
-        repair = GroupRepair(replica, self._clock, self._client, self._revoked)
+        repair = GroupRepair(replica, self._clock, self._client, self._admission.revoked)
         recovery = QuorumRecovery(
             replica, self._clock, self._client.survey, self._open_branch, self._knowledge, loaded
         )
@@ -421,7 +438,7 @@ class ReplicaManager:
 
     def _new_node(self) -> NodeId:
         """Return this peer's name under an incarnation that no journal ever had."""
-        return NodeId(self.me, int.from_bytes(self._entropy(8), "big") >> 2)
+        return NodeId(self.me, int.from_bytes(self._environment.entropy(8), "big") >> 2)
 
     async def _open_branch(
         self,
@@ -505,12 +522,8 @@ class ReplicaManager:
             if (mail.job, mail.branch, mail.to) in self._given_up:
                 self._client.dismiss(mail.job, mail.branch, sender)
             return
-        raft_log = replica.raft.log
-        if (
-            replica.leads()
-            and sender not in raft_log.config.members
-            and raft_log.config_index <= replica.raft.commit
-        ):
+        is_member = sender in replica.raft.log.config.members
+        if replica.leads() and not is_member and membership.is_settled(replica.raft):
             self._client.dismiss(mail.job, mail.branch, sender)
         elif self._branches.may_write(peer, replica):
             replica.loop.mail(sender, mail.data)
@@ -544,7 +557,7 @@ class ReplicaManager:
 
     async def _enlisted(self, peer: PeerId, enlist: Enlist) -> Enlisted:
         """Hold an empty replica, which is on the disk when this answers."""
-        job, spec = self._check(enlist.spec)
+        job, spec = self._admission.check(enlist.spec)
         if job not in self._held and not self._client.runs(self.me, spec):
             raise RefusedError("this peer may not run the job")
         if missing := self._needs.missing(spec, self._needs.own):

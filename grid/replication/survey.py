@@ -8,8 +8,8 @@ the members that can be reached opens it, and the others wait for it. No I/O.
 from __future__ import annotations
 
 import enum
-from collections.abc import Mapping
-from dataclasses import dataclass
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, replace
 from typing import Final
 
 from grid.protocol.messages import Surveyed
@@ -22,9 +22,6 @@ NEWS_SLACK: Final = 3
 """Announcements of the parent that may be on their way when a branch is opened. Only one that is
 newer by more than this proves that the parent still has a majority. A parent that lives proves it
 within a few announcements."""
-
-# ---- the survey
-# --------------------------------------------------------------------------------------------------------
 
 
 class Step(enum.Enum):
@@ -48,6 +45,27 @@ class Verdict:
     missing: tuple[NodeId, ...] = ()
 
 
+def decide(
+    me: NodeId,
+    voters: Sequence[NodeId],
+    log_ends: Mapping[NodeId, tuple[int, int]],
+    has_leader: bool,
+    break_tie: Callable[[Iterable[NodeId]], NodeId],
+) -> Verdict:
+    """Return whether `me` should wait, open a branch, or follow another survivor.
+
+    `log_ends` maps each survivor to the term and index of its last log entry, and must not be
+    empty. `has_leader` is true if any survivor hears a leader. `break_tie` picks the opener among
+    survivors with equal logs, and must be the same function on every member of the group.
+    """
+    newest = max(log_ends.values())
+    opener = break_tie(node for node, end in log_ends.items() if end == newest)
+    missing = tuple(node for node in voters if node not in log_ends)
+    if has_leader or 2 * len(missing) < len(voters):
+        return Verdict(Step.WAIT, opener, missing)
+    return Verdict(Step.OPEN if opener == me else Step.FOLLOW, opener, missing)
+
+
 def judge(
     me: NodeId,
     log_end: tuple[int, int],
@@ -55,24 +73,21 @@ def judge(
     answers: Mapping[NodeId, Surveyed],
     strict: bool,
 ) -> Verdict:
-    """Return what follows from the other members' answers. log_end: this member's (last_term,
-    last_index).
+    """Apply `decide` to a job's group, given the `answers` of the other members.
+
+    `log_end` is the term and index of this member's last entry. A job needs no branch if a member
+    knows its outcome, and gets none if it is `strict`.
     """
-    holders = {
-        node: answer for node, answer in answers.items() if answer.incarnation == node.incarnation
+    # A peer that answers under another incarnation has lost the replica that was a member.
+    log_ends = {
+        node: (answer.last_term, answer.last_index)
+        for node, answer in answers.items()
+        if answer.incarnation == node.incarnation
     }
-    ends = {node: (answer.last_term, answer.last_index) for node, answer in holders.items()} | {
-        me: log_end
-    }
-    opener = min(ends, key=lambda node: (-ends[node][0], -ends[node][1], node.peer))
-    missing = tuple(node for node in config.voters if node not in ends)
+    has_leader = any(answer.led for answer in answers.values())
+    verdict = decide(me, config.voters, log_ends | {me: log_end}, has_leader, break_tie=min)
     if any(answer.final for answer in answers.values()):
-        return Verdict(Step.FINAL, opener, missing)
-    if (
-        any(answer.led for answer in answers.values())
-        or len(config.voters) - len(missing) >= config.quorum
-    ):
-        return Verdict(Step.WAIT, opener, missing)
-    if strict:
-        return Verdict(Step.STRICT, opener, missing)
-    return Verdict(Step.OPEN if opener == me else Step.FOLLOW, opener, missing)
+        return replace(verdict, step=Step.FINAL)
+    if strict and verdict.step is not Step.WAIT:
+        return replace(verdict, step=Step.STRICT)
+    return verdict

@@ -31,7 +31,7 @@ from grid.protocol.job import (
 from grid.protocol.messages import Dismissed, Mail, Message, decode, encode
 from grid.replication import placement
 from grid.replication.replica import Replica
-from grid.replication.replicas import ReplicaManager
+from grid.replication.replicas import Admission, Environment, ReplicaManager
 from grid.replication.state.events import Ended, JobEvent, Output
 from grid.transport.errors import PeerUnreachable, RemoteError
 from grid.transport.hello import Hello
@@ -225,22 +225,22 @@ class World:
             await self.nursery.start(self._run, host)
 
     async def _run(self, host: Host, *, task_status: trio.TaskStatus[None]) -> None:
-        replicas = ReplicaManager(
-            host.folder,
-            host.identity,
-            host,
-            random.Random(self.rng.random()),
-            host.disk,
-            host,
+        environment = Environment(
+            disk=host.disk,
+            rng=random.Random(self.rng.random()),
+            entropy=self.rng.randbytes,
+            wall=lambda: NOW_S + trio.current_time(),
+            clock=host.clock,
+            at=host.at,
+        )
+        admission = Admission(
             check=lambda signed: open_spec(
                 signed, lambda chain: self.membership.check(chain, NOW_S), ROOT.public
             ),
-            knowledge=host,
-            clock=host.clock,
-            wall=lambda: NOW_S + trio.current_time(),
-            entropy=self.rng.randbytes,
             has_left=self.left.__contains__,
-            at=host.at,
+        )
+        replicas = ReplicaManager(
+            host.folder, host.identity, host, host, host, environment, admission
         )
         replicas._client.started_s = host.started_s
         try:

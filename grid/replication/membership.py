@@ -1,0 +1,64 @@
+"""The steps by which the leader of a Raft group adds, promotes and removes members.
+
+A Raft group is a set of peers that keep copies of one log. Its configuration lists the voters,
+which elect the leader and count towards a majority, and the learners, which only receive the log.
+Each job has such a group (`repair.py`), and so has the catalogue of file names in grid://
+(`grid.filesystem.group`). Their leaders call this module regularly, and take at most one step:
+
+1. Remove a member that is lost. The caller decides which member that is, because the two kinds of
+   group have different timeouts and learn in different ways that a peer has gone.
+2. Otherwise, promote a learner that has caught up with the log.
+3. Otherwise, if the group is too small and has no learner, add a peer as a learner. The caller
+   finds and asks that peer.
+
+A new member starts as a learner because a voter with an empty log would enlarge the majority
+before it could help to form one. This module does no I/O.
+"""
+
+from __future__ import annotations
+
+from grid.replication.raft.messages import Config, NodeId, config_of
+from grid.replication.raft.raft import Raft
+
+
+def is_settled(raft: Raft) -> bool:
+    """Return whether the latest configuration is committed, so that another change may begin."""
+    return raft.log.config_index <= raft.commit
+
+
+def next_config(
+    raft: Raft, size: int, lost: NodeId | None, recruit: bytes | None = None
+) -> Config | None:
+    """Return the configuration after removing `lost` or promoting a learner, if either is due.
+
+    The group should have `size` voters. If it has that many already, a learner that has caught up
+    is removed instead of promoted, unless it is on the peer `recruit`.
+    """
+    config = raft.log.config
+    if lost is not None:
+        return without(config, lost)
+    for learner in config.learners:
+        if raft.caught_up(learner):
+            is_wanted = len(config.voters) < size or learner.peer == recruit
+            return promoted(config, learner) if is_wanted else without(config, learner)
+    return None
+
+
+def has_vacancy(config: Config, size: int) -> bool:
+    """Return whether a group that should have `size` voters is to add a learner."""
+    return not config.learners and len(config.voters) < size
+
+
+def with_learner(config: Config, node: NodeId) -> Config:
+    """Return `config` with `node` added as a learner."""
+    return config_of(config.voters, (*config.learners, node))
+
+
+def promoted(config: Config, learner: NodeId) -> Config:
+    """Return `config` with `learner` turned into a voter."""
+    return config_of((*config.voters, learner), set(config.learners) - {learner})
+
+
+def without(config: Config, node: NodeId) -> Config:
+    """Return `config` with `node` removed, whether it is a voter or a learner."""
+    return config_of(set(config.voters) - {node}, set(config.learners) - {node})
