@@ -1,2 +1,5 @@
-"""A replica's log on disk: records with checksums, written in groups, and read back after a crash.
-Start with `journal.py`."""
+"""The journal, which is the file in which one member of a Raft group stores its log.
+
+`journal.py` creates, opens and appends to journals, and recovers from disk errors. Start there.
+`format.py` defines the checksummed file format, and tells an interrupted write from corruption.
+"""

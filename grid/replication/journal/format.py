@@ -1,19 +1,28 @@
-"""The bytes of a journal: numbered frames, each written at once and synced before the next is
-begun.
+"""The file format of a journal, in which a member of a Raft group stores its log.
 
-Rules:
-- a frame's checksum covers everything before it (a chain), so a swapped, repeated or missing frame
-  in the middle is noticed;
-- frame n + 1 is written only after frame n was synced: it proves that frame n was acknowledged;
-- a bad frame is either a *torn tail* (the last frame, never surely synced: it is left out) or
-  *damage*. A write that a power loss cut short leaves sectors that hold either what was written or
-  what was there before: zeroes, or the end of the file. Bytes that are all there and wrong were
-  changed later: damage. In doubt it is damage, because a journal must never forget what was
-  acknowledged (Alagappan et al., "Protocol-Aware Recovery", FAST 2018);
-- frame 0 was synced before the file got its name, so a flaw in it is always damage.
+A journal is a sequence of numbered frames. `journal.py` writes each frame in one piece and syncs it
+before it begins the next one. This module builds and parses frames, and does no I/O.
 
-One case remains: a flipped bit in the last frame passes for a torn write if the payload contains a
-whole sector of zeroes and the mark of synced bytes was lost, too. No I/O.
+The hard part is to judge an invalid frame after a crash. If a power cut interrupted the last write,
+that frame was never acknowledged and can safely be dropped. This is called a torn write. If the
+disk corrupted the frame later, dropping it would make the member forget data that it had
+acknowledged, which Raft does not allow. The journal must then be reported as damaged (Alagappan et
+al., "Protocol-Aware Recovery", FAST 2018). These rules separate the two cases, and any doubt counts
+as damage:
+
+- Each frame's checksum also covers all earlier frames, so a swapped, repeated or missing frame is
+  detected.
+- Frame n + 1 is written only after frame n was synced. An invalid frame that is followed by a later
+  frame is therefore damage.
+- After a torn write, each sector holds either the new bytes or the old content, which is zeroes or
+  the end of the file. A frame whose sectors all arrived but whose checksum is wrong is therefore
+  damage.
+- Frame 0 is synced before the file gets its name, so any error in it is damage.
+- A small separate file, the mark, records how many bytes were synced. An invalid frame within those
+  bytes is damage.
+
+One case is misjudged. A flipped bit in the last frame looks like a torn write if the frame's
+payload contains a whole sector of zeroes and the mark was lost too.
 """
 
 from __future__ import annotations
@@ -25,15 +34,20 @@ from typing import Final
 from blake3 import blake3
 
 SECTOR_BYTES: Final = 512
-"""The least that disks write at once: a sector is old or new, never a mixture."""
+"""The smallest unit that a disk writes atomically. After a crash, a sector is entirely old or
+new.
+"""
 
-_FIELDS: Final = struct.Struct(">BIQ")  # _BEGIN, bytes of payload, number of the frame
+# A frame's header starts with _BEGIN, the payload's length and the frame's number.
+_FIELDS: Final = struct.Struct(">BIQ")
 _CHECK: Final = struct.Struct(">I")
 _BEGIN: Final = 0x4A
 _MAGIC: Final = b"\xd7jfr"
 _END: Final = b"\xa5"
-"""A frame, and its head, begin and end with bytes of two set bits or more. So one flipped bit never
-turns a sector's part of them into zeroes, which would look like a write cut short."""
+"""The last byte of a frame. The first and last bytes of a frame and of its header each have at
+least two bits set. If such a byte is the frame's only byte in a sector, one flipped bit therefore
+cannot turn it into zero, which would look like a torn write.
+"""
 CHAIN_BYTES: Final = 16
 HEAD_BYTES: Final = _FIELDS.size + _CHECK.size + len(_MAGIC)
 OVERHEAD_BYTES: Final = HEAD_BYTES + CHAIN_BYTES + len(_END)
@@ -43,24 +57,23 @@ MARK_BYTES: Final = _MARK.size + CHAIN_BYTES
 
 
 class Chain:
-    """Where a writer or a reader of a journal stands: the next frame's number, and the checksum so
-    far.
-    """
+    """The position of a reader or writer: the next frame's number and the running checksum."""
 
     def __init__(self) -> None:
         self.number = 0
         self._value = _START
-        # from the first frame's checksum: no payload can pass for the frames after it
+        # The header checksums of later frames are salted with the first frame's checksum, so that
+        # bytes inside a payload cannot be mistaken for a header.
         self._salt = 0
 
     def frame(self, payload: bytes) -> bytes:
-        """Return the next frame."""
+        """Return the bytes of the next frame, which holds `payload`, and advance past it."""
         fields = _FIELDS.pack(_BEGIN, len(payload), self.number)
         head = fields + self._check(fields) + _MAGIC
         return b"".join((head, payload, self.link(head, payload), _END))
 
     def link(self, head: bytes | memoryview, payload: bytes | memoryview) -> bytes:
-        """Move on to the next frame; return the checksum of this one."""
+        """Advance past a frame, and return that frame's checksum."""
         hasher = blake3(self._value)
         hasher.update(head)
         hasher.update(payload)
@@ -71,8 +84,8 @@ class Chain:
         return self._value
 
     def fields(self, head: bytes | memoryview) -> tuple[int, int] | None:
-        """Return the payload's length and the frame's number, or None if this is not a frame's
-        head.
+        """Return the payload's length and the frame's number, or None if `head` is no valid
+        header.
         """
         if len(head) < HEAD_BYTES or head[-len(_MAGIC) :] != _MAGIC:
             return None
@@ -86,7 +99,10 @@ class Chain:
 
 
 class Frames:
-    """The whole frames of a file. payloads: theirs. good_bytes: where the last of them ends."""
+    """The valid frames at the start of a journal file.
+
+    `payloads` holds their payloads, and `good_bytes` is the offset at which the last of them ends.
+    """
 
     def __init__(self, data: bytes) -> None:
         self.payloads: list[memoryview] = []
@@ -118,9 +134,10 @@ class Frames:
         return True
 
     def damage(self, synced_bytes: int = 0) -> str:
-        """Return what is wrong with the file, or "" if at most a torn tail is missing.
+        """Return a description of the damage, or "" if the file is intact or has only a torn write.
 
-        synced_bytes: how long the file surely was on the disk once, 0 if that is not known.
+        `synced_bytes` is the length up to which the file is known to have been synced, or 0 if that
+        is unknown.
         """
         if not self.payloads:
             return "its beginning is incomplete"
@@ -134,7 +151,7 @@ class Frames:
         return ""
 
     def _is_followed(self, rest: bytes) -> bool:
-        """Whether a later frame stands anywhere after the bad one, which was synced then."""
+        """Return whether a later frame follows the invalid one, which proves that it was synced."""
         position = rest.find(_MAGIC)
         while position >= 0:
             start = position + len(_MAGIC) - HEAD_BYTES
@@ -145,15 +162,13 @@ class Frames:
         return False
 
     def _is_cut_short(self, rest: bytes) -> bool:
-        """Whether the bad frame, which `rest` begins with, looks like a write of which only some
-        sectors arrived.
-        """
+        """Return whether the invalid frame at the start of `rest` looks like a torn write."""
         fields = self._chain.fields(rest[:HEAD_BYTES])
         if fields is not None and fields[1] != self._chain.number:
             return False
         span = HEAD_BYTES if fields is None else OVERHEAD_BYTES + fields[0]
         if len(rest.rstrip(b"\0")) < span:
-            # it reaches beyond the end of the file, or beyond its last byte that is not zero
+            # The end of the frame is missing or consists of zeroes.
             return True
         start = 0
         while start < span:
@@ -165,13 +180,16 @@ class Frames:
 
 
 def pack_mark(generation: int, synced_bytes: int) -> bytes:
-    """Return the mark that says: the file of this generation is on the disk up to there."""
+    """Return a mark which records that the file was synced up to `synced_bytes`.
+
+    `generation` identifies the file. It grows each time that the journal is rewritten.
+    """
     body = _MARK.pack(generation, synced_bytes)
     return body + blake3(body).digest(CHAIN_BYTES)
 
 
 def unpack_mark(data: bytes) -> tuple[int, int]:
-    """Return a mark's generation and number of synced bytes; (0, 0) if any bit of it is wrong."""
+    """Return a mark's generation and number of synced bytes, or (0, 0) if the mark is corrupt."""
     if len(data) != MARK_BYTES or data != pack_mark(*_MARK.unpack_from(data)):
         return 0, 0
     generation, synced_bytes = _MARK.unpack_from(data)

@@ -1,15 +1,20 @@
-"""A replica on the disk: what it is, and its part of the job's log.
+"""The journal, which stores one replica of a Raft log on disk.
 
-`log` holds frames of records, one frame for each write; `mark` says how much of `log` was synced.
-Rules:
-- what `write` was given is on the disk when it returns;
-- `durable` holds in memory what the file is to say. So a file whose write or fsync failed is never
-  appended to again but written anew, and tried again for as long as it takes: a replica whose disk
-  takes nothing is silent, and the others go on without it;
-- after a crash or a failed fsync, the page cache may show bytes that are not on the disk, and a
-  second fsync would not tell (Rebello et al., "Can Applications Recover from fsync Failures?",
-  ATC 2020). So `open` writes anew what it has read;
-- writing anew is the one way to drop anything: new name, fsync, rename, fsync of the folder.
+A replica is one machine's copy of a replicated log. Its journal is a folder with two files. `log`
+has one checksummed frame for each write (see `format.py`), and `mark` records how much of `log` was
+synced. `grid.replication.raft_loop` writes to the journal, and relies on the records being on disk
+when `write` returns.
+
+A file cannot be trusted after a failed write or fsync. The page cache may then show bytes that are
+not on disk, and a second fsync would not report that (Rebello et al., "Can Applications Recover
+from fsync Failures?", ATC 2020). The journal therefore keeps its whole content in memory, and can
+rewrite the file from there. A rewrite creates a new file, syncs it, renames it over the old one,
+and syncs the folder. It happens in three cases:
+
+- A write has failed. The rewrite is retried until it succeeds. Meanwhile the replica sends no
+  messages, and its group continues without it.
+- The journal is opened, because the previous process may have crashed before its fsync.
+- A snapshot is stored. This is the only way in which old records are removed.
 """
 
 from __future__ import annotations
@@ -41,54 +46,57 @@ NEW_NAME: Final = "log.new"
 MARK_NAME: Final = "mark"
 PRIVATE_MODE: Final = 0o600
 RETRY_S: Final = 1.0
-"""Between tries on a disk that is full or fails."""
+"""The delay before a failed write is retried, for example on a full disk."""
 log = logging.getLogger(__name__)
 
 FaultHook = Callable[[str], None]
-"""Called at each point: where a simulation crashes, or a test kills the process."""
+"""A function that is called with the name of each step of a write, so that tests can crash
+there.
+"""
 
 
 def no_fault(point: str) -> None:
-    """The hook of those who want none."""
+    """Do nothing. This is the default `FaultHook`."""
 
 
 class JournalDamaged(PeerError):
-    """What was acknowledged may be lost.
+    """The journal may have lost records that the replica had acknowledged.
 
-    The replica must not vote until it comes back under a new incarnation.
+    The replica must not vote again. It can only rejoin its group as a new member with an empty log.
     """
 
     code = "journal_damaged"
 
 
 class JournalTooNew(PeerError):
-    """A newer version of the program wrote this journal."""
+    """A newer release of peergrid wrote this journal, in a format that this release cannot read."""
 
 
 class ReplicaInfo(codec.Struct, frozen=True):
-    """Who a replica is: a member of a branch of a job's group.
-
-    blobs: (blob, size) of what the job needs wherever it is led. wrapped_key: see
-    `grid.protocol.sealing`.
-    """
+    """The fixed facts about a replica, which are stored at the start of its journal."""
 
     job: bytes
     branch: Branch
+    """The history of the job that this log belongs to (see `grid.protocol.branches`)."""
     node: NodeId
     signed: SignedSpec
+    """The job's description, signed by its submitter."""
     blobs: tuple[tuple[bytes, int], ...] = ()
+    """The hash and size of each file that a peer needs in order to run the job's script."""
     wrapped_key: bytes = b""
+    """The job's key, encrypted for this peer (see `grid.protocol.sealing`)."""
     lineage: Lineage = ()
+    """The chain of signatures which proves that this peer was asked to hold a replica."""
 
 
 class _Format(codec.Struct, array_like=True, frozen=True):
-    """The first field of a first frame, which all versions have."""
+    """The first field of the first frame, which is the same in all versions of the format."""
 
     format: int
 
 
 class _First(codec.Struct, array_like=True, frozen=True):
-    """A first frame. generation: of the file, higher each time it is written anew."""
+    """The payload of the first frame. `generation` grows each time that the file is rewritten."""
 
     format: int
     generation: int
@@ -97,17 +105,15 @@ class _First(codec.Struct, array_like=True, frozen=True):
 
 
 class Journal:
-    """One replica's journal, open. Made by `create` and `open`; only one task writes.
-
-    durable: what is on the disk, or will be when `write` returns. stuck: the disk takes nothing
-    now.
-    """
+    """An open journal. Use `create` or `open` to get one. Only one task may write to it."""
 
     def __init__(self, place: Path, info: ReplicaInfo, disk: Disk, at: FaultHook) -> None:
         self.place = place
         self.info = info
         self.durable = Durable()
+        """The content of the journal, including the records of a `write` that is in progress."""
         self.stuck = False
+        """True while a write has failed and is being retried."""
         self._disk = disk
         self.at = at
         self._chain = Chain()
@@ -119,17 +125,20 @@ class Journal:
     async def create(
         cls, place: Path, info: ReplicaInfo, disk: Disk, at: FaultHook = no_fault
     ) -> Journal:
-        """Return an empty journal in place of what was there, on the disk. Raises OSError."""
+        """Create an empty journal in the folder `place`, replacing any journal there.
+
+        The journal is on disk when this returns. Raises OSError.
+        """
         journal = cls(place, info, disk, at)
         await journal._begin(journal._create)
         return journal
 
     @classmethod
     async def open(cls, place: Path, disk: Disk, at: FaultHook = no_fault) -> Journal:
-        """Return the journal in this folder, verified and written anew.
+        """Read, verify and rewrite the journal in the folder `place`.
 
-        Raises JournalDamaged if there is none (any more); JournalTooNew and OSError if it can't be
-        read now.
+        Raises JournalDamaged if the journal is missing or corrupt. Raises JournalTooNew or OSError
+        if it may be intact but cannot be read at present.
         """
         first, durable = await disk.run(_read, place, disk)
         at("journal.open.read")
@@ -146,20 +155,22 @@ class Journal:
             raise
 
     async def write(self, persists: Sequence[Persist]) -> None:
-        """Put all of these on the disk, with one fsync.
+        """Write the records of all `persists` with one fsync, retrying until the disk accepts them.
 
-        Raises InvariantError for what no member may write.
+        Raises InvariantError if a record contradicts the earlier ones.
         """
         for persist in persists:
             self.at(f"before {persist.point}")
         records = tuple(record for persist in persists for record in persist.records)
         for record in records:
             self.durable.apply(record)
-        anew = any(isinstance(record, Snapshot) for record in records)
+        must_rewrite = any(isinstance(record, Snapshot) for record in records)
         while True:
             try:
                 await (
-                    self._disk.run(self._rewrite) if anew else self._disk.run(self._append, records)
+                    self._disk.run(self._rewrite)
+                    if must_rewrite
+                    else self._disk.run(self._append, records)
                 )
                 break
             except OSError as error:
@@ -169,17 +180,17 @@ class Journal:
                         self.info.job.hex()[:8],
                         error,
                     )
-                self.stuck = anew = True
+                self.stuck = must_rewrite = True
             await trio.sleep(RETRY_S)
         self.stuck = False
         for persist in persists:
             self.at(f"after {persist.point}")
 
     async def close(self) -> None:
-        """Close the files; what was written stays."""
+        """Close the journal's files without deleting them."""
         await self._disk.run(self._close)
 
-    # ---- in the disk's thread --------------------------------------------------------------------
+    # ---- methods that run in the disk's thread ----
 
     def _create(self) -> None:
         self.place.mkdir(parents=True, exist_ok=True)
@@ -198,7 +209,7 @@ class Journal:
         self._write_mark()
 
     def _rewrite(self) -> None:
-        """Write a new file of all that `durable` holds, in place of the old one."""
+        """Replace the file atomically with a new one that holds everything in `durable`."""
         self.at("journal.rewrite.begin")
         self._generation += 1
         chain = Chain()
@@ -230,7 +241,9 @@ class Journal:
         self._write_mark()
 
     def _write_mark(self) -> None:
-        """Best effort: an old mark says less, nothing wrong."""
+        """Update the mark. Errors are ignored, because an outdated mark is still a true lower
+        bound.
+        """
         with suppress(OSError):
             write_all(self._disk, self._mark_fd, pack_mark(self._generation, self._size), 0)
 
@@ -243,7 +256,7 @@ class Journal:
 
 
 async def destroy(place: Path, disk: Disk) -> None:
-    """Forget the journal in this folder, which nobody has open. Raises OSError."""
+    """Delete the journal in the folder `place`, which must not be open. Raises OSError."""
     await disk.run(_destroy, place, disk)
 
 
@@ -262,7 +275,7 @@ def _unlink(place: Path, disk: Disk) -> None:
 
 
 def _read(place: Path, disk: Disk) -> tuple[_First, Durable]:
-    """Return what a journal says. Raises as `Journal.open`."""
+    """Return a journal's first frame and its content. Raises the same errors as `Journal.open`."""
     try:
         frames = Frames(_read_file(place / LOG_NAME, disk))
     except FileNotFoundError:

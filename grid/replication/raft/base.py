@@ -1,9 +1,14 @@
-"""What all roles of a consensus member share: its state, the table of role changes, its effects,
-and commitment.
+"""The state and the helper methods that all roles of a Raft member share.
 
-Rules: what is promised is persisted first (`_send` writes a changed hard state before it sends).
-Each field's invariant stands beside it and is checked where the field changes; a breach raises
-InvariantError. Section numbers are those of Ongaro's dissertation.
+`RaftBase` is the base class of the follower, candidate and leader roles, which `raft.py` combines
+into one class. It does no I/O. Its methods collect effects, such as disk writes and outgoing
+messages, and `Raft.handle` returns those to the caller.
+
+A member must not forget its term or its vote after it has told another member about them. `_send`
+therefore emits a write of these two values, which Raft calls the hard state, before the message.
+
+Each field's invariant is stated next to the field and is checked where the field changes. A
+violation raises InvariantError. Section numbers refer to Diego Ongaro's dissertation on Raft.
 """
 
 from __future__ import annotations
@@ -34,9 +39,10 @@ from grid.replication.raft.messages import HardState, NodeId, RaftMessage, Recor
 
 
 class Role(enum.Enum):
-    """What a member is at the moment.
+    """The current role of a member.
 
-    Learners and removed members are followers that never stand.
+    Learners (members without a vote) and removed members are followers that never start an
+    election.
     """
 
     FOLLOWER = "follower"
@@ -47,43 +53,47 @@ class Role(enum.Enum):
 
 MOVES: Final = frozenset(
     {
-        (Role.FOLLOWER, Role.FOLLOWER),  # a new term, or a new leader
-        (Role.FOLLOWER, Role.PRE_CANDIDATE),  # the election timeout
-        (Role.FOLLOWER, Role.CANDIDATE),  # told to by the leader, or appointed at the founding
-        (Role.PRE_CANDIDATE, Role.PRE_CANDIDATE),  # nobody answered: try again
-        (Role.PRE_CANDIDATE, Role.CANDIDATE),  # a majority would vote for it
-        (Role.PRE_CANDIDATE, Role.FOLLOWER),  # denied, or another leads
-        (Role.CANDIDATE, Role.PRE_CANDIDATE),  # split vote: begin again
-        (Role.CANDIDATE, Role.LEADER),  # elected
-        (Role.CANDIDATE, Role.FOLLOWER),  # denied, or another leads
-        (Role.LEADER, Role.FOLLOWER),  # a higher term, no majority heard, resigned, or removed
+        (Role.FOLLOWER, Role.FOLLOWER),  # There is a new term or a new leader.
+        (Role.FOLLOWER, Role.PRE_CANDIDATE),  # The election timeout has passed.
+        (Role.FOLLOWER, Role.CANDIDATE),  # It was appointed leader or successor.
+        (Role.PRE_CANDIDATE, Role.PRE_CANDIDATE),  # It got too few answers and tries again.
+        (Role.PRE_CANDIDATE, Role.CANDIDATE),  # A majority would vote for it.
+        (Role.PRE_CANDIDATE, Role.FOLLOWER),  # It was rejected, or another member leads.
+        (Role.CANDIDATE, Role.PRE_CANDIDATE),  # The vote was split, so it starts again.
+        (Role.CANDIDATE, Role.LEADER),  # It won the election.
+        (Role.CANDIDATE, Role.FOLLOWER),  # It was rejected, or another member leads.
+        (Role.LEADER, Role.FOLLOWER),  # It stepped down (see `Why` for the reasons).
     }
 )
-"""Which role may follow which, and when. Everything else raises IllegalTransitionError."""
+"""The allowed role changes, as (old, new). Any other change raises IllegalTransitionError."""
 
 
 class RaftBase:
-    """The common state. It is volatile unless the journal is named."""
+    """The state that all roles share. A restart loses every field that is not marked as stored."""
 
     def __init__(self, node: NodeId, durable: Durable, rng: random.Random, now_s: float) -> None:
         self.node: Final = node
         self.role = Role.FOLLOWER
         self.leader: NodeId | None = None
-        """Who leads `term`, if known. Forgotten with the term and when standing (section 6.2)."""
+        """The leader of `term`, if known. It is cleared when the term changes or this member starts
+        an election (section 6.2).
+        """
         self.term = durable.hard.term
-        """In the journal. It only grows, and is at least the log's last term."""
+        """The current term (stored). It only grows, and is at least the term of the last entry."""
         self.vote = durable.hard.vote
-        """In the journal. Set at most once in a term."""
+        """The candidate that this member voted for (stored). It is set at most once per term."""
         self.log = RaftLog(durable)
-        """In the journal, except for its trail."""
+        """The log (stored, except for entries that the snapshot already covers)."""
         self.commit = self.log.snapshot.index
-        """It only grows; snapshot.index ≤ commit ≤ last_index. Commit or ApplySnapshot has told of
-        everything up to it."""
+        """The index of the last committed entry. It only grows, and snapshot.index ≤ commit ≤
+        last_index. All entries up to it have been passed to the caller in a Commit or ApplySnapshot
+        effect.
+        """
         self.election_due_s = math.inf
         self.leader_heard_s = -math.inf
-        """When a leader was last heard, as a follower."""
+        """The time at which this member last received a message from a leader."""
         self.doubts_leader = False
-        """The connection to the leader broke, and it has not been heard since."""
+        """True if the connection to the leader broke and no message from it has arrived since."""
         self._rng = rng
         self._now_s = now_s
         self._wake_s = math.nan
@@ -92,11 +102,15 @@ class RaftBase:
         self._hard_point = Point.PERSIST_TERM
         self._effects: list[Effect] = []
         self._require(
-            self.log.last_term <= self.term, "the log ends in a later term than the hard state"
+            self.log.last_term <= self.term,
+            f"the log ends in a later term than the hard state: {self.log.last_term} > {self.term}",
         )
 
     def __repr__(self) -> str:
-        return f"<{self.node.peer!r}.{self.node.incarnation} {self.role.value} t{self.term} {self.log.last_index}/{self.commit}>"
+        return (
+            f"<{self.node.peer!r}.{self.node.incarnation} {self.role.value} t{self.term} "
+            f"{self.log.last_index}/{self.commit}>"
+        )
 
     # ---- effects
     # -----------------------------------------------------------------------------------------------------
@@ -105,25 +119,25 @@ class RaftBase:
         self._effects.append(effect)
 
     def _persist(self, point: Point, records: tuple[Record, ...]) -> None:
-        """Write records. A hard state among them counts as saved."""
+        """Emit a write of `records`. If they include a hard state, remember it as saved."""
         for record in records:
             if isinstance(record, HardState):
                 self._hard_saved = record
         self._emit(Persist(point, records))
 
     def _persist_hard(self) -> None:
-        """Write term and vote if they have changed since they were last written."""
+        """Emit a write of the term and the vote, if either has changed since the last write."""
         if (self.term, self.vote) != (self._hard_saved.term, self._hard_saved.vote):
             self._persist(self._hard_point, (HardState(self.term, self.vote),))
         self._hard_point = Point.PERSIST_TERM
 
     def _send(self, point: Point, to: NodeId, message: RaftMessage) -> None:
-        """Send, after the hard state is safe: every message speaks for the term that it names."""
+        """Emit a message. The hard state is written first, because the message reveals the term."""
         self._persist_hard()
         self._emit(Send(point, to, message))
 
     def _taken(self) -> list[Effect]:
-        """Return the effects of the event now handled, with the time to wake up if it changed."""
+        """Return and clear the collected effects, adding a WakeAt if the next deadline changed."""
         self._persist_hard()
         due_s = self._due_s()
         if due_s != self._wake_s:
@@ -143,7 +157,7 @@ class RaftBase:
             raise InvariantError(f"{self!r}: {what}")
 
     def _move(self, role: Role) -> None:
-        """Change the role as the table allows."""
+        """Change the role. Raises IllegalTransitionError unless `MOVES` allows the change."""
         if (self.role, role) not in MOVES:
             raise IllegalTransitionError(f"a {self.role.value} can't become {role.value}")
         self.role = role
@@ -156,9 +170,10 @@ class RaftBase:
     def _become_follower(
         self, term: int, leader: NodeId | None, why: Why = Why.HIGHER_TERM
     ) -> None:
-        """Follow in `term`, which is this one or a higher one.
+        """Become a follower in `term`, which is the current term or a higher one.
 
-        leader: its leader, if there is one yet. why: the reason that a member that led gives.
+        `leader` is the leader of that term, if known. If this member was leading, it reports `why`
+        as the reason for stepping down.
         """
         stepped_down = SteppedDown(self.term, why) if self.role is Role.LEADER else None
         if self.role is not Role.FOLLOWER:
@@ -174,7 +189,7 @@ class RaftBase:
             self._follow(leader)
 
     def _follow(self, leader: NodeId) -> None:
-        """The legitimate leader of this term was heard now."""
+        """Record that a message from the leader of the current term has just arrived."""
         self.leader_heard_s = self._now_s
         self.doubts_leader = False
         self._restart_election_timer()
@@ -186,17 +201,17 @@ class RaftBase:
             self._emit(LeaderKnown(self.term, leader))
 
     def _stop_leading(self) -> None:
-        """Forget what only a leader has."""
+        """Clear the state that only a leader has. `LeaderRole` overrides this."""
 
     def _announce_leadership(self) -> None:
         self.leader = self.node
         self._emit(BecameLeader(self.term))
 
     def may_stand(self) -> bool:
-        """Return whether this member starts elections.
+        """Return whether this member may start an election.
 
-        It does as a voter by its latest configuration, or by the one before while that may still
-        come back into force ("as it might still be needed", section 4.2.2).
+        A voter may. A voter whose removal is not committed yet also may, because the group might
+        need it as leader to commit that removal (section 4.2.2).
         """
         log = self.log
         if self.node in log.config.voters:
@@ -204,11 +219,11 @@ class RaftBase:
         return log.config_index > self.commit and self.node in log.config_at(self.commit).voters
 
     def _restart_election_timer(self) -> None:
-        """Draw a new election timeout from now on (section 3.4)."""
+        """Schedule the next election after a random timeout (section 3.4)."""
         self.election_due_s = self._now_s + ELECTION_S + ELECTION_SPREAD_S * self._rng.random()
 
     def _commit_to(self, index: int) -> None:
-        """Entries up to `index` are final."""
+        """Mark the entries up to `index` as committed, and pass the new ones to the caller."""
         if index <= self.commit:
             return
         self._require(
@@ -222,9 +237,10 @@ class RaftBase:
             self._emit(SnapshotWanted(index))
 
     def _start(self) -> None:
-        """Emit the first effects of this process's life: the state that is already final."""
+        """Emit the stored snapshot, if there is one, and start the election timer."""
         if self.log.snapshot.index:
             self._emit(ApplySnapshot(self.log.snapshot))
         self._restart_election_timer()
         if self.log.config.voters == (self.node,):
-            self.election_due_s = self._now_s  # nobody to wait for
+            # The only voter has no leader to wait for.
+            self.election_due_s = self._now_s

@@ -1,13 +1,15 @@
-"""What goes into the consensus core and what comes out.
+"""The inputs (events) and outputs (effects) of the Raft state machine in `raft.py`.
 
-Events go in one at a time, with the time. Effects come out as a list and are carried out in its
-order:
-- a `Persist` is on the disk before the next effect begins. Effects of several calls may be carried
-  out together: first all their Persists, in order and with one fsync, then all others in order;
-- a `Send` may be lost, delayed or repeated. A process may die between any two effects, and within a
-  Persist.
+The state machine does no I/O. Its caller passes it one event at a time, and gets back a list of
+effects, which it must carry out in order:
 
-Each Persist and Send names its point in the protocol, so that tests can kill there.
+- The records of a `Persist` must be on disk before the next effect begins. To save fsyncs, the
+  caller may combine the effects of several events. It then writes all Persists in order with one
+  fsync, and carries out the other effects in order afterwards.
+- The message of a `Send` may be lost, delayed or duplicated.
+- The process may die between any two effects, or in the middle of a Persist.
+
+Each Persist and Send is labelled with a `Point`, so that tests can crash a member at that step.
 """
 
 from __future__ import annotations
@@ -21,9 +23,9 @@ from grid.replication.raft.messages import Config, Entry, NodeId, RaftMessage, R
 
 
 class Point(enum.StrEnum):
-    """Where in the protocol something is written or sent.
+    """A label for a step of the protocol at which something is written or sent.
 
-    The names are stable, because simulations list them.
+    Simulations refer to these labels by name, so the names must not change.
     """
 
     PERSIST_FOUNDING = "persist.founding"
@@ -47,7 +49,7 @@ class Point(enum.StrEnum):
 
 
 class Why(enum.StrEnum):
-    """Why a request to the core was refused, or a leader stepped down."""
+    """The reason why a request was refused or a leader stepped down."""
 
     NOT_LEADER = "not the leader"
     TOO_LARGE = "an entry is too large, or there is none"
@@ -73,11 +75,11 @@ class _Value(msgspec.Struct, frozen=True, gc=False):
 
 
 class Tick(_Value, frozen=True):
-    """Time has passed. Needed only when a WakeAt is due; more of them do no harm."""
+    """Time has passed. A Tick is required when a WakeAt is due, and is harmless at other times."""
 
 
 class Receive(_Value, frozen=True):
-    """A message that `messages.decode` returned, with the two ends that its envelope names."""
+    """A message has arrived. It must have been validated by `messages.decode`."""
 
     sender: NodeId
     to: NodeId
@@ -85,33 +87,36 @@ class Receive(_Value, frozen=True):
 
 
 class Propose(_Value, frozen=True):
-    """Append these payloads, all or none. Answered by Proposed or Refused."""
+    """A request to append all of these payloads to the log. The reply is Proposed or Refused."""
 
     payloads: tuple[bytes, ...]
 
 
 class Change(_Value, frozen=True):
-    """Make this the group's configuration. Answered by Proposed or Refused."""
+    """A request to change the group's members. The reply is Proposed or Refused."""
 
     config: Config
 
 
 class Resign(_Value, frozen=True):
-    """Stop leading at once. Another voter is told to stand now, if there is one."""
+    """A request to stop leading and to ask another voter, if any, to start an election at once."""
 
     among: tuple[bytes, ...] = ()
-    """The peers to choose it from; (): any."""
+    """The peers from which the successor is chosen. If it is empty, any voter may be chosen."""
 
 
 class Compacted(_Value, frozen=True):
-    """The serialised state after committed entry `index`. The log up to there may go."""
+    """A snapshot of the application's state at committed entry `index`.
+
+    The snapshot replaces the log up to that entry.
+    """
 
     index: int
     data: bytes
 
 
 class Disconnected(_Value, frozen=True):
-    """The connection to this member broke. If it leads, it may be dead."""
+    """The connection to a member broke, which may mean that its process has died."""
 
     node: NodeId
 
@@ -124,14 +129,14 @@ Event: TypeAlias = Tick | Receive | Propose | Change | Resign | Compacted | Disc
 
 
 class Persist(_Value, frozen=True):
-    """Write the records to the journal, in order, and fsync before anything that follows."""
+    """Write the records to disk in order, and fsync before carrying out any later effect."""
 
     point: Point
     records: tuple[Record, ...]
 
 
 class Send(_Value, frozen=True):
-    """Send to another member. The message may get lost."""
+    """Send a message to another member. Delivery need not be reliable."""
 
     point: Point
     to: NodeId
@@ -139,33 +144,34 @@ class Send(_Value, frozen=True):
 
 
 class Commit(_Value, frozen=True):
-    """These entries are final.
+    """Apply these committed entries to the application's state, in order.
 
-    Apply them in order, each once in this process's life (after ApplySnapshot).
+    Each entry is reported once per process. After a restart, the entries that follow the stored
+    snapshot are reported again.
     """
 
     entries: tuple[Entry, ...]
 
 
 class ApplySnapshot(_Value, frozen=True):
-    """The job's state becomes this one. Commits go on after it."""
+    """Replace the application's state with this snapshot. Later Commits continue from it."""
 
     snapshot: Snapshot
 
 
 class SnapshotWanted(_Value, frozen=True):
-    """The log has grown: soon hand in Compacted with the state after some committed entry.
+    """The log has grown large, so the caller should soon pass in a Compacted event.
 
-    Asked once for each snapshot.
+    This effect is not repeated until a new snapshot has been stored.
     """
 
     index: int
 
 
 class Proposed(_Value, frozen=True):
-    """The proposal became the entries [first, last] of `term`.
+    """The proposal was appended to the log as the entries [first, last] of `term`.
 
-    They are final when a Commit has them with this term.
+    The proposal has succeeded only when a Commit contains these entries with the same term.
     """
 
     term: int
@@ -174,22 +180,22 @@ class Proposed(_Value, frozen=True):
 
 
 class Refused(_Value, frozen=True):
-    """The Propose, Change or Compacted just handed in had no effect."""
+    """The Propose, Change or Compacted event that was just handled had no effect."""
 
     why: Why
 
 
 class BecameLeader(_Value, frozen=True):
-    """This member leads `term`.
+    """This member has become the leader of `term`.
 
-    It knows all earlier events once the NOOP of this term is committed.
+    Its application state is up to date only once the NOOP entry of this term is committed.
     """
 
     term: int
 
 
 class SteppedDown(_Value, frozen=True):
-    """This member does not lead `term` any more. What it proposed may be committed or not."""
+    """This member has stopped leading `term`. Its pending proposals may or may not be committed."""
 
     term: int
     why: Why
@@ -203,9 +209,9 @@ class LeaderKnown(_Value, frozen=True):
 
 
 class WakeAt(_Value, frozen=True):
-    """Hand in a Tick at this time, by the clock of `handle`.
+    """Pass in a Tick at this time, measured by the clock that is given to `Raft.handle`.
 
-    Replaces the time asked for before; inf: no need.
+    This replaces any earlier WakeAt. An infinite time means that no Tick is needed.
     """
 
     time_s: float

@@ -1,15 +1,18 @@
-"""Elections: asking first (pre-vote), standing, voting, counting.
+"""Raft's leader election: how a member asks for votes, grants its own vote and counts the replies.
 
-Rules (sections of Ongaro's dissertation):
-- there is one vote per term, on the disk before it is sent (3.4, 3.8), and only for a log at least
-  as up-to-date as the own (3.6.1);
-- nobody raises its term before a majority has said that it would vote for it (9.6), except when
-  told to by the leader (3.10);
-- a member that heard a leader within the shortest election timeout neither votes nor takes over a
-  candidate's term (4.2.3). This prevents disruption and is not needed for safety, so a member that
-  lost its connection to the leader need not wait;
-- learners and strangers vote when asked, since the candidate's configuration decides whose vote
-  counts (4.1), but never stand.
+`CandidateRole` is one of the classes that `raft.py` combines into a Raft member. It does no I/O.
+Section numbers refer to Diego Ongaro's dissertation on Raft.
+
+- A member votes at most once per term, and writes the vote to disk before sending it (3.4, 3.8). It
+  votes only for a candidate whose log is at least as up to date as its own (3.6.1).
+- A member that is cut off must not keep raising its term, because that would depose the leader when
+  it returns. It therefore holds a pre-vote first, in which it asks whether a majority would vote
+  for it (9.6). A member skips the pre-vote only if the leader named it as successor (3.10).
+- A member that has heard from its leader within the minimum election timeout ignores candidates
+  (4.2.3). This rule only prevents needless elections and is not required for safety. It is
+  therefore dropped as soon as the connection to the leader breaks.
+- Any member answers a request for its vote, even if it does not consider itself a voter, because
+  the candidate's list of voters decides which votes count (4.1). Only voters become candidates.
 """
 
 from __future__ import annotations
@@ -22,27 +25,28 @@ from grid.replication.raft.messages import NodeId, RequestVote, VoteReply
 
 
 class CandidateRole(LeaderRole):
-    """A member with what an election needs."""
+    """The part of a Raft member that takes part in elections, as a candidate or as a voter."""
 
     votes: dict[NodeId, bool]
-    """Answers to the present candidacy, the own vote included."""
+    """The replies received in the current election or pre-vote, including this member's own
+    vote.
+    """
 
     def _election_tick(self) -> None:
         if self._now_s >= self.election_due_s and self.may_stand():
-            self._ask_first()
+            self._start_pre_vote()
 
-    def _ask_first(self) -> None:
-        """The election timeout passed: ask whether a majority would vote for this member.
-
-        Terms stay as they are.
-        """
+    def _start_pre_vote(self) -> None:
+        """Ask whether a majority would vote for this member, without changing any member's term."""
         self._move(Role.PRE_CANDIDATE)
         self.leader = None
         self._restart_election_timer()
         self._poll(self.term + 1, pre=True)
 
     def _stand(self, force: bool = False) -> None:
-        """Stand in a new term. The own vote is on the disk before anybody is asked."""
+        """Start an election in a new term. This member's vote is stored before any request is
+        sent.
+        """
         self._move(Role.CANDIDATE)
         self._new_term(self.term + 1)
         self.vote = self.node
@@ -52,7 +56,7 @@ class CandidateRole(LeaderRole):
         self._poll(self.term, pre=False, force=force)
 
     def _poll(self, term: int, pre: bool, force: bool = False) -> None:
-        """Ask the other voters. The own vote counts, and may be enough."""
+        """Request the votes of the other voters. A sole voter wins at once with its own vote."""
         self.votes = {self.node: True}
         request = RequestVote(term, self.log.last_index, self.log.last_term, pre, force)
         point = Point.SEND_PRE_VOTE if pre else Point.SEND_VOTE_REQUEST
@@ -62,9 +66,7 @@ class CandidateRole(LeaderRole):
         self._count()
 
     def _count(self) -> None:
-        """ "A candidate wins an election if it receives votes from a majority of the servers in the
-        full cluster" (3.4).
-        """
+        """Advance if a majority has granted its vote, or give up if that has become impossible."""
         config = self.log.config
         granted = sum(self.votes.get(node) is True for node in config.voters)
         denied = sum(self.votes.get(node) is False for node in config.voters)
@@ -79,14 +81,17 @@ class CandidateRole(LeaderRole):
     def _hears_leader(self) -> bool:
         """Return whether a leader is known and was heard within the shortest election timeout."""
         if self.role is Role.LEADER:
-            return True  # otherwise it would have stepped down
+            # A leader that had lost its majority would already have stepped down.
+            return True
         if self.leader is None or self.doubts_leader:
             return False
         return self._now_s < self.leader_heard_s + ELECTION_S
 
     def _disconnected(self, node: NodeId) -> None:
-        """When a process dies its connections break at once: neither its lease nor the election
-        timeout need be waited for.
+        """Bring the next election forward if the connection to the leader broke.
+
+        The connections of a process break as soon as it dies, so there is no need to wait for the
+        full election timeout.
         """
         if self.role is Role.FOLLOWER and self.leader == node:
             self.doubts_leader = True
@@ -95,7 +100,7 @@ class CandidateRole(LeaderRole):
             )
 
     def _vote_request(self, sender: NodeId, request: RequestVote) -> None:
-        """Answer a candidate of this term, or a pre-vote for a later one."""
+        """Answer a vote request for the current term, or a pre-vote request."""
         if request.pre:
             granted = (
                 request.term > self.term and not self._hears_leader() and self._up_to_date(request)
@@ -116,14 +121,14 @@ class CandidateRole(LeaderRole):
         self._send(Point.SEND_VOTE, sender, VoteReply(self.term, granted))
 
     def _free_to_vote(self, candidate: NodeId) -> bool:
-        """ "Each server will vote for at most one candidate in a given term" (3.4)."""
+        """Return whether this member has not voted for another candidate in this term (3.4)."""
         return self.vote in (None, candidate)
 
     def _up_to_date(self, request: RequestVote) -> bool:
         return self.log.up_to_date(request.last_term, request.last_index)
 
     def _vote_reply(self, sender: NodeId, reply: VoteReply) -> None:
-        """Count an answer of this term, or a granted pre-vote for the next one."""
+        """Count a reply if it belongs to the election or pre-vote that is in progress."""
         asked = (
             (Role.PRE_CANDIDATE, self.term + 1)
             if reply.pre and reply.granted
@@ -136,9 +141,7 @@ class CandidateRole(LeaderRole):
             self._count()
 
     def _timeout_now(self, sender: NodeId) -> None:
-        """ "This request has the same effect as the target server's election timer firing" (3.10),
-        without a pre-vote.
-        """
+        """Start an election without a pre-vote, because the leader has resigned (3.10)."""
         if (
             self.role is Role.FOLLOWER
             and self.leader == sender
@@ -148,9 +151,9 @@ class CandidateRole(LeaderRole):
 
 
 def adopts_term(message: object) -> bool:
-    """Return whether a message of a higher term makes its receiver enter that term.
+    """Return whether a message with a higher term makes its receiver enter that term.
 
-    Pre-votes, and promises to grant one, do not.
+    A pre-vote request and a granted pre-vote do not, because their term is only a proposal.
     """
     if isinstance(message, RequestVote):
         return not message.pre

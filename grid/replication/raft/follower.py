@@ -1,10 +1,14 @@
-"""The follower's part of a consensus member: taking entries and snapshots from the leader.
+"""The follower's side of Raft: receiving log entries and snapshots from the leader.
 
-Rules (sections of Ongaro's dissertation):
-- new entries are refused unless the entry before them is here, with its term (3.5). What conflicts
-  with the leader is cut; entries that merely come late cut nothing;
-- entries are acknowledged only after the disk has them (3.8);
-- a snapshot's chunks are taken in order. What it covers is committed (5.1).
+`FollowerRole` is one of the classes that `raft.py` combines into a Raft member. It does no I/O.
+Section numbers refer to Diego Ongaro's dissertation on Raft.
+
+- A follower accepts new entries only if its log has the preceding entry with the same term (3.5).
+- It truncates its log only where an entry conflicts with the leader's. A delayed message that
+  repeats old entries therefore removes nothing.
+- It acknowledges entries only after they are on disk (3.8).
+- It accepts the chunks of a snapshot in order. All entries that a snapshot covers are committed
+  (5.1).
 """
 
 from __future__ import annotations
@@ -27,25 +31,25 @@ from grid.replication.raft.messages import (
 
 @dataclass(slots=True)
 class Incoming:
-    """A snapshot that is arriving.
+    """A snapshot that is being received. `data` holds the chunks that have arrived so far."""
 
-    `data` holds its first len(data) bytes, as this leader sent them.
-    """
-
-    key: tuple[int, int, int, int]  # the leader's term, index, last_term, total_bytes
+    key: tuple[int, int, int, int]
+    """The identity of the transfer: the message's term, index, last_term and total_bytes."""
     data: bytearray = field(default_factory=bytearray)
 
 
 class FollowerRole(RaftBase):
-    """A member with what a follower needs."""
+    """The part of a Raft member that receives the log from the leader."""
 
     incoming: Incoming | None
-    """At most one; dropped with the term."""
+    """The snapshot that is being received, if any. It is discarded when a higher term is seen."""
 
     def _append_entries(self, sender: NodeId, message: AppendEntries) -> None:
-        """Take entries from the legitimate leader, which this member already follows."""
+        """Append the entries in a message from the current leader, and reply."""
         previous, entries = message.prev_index, message.entries
-        if previous < self.log.base_index:  # all up to base_index are committed, so they agree
+        # Entries up to base_index were discarded here. They were committed, so they must match the
+        # leader's.
+        if previous < self.log.base_index:
             entries = tuple(entry for entry in entries if entry.index > self.log.base_index)
             matches, previous = True, min(self.log.base_index, previous + len(message.entries))
         else:
@@ -66,17 +70,17 @@ class FollowerRole(RaftBase):
         )
 
     def _new_entries(self, entries: tuple[Entry, ...]) -> tuple[Entry, ...]:
-        """Return the entries from the first one on that is not here: "it ignores those entries"
-        that are (3.7).
-        """
+        """Return `entries` without the leading ones that are already in the log (3.7)."""
         for position, entry in enumerate(entries):
             if self.log.term_at(entry.index) != entry.term:
                 return entries[position:]
         return ()
 
     def _refuse_entries(self, sender: NodeId, message: AppendEntries) -> None:
-        """Say where the logs may still agree: before prev_index, the leader's terms are not above
-        prev_term.
+        """Reject the entries, with a hint at the last index where the two logs may still agree.
+
+        The leader's entries before `prev_index` have terms of at most `prev_term`. Entries with a
+        higher term in this member's log therefore cannot match.
         """
         hint = self.log.agree_at_most(message.prev_index, message.prev_term)
         reply = AppendReply(
@@ -90,9 +94,12 @@ class FollowerRole(RaftBase):
         self._send(Point.SEND_APPEND_REPLY, sender, reply)
 
     def _install_snapshot(self, sender: NodeId, message: InstallSnapshot) -> None:
-        """Take a chunk of the legitimate leader's snapshot."""
+        """Receive one chunk of the leader's snapshot, and install the snapshot once it is
+        complete.
+        """
         if message.index <= self.commit or self.log.term_at(message.index) == message.last_term:
-            # all of it is here: what it covers is final, and what follows it stays
+            # This member already has everything that the snapshot covers. It commits those entries
+            # and keeps the later ones.
             self.incoming = None
             self._commit_to(message.index)
             self._send(

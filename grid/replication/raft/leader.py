@@ -1,15 +1,17 @@
-"""The leader's part of a consensus member: appending, replicating, committing, changing members,
-resigning.
+"""The leader's side of Raft: appending, replicating and committing entries, and changing members.
 
-Rules (sections of Ongaro's dissertation):
-- a leader never overwrites or deletes entries in its log (3.5), and begins its term with a no-op
-  (6.4);
-- only entries of its own term are committed by counting copies (3.6.2);
-- it leads only while a majority answers. Otherwise it steps down and says nothing more (6.2);
-- voters change one at a time, and only after the last change and an entry of the leader's own term
-  are committed (4.1, and the correction published on raft-dev in July 2015);
-- entries are sent to followers while the leader's own disk writes them (10.2.1). Its copy counts
-  only once it is on the disk.
+`LeaderRole` is one of the classes that `raft.py` combines into a Raft member. It does no I/O.
+Section numbers refer to Diego Ongaro's dissertation on Raft.
+
+- A leader never overwrites or deletes entries in its log (3.5).
+- It commits an entry by counting copies only if the entry is from its own term (3.6.2). It begins
+  its term with a no-op entry, so that older entries are committed together with that one (6.4).
+- It steps down if a majority has not answered for an election timeout (6.2). The time until then is
+  called its lease.
+- It adds or removes one voter at a time. It first waits until the previous change and an entry from
+  its own term are committed (4.1, with the correction published on raft-dev in July 2015).
+- It sends entries to the followers while its own disk is still writing them (10.2.1). Its own copy
+  counts towards the majority only once that write has finished.
 """
 
 from __future__ import annotations
@@ -44,13 +46,13 @@ from grid.replication.raft.progress import Mode, Progress
 
 
 class LeaderRole(RaftBase):
-    """A member with what a leader needs. All of it is empty while it does not lead."""
+    """The part of a Raft member that leads. Its state is empty while the member is not leader."""
 
     progress: dict[NodeId, Progress]
-    """One for each other member of the configuration in force, while leading."""
+    """The replication state of every other member of the current configuration."""
+    # These two limits are attributes so that a simulation can lower them.
     append_entries_max = APPEND_ENTRIES_MAX
     snapshot_chunk_bytes = SNAPSHOT_CHUNK_BYTES
-    """Attributes, so that a simulation can make them small."""
 
     def _stop_leading(self) -> None:
         self.progress = {}
@@ -63,10 +65,7 @@ class LeaderRole(RaftBase):
         return self._heartbeat_due_s if self.progress else math.inf
 
     def _lead(self) -> None:
-        """Begin to lead, elected or appointed.
-
-        All earlier entries stay as they are; a no-op comes first.
-        """
+        """Become the leader, and append the no-op entry that begins the term."""
         self._move(Role.LEADER)
         self._announce_leadership()
         self.election_due_s = math.inf
@@ -76,9 +75,7 @@ class LeaderRole(RaftBase):
         self._append((Entry(self._noop_index, self.term, Kind.NOOP),))
 
     def _track_members(self) -> None:
-        """Track the members of the configuration in force: forget those who left, add those who
-        came.
-        """
+        """Update `progress` so that it lists exactly the other members of the configuration."""
         members = self.log.config.members
         self.progress = {
             node: self.progress.get(node) or Progress(self.log.last_index + 1, self._now_s)
@@ -90,11 +87,11 @@ class LeaderRole(RaftBase):
     # ------------------------------------------------------------------------------------------------------
 
     def quorum_until_s(self) -> float:
-        """Return until when a majority surely follows this leader, by its own clock; -inf if it
-        does not lead.
+        """Return the time at which this leader's lease ends, or -inf if it is not the leader.
 
-        It is counted from when the messages were sent that a majority has answered. This lease
-        serves to stop in time, never to read.
+        The lease lasts for one election timeout, counted from when the leader sent the latest
+        message that a majority has answered. The lease only makes a leader stop in time. It is
+        never used to justify a read.
         """
         if self.role is not Role.LEADER:
             return -math.inf
@@ -105,16 +102,19 @@ class LeaderRole(RaftBase):
         return times[-config.quorum] + ELECTION_S
 
     def _check_quorum(self) -> None:
-        """Step down if a majority was not heard for an election timeout, whatever woke the process
-        first.
+        """Step down if the lease has ended.
+
+        This runs before every event, because after a suspend a message may be handled before the
+        timer.
         """
         if self.role is Role.LEADER and self._now_s >= self.quorum_until_s():
             self._become_follower(self.term, None, Why.LOST_QUORUM)
 
     def _resign(self, among: tuple[bytes, ...] = ()) -> None:
-        """Step down, and tell the voter that has most of the log to stand now (3.10).
+        """Step down, and ask the voter with the longest log to start an election at once (3.10).
 
-        If it can't win, the next election timeout decides.
+        If `among` is not empty, only voters on those peers are considered. If the successor cannot
+        win, an ordinary election follows after the timeout.
         """
         if self.role is not Role.LEADER:
             return
@@ -155,10 +155,11 @@ class LeaderRole(RaftBase):
         )
 
     def _append(self, entries: tuple[Entry, ...]) -> None:
-        """Append entries: send them to the followers, write them to the own disk, and see whether
-        they are committed.
-        """
-        self._require(entries[0].index == self.log.last_index + 1, "a leader only appends")
+        """Append entries to the log, send them to the followers, and write them to disk."""
+        self._require(
+            entries[0].index == self.log.last_index + 1,
+            f"a leader only appends, but was given entry {entries[0].index}",
+        )
         self.log.append(entries, self.commit)
         if any(entry.kind is Kind.CONFIG for entry in entries):
             self._track_members()
@@ -169,7 +170,7 @@ class LeaderRole(RaftBase):
         self._advance_commit()
 
     def _replicate(self, node: NodeId, progress: Progress) -> None:
-        """Send what the follower lacks, as far as its window allows."""
+        """Send the entries that the follower lacks, up to the limit on unanswered messages."""
         while not progress.blocked() and progress.next <= self.log.last_index:
             if progress.next <= self.log.base_index:
                 self._begin_snapshot(node, progress)
@@ -183,7 +184,7 @@ class LeaderRole(RaftBase):
     ) -> None:
         previous = progress.next - 1
         previous_term = self.log.term_at(previous)
-        assert previous_term is not None  # previous ≥ base_index
+        assert previous_term is not None, f"entry {previous} is before {self.log.base_index}"
         self._send(
             point,
             node,
@@ -191,13 +192,16 @@ class LeaderRole(RaftBase):
         )
 
     def _now_us(self) -> int:
-        """Return the clock as it is sent, rounded down: an echo must not prove a later contact than
-        there was.
+        """Return the time in microseconds, for a follower to echo in its reply.
+
+        The time is rounded down, so that the echo can never extend the lease too far.
         """
         return max(0, math.floor(self._now_s * 1e6))
 
     def _lead_tick(self) -> None:
-        """Send heartbeats and lost chunks again."""
+        """Send heartbeats if they are due. A follower that needs a snapshot gets a chunk
+        instead.
+        """
         if self._now_s < self._heartbeat_due_s:
             return
         self._heartbeat_due_s = self._now_s + HEARTBEAT_S
@@ -221,36 +225,42 @@ class LeaderRole(RaftBase):
             self._refused(sender, progress, reply)
             return
         if reply.index > self.log.last_index:
-            return  # no follower of this leader can say so
+            # The reply is invalid, because this leader never sent such an entry.
+            return
         if progress.snapshot is not None and reply.index < min(
             progress.snapshot.index, self.log.base_index
         ):
-            return  # still too far behind for the log
+            # The follower is still too far behind, so the snapshot transfer continues.
+            return
         progress.matched(reply.index)
         self._require(
             progress.match < progress.next <= self.log.last_index + 1,
-            f"{sender} is followed wrongly: {progress}",
+            f"{sender} has inconsistent progress: {progress}",
         )
         self._advance_commit()
         if self.role is Role.LEADER:
             self._replicate(sender, progress)
 
     def _refused(self, sender: NodeId, progress: Progress, reply: AppendReply) -> None:
-        """The follower lacks the entry before those sent, or has another one there: go back, by its
-        hint.
+        """Handle a follower's rejection of entries by probing again from the index that it hints
+        at.
         """
         if reply.index <= progress.match or progress.mode is Mode.SNAPSHOT:
-            return  # an old answer: by now the logs agree there
+            # The rejection is outdated: the logs match there, or a snapshot is being sent.
+            return
         if reply.index != progress.next - 1 and (
             progress.mode is Mode.PROBE or reply.index >= progress.next
         ):
-            return  # not an answer to the last probe
+            # The rejection does not answer the latest probe.
+            return
         agree = self.log.agree_at_most(min(reply.hint_index, reply.index - 1), reply.hint_term)
         progress.probe(agree + 1)
         self._replicate(sender, progress)
 
     def _advance_commit(self) -> None:
-        """Commit what a majority of voters has on disk, if it ends in this term."""
+        """Commit up to the last entry that a majority of the voters has, if it is from this
+        term.
+        """
         last, config = self.log.last_index, self.log.config
         copies = sorted(
             last if node == self.node else self.progress[node].match for node in config.voters
@@ -262,7 +272,7 @@ class LeaderRole(RaftBase):
                 self._become_follower(self.term, None, Why.REMOVED)
 
     def _committable(self, index: int) -> bool:
-        """ "Only log entries from the leader's current term are committed by counting replicas"
+        """Return whether the entry is from this term, and so may be committed by counting
         (3.6.2).
         """
         return self.log.term_at(index) == self.term
@@ -276,7 +286,7 @@ class LeaderRole(RaftBase):
 
     def _send_chunk(self, node: NodeId, progress: Progress) -> None:
         snapshot = progress.snapshot
-        assert snapshot is not None  # mode is SNAPSHOT
+        assert snapshot is not None, f"no snapshot is being sent to {node}: {progress}"
         data = snapshot.data[progress.offset : progress.offset + self.snapshot_chunk_bytes]
         total = len(snapshot.data)
         chunk = InstallSnapshot(
@@ -304,7 +314,8 @@ class LeaderRole(RaftBase):
         ):
             return
         advanced = reply.offset > progress.offset
-        # an answer that goes back waits for the next heartbeat: no storm of repeats
+        # If the reply shows no progress, the chunk is sent again with the next heartbeat. Sending
+        # it at once would multiply duplicate messages.
         progress.offset = reply.offset
         if advanced:
             self._send_chunk(sender, progress)
@@ -342,13 +353,15 @@ class LeaderRole(RaftBase):
     def _own_commit(self) -> bool:
         """Return whether an entry of this term is committed.
 
-        Before, a change could overlap one of an earlier leader's.
+        Until then, a change of members could overlap with an unfinished change by an earlier
+        leader.
         """
         return self.commit >= self._noop_index
 
     def caught_up(self, node: NodeId) -> bool:
-        """Return whether a learner answers and lacks so little that making it a voter holds nothing
-        up (4.2.1).
+        """Return whether a learner is responsive and close enough to the end of the log to vote.
+
+        Promoting a learner that is far behind could delay commits until it has caught up (4.2.1).
         """
         progress = self.progress.get(node)
         if progress is None or self._now_s - progress.contact_s >= ELECTION_S:

@@ -1,54 +1,84 @@
-"""Every bound and time of the consensus core, with its reason."""
+"""The timeouts and size limits of the Raft implementation in this package, with their reasons.
+
+Raft is the consensus algorithm that replicates each job's log. Section numbers refer to Diego
+Ongaro's dissertation on Raft.
+"""
 
 from __future__ import annotations
 
 from typing import Final
 
 HEARTBEAT_S: Final = 0.2
-"""Between a leader's heartbeats. Several may be lost within one election timeout before anybody
-doubts the leader."""
+"""The interval between a leader's heartbeats. It is short enough that several heartbeats can be
+lost without causing an election.
+"""
 ELECTION_S: Final = 2.0
-"""The shortest election timeout. It outlasts a second without a network, as when Wi-Fi roams: TCP
-doubles its pauses, so it sends again only after 1.7 s, and the last answer is a heartbeat older."""
+"""The minimum election timeout. It must outlast a network outage of one second, such as a Wi-Fi
+handover. TCP doubles its retransmission delay, so after such an outage it may resume only after 1.7
+s. The last message before the outage may be one heartbeat interval older still.
+"""
 ELECTION_SPREAD_S: Final = 1.2
-"""Timeouts are drawn from so long a time after that. A silent leader is replaced in about 2.3 s."""
+"""The maximum random time that is added to `ELECTION_S`, so that followers do not start elections
+simultaneously. A silent leader is typically replaced after about 2.3 s.
+"""
 DOUBT_S: Final = 0.15
-"""A follower whose connection to the leader broke stands within this time. It is drawn at random,
-so that one follower stands first, but after the others have lost their connections, too."""
+"""The maximum delay before a follower starts an election after its connection to the leader broke.
+The delay is random so that one follower goes first. It also gives the other followers time to
+notice that their own connections broke.
+"""
 
 ENTRY_BYTES_MAX: Final = 768 << 10
-"""Data of one entry. With its envelope it must fit one message of the transport (1 MiB)."""
+"""The maximum size of one entry's data. The entry and its headers must fit into one message of the
+transport, which is limited to 1 MiB.
+"""
 ENTRY_OVERHEAD_BYTES: Final = 64
-"""What an entry costs beside its data, in memory and on disk: many tiny entries count, too."""
+"""The size that is charged for each entry in addition to its data, so that many tiny entries also
+count towards the limits on memory and disk.
+"""
 APPEND_ENTRIES_MAX: Final = 1_024
-"""Entries in one AppendEntries: what a receiver decodes and writes at once."""
+"""The maximum number of entries in one AppendEntries. The receiver decodes and writes them all in
+one step.
+"""
 APPEND_BYTES_MAX: Final = 256 << 10
-"""Entry bytes in one AppendEntries (a longer entry goes alone). A longer message would delay the
-heartbeats behind it."""
+"""The maximum total size of the entries in one AppendEntries, because a longer message would delay
+the heartbeats behind it. An entry that is larger than this is sent alone.
+"""
 INFLIGHT_APPENDS_MAX: Final = 8
-"""AppendEntries that a follower has not answered: enough to hide the latency of a disk and a
-network."""
+"""The maximum number of unanswered AppendEntries per follower. It is enough to hide the latency of
+the disk and the network.
+"""
 INFLIGHT_BYTES_MAX: Final = 1 << 20
-"""Entry bytes that a follower has not answered: a quarter of the transport's outbox for it."""
+"""The maximum size of the unacknowledged entries per follower. It is a quarter of the transport's
+send queue for that follower.
+"""
 LOG_BYTES_SNAPSHOT: Final = 4 << 20
-"""Entry bytes after the last snapshot at which a new one is asked for. A job's state takes about as
-much, so disk use and restart time stay within a small factor of it."""
+"""A new snapshot is requested when the entries after the last one exceed this size. A job's state
+is about as large, so disk use and restart time stay within a small multiple of the state's size.
+"""
 LOG_TRAIL_BYTES_MAX: Final = 1 << 20
-"""Entry bytes before a snapshot that stay in memory, so that a follower that is slightly behind
-needs no snapshot."""
+"""The maximum size of the entries that stay in memory although a snapshot covers them. They let a
+follower that is slightly behind catch up without downloading the snapshot.
+"""
 SNAPSHOT_CHUNK_BYTES: Final = 256 << 10
-"""One chunk of a snapshot. Each is a sign of life, and no heartbeat waits long behind one."""
+"""The size of the chunks in which a snapshot is sent. Each chunk also acts as a heartbeat, and is
+small enough not to delay other messages for long.
+"""
 SNAPSHOT_BYTES_MAX: Final = 64 << 20
-"""The largest snapshot that is accepted: far above a job's state (a few MB), far below what would
-hurt a replica's memory."""
+"""The maximum size of a snapshot. It is far more than the few MB of a job's state, and far less
+than would exhaust a machine's memory.
+"""
 MEMBERS_MAX: Final = 32
-"""Voters and learners of one group. A leader sends to each, and a hostile configuration can't grow
-tables."""
+"""The maximum number of members in a group. A leader keeps state for each member and sends to each,
+so a malicious configuration must not be able to list arbitrarily many.
+"""
 CATCH_UP_ENTRIES_MAX: Final = 1_024
-"""Entries that a learner may lack when it becomes a voter: one AppendEntries, which takes far less
-than an election timeout (section 4.2.1)."""
+"""The maximum number of entries that a learner (a member without a vote) may lack when it becomes a
+voter. This is one full AppendEntries, which takes far less than an election timeout to transfer
+(section 4.2.1).
+"""
 NODE_BYTES_MAX: Final = 32
-"""A peer's id in a node id (a PeerId has 20 bytes)."""
+"""The maximum length of the peer id in a `NodeId`. A real peer id has 20 bytes."""
 INDEX_MAX: Final = 1 << 48
-"""Indexes and terms that are accepted: far above what a job can reach, and exact in every number
-format."""
+"""The largest index or term that is accepted. It is far more than a job can reach, and small enough
+to be exact even as a floating-point number.
+"""

@@ -1,13 +1,18 @@
-"""A member's log in memory, and what its journal says.
+"""The log of one Raft member, held in memory.
 
-Rules:
-- indexes count from 1 without gaps. `term_at` knows every entry kept and the one before the first
-  (the base);
-- a snapshot replaces what it covers. Some entries before it stay in memory for followers that are
-  slightly behind;
-- the configuration in force is the latest one in the log, committed or not. Cutting the log falls
-  back to the one before;
-- what is committed is never cut: an attempt raises InvariantError.
+`RaftLog` is the log that the Raft state machine (`raft.py`) works with. `Durable` is the state that
+results from replaying the records in the member's journal, which is its file on disk. A member that
+restarts builds its `RaftLog` from a `Durable`. Section numbers refer to Diego Ongaro's dissertation
+on Raft.
+
+- Entries are numbered from 1 without gaps.
+- A snapshot replaces the entries that it covers. The last few of those entries stay in memory, so
+  that a follower that is slightly behind can catch up without the snapshot. The entry just before
+  the first one in memory is called the base.
+- The configuration, which is the list of the group's members, is stored in log entries. The latest
+  one applies even before it is committed. If that entry is truncated, the previous one applies
+  again.
+- Committed entries are never truncated. An attempt to do so raises InvariantError.
 """
 
 from __future__ import annotations
@@ -28,16 +33,11 @@ from grid.replication.raft.messages import (
 
 
 class InvariantError(Exception):
-    """Something happened that the protocol's proof excludes: a bug, a journal that lost what it
-    promised, or a lie.
-    """
+    """A guarantee of Raft was violated, because of a bug, data loss on disk or a lying member."""
 
 
 class Durable:
-    """What a member's journal says, after all its records: hard state, snapshot, entries.
-
-    The entries are contiguous and begin with snapshot.index + 1.
-    """
+    """The stored state of a member: its term and vote, its snapshot, and the later entries."""
 
     def __init__(self, records: Iterable[Record] = ()) -> None:
         self.hard = HardState()
@@ -48,12 +48,13 @@ class Durable:
 
     @property
     def last_index(self) -> int:
-        """The index of the last entry, or of the snapshot."""
+        """The index of the last entry, or the snapshot's index if there are no entries."""
         return self.snapshot.index + len(self.entries)
 
     def apply(self, record: Record) -> None:
-        """Add a record. Raises InvariantError if it can't follow the others: the journal is
-        damaged.
+        """Apply the next record of the journal.
+
+        Raises InvariantError if the record contradicts the earlier ones.
         """
         match record:
             case HardState():
@@ -76,20 +77,15 @@ class Durable:
                     raise InvariantError(
                         f"the journal goes back to a snapshot of entry {record.index}"
                     )
-                keep = record.index - self.snapshot.index
-                at_end = (
-                    self.snapshot.term
-                    if keep == 0
-                    else self.entries[keep - 1].term
-                    if keep <= len(self.entries)
-                    else 0
-                )
-                held = at_end == record.term
-                self.entries = self.entries[keep:] if held else []
+                covered = record.index - self.snapshot.index
+                terms = [self.snapshot.term, *(entry.term for entry in self.entries)]
+                # The later entries stay only if the snapshot belongs to this log.
+                agrees = covered < len(terms) and terms[covered] == record.term
+                self.entries = self.entries[covered:] if agrees else []
                 self.snapshot = record
 
     def records(self) -> tuple[Record, ...]:
-        """Return the shortest sequence of records that says the same."""
+        """Return the shortest sequence of records that reproduces this state."""
         entries: tuple[Record, ...] = (Appended(tuple(self.entries)),) if self.entries else ()
         snapshot: tuple[Record, ...] = (self.snapshot,) if self.snapshot.index else ()
         return (self.hard, *snapshot, *entries)
@@ -98,10 +94,10 @@ class Durable:
 def founding(
     config: Config, leader: NodeId, data: bytes = b"", payloads: tuple[bytes, ...] = ()
 ) -> tuple[Record, ...]:
-    """Return the records with which every first member's journal begins.
+    """Return the first records in the journal of a founding member of a new group.
 
-    They are term 1, a vote for the appointed leader, the first configuration and state as a
-    snapshot of entry 1, and the entries that follow it.
+    They set term 1 with a vote for the appointed `leader`. They store `config` and the initial
+    state `data` as a snapshot at index 1, and `payloads` as the entries after it.
     """
     entries = tuple(
         Entry(index, 1, Kind.DATA, payload) for index, payload in enumerate(payloads, 2)
@@ -111,10 +107,7 @@ def founding(
 
 
 class RaftLog:
-    """The log of one member: base ≤ snapshot.index ≤ last_index.
-
-    _configs: (index, Config) of the CONFIG entries after the snapshot, ascending.
-    """
+    """The log of one member. It maintains base_index ≤ snapshot.index ≤ last_index."""
 
     def __init__(self, durable: Durable) -> None:
         self.snapshot = durable.snapshot
@@ -125,64 +118,69 @@ class RaftLog:
         self._configs = [
             (entry.index, entry.config) for entry in self._entries if entry.kind is Kind.CONFIG
         ]
+        """The index and the content of each CONFIG entry after the snapshot, in log order."""
         self.bytes_after_snapshot = sum(entry.size_bytes for entry in self._entries)
 
     @property
     def base_index(self) -> int:
-        """The index of the entry before the first that is kept."""
+        """The index just before the first entry that is in memory."""
         return self._base_index
 
     @property
     def last_index(self) -> int:
-        """The index of the last entry, or of the snapshot."""
+        """The index of the last entry, or the snapshot's index if there are no entries."""
         return self._base_index + len(self._entries)
 
     @property
     def last_term(self) -> int:
-        """The term of the last entry, or of the snapshot."""
+        """The term of the last entry, or the snapshot's term if there are no entries."""
         return self._entries[-1].term if self._entries else self._base_term
 
     @property
     def config(self) -> Config:
-        """The latest configuration in the log, which is in force (section 4.1)."""
+        """The current configuration, which is the latest one in the log (section 4.1)."""
         return self._configs[-1][1] if self._configs else self.snapshot.config
 
     @property
     def config_index(self) -> int:
-        """The index of the configuration in force."""
+        """The index of the entry or snapshot that holds the current configuration."""
         return self._configs[-1][0] if self._configs else self.snapshot.index
 
     def config_at(self, index: int) -> Config:
-        """Return the configuration that was the latest at `index`, from the snapshot on."""
+        """Return the configuration that applied at `index`, which must not precede the snapshot."""
         for position, config in reversed(self._configs):
             if position <= index:
                 return config
         return self.snapshot.config
 
     def configs_from(self, index: int) -> list[Config]:
-        """Return all configurations that were in force since the log ended at `index`."""
+        """Return the configuration that applied at `index`, followed by all later ones."""
         return [
             self.config_at(index),
             *(config for position, config in self._configs if position > index),
         ]
 
     def term_at(self, index: int) -> int | None:
-        """Return the term of an entry, or None if it is not kept."""
+        """Return the term of entry `index`, or None if it is neither in memory nor the base."""
         position = index - self._base_index
         if not 0 <= position <= len(self._entries):
             return None
         return self._entries[position - 1].term if position else self._base_term
 
     def slice(self, first: int, last: int) -> tuple[Entry, ...]:
-        """Return the entries [first, last], all of which must be kept."""
+        """Return the entries [first, last]. Raises InvariantError unless all are in memory."""
         if not self._base_index < first or last > self.last_index:
             raise InvariantError(
-                f"entries {first} to {last} are asked for, {self._base_index + 1} to {self.last_index} are kept"
+                f"entries {first} to {last} are asked for, "
+                f"{self._base_index + 1} to {self.last_index} are kept"
             )
         return tuple(self._entries[first - self._base_index - 1 : last - self._base_index])
 
     def batch(self, first: int, entries_max: int, bytes_max: int) -> tuple[Entry, ...]:
-        """Return entries from `first` on within both limits, but at least one if there is one."""
+        """Return the entries from `first` on that fit both limits.
+
+        The first entry is returned even if it is larger than `bytes_max`.
+        """
         start = first - self._base_index - 1
         batch = self._entries[start : start + entries_max]
         size = 0
@@ -193,16 +191,17 @@ class RaftLog:
         return tuple(batch)
 
     def up_to_date(self, last_term: int, last_index: int) -> bool:
-        """Return whether a log that ends there is at least as up-to-date as this one (section
-        3.6.1).
+        """Return whether a log with this last entry is at least as up to date as this log
+        (3.6.1).
         """
         return (last_term, last_index) >= (self.last_term, self.last_index)
 
     def agree_at_most(self, index: int, term: int) -> int:
-        """Return the last index ≤ `index` whose term is ≤ `term`.
+        """Return the last index, up to `index`, whose entry has a term of at most `term`.
 
-        Terms only grow along a log, so a log whose term at `index` is `term` can't agree with this
-        one later. If even the base is of a later term, the result is base_index - 1, or 0.
+        Terms never decrease along a log. If another log has `term` at `index`, the result is
+        therefore the last position up to `index` at which the two logs can agree. If even the base
+        has a higher term, the result is base_index - 1, but at least 0.
         """
         index = min(index, self.last_index)
         while index > self._base_index:
@@ -215,9 +214,9 @@ class RaftLog:
         return index
 
     def append(self, entries: tuple[Entry, ...], commit: int) -> None:
-        """Append entries in place of everything from the first one's index on.
+        """Append `entries`, replacing all existing entries from the index of the first one on.
 
-        Raises InvariantError if something up to `commit` would be cut.
+        Raises InvariantError if that would leave a gap or replace an entry at or before `commit`.
         """
         first = entries[0].index
         if first <= commit or not self._base_index < first <= self.last_index + 1:
@@ -235,9 +234,7 @@ class RaftLog:
                 self._configs.append((entry.index, entry.config))
 
     def compact(self, snapshot: Snapshot) -> None:
-        """The state after a committed entry is on disk: drop the entries up to it, except for a
-        short trail.
-        """
+        """Discard the entries that this member's own `snapshot` covers, except for the last few."""
         if self.term_at(snapshot.index) != snapshot.term:
             raise InvariantError(f"a snapshot of entry {snapshot.index} is not of this log")
         self.bytes_after_snapshot = 0
@@ -263,7 +260,7 @@ class RaftLog:
         self.snapshot = snapshot
 
     def install(self, snapshot: Snapshot) -> None:
-        """Replace the whole log by a leader's snapshot that goes beyond it (section 5.1)."""
+        """Replace the whole log with a snapshot received from the leader (section 5.1)."""
         self._base_index, self._base_term = snapshot.index, snapshot.term
         self._entries, self._configs, self.bytes_after_snapshot = [], [], 0
         self.snapshot = snapshot

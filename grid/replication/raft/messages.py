@@ -1,10 +1,16 @@
-"""What a consensus group writes and says: node ids, configurations, entries, snapshots, and
-messages between members.
+"""The data types of Raft: member ids, configurations, log entries, disk records and messages.
 
-Rules: all are immutable arrays on the wire (`grid.protocol.codec`). Each field is bounded where it
-is decoded. `decode` also checks what holds between fields, so that the core may trust a message's
-shape, but no more than its shape. A message names no group and no sender. Its envelope does, and is
-tied to a session.
+Raft is the consensus algorithm that replicates each job's log. Section numbers refer to Diego
+Ongaro's dissertation on Raft. All types here are immutable and are encoded as arrays, so the order
+of their fields is part of the wire format.
+
+Messages come from other machines, so `decode` checks each field's bounds and the consistency
+between fields. The state machine may then assume that a message is well formed, but not that it is
+true.
+
+A message does not say which group it belongs to or who sent it. The enclosing
+`grid.protocol.messages.Mail` names the group, and the authenticated connection identifies the
+sender.
 """
 
 from __future__ import annotations
@@ -34,12 +40,13 @@ Microseconds: TypeAlias = Annotated[int, msgspec.Meta(ge=0, le=1 << 62)]
 
 
 class NodeId(codec.Struct, array_like=True, frozen=True, order=True, gc=False):
-    """A member: a peer and the incarnation of its journal.
+    """The id of a member: a peer (one machine's daemon) and the incarnation of its stored log.
 
-    A replica that lost part of its journal "cannot safely rejoin the cluster with its prior
-    identity" (section 3.8). It comes back under another incarnation, so that its old promises bind
-    nobody and its new ones are not taken for the old one's. The number is random (62 bits), because
-    a peer that lost everything can't know which ones were used.
+    A member that has lost part of its stored log "cannot safely rejoin the cluster with its prior
+    identity" (section 3.8), because it has forgotten its votes and acknowledgements. It rejoins
+    with a new incarnation, and the group treats it as a different member. The incarnation is a
+    random 62-bit number, because a peer that has lost everything cannot know which numbers it used
+    before.
     """
 
     peer: Annotated[bytes, msgspec.Meta(min_length=1, max_length=NODE_BYTES_MAX)]
@@ -50,23 +57,26 @@ Members: TypeAlias = Annotated[tuple[NodeId, ...], msgspec.Meta(max_length=MEMBE
 
 
 class Config(codec.Struct, array_like=True, frozen=True, gc=False):
-    """Who belongs to the group. If `fault` finds nothing, it is sorted and names each peer once."""
+    """The members of a group. Learners receive the log, but only voters count towards a majority.
+
+    In a valid configuration, both tuples are sorted and no peer appears twice.
+    """
 
     voters: Members = ()
     learners: Members = ()
 
     @property
     def members(self) -> tuple[NodeId, ...]:
-        """Everybody whom the leader replicates to, voters first."""
+        """All members, with the voters first."""
         return self.voters + self.learners
 
     @property
     def quorum(self) -> int:
-        """How many voters make a majority."""
+        """The number of voters that form a majority."""
         return len(self.voters) // 2 + 1
 
     def fault(self) -> str:
-        """Return what is wrong with it, or ""."""
+        """Return the reason why this configuration is invalid, or "" if it is valid."""
         peers = [node.peer for node in self.members]
         if len(peers) > MEMBERS_MAX:
             return f"at most {MEMBERS_MAX} members are allowed"
@@ -78,9 +88,9 @@ class Config(codec.Struct, array_like=True, frozen=True, gc=False):
 
 
 def config_of(voters: object, learners: object = ()) -> Config:
-    """Return a Config of any iterables of NodeIds, sorted.
+    """Return a sorted Config, given two iterables of NodeIds.
 
-    Raises ValueError if it is not a valid one.
+    Raises ValueError if the configuration is invalid.
     """
     config = Config(tuple(sorted(voters)), tuple(sorted(learners)))  # type: ignore[call-overload]
     if config.fault():
@@ -89,15 +99,17 @@ def config_of(voters: object, learners: object = ()) -> Config:
 
 
 class Kind(enum.IntEnum):
-    """What an entry is for."""
+    """The type of a log entry."""
 
-    NOOP = 0  # a leader's first entry of its term
+    NOOP = 0  # A leader begins its term with this entry.
     DATA = 1
     CONFIG = 2
 
 
 class Entry(codec.Struct, array_like=True, frozen=True, gc=False):
-    """One entry of the log. term: that of the leader that created it. data: of a CONFIG, an encoded
+    """One entry of the log.
+
+    `term` is the term in which a leader created the entry. In a CONFIG entry, `data` is an encoded
     Config.
     """
 
@@ -108,7 +120,7 @@ class Entry(codec.Struct, array_like=True, frozen=True, gc=False):
 
     @property
     def size_bytes(self) -> int:
-        """What it counts for in all bounds."""
+        """The size that is charged for this entry against all size limits."""
         return len(self.data) + ENTRY_OVERHEAD_BYTES
 
     @property
@@ -117,27 +129,27 @@ class Entry(codec.Struct, array_like=True, frozen=True, gc=False):
         return codec.decode(self.data, Config)
 
 
-# ---- what a journal holds
+# ---- records on disk
 # --------------------------------------------------------------------------------------------
 
 
 class HardState(codec.Struct, array_like=True, frozen=True, gc=False, tag=1):
-    """The term that this member has reached, and whom it voted for in it."""
+    """The member's current term, and the candidate that it voted for in that term."""
 
     term: Term = 0
     vote: NodeId | None = None
 
 
 class Appended(codec.Struct, array_like=True, frozen=True, gc=False, tag=2):
-    """Contiguous entries. They replace everything from the first one's index on."""
+    """Consecutive entries, which replace all stored entries from the index of the first one on."""
 
     entries: tuple[Entry, ...]
 
 
 class Snapshot(codec.Struct, array_like=True, frozen=True, gc=False, tag=3):
-    """The state after entry `index`, and the configuration then.
+    """The application's state and the configuration after entry `index`.
 
-    It replaces the log up to there.
+    A snapshot replaces the log up to and including that entry.
     """
 
     index: Index = 0
@@ -147,8 +159,7 @@ class Snapshot(codec.Struct, array_like=True, frozen=True, gc=False, tag=3):
 
 
 Record: TypeAlias = HardState | Appended | Snapshot
-"""What `Persist` carries and a journal holds. `log.Durable` says what a sequence of them adds up
-to."""
+"""A unit that a member writes to disk. `log.Durable` rebuilds the member's state from these."""
 
 
 # ---- messages
@@ -156,10 +167,11 @@ to."""
 
 
 class RequestVote(codec.Struct, array_like=True, frozen=True, gc=False, tag=1):
-    """A candidate asks for a vote in `term`.
+    """A candidate's request for a vote in `term`.
 
-    pre: it only asks whether it would get one (section 9.6). force: the leader told it to stand
-    (4.2.3).
+    If `pre` is set, the candidate only asks whether it would get the vote (section 9.6). If `force`
+    is set, the leader has resigned in the candidate's favour, so the receiver should vote even if
+    it has heard from that leader recently (section 4.2.3).
     """
 
     term: Term
@@ -170,7 +182,10 @@ class RequestVote(codec.Struct, array_like=True, frozen=True, gc=False, tag=1):
 
 
 class VoteReply(codec.Struct, array_like=True, frozen=True, gc=False, tag=2):
-    """term: the voter's, or of a granted pre-vote the term that was asked for."""
+    """The reply to a RequestVote.
+
+    `term` is the voter's current term, except that a granted pre-vote repeats the requested term.
+    """
 
     term: Term
     granted: bool
@@ -178,8 +193,10 @@ class VoteReply(codec.Struct, array_like=True, frozen=True, gc=False, tag=2):
 
 
 class AppendEntries(codec.Struct, array_like=True, frozen=True, gc=False, tag=3):
-    """A leader's entries after (prev_index, prev_term); without entries a heartbeat. sent_us: the
-    leader's clock, echoed.
+    """The leader's entries that follow entry `prev_index`. Without entries, it is a heartbeat.
+
+    `sent_us` is the leader's time of sending. The reply echoes it, which lets the leader measure
+    how recently a majority followed it.
     """
 
     term: Term
@@ -191,10 +208,11 @@ class AppendEntries(codec.Struct, array_like=True, frozen=True, gc=False, tag=3)
 
 
 class AppendReply(codec.Struct, array_like=True, frozen=True, gc=False, tag=4):
-    """ok: the logs are equal up to `index`, on disk.
+    """The reply to an AppendEntries, or to the last chunk of a snapshot.
 
-    Otherwise `index` is the prev_index that was refused, and the logs may still agree at
-    hint_index, whose term there is hint_term.
+    If `ok` is set, the follower has the leader's log up to `index` on disk. Otherwise `index` is
+    the `prev_index` that did not match. `hint_index` is then the last index at which the logs may
+    still agree, and `hint_term` is the follower's term at that index.
     """
 
     term: Term
@@ -206,9 +224,9 @@ class AppendReply(codec.Struct, array_like=True, frozen=True, gc=False, tag=4):
 
 
 class InstallSnapshot(codec.Struct, array_like=True, frozen=True, gc=False, tag=5):
-    """A chunk of the leader's snapshot.
+    """One chunk of the leader's snapshot.
 
-    Chunks come in order, and the last one ends at total_bytes.
+    Chunks are sent in order, and the last one ends at `total_bytes`.
     """
 
     term: Term
@@ -222,9 +240,9 @@ class InstallSnapshot(codec.Struct, array_like=True, frozen=True, gc=False, tag=
 
 
 class SnapshotReply(codec.Struct, array_like=True, frozen=True, gc=False, tag=6):
-    """The follower has the first `offset` bytes of snapshot `index` and waits for more.
+    """The follower has the first `offset` bytes of the snapshot at `index`, and waits for more.
 
-    Once it has all of them it sends an AppendReply.
+    When the snapshot is complete, the follower sends an AppendReply instead.
     """
 
     term: Term
@@ -234,7 +252,7 @@ class SnapshotReply(codec.Struct, array_like=True, frozen=True, gc=False, tag=6)
 
 
 class TimeoutNow(codec.Struct, array_like=True, frozen=True, gc=False, tag=7):
-    """The leader resigns: start an election at once (section 3.10)."""
+    """A resigning leader's request that the receiver start an election at once (section 3.10)."""
 
     term: Term
 
@@ -258,10 +276,7 @@ def encode(value: RaftMessage | Record | Config) -> bytes:
 
 
 def decode(data: bytes | memoryview) -> RaftMessage:
-    """Return the message that `data` holds, its fields consistent with each other.
-
-    Raises CodecError.
-    """
+    """Decode and validate a message. Raises CodecError if it is malformed or inconsistent."""
     try:
         message = _message_decoder.decode(data)
     except ValueError as error:
@@ -272,9 +287,9 @@ def decode(data: bytes | memoryview) -> RaftMessage:
 
 
 def entries_fault(prev_index: int, prev_term: int, term: int, entries: tuple[Entry, ...]) -> str:
-    """Return what is wrong with entries that claim to follow (prev_index, prev_term), or "".
+    """Return the reason why `entries` cannot follow entry `prev_index`, or "" if they can.
 
-    term: that of the leader whose log they are of.
+    `prev_term` is the term of that entry, and `term` is the term of the leader that sent them.
     """
     for number, entry in enumerate(entries, prev_index + 1):
         if entry.index != number:
@@ -295,7 +310,7 @@ def entries_fault(prev_index: int, prev_term: int, term: int, entries: tuple[Ent
 
 
 def _message_fault(message: RaftMessage) -> str:
-    """Return what is wrong between the fields, or ""."""
+    """Return the reason why the message's fields contradict each other, or "" if they do not."""
     if message.term == 0 and not isinstance(message, VoteReply | AppendReply):
         return "nobody leads or stands in term 0"
     if isinstance(message, AppendEntries):

@@ -1,8 +1,13 @@
-"""What a leader knows of one follower's log, and what it has on its way to it.
+"""A Raft leader's record of how much of the log one follower has, and what is being sent to it.
 
-There are three modes. PROBE: find out where the logs agree, one message at a time. REPLICATE: they
-agree up to `match`, and appends are sent ahead of the answers. SNAPSHOT: what the follower lacks is
-no longer in the log.
+The leader (`leader.py`) keeps one `Progress` per follower, in one of three modes:
+
+- In PROBE mode, the leader does not know where the two logs agree. It sends one message at a time
+  and waits for the reply.
+- In REPLICATE mode, the logs agree up to `match`. The leader sends several messages without waiting
+  for their replies.
+- In SNAPSHOT mode, the follower needs entries that the leader has discarded. The leader sends its
+  snapshot instead.
 """
 
 from __future__ import annotations
@@ -15,7 +20,7 @@ from grid.replication.raft.messages import Entry, Snapshot
 
 
 class Mode(enum.Enum):
-    """How a follower is served."""
+    """The way in which the leader currently sends its log to a follower."""
 
     PROBE = "probe"
     REPLICATE = "replicate"
@@ -23,9 +28,11 @@ class Mode(enum.Enum):
 
 
 class Progress:
-    """match < next, and match never falls.
+    """The replication state of one follower.
 
-    In REPLICATE the entries [match + 1, next) are on their way.
+    `match` is the last index that the follower is known to have, and it never decreases. `next` is
+    the next index to send, and match < next. In REPLICATE mode, the entries [match + 1, next) have
+    been sent but not acknowledged.
     """
 
     __slots__ = (
@@ -44,13 +51,15 @@ class Progress:
         self.match = 0
         self.next = next_index
         self.mode = Mode.PROBE
-        self.paused = False  # PROBE: an append is on its way
+        self.paused = False
+        """True in PROBE mode while the leader waits for the reply to a probe."""
         self.snapshot: Snapshot | None = None
-        self.offset = 0  # SNAPSHOT: bytes the follower has
-        # when the latest message it answered was sent: it followed this leader then
+        self.offset = 0
+        """The number of bytes of `snapshot` that the follower has received."""
         self.contact_s = now_s
-        # (last index, bytes) of appends, ascending
+        """The time at which the leader sent the latest message that the follower has answered."""
         self._inflight: deque[tuple[int, int]] = deque()
+        """The last index and the size of each unanswered message, oldest first."""
         self._inflight_bytes = 0
 
     def __repr__(self) -> str:
@@ -59,7 +68,7 @@ class Progress:
         )
 
     def blocked(self) -> bool:
-        """Return whether no entries may be sent before it answers."""
+        """Return whether the leader must wait for a reply before it sends more entries."""
         if self.mode is Mode.REPLICATE:
             return (
                 len(self._inflight) >= INFLIGHT_APPENDS_MAX
@@ -68,7 +77,7 @@ class Progress:
         return self.mode is Mode.SNAPSHOT or self.paused
 
     def sent(self, entries: tuple[Entry, ...]) -> None:
-        """Entries from `next` on were sent."""
+        """Record that `entries`, which start at index `next`, were sent."""
         if self.mode is Mode.REPLICATE:
             size = sum(entry.size_bytes for entry in entries)
             self.next = entries[-1].index + 1
@@ -78,7 +87,7 @@ class Progress:
             self.paused = True
 
     def matched(self, index: int) -> None:
-        """The follower's log is equal to the leader's up to `index`, on its disk."""
+        """Record that the follower has the leader's log up to `index` on its disk."""
         self.match = max(self.match, index)
         while self._inflight and self._inflight[0][0] <= index:
             self._inflight_bytes -= self._inflight.popleft()[1]
@@ -88,12 +97,12 @@ class Progress:
         self.next = max(self.next, self.match + 1)
 
     def probe(self, next_index: int) -> None:
-        """The logs may disagree before `next`: look from next_index on."""
+        """Switch to PROBE mode after a rejection, and send from `next_index` next."""
         self._enter(Mode.PROBE)
         self.next = max(self.match + 1, next_index)
 
     def give_snapshot(self, snapshot: Snapshot) -> None:
-        """The follower needs the snapshot."""
+        """Switch to SNAPSHOT mode, in order to send `snapshot` from its beginning."""
         self._enter(Mode.SNAPSHOT)
         self.snapshot = snapshot
         self.next = snapshot.index + 1

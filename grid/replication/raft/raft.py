@@ -1,16 +1,20 @@
-"""One member of a consensus group: Raft after Ongaro's dissertation, without I/O. Terms are a job's
-epochs.
+"""One member of a Raft group, written as a state machine without I/O.
 
-`Raft.found` and `Raft.restart` make a member, and `handle(event, now_s)` moves it. All of them
-return effects, to be carried out in order (`effects.py`). Time is an argument, in seconds of a
-clock that counts suspend and never goes back; randomness is a seeded generator. Rules:
-- a group is founded with its first configuration, term 1, and everybody's vote for the appointed
-  leader, which leads without an election, once. A process that restarts from its journal leads only
-  by election;
-- a higher term fences a lower one. Terms are compared before anything else in a message;
-- `election.py` has pre-votes and votes, `leader.py` the lease, changes of members and resigning.
+Raft lets a group of machines agree on one leader and one log. Section numbers refer to Diego
+Ongaro's dissertation on Raft. Elsewhere in peergrid, a Raft term is also called an epoch.
 
-There are no reads: whoever asks for the leader's state relies on what was committed, not on leases.
+`Raft.found` and `Raft.restart` create a member, and `Raft.handle` passes it one event, such as a
+received message. All three return a list of effects, such as disk writes and outgoing messages,
+which the caller must carry out in order (see `effects.py`). The caller also supplies the time and a
+random generator, so a run can be repeated exactly. The time is in seconds. Its clock must never go
+back, and must keep running while the machine is suspended.
+
+A new group starts without an election, so that a job can begin at once. Its first records hold the
+list of members, term 1, and each member's vote for an appointed leader. The appointment is valid
+only once: a member that restarts from disk must win an election before it leads.
+
+This class offers no read operation. Callers rely only on committed log entries, so a read never
+depends on the leader's lease or on accurate clocks.
 """
 
 from __future__ import annotations
@@ -52,14 +56,17 @@ from grid.replication.raft.messages import (
 
 
 class Raft(CandidateRole, FollowerRole):
-    """A member: the state of all roles, which the dissertation's figure 3.1 lists.
+    """A member of a Raft group, in any of its roles.
 
-    `role`, `term`, `leader`, `commit`, `log`, `progress` and `quorum_until_s()` may be read at any
-    time.
+    Callers may read `role`, `term`, `leader`, `commit`, `log`, `progress` and `quorum_until_s()` at
+    any time.
     """
 
     def __init__(self, node: NodeId, durable: Durable, rng: random.Random, now_s: float) -> None:
-        """Use `found` or `restart`. Raises InvariantError if the journal contradicts itself."""
+        """Build the member from its stored state. Callers use `found` or `restart` instead.
+
+        Raises InvariantError if the stored state is inconsistent.
+        """
         super().__init__(node, durable, rng, now_s)
         self.votes = {}
         self.incoming = None
@@ -76,24 +83,29 @@ class Raft(CandidateRole, FollowerRole):
         data: bytes = b"",
         payloads: tuple[bytes, ...] = (),
     ) -> tuple[Raft, list[Effect]]:
-        """Make a first member of a new group, whose state is `data`.
+        """Create a founding member of a new group, and return it with its first effects.
 
-        This incarnation must have no journal of the group. payloads: entries that follow the state,
-        to be committed. The other first members get the same arguments, or begin with an empty
-        journal (`restart`), and the leader brings them up. Found the leader last: it leads at once,
-        and gives up if no majority answers within an election timeout. Raises ValueError for a bad
-        configuration.
+        `data` is the initial state of the application, and `payloads` become the first log entries
+        after that state. `node` must not have a log of this group yet.
+
+        Each of the other founding members either calls `found` with the same arguments, or calls
+        `restart` with an empty log and receives everything from the leader. Create the leader last,
+        because it starts leading at once and steps down unless a majority answers within an
+        election timeout.
+
+        Raises ValueError if `config` is invalid, or does not contain `node` and `leader`.
         """
         if config.fault() or node not in config.members or leader not in config.voters:
             raise ValueError(
-                f"no group can be founded: {config.fault() or 'its leader or this member is not in it'}"
+                "no group can be founded: "
+                + (config.fault() or f"its leader {leader} or this member {node} is not in it")
             )
         records = founding(config, leader, data, payloads)
         raft = cls(node, Durable(records), rng, now_s)
         raft._persist(Point.PERSIST_FOUNDING, records)
         raft._start()
         if leader == node:
-            # the founding was the election: everybody's vote is on record
+            # The founding records hold every member's vote for this leader, so it has already won.
             raft._move(Role.CANDIDATE)
             raft._lead()
         return raft, raft._taken()
@@ -102,18 +114,20 @@ class Raft(CandidateRole, FollowerRole):
     def restart(
         cls, node: NodeId, durable: Durable, rng: random.Random, now_s: float
     ) -> tuple[Raft, list[Effect]]:
-        """Make a member from its journal.
+        """Create a member from its stored state, and return it with its first effects.
 
-        With an empty one it is a newcomer, which a leader brings up once it is in a configuration.
+        If the state is empty, the member is new. It waits until a leader adds it to the group and
+        sends it the log.
         """
         raft = cls(node, durable, rng, now_s)
         raft._start()
         return raft, raft._taken()
 
     def handle(self, event: Event, now_s: float) -> list[Effect]:
-        """Handle one event and return the effects.
+        """Handle one event and return the effects that the caller must carry out.
 
-        Raises InvariantError if something happened that can't; then this member must not go on.
+        Raises InvariantError if a guarantee of Raft was violated. The member must not be used
+        afterwards.
         """
         self._now_s = max(self._now_s, now_s)
         self._check_quorum()
@@ -139,11 +153,14 @@ class Raft(CandidateRole, FollowerRole):
         return self._taken()
 
     def _receive(self, sender: NodeId, message: RaftMessage) -> None:
-        """Compare terms first: they tell what is out of date, the message or this member."""
+        """Handle a message, after comparing its term with this member's to see which is
+        outdated.
+        """
         if message.term > self.term and adopts_term(message):
             if isinstance(message, RequestVote) and not message.force and self._hears_leader():
-                return  # "it does not update its term or grant its vote" (4.2.3)
-            self._fenced(message)
+                # A member that hears its leader ignores candidates (section 4.2.3).
+                return
+            self._enter_higher_term(message)
         if message.term < self.term:
             self._answer_stale(sender, message)
             return
@@ -167,15 +184,14 @@ class Raft(CandidateRole, FollowerRole):
             case TimeoutNow():
                 self._timeout_now(sender)
 
-    def _fenced(self, message: RaftMessage) -> None:
-        """A higher term began: whatever this member was, it becomes a follower."""
+    def _enter_higher_term(self, message: RaftMessage) -> None:
+        """Become a follower, because `message` shows that a higher term has begun."""
         self.incoming = None
         self._become_follower(message.term, None)
 
     def _answer_stale(self, sender: NodeId, message: RaftMessage) -> None:
-        """ "If a server receives a request with a stale term number, it rejects the request" (3.3).
-
-        The answer's term tells why.
+        """Reject a request from an old term with a reply that has the current term (section
+        3.3).
         """
         if isinstance(message, RequestVote):
             point = Point.SEND_PRE_VOTE_REPLY if message.pre else Point.SEND_VOTE
@@ -189,7 +205,7 @@ class Raft(CandidateRole, FollowerRole):
             )
 
     def _compacted(self, index: int, data: bytes) -> None:
-        """Write the snapshot of the job's state, then forget the log before it."""
+        """Store `data` as the snapshot at `index`, then discard the log entries that it covers."""
         term = self.log.term_at(index)
         if (
             not self.log.snapshot.index < index <= self.commit
