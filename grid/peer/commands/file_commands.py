@@ -11,12 +11,12 @@ from typing import TYPE_CHECKING, Any
 
 from dht.core.identity import PeerId
 from dht.core.membership import Membership
+from dht.core.statements import NAME_CHARS_MAX
 from dht.supervision import Overseer
 from grid.filesystem.group import CATALOGUE
 from grid.filesystem.node import FileNode
 from grid.filesystem.peers import Peers
 from grid.filesystem.service import FileService
-from grid.peer.members.presence import NAME_CHARS_MAX
 from grid.protocol import messages
 from grid.storage.exchange import Exchange
 

@@ -1,9 +1,14 @@
-"""Makes, lists and withdraws invites, and admits their holders.
+"""Makes, lists and withdraws invites, and admits the machines that present them.
 
-- An invite's grant is on its inviter's disk and in the DHT, so that any member who may invite can
-  admit its holder. The invite itself, the secret, is kept nowhere.
-- All look-ups come first. Counting the uses and recording one more is then a single step without
-  a wait, so it needs no lock.
+An *invite* is a secret that a user copies to a new machine. No peer stores it. The inviter instead
+signs a *grant*, which holds the invite's public key and its terms: the role, the number of uses and
+the expiry time. The grant is saved on the inviter's disk and published in the DHT, so that any
+member with the role to invite can admit the invite's holder.
+
+Admitting a machine means signing a certificate for it and recording that in the roster, the grid's
+shared list of membership statements. The roster thus shows how often each invite was used. An
+admission does all its network lookups first. It then counts the uses and records one more without
+awaiting anything, so concurrent admissions on this peer need no lock.
 """
 
 from __future__ import annotations
@@ -45,15 +50,21 @@ if TYPE_CHECKING:
     from grid.transport.hello import Hello
 
 INVITE_ADDRESSES: Final = 3
-"""In one invite: this peer's and two others', as any of them may be gone when it is used."""
+"""The number of addresses in an invite. Besides this peer's, it has two others, because any peer
+may be offline when the invite is used.
+"""
 INVITES_MAX: Final = 256
-"""Open invites of one peer: half of what it may publish in the DHT."""
+"""The number of open invites that a peer may have. It is half of the records that a peer may
+publish in the DHT.
+"""
 LOOKUP_S: Final = 3.0
 LOOKUPS: Final = (20.0, 10)
-"""Of unknown invites, a second and at once: each costs other members some thirty datagrams."""
+"""The rate limit for looking up unknown invites, as lookups per second and burst size. Each lookup
+costs other members about thirty datagrams.
+"""
 LOOKUPS_MAX: Final = 64
-"""Unknown invites that wait or are looked up: made-up ones leave half of the transport's JOINS_MAX
-to others.
+"""The number of lookups of unknown invites that may be queued or running. It is half of the
+transport's `JOINS_MAX`, so fake invites can't occupy every slot for joining machines.
 """
 ASK_AGAIN: Final = "ask for a new one (`grid invite` prints it)"
 log = logging.getLogger(__name__)
@@ -61,18 +72,18 @@ log = logging.getLogger(__name__)
 
 @dataclass
 class Admission:
-    """The invites of one peer."""
+    """This peer's invites, and its handler for machines that join."""
 
     membership: Membership
     node: Node
     sync: RosterSync
     path: Path
     address: Callable[[], str]
-    """Returns where this peer can be reached."""
+    """A function that returns the address at which this peer can be reached."""
     used: Callable[[], None]
-    """Called when an invite was used here."""
+    """A function that is called after this peer has admitted a machine."""
     _grants: list[Grant] = field(default_factory=list, init=False)
-    _turns: Buckets = field(default_factory=lambda: Buckets(*LOOKUPS), init=False)
+    _lookup_limiter: Buckets = field(default_factory=lambda: Buckets(*LOOKUPS), init=False)
     _lookups: int = field(default=0, init=False)
 
     def __post_init__(self) -> None:
@@ -84,8 +95,10 @@ class Admission:
     # ---- inviting ----
 
     async def invite(self, role: str, uses: int, expires_s: float, same_owner: bool) -> str:
-        """Return a new invite, one word long. Raises ControlError when this member may not make
-        it.
+        """Make an invite and return its text, which is a single word.
+
+        If `same_owner` is true, the invited machines will count as having this machine's owner.
+        Raises ControlError if this member may not make such an invite.
         """
         member = self.membership
         if role not in ROLES:
@@ -127,7 +140,7 @@ class Admission:
                 lifetime_s,
                 random.SystemRandom(),
             )
-            # their holders are told why
+            # Recently closed grants are kept, so that their holders get a precise error.
             closed = [each for each in self._grants if each not in still_open]
             self._grants = [*closed[-INVITES_MAX:], *still_open, grant]
             write_file(self.path, encode(self._grants))
@@ -137,7 +150,7 @@ class Admission:
         return invite.encode()
 
     async def republish(self) -> None:
-        """Publish the invites of an earlier run."""
+        """Publish the grants of the open invites again after the peer has restarted."""
         for grant in self._open():
             await self._publish(grant)
 
@@ -145,14 +158,16 @@ class Admission:
         with trio.move_on_after(LOOKUP_S):
             try:
                 await invites.publish_grant(self.node, grant)
-            except RecordError as error:  # too many are published: only this peer can admit with it
+            # This peer has published too many records. The invite still works, but only with this
+            # peer.
+            except RecordError as error:
                 log.debug("the invite is known to this peer alone: %s", error)
 
     def _open(self) -> list[Grant]:
         return [grant for grant in self._grants if self.is_open(grant)]
 
     def is_open(self, grant: Grant) -> bool:
-        """Return whether somebody could still join with this invite."""
+        """Return whether a machine could still join with this grant's invite."""
         roster = self.sync.roster
         if grant.expires_s <= self.sync.wall_s() or roster.withdrawals(
             grant.key, grant.chain[-1].key
@@ -177,9 +192,11 @@ class Admission:
         ]
 
     async def find(self, prefix: str, key: bytes, terms: bytes) -> Grant:
-        """Return the invite that this peer's user wants to withdraw. Raises ControlError.
+        """Return the grant of the invite that the user wants to withdraw. Raises ControlError.
 
-        prefix: of its id. key, terms: empty unless the user has the invite itself.
+        `prefix` is the start of the invite's id. `key` and `terms` are empty unless the user has
+        given the invite itself. With them, an admin can also find an invite that another machine
+        made.
         """
         found = [
             grant
@@ -204,8 +221,9 @@ class Admission:
         return found[0]
 
     def withdraw(self, grant: Grant) -> list[str]:
-        """End an invite; return the names of those who have used it. Raises MembershipError,
-        OSError.
+        """Withdraw an invite, and return the names of the machines that have already used it.
+
+        Raises MembershipError or OSError.
         """
         claims = [each.claim for each in self.sync.roster.uses(grant.key, grant.terms)][:USES_MAX]
         withdrawal = Withdrawal(
@@ -217,8 +235,9 @@ class Admission:
     # ---- admitting ----
 
     async def admit(self, hello: Hello) -> Chain:
-        """Return the chain for a joiner that has proven to hold `hello.invite`. Raises
-        RemoteError.
+        """Return the certificate chain for a joining machine, or raise RemoteError to refuse it.
+
+        The transport has already verified that the machine holds the invite that `hello` names.
         """
         if not self.membership.roles & Role.INVITE:
             raise RemoteError("unknown", "the peer at that address may not admit others")
@@ -250,8 +269,11 @@ class Admission:
             ) from None
 
     async def _look_up(self, invite: bytes, terms: bytes) -> Grant | None:
-        wait_s = self._turns.wait_s(None, trio.current_time())
-        self._turns.take(None, trio.current_time())
+        """Search the DHT for an invite's grant, within the rate limit. Return None if it isn't
+        found.
+        """
+        wait_s = self._lookup_limiter.wait_s(None, trio.current_time())
+        self._lookup_limiter.take(None, trio.current_time())
         self._lookups += 1
         try:
             await trio.sleep(wait_s)
@@ -262,6 +284,9 @@ class Admission:
         return None
 
     def _admit(self, grant: Grant, claim: Claim) -> Chain:
+        """Check the grant, and record the admission. This must not await, or uses could be
+        miscounted.
+        """
         member, roster, now_s = self.membership, self.sync.roster, self.sync.wall_s()
         if grant.expires_s <= now_s:
             raise RemoteError("expired", f"this invite has expired: {ASK_AGAIN}")
@@ -276,7 +301,8 @@ class Admission:
         uses = roster.uses(grant.key, grant.terms)
         for earlier in uses:
             if earlier.claim.key == claim.key and member.amendments.holds(earlier.chain, now_s):
-                return earlier.chain  # the answer didn't reach it
+                # This machine was admitted before, but evidently never received the answer.
+                return earlier.chain
         if len(uses) >= grant.uses:
             raise RemoteError("used", f"this invite has been used: {ASK_AGAIN}")
         chain = member.admit(claim.key, Role(grant.roles), grant.owner, now_s)

@@ -1,6 +1,8 @@
-"""What this machine's user can ask the peer about members: invite, revoke, export a recovery key.
+"""The peer's handlers for `grid invite`, `grid revoke` and `grid keys export`.
 
-Refusals here are for the user's sake. What counts is that other peers check every statement.
+These commands add signed statements to the roster, which is the grid's shared list of admissions
+and revocations. The permission checks here exist only to give the user a clear error. Security
+doesn't depend on them, because every other peer verifies each statement itself.
 """
 
 from __future__ import annotations
@@ -31,8 +33,9 @@ if TYPE_CHECKING:
 
 @dataclass
 class MemberCommands:
-    """The commands. "told" in an answer is the number of other peers that have confirmed the
-    news.
+    """The handlers of the commands about members.
+
+    In a reply, "told" is the number of other peers that have confirmed receiving the change.
     """
 
     membership: Membership
@@ -43,7 +46,7 @@ class MemberCommands:
     trust: TrustList
 
     def table(self) -> dict[str, Handler]:
-        """Return the methods by the names that the command line uses."""
+        """Return the handlers, keyed by the method names that clients send."""
         return {
             each.__name__: each
             for each in (
@@ -56,7 +59,7 @@ class MemberCommands:
         }
 
     async def invite(self, call: Call) -> Any:
-        """Return {"invite": text}."""
+        """Make an invite, and return its text under the key "invite"."""
         params = call.params
         text = await self.admission.invite(
             str(params.get("role", "member")),
@@ -74,7 +77,7 @@ class MemberCommands:
         return {"invites": self.admission.rows()}
 
     async def revoke_invite(self, call: Call) -> Any:
-        """End an invite."""
+        """Withdraw an invite, so that no further machine can join with it."""
         key, terms = (bytes.fromhex(call.params.get(name, "")) for name in ("key", "terms"))
         grant = await self.admission.find(str(call.params["id"]), key, terms)
         await self.sync.catch_up()
@@ -87,7 +90,13 @@ class MemberCommands:
         }
 
     async def revoke(self, call: Call) -> Any:
-        """Throw a machine out. With "ask", only say who would go, if that is more than this one."""
+        """Revoke the membership of the machine "peer", and return which machines are revoked and
+        kept.
+
+        Machines that it has admitted may be revoked with it (see `dht.core.lineage.plan`), unless
+        "keep" names them. If "ask" is set and further machines would be revoked, nothing is changed
+        and only the lists are returned, so that the user can confirm.
+        """
         member, params, directory = self.membership, call.params, self.directory
         self._need_admin("revoke")
         await directory.meet_all(self.node, self.sync.mesh)
@@ -117,9 +126,12 @@ class MemberCommands:
         }
         if plan.going and params.get("ask"):
             return answer
-        # an older founder's home has that key, too
+        # A founder that ran an older release has kept the grid's root key, so that key is revoked
+        # too.
         root = [member.grid] if target == member.chain[0].key else []
-        keys = (target, *root, *plan.going)[:KEYS_MAX]  # any further ones go for not being kept
+        # Machines beyond this limit lose their membership anyway, because they are not listed as
+        # kept.
+        keys = (target, *root, *plan.going)[:KEYS_MAX]
         with _recording():
             self.sync.add(
                 signed(Revocation(member.chain, keys, tuple(plan.kept[:KEYS_MAX])), member.identity)
@@ -128,8 +140,9 @@ class MemberCommands:
         return answer | {"told": await self.sync.spread()}
 
     def _withdraw_invites_held_by(self, keys: set[bytes]) -> None:
-        """Who joined with an invite for several machines could come back with it under a new
-        key.
+        """Withdraw the open invites with which the machines with these keys have joined.
+
+        A revoked machine could otherwise use such an invite again, and rejoin with a new key.
         """
         for each in self.sync.roster.all(Admitted):
             if (
@@ -154,7 +167,10 @@ class MemberCommands:
 
     def _need_admin(self, verb: str) -> None:
         if not self.membership.roles & Role.ADMIN:
-            hint = "type it on the machine that started the grid, or make this one an admin: grid keys import FILE"
+            hint = (
+                "type it on the machine that started the grid, or make this one an admin: grid "
+                "keys import FILE"
+            )
             raise ControlError(
                 "refused", f"only an admin may {verb}, and this machine is none", hint
             )
@@ -162,6 +178,7 @@ class MemberCommands:
 
 @contextmanager
 def _recording() -> Iterator[None]:
+    """Turn a failure to add a statement to the roster into a ControlError for the user."""
     try:
         yield
     except (MembershipError, OSError) as error:

@@ -1,7 +1,10 @@
-"""The machines that this peer knows by name, also while they are off: a stolen laptop is.
+"""Remembers the names of the grid's machines, including those that are offline.
 
-The roster has those that joined with an invite. A peer also keeps on its disk those it has met, for
-the others and for names that have changed: any machine may be made an admin later.
+An admin must be able to revoke a machine by name while it is switched off, as a stolen laptop
+usually is. The roster (the grid's shared list of admissions and revocations) has the names under
+which machines joined with an invite. To cover other machines and changed names, each peer also
+saves the name and the certificate chain of every machine that it connects to. All peers do this,
+because any of them may become an admin later.
 """
 
 from __future__ import annotations
@@ -30,15 +33,19 @@ if TYPE_CHECKING:
     from grid.transport.mesh import Mesh
 
 MET_MAX: Final = 2_048
-"""Machines remembered, about 500 B each; the one not seen for longest goes first."""
+"""The number of machines that are remembered, at about 500 bytes each. The machine that was seen
+least recently is dropped first.
+"""
 SAVE_S: Final = 10.0
-"""Between two writes: a leader meets hundreds of machines at once."""
+"""The delay before changes are saved. It batches the writes, since the leader of a job may connect
+to hundreds of machines at once.
+"""
 MEET_S: Final = 5.0
-"""To find and greet the machines that run; a person waits."""
+"""The time limit for connecting to all running machines. It is short because a user is waiting."""
 
 
 class Directory:
-    """Names and chains of machines."""
+    """The names and certificate chains of the machines that this peer knows."""
 
     def __init__(self, home: Home, name: str, membership: Membership, roster: Roster) -> None:
         self._home = home
@@ -54,7 +61,7 @@ class Directory:
         }
 
     def met(self, hello: Hello) -> None:
-        """Note who is at the other end of a connection."""
+        """Record the name and the chain that a machine has presented on a connection."""
         before = self._met.pop(hello.public, None)
         self._met[hello.public] = hello.name[:NAME_CHARS_MAX], hello.chain
         if len(self._met) > MET_MAX:
@@ -63,7 +70,7 @@ class Directory:
             self._unsaved.set()
 
     async def run(self) -> None:
-        """Save who was met, until cancelled."""
+        """Save the machines whenever they have changed, until cancelled."""
         while True:
             await self._unsaved.wait()
             try:
@@ -75,7 +82,7 @@ class Directory:
                         write_file(self._home.machines, codec.encode(list(self._met.values())))
 
     async def meet_all(self, node: Node, mesh: Mesh) -> None:
-        """Connect to the running machines that this one has never met."""
+        """Connect to the running machines that are not in the directory yet, and record them."""
 
         async def meet(contact: Contact) -> None:
             with suppress(TransportError):
@@ -96,8 +103,8 @@ class Directory:
         )
 
     def roles(self) -> dict[PeerId, str]:
-        """Return the role of each machine whose certificate is known, as `grid invite --role` names
-        it.
+        """Return the role of each machine with a known certificate, named as in `grid invite
+        --role`.
         """
         names = {int(roles): name for name, roles in ROLES.items()}
         return {
@@ -111,10 +118,11 @@ class Directory:
         return all(map(self._roster.amendments.is_revoked, machine.chains))
 
     def resolve(self, known: Mapping[bytes, lineage.Machine], text: str) -> bytes:
-        """Return the key of the machine with this name or beginning of an id. Raises ControlError.
+        """Return the key of the machine whose name is `text`, or whose id starts with it.
 
-        Machines choose their names, so one may call itself by another's id: a whole id beats names,
-        and whatever else fits two machines is refused.
+        Machines choose their own names, so one could name itself after another's id. A full id
+        therefore takes precedence over names. Any other text that matches several machines that are
+        still members raises ControlError, as does a text that matches no machine.
         """
         ids = {key: peer_id(key).hex() for key in known}
         found = [key for key in known if ids[key] == text]

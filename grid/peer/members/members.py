@@ -1,8 +1,14 @@
-"""Builds the parts that deal with members, and acts on revocations.
+"""Builds the parts of a running peer that deal with membership, and acts on revocations.
 
-- Connections of who is out are cut, and its jobs are cancelled by whoever leads them next. To other
-  jobs it is a machine that died: what it signed as their replica still counts.
-- This peer stops when it is out itself, but only on signed evidence, never on a mere refusal.
+A revocation is a signed statement in the roster, the list of membership statements that all peers
+share. When the roster changes, this module reacts as follows:
+
+- Connections to a revoked machine are closed, and the jobs that it submitted are cancelled by their
+  current or next leader.
+- Other jobs treat the revoked machine as if it had crashed. The signatures that it made as one of
+  their replicas remain valid.
+- If this machine itself was revoked, the peer stops. That requires the signed revocation. Being
+  refused by another peer is never enough.
 """
 
 from __future__ import annotations
@@ -37,17 +43,17 @@ if TYPE_CHECKING:
     from grid.transport.mesh import Mesh
 
 KNOCK_EVERY_S: Final = 15.0
-"""So often a peer that is alone asks why: the DHT gives those who are out no reason."""
+"""The interval at which a peer without any contacts calls `Members.knock`."""
 KNOCK_S: Final = 1.0
 KNOCKS_MAX: Final = 8
-"""Addresses tried at once."""
+"""The number of addresses that `Members.knock` tries at once."""
 NAMED_MAX: Final = 8
-"""Revoked machines that the user is told of at once."""
+"""The number of newly revoked machines that are reported to the user after one change."""
 
 
 @dataclass
 class Members:
-    """One peer's part in the grid's membership."""
+    """The parts of a running peer that handle invites, renewals and revocations."""
 
     home: Home
     membership: Membership
@@ -93,12 +99,10 @@ class Members:
             messages.RosterWanted: sync.answer,
             messages.Renew: self.renewal.answer,
         }
-        self.out = self._who_is_out()
-        """The names of revoked machines; empty where none is known."""
-        mesh.credentials.statements_for, mesh.credentials.refused_with = (
-            self._statements_for,
-            sync.take,
-        )
+        self.out = self._revoked_machines()
+        """The revoked machines, mapped to their names. A name is "" if it is unknown."""
+        mesh.credentials.statements_for = self._statements_for
+        mesh.credentials.refused_with = sync.take
         self.jobs.board.listeners.append(self._end_if_revoked)
 
     def start(self) -> None:
@@ -109,35 +113,43 @@ class Members:
         self.overseer.keep(self._keep_knocking)
 
     def up(self, peer: PeerId, hello: Hello) -> None:
-        """A connection to a peer stands."""
+        """Compare rosters with a peer that has just connected, and record its name."""
         self.sync.tell(peer)
         self.directory.met(hello)
 
-    # ---- others are out ----
+    # ---- revocations ----
 
     def _changed(self) -> None:
+        """Act on a change of the roster."""
         if self.membership.amendments.is_revoked(self.membership.chain):
             self.presence.tell("this machine was thrown out of the grid; its peer stops")
             self.stop()
             return
         self.mesh.recheck()
-        before, self.out = self.out, self._who_is_out()
+        before, self.out = self.out, self._revoked_machines()
         for peer in [peer for peer in self.out if peer not in before][:NAMED_MAX]:
             self.presence.tell(f"{self.out[peer] or self.presence.name(peer)} was revoked")
         for job, _ in self.jobs.board.entries():
             self._end_if_revoked(job)
 
     def _disagrees(self, peer: PeerId, admin: bytes) -> None:
-        """No rule settles this (docs/decisions.md), so people must."""
+        """Warn the user that `peer` has accepted statements from an admin who is revoked here.
+
+        No rule can decide which side is right (see docs/decisions.md), so a person must.
+        """
         if peer not in self._disagreeing:
             self._disagreeing = {peer, *self._disagreeing.intersection(self.mesh.connected())}
             name, revoked = self.presence.name(peer), self.out.get(peer_id(admin)) or "an admin"
-            what = f"{name} disagrees on who is a member: it has believed {revoked}, which is revoked here"
+            what = (
+                f"{name} disagrees on who is a member: it has believed {revoked}, which is "
+                "revoked here"
+            )
             self.presence.tell(
-                f"{what}. On whichever is wrong, type grid leave --forget, and join with a new invite"
+                f"{what}. On whichever is wrong, type grid leave --forget, and join with a new "
+                "invite"
             )
 
-    def _who_is_out(self) -> dict[PeerId, str]:
+    def _revoked_machines(self) -> dict[PeerId, str]:
         names = dict.fromkeys(
             sorted(self.membership.amendments.revoked - {self.membership.grid}), ""
         )
@@ -156,7 +168,11 @@ class Members:
                 run.end(CANCELLED, None, "the machine that submitted it was revoked", "revoked")
 
     def _statements_for(self, chain: Chain) -> bytes:
-        """Return what the holder of a chain gets with its verdict; a stranger gets nothing."""
+        """Return the roster statements to send to a connecting machine that presents `chain`.
+
+        A member gets a page of the roster, and a revoked member gets the proof of its revocation. A
+        stranger gets nothing.
+        """
         known = self.membership.amendments
         try:
             if known.is_revoked(chain):
@@ -167,10 +183,14 @@ class Members:
             return b""
         return self.sync.roster.page()
 
-    # ---- this peer may be out ----
+    # ---- finding out whether this machine was revoked ----
 
     async def knock(self) -> None:
-        """If this peer is alone, let others say whether that is because it was revoked."""
+        """If this peer has no contacts, connect to known addresses to learn whether it was revoked.
+
+        The DHT ignores a revoked machine without giving a reason. A refused connection, in
+        contrast, includes the signed revocation.
+        """
         if not self.node.contacts() and not self.mesh.connected():
             addresses = list(dict.fromkeys(self.node.known))
             with trio.move_on_after(KNOCK_S):

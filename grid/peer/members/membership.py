@@ -1,10 +1,15 @@
-"""How a home becomes a member of a grid, and what it keeps of that. `members/` has the running
-peer's part.
+"""Joins or founds a grid, and stores the resulting membership in the peer's home folder.
 
-- Joining changes nothing in the home before it has succeeded. A damaged file, or one of another
-  grid, is an error that says what to do; it is never replaced silently.
-- The root key signs the founder's certificate and is thrown away: no machine holds a key that can't
-  be revoked.
+These functions run before a peer starts, or while it starts. `members.py` takes over once it is
+running. A membership consists of the grid's id and a chain of certificates from the grid's root key
+to this machine's key. The home also stores the roster, the list of signed admissions and
+revocations that all members share.
+
+- Joining stores a membership only after it has succeeded.
+- A file that is damaged, or that belongs to another grid, is never replaced silently. It causes an
+  error that says what to do.
+- When a grid is founded, the root key signs the founder's certificate and is then discarded. No
+  machine therefore holds a key that can't be revoked.
 """
 
 from __future__ import annotations
@@ -28,16 +33,15 @@ from grid.storage.disk import write_file
 from grid.transport.errors import JoinError
 from grid.transport.join import join
 
-# ---- joining and founding ----
-
 
 async def enrol(
     home: Home, invite_text: str | None, identity: Identity, network: Network, name: str = ""
 ) -> tuple[Membership, list[Address]]:
-    """Return the membership that is saved, or that of a grid joined or founded now, and addresses
-    of other members.
+    """Return this machine's membership, and the addresses of other members.
 
-    Raises ControlError when the invite can't be used, ConfigError when the home can't.
+    A saved membership is used if there is one. Otherwise the machine joins with the invite, or
+    founds a new grid if there is no invite. Raises ControlError if the invite can't be used, and
+    ConfigError if the home can't.
     """
     saved = load(home, identity)
     invite = _invite(invite_text) if invite_text else None
@@ -46,8 +50,10 @@ async def enrol(
         if invite is not None and invite.grid != membership.grid:
             raise ControlError(
                 "other-grid",
-                f"this home belongs to grid {membership.grid.hex()[:8]}, the invite to grid {invite.grid.hex()[:8]}",
-                "join it from another home: grid join --home DIR; or leave the old grid: grid leave --forget",
+                f"this home belongs to grid {membership.grid.hex()[:8]}, the invite to grid "
+                f"{invite.grid.hex()[:8]}",
+                "join it from another home: grid join --home DIR; or leave the old grid: grid "
+                "leave --forget",
             )
         return membership, [
             *(parse_address(text) for text in (invite.addresses if invite else ())),
@@ -77,7 +83,9 @@ async def enrol(
 
 
 def identity_of(home: Home) -> Identity:
-    """Return the home's key, which is made at the first use. Raises ConfigError when it is damaged."""
+    """Return this machine's key pair, creating it at the first use. Raises ConfigError if
+    damaged.
+    """
     try:
         return Identity.from_seed(home.identity.read_bytes())
     except FileNotFoundError:
@@ -90,11 +98,15 @@ def identity_of(home: Home) -> Identity:
 
 
 def take_new_identity(home: Home, *, invited: bool) -> None:
-    """Make this home another member than it was; nobody may run it. Raises ControlError.
+    """Give the home a new key, which makes it a different member. No peer may be running in it.
 
-    For a copied disk: the other machine keeps the identity. One that may invite admits itself;
-    invited: it is about to join with an invite instead. Its copies of jobs' logs are the other
-    machine's: they are set aside.
+    This is the fix for a copied disk, where the original machine keeps the old identity. If
+    `invited` is true, the old membership is deleted, since the machine is about to join with an
+    invite. Otherwise the old key admits the new one, and ControlError is raised if it may not do
+    so.
+
+    The replicas of jobs' logs in this home belong to the old identity, so they are moved to the
+    folder `aside/`.
     """
     old, fresh = identity_of(home), Identity.generate()
     if not invited and (saved := load(home, old)) is not None:
@@ -104,7 +116,10 @@ def take_new_identity(home: Home, *, invited: bool) -> None:
                 fresh.public, membership.roles, bytes(membership.owner), time.time()
             )
         except MembershipError as error:
-            hint = "on another machine type: grid invite. Then here: grid join --new-identity - <<<INVITE"
+            hint = (
+                "on another machine type: grid invite. Then here: grid join --new-identity - "
+                "<<<INVITE"
+            )
             raise ControlError(
                 "refused", f"this machine needs an invite for that: {error}", hint
             ) from None
@@ -117,7 +132,11 @@ def take_new_identity(home: Home, *, invited: bool) -> None:
 
 
 def load(home: Home, identity: Identity) -> tuple[Membership, list[Address]] | None:
-    """Return the saved membership and other members' addresses, if any. Raises ConfigError."""
+    """Return the saved membership and other members' addresses, or None if there is no membership.
+
+    Raises ConfigError if the files are damaged, or if the membership has been revoked or has
+    expired.
+    """
     saved = read(home, identity)
     if saved is not None:
         check_still_member(home, saved[0])
@@ -125,7 +144,9 @@ def load(home: Home, identity: Identity) -> tuple[Membership, list[Address]] | N
 
 
 def read(home: Home, identity: Identity) -> tuple[Membership, list[Address]] | None:
-    """Do what `load` does, without checking that the membership is still valid. Writes nothing."""
+    """Return the same as `load`, without checking that the membership is valid or writing
+    anything.
+    """
     try:
         grid_id, chain, known = codec.decode(
             home.membership.read_bytes(), tuple[bytes, Chain, tuple[Address, ...]]
@@ -134,14 +155,21 @@ def read(home: Home, identity: Identity) -> tuple[Membership, list[Address]] | N
     except FileNotFoundError:
         return None
     except (CodecError, MembershipError) as error:
-        hint = "restore that file from a backup, or move it elsewhere and join with an invite: grid join - <<<INVITE"
+        hint = (
+            "restore that file from a backup, or move it elsewhere and join with an invite: grid "
+            "join - <<<INVITE"
+        )
         raise ConfigError("home-damaged", f"{home.membership} is damaged: {error}", hint) from None
     load_roster(home, membership)
     return membership, list(known)
 
 
 def load_roster(home: Home, membership: Membership) -> Roster:
-    """Return the saved roster, which from now on amends `membership`. Raises ConfigError."""
+    """Return the saved roster. Raises ConfigError if it is damaged.
+
+    The roster shares its revocations and extensions with `membership`, whose checks then take them
+    into account.
+    """
     roster = Roster(membership.grid, membership.identity.public, membership.amendments)
     try:
         with suppress(FileNotFoundError):
@@ -156,7 +184,9 @@ def load_roster(home: Home, membership: Membership) -> Roster:
 
 
 def check_still_member(home: Home, membership: Membership) -> None:
-    """Raise ConfigError if this machine is out, and leave the reason where commands find it."""
+    """Raise ConfigError if this machine has lost its membership, and save the reason for
+    commands.
+    """
     known = membership.amendments
     try:
         membership.check(membership.chain, time.time())
@@ -165,18 +195,25 @@ def check_still_member(home: Home, membership: Membership) -> None:
         if membership.identity.public in known.revoked:
             why = "an admin has revoked it"
         elif any(certificate.signature in known.void for certificate in membership.chain):
-            why = "the invite that let it in was used by another machine, too, or it or its maker was revoked"
+            why = (
+                "the invite that let it in was used by another machine, too, or it or its maker "
+                "was revoked"
+            )
         elif known.is_revoked(membership.chain):
             why = "the machine that let it in was revoked"
         message = f"this machine is no longer a member of its grid: {why}"
         with suppress(OSError):
             write_file(home.out, message.encode())
         raise ConfigError("not-a-member", message, OUT_HINT) from None
-    home.out.unlink(missing_ok=True)  # the clock was wrong
+    # The membership is valid, so a saved reason was a mistake, for example due to a wrong clock.
+    home.out.unlink(missing_ok=True)
 
 
 def forget_grid(home: Home) -> None:
-    """Remove what ties a home to its grid."""
+    """Delete the home's membership, and everything else that it stores about its grid's members.
+
+    This includes its part of the file system grid://.
+    """
     for path in (
         home.membership,
         home.contacts,
@@ -191,21 +228,27 @@ def forget_grid(home: Home) -> None:
 
 
 def forget_if_out(home: Home) -> None:
-    """If this home, which nobody may run, is out of its grid, make it a newcomer with a new key."""
+    """If the home has lost its membership, reset it with a new key so that it can join again.
+
+    No peer may be running in the home.
+    """
     try:
         load(home, identity_of(home))
     except ConfigError as error:
         if error.code != "not-a-member":
             raise
-        if home.files.exists():  # it may hold the only copy of something
+        # The folder of grid:// may hold the only copy of a file, so it is moved and not deleted.
+        if home.files.exists():
             aside.move(home.path, home.files, reason="")
         take_new_identity(home, invited=True)
         forget_grid(home)
 
 
 def role_despite(home: Home, invite_text: str) -> str:
-    """Return the role that this home keeps, if it is in the invite's grid but didn't join with it;
-    else "".
+    """Return the role that this machine keeps if the invite has no effect on it, and "" otherwise.
+
+    An invite has no effect if the machine is already a member of that grid, and did not join with
+    this invite.
     """
     invite, identity = _invite(invite_text), identity_of(home)
     saved = load(home, identity)

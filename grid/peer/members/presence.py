@@ -1,9 +1,12 @@
-"""Tells people what becomes of machines and jobs: which machine went away, which took over a job,
-what ended.
+"""Reports to the user when machines come and go, and when jobs start, move or end.
 
-Once a second this peer compares the machines that it can reach, and who leads which job, with what
-it saw before. A machine is gone when neither the DHT nor the mesh reaches it; if it said goodbye,
-it has left. Only messages to people depend on this.
+Once a second, the peer compares the machines that it can reach, and the leader of each job, with
+the previous check. Each difference becomes a line of text, which the peer logs and `grid status`
+shows. A machine is reported as *gone* when it is neither connected nor a contact in the DHT. If it
+announced its departure, it is reported as having *left*.
+
+This module also keeps the names of machines for other messages. Only text for users depends on it,
+and no decision of the peer does.
 """
 
 from __future__ import annotations
@@ -15,6 +18,7 @@ from typing import TYPE_CHECKING, Final
 import trio
 
 from dht.core.identity import PeerId
+from dht.core.statements import NAME_CHARS_MAX
 from grid.protocol.job import CANCELLED, FINISHED, JobId, first_leader
 
 if TYPE_CHECKING:
@@ -25,57 +29,60 @@ if TYPE_CHECKING:
 
 LOOK_S: Final = 1.0
 DHT_MISSES_S: Final = 15.0
-"""For the DHT to notice that a machine is gone; a lost connection tells it earlier."""
+"""The time that the DHT may take to drop a machine that is gone. Until then, being listed in the
+DHT is no proof that a machine is back.
+"""
 GONE_SHOWN_S: Final = 3600.0
-"""For so long `grid status` lists a machine that went away."""
+"""The time for which `grid status` lists a machine that is gone."""
 NAMES_MAX: Final = 4_096
-NAME_CHARS_MAX: Final = 64
-CHANGES_TOLD_MAX: Final = 8
-"""Jobs told of by name after one look: a script may submit hundreds a second."""
+CHANGES_REPORTED_MAX: Final = 8
+"""The number of jobs that one check reports by name. A script may submit hundreds each second."""
 NEWS_CHARS_MAX: Final = 1_000
 NEWS_MAX: Final = 64
-"""More than a screen shows."""
+"""The number of recent lines that are kept, which is more than fit on a screen."""
 
 
 class Presence:
-    """The machines this peer has met, and the latest news."""
+    """The names of the machines that this peer has seen, and the recent events to show the user."""
 
     def __init__(
         self, name: str, node: Node, mesh: Mesh, jobs: JobRegistry, tell: Callable[[str], None]
     ) -> None:
-        """tell: called with each piece of news, one line."""
+        """Start with this machine's `name`. `tell` is called with each line that is reported."""
         self.news: deque[tuple[float, str]] = deque(maxlen=NEWS_MAX)
-        """When (trio's clock) and what, the oldest first."""
+        """The recent lines, oldest first, each with its time on trio's clock."""
         self._node = node
         self._mesh = mesh
         self._jobs = jobs
-        self._tell_user = tell
+        self._notify_user = tell
         self._names: dict[PeerId, str] = {jobs.me: name}
         self._gone_s: dict[PeerId, float] = {}
         self._copies: dict[PeerId, tuple[str, float]] = {}
         self._reached: set[PeerId] = set()
         self._leaders: dict[JobId, PeerId | None] | None = None
-        """Who led each known job at the last look; None: it was over."""
+        """The leader of each known job at the last check, or None for a job that had ended."""
 
     def name(self, peer: PeerId) -> str:
-        """Return what people call a machine: the start of its id until its name is known."""
+        """Return a machine's name, or the start of its id if the name is unknown."""
         return self._names.get(peer) or peer.hex()[:8]
 
     def names(self, peers: Iterable[PeerId]) -> str:
-        """Return the names of several machines in words: "desk, lap and old"."""
+        """Return the names of one or more machines as a phrase, such as "desk, lap and old"."""
         *first, last = (self.name(peer) for peer in peers)
         return f"{', '.join(first)} and {last}" if first else last
 
     def met(self, peer: PeerId, name: str) -> None:
-        """Note what a machine that just answered is called. It is told of when it goes, even if it
-        came since the last look.
+        """Record the name of a machine that has just answered.
+
+        The machine also counts as reachable, so its loss is reported even if no check has seen it
+        yet.
         """
         self._reached.add(peer)
         if name and (peer in self._names or len(self._names) < NAMES_MAX):
             self._names[peer] = name[:NAME_CHARS_MAX]
 
     def gone(self) -> dict[PeerId, float]:
-        """Return the machines that went away lately, and how many seconds ago."""
+        """Return the machines that were lost recently, each with the seconds since then."""
         now_s = trio.current_time()
         self._gone_s = {
             peer: at_s for peer, at_s in self._gone_s.items() if now_s - at_s < GONE_SHOWN_S
@@ -83,24 +90,27 @@ class Presence:
         return {peer: now_s - at_s for peer, at_s in self._gone_s.items()}
 
     def copies(self) -> dict[PeerId, str]:
-        """Return the machines of which a copy was turned away lately, and the copy's address."""
+        """Return the machines whose identity a rejected clone has used recently, with its
+        address.
+        """
         until_s = trio.current_time() - GONE_SHOWN_S
         self._copies = {peer: copy for peer, copy in self._copies.items() if copy[1] > until_s}
         return {peer: address for peer, (address, _) in self._copies.items()}
 
     async def run(self) -> None:
-        """Look until cancelled."""
+        """Check for changes periodically, until cancelled."""
         while True:
-            self._look()
+            self._check()
             await trio.sleep(LOOK_S)
 
-    def _look(self) -> None:
+    def _check(self) -> None:
         while self._mesh.twins.found:
             peer, address = self._mesh.twins.found.popitem()
             address = address[:NAME_CHARS_MAX]
             if self.copies().get(peer) != address:
                 self.tell(
-                    f"a copy of {self.name(peer)} at {address} was turned away. There, type: grid join --new-identity"
+                    f"a copy of {self.name(peer)} at {address} was turned away. There, type: grid "
+                    "join --new-identity"
                 )
             self._copies[peer] = address, trio.current_time()
         connected = set(self._mesh.connected())
@@ -125,12 +135,14 @@ class Presence:
             self.tell("; ".join([f"{self.name(peer)} {what}", *jobs] if peer in lost else jobs))
 
     def _moved(self) -> dict[PeerId, list[str]]:
-        """Return what to say of jobs that moved, by earlier leader; tell of new and ended ones."""
+        """Report new and ended jobs, and return the texts about jobs that have a new leader.
+
+        The texts are grouped by former leader, so that the caller can combine them with the loss of
+        that machine.
+        """
         entries = self._jobs.board.entries()
-        before, self._leaders = (
-            self._leaders,
-            {job: entry.leader if entry.live else None for job, entry in entries},
-        )
+        before = self._leaders
+        self._leaders = {job: entry.leader if entry.live else None for job, entry in entries}
         moved: dict[PeerId, list[str]] = {}
         if before is None:
             return moved
@@ -139,7 +151,7 @@ class Presence:
             for job, entry in entries
             if job not in before or before[job] != self._leaders[job]
         ]
-        for job, entry in changed[:CHANGES_TOLD_MAX]:
+        for job, entry in changed[:CHANGES_REPORTED_MAX]:
             old, new = before.get(job), self._leaders[job]
             if new is None:
                 self.tell(self._ended(job, entry))
@@ -152,8 +164,8 @@ class Presence:
                 moved.setdefault(old, []).append(
                     f"{entry.spec.name}{self._progress(job)} continues {where}"
                 )
-        if len(changed) > CHANGES_TOLD_MAX:
-            self.tell(f"{len(changed) - CHANGES_TOLD_MAX} more jobs began or ended")
+        if len(changed) > CHANGES_REPORTED_MAX:
+            self.tell(f"{len(changed) - CHANGES_REPORTED_MAX} more jobs began or ended")
         return moved
 
     def _ended(self, job: JobId, entry: Entry) -> str:
@@ -162,14 +174,18 @@ class Presence:
         if state != FINISHED or not shown.get("ended_s"):
             return f"{name} {'was ' * (state == CANCELLED)}{state}{self._progress(job)}"
         tasks = sum(stage["done"] for stage in shown["stages"])
-        return f"{name} finished in {shown['ended_s'] - shown['submitted_s']:.0f} s: {tasks} task{'s' * (tasks != 1)}"
+        return (
+            f"{name} finished in {shown['ended_s'] - shown['submitted_s']:.0f} s: {tasks} "
+            f"task{'s' * (tasks != 1)}"
+        )
 
     def _progress(self, job: JobId) -> str:
         done, total = self._jobs.counted(job)
         return f" ({done}/{total})" if total else ""
 
     def tell(self, text: str) -> None:
-        """Add a line to the news."""
-        text = " ".join(text[:NEWS_CHARS_MAX].splitlines())  # names are other members' choice
+        """Report one line to the user, and keep it for `grid status`."""
+        # Other members choose the names in the text, and must not be able to add lines.
+        text = " ".join(text[:NEWS_CHARS_MAX].splitlines())
         self.news.append((trio.current_time(), text))
-        self._tell_user(text)
+        self._notify_user(text)

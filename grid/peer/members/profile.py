@@ -1,4 +1,10 @@
-"""What this peer tells others of itself, and how what they tell is read."""
+"""Describes this peer to other peers, and decodes their descriptions.
+
+A peer has two descriptions. Its *hello* is sent when a connection opens, and has its address, name,
+version, policy and features. Its *info* is sent in a DHT datagram on request, and is the peer's row
+in `grid status`. The info includes the peer's slots, which are the units of its capacity: a task
+normally takes one.
+"""
 
 from __future__ import annotations
 
@@ -16,6 +22,7 @@ import grid
 from dht.core.identity import PeerId
 from dht.core.membership import Membership, Role
 from dht.core.messages import Count
+from dht.core.statements import NAME_CHARS_MAX
 from dht.network import Address
 from dht.node import Node, Unanswered
 from grid.peer.home import JoinOptions, format_address
@@ -28,14 +35,13 @@ from grid.replication import placement
 from grid.transport.hello import HelloInfo
 from grid.worker.slots import Slots
 
-NAME_CHARS_MAX: Final = 64
-LEADS_TOLD_MAX: Final = 8
+LEADS_LISTED_MAX: Final = 8
 IDLE_CHARS_MAX: Final = 200
-"""A longer reason for being idle is cut: `info` has to fit into a datagram."""
+"""The length to which the reason for being idle is cut, so that the info fits into a datagram."""
 SLOTS_S: Final = 1.0
-"""For all peers to say how many slots they have: a script waits for it."""
+"""The time that other peers have to report their slots. It is short because a script is waiting."""
 Runs: TypeAlias = Literal["all", "trusted", "own"]
-"""Whose jobs a peer runs."""
+"""The members whose jobs a peer runs: all, those that it trusts, or only the peer itself."""
 
 
 @dataclass
@@ -49,27 +55,27 @@ class Profile:
     started_s: float
     trust: TrustList
     listening: Address = ("", 0)
-    """Where it serves; set when it does."""
+    """The address on which the peer listens. It is set once the socket is open."""
     leaving: bool = False
     idle_because: Callable[[], str] = field(default=lambda: "")
 
     @property
     def name(self) -> str:
-        """What people call this machine."""
+        """The machine's name, as users see it."""
         return self.options.name or ""
 
     @property
     def address(self) -> str:
-        """Where other peers can reach this one."""
+        """The address at which other peers can reach this one, as HOST:PORT."""
         return self.options.advertise or format_address(_dialable(self.listening))
 
     def hello(self) -> HelloInfo:
-        """Return what a peer is told when a connection to it begins."""
+        """Return the description that is sent to another peer when a connection opens."""
         info = placement.hello_info(self.started_s, self.trust.policy)
         return HelloInfo(self.address, self.name, grid.__version__, info, features.SUPPORTED)
 
     def info(self) -> bytes:
-        """Return this peer's line of `grid status`, encoded in less than 1 KiB."""
+        """Return this peer's row of `grid status`, encoded in less than 1 KiB."""
         leads = [job for job, run in self.jobs.led.items() if run.output.state not in FINAL]
         return codec.encode(
             (
@@ -77,7 +83,7 @@ class Profile:
                 bytes(self.membership.owner),
                 self.slots.total,
                 self.slots.busy,
-                tuple(leads[:LEADS_TOLD_MAX]),
+                tuple(leads[:LEADS_LISTED_MAX]),
                 grid.__version__,
                 "leaving" if self.leaving else "alive",
                 user(),
@@ -91,17 +97,15 @@ class Profile:
     def _runs(self) -> Runs:
         if not self.membership.roles & Role.WORK:
             return "own"
-        return (
-            "all"
-            if self.trust.policy.sandbox or self.trust.policy.trusts_all
-            else "trusted"
-            if self.trust.names
-            else "own"
-        )
+        if self.trust.policy.sandbox or self.trust.policy.trusts_all:
+            return "all"
+        return "trusted" if self.trust.names else "own"
 
 
 def read_info(info: bytes) -> dict[str, Any]:
-    """Return what `Profile.info` encoded as `grid status --json` shows it. Raises CodecError."""
+    """Decode another peer's `Profile.info` into a row of `grid status --json`. Raises
+    CodecError.
+    """
     return row(
         *codec.decode(
             info,
@@ -126,7 +130,7 @@ def row(
     network: bool | None = None,
     runs: Runs | None = None,
 ) -> dict[str, Any]:
-    """Return a peer's line of `grid status --json`, but for its id and address."""
+    """Return a peer's row of `grid status --json`, without its id and address."""
     return {
         "name": name,
         "owner": owner.hex(),
@@ -143,7 +147,10 @@ def row(
 
 
 async def count_slots(node: Node, me: PeerId, own: Slots) -> int:
-    """Return the number of slots of this peer and all that answer in time, at least 1."""
+    """Return the total slots of this peer and of all peers that answer in time, at least 1.
+
+    Peers that run only their own jobs are not counted.
+    """
     total = own.total
 
     async def ask(contact: Any) -> None:
@@ -161,16 +168,20 @@ async def count_slots(node: Node, me: PeerId, own: Slots) -> int:
 
 
 def _dialable(address: Address) -> Address:
-    """Return an address that others can dial for one that may stand for all interfaces."""
+    """Return `address`, with a wildcard host replaced by an IP address that others can connect
+    to.
+    """
     host, port = address
     if host not in ("0.0.0.0", "::"):
         return address
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
         try:
-            # sends nothing: it only chooses the interface (TEST-NET-1, RFC 5737)
+            # Connecting a UDP socket sends nothing, but makes the kernel choose the outgoing
+            # interface. The address is reserved for documentation (RFC 5737).
             probe.connect(("192.0.2.1", 9))
             return probe.getsockname()[0], port
-        except OSError:  # no route leads out of this network
+        # This network has no default route, so any interface other than loopback is used.
+        except OSError:
             import ifaddr
 
             ips = [ip.ip for adapter in ifaddr.get_adapters() for ip in adapter.ips if ip.is_IPv4]
@@ -180,7 +191,7 @@ def _dialable(address: Address) -> Address:
 
 
 def user() -> str:
-    """Return who runs this peer, for people."""
+    """Return "user@host" for the account that runs this peer, for display."""
     try:
         name = getpass.getuser()
     except (OSError, KeyError):

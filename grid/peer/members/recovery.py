@@ -1,7 +1,11 @@
-"""Recovery keys: `grid keys export` makes one, `grid keys import` makes a machine an admin with it.
+"""Exports and imports recovery keys, with which a user regains control of a grid.
 
-A recovery key is an admin like any other, but one that exists only as a file. So it can be revoked,
-and it survives the revocation of the machine that made it. No home keeps a copy.
+`grid keys export` makes a recovery key. `grid keys import` uses it to make a machine an admin, for
+example after the only admin machine was lost.
+
+To the grid, a recovery key is an ordinary admin member that happens to exist only as a file. It can
+therefore be revoked, and it stays valid when the machine that made it is revoked. No peer keeps a
+copy of it.
 """
 
 from __future__ import annotations
@@ -34,7 +38,9 @@ if TYPE_CHECKING:
 NAME: Final = "recovery-key"
 LIFETIME_S: Final = 10 * CERTIFICATE_LIFETIME_S
 ADDRESSES_MAX: Final = 32
-"""In the file: many may have changed when it is needed."""
+"""The number of members' addresses that are stored with the key. It is generous, because many of
+them may have changed by the time that the key is needed.
+"""
 
 
 def export_key(
@@ -50,8 +56,10 @@ def export_key(
 
 
 def import_key(home: Home, text: str) -> Membership:
-    """Make this home, which nobody may run, an admin of the key's grid. Raises ControlError,
-    OSError.
+    """Make this machine an admin of the grid of the recovery key `text`, and return its membership.
+
+    No peer may be running in `home`. Raises ControlError if the key can't be used, and OSError if
+    the home can't be written.
     """
     try:
         content = base64.b64decode(text.strip().removeprefix(RECOVERY_KEY))
@@ -67,7 +75,10 @@ def import_key(home: Home, text: str) -> Membership:
     identity, now_s = identity_of(home), time.time()
     if (saved := load(home, identity)) is not None:
         if saved[0].grid != grid:
-            message = f"this home belongs to grid {saved[0].grid.hex()[:8]}, the key to grid {grid.hex()[:8]}"
+            message = (
+                f"this home belongs to grid {saved[0].grid.hex()[:8]}, the key to grid "
+                f"{grid.hex()[:8]}"
+            )
             raise ControlError("other-grid", message, "set GRID_HOME to another folder")
         addresses = list(dict.fromkeys([*saved[1], *addresses]))
     roster = load_roster(home, key)

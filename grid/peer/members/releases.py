@@ -1,15 +1,18 @@
-"""Finds out which release each other machine runs, for `grid status`, `explain` and `doctor`.
+"""Finds out which release of peergrid each machine runs, and which machines should be updated.
 
-There are three sources:
+`grid status`, `grid explain` and `grid doctor` show the result. There are three sources:
 
-- The hello of a connected machine has its version and its features.
-- Any member answers the DHT's question for its line of `grid status`, which has its version.
-- A machine that speaks another version of the protocol fails our dial with that version's number.
+- A connected machine has sent its version and its optional features in its hello, the first message
+  of a connection.
+- Any member returns its row of `grid status` over the DHT, and the row includes its version.
+- A connection to a machine with another protocol version fails, and the failure includes that
+  version's number.
 
-Release 19180a6 speaks protocol 1, so no connection to it can be made, but its DHT still talks to
-ours. Its line of `grid status` has eight fields, and it shows a machine as "silent" unless that
-machine answers with exactly eight. We therefore answer it in its own format, with a state that
-tells its user to update. That is the only text of ours that it ever shows.
+One old release needs special treatment. Release 19180a6 (named by its commit) uses protocol 1, so
+no connection to it can be made, but its DHT still works with ours. Its row of `grid status` has
+eight fields, and it shows a machine as "silent" unless that machine answers with exactly eight.
+This peer therefore answers it in its own format, with a request to update in the field for the
+state. That field is the only way to show a message to its user.
 """
 
 from __future__ import annotations
@@ -42,24 +45,25 @@ if TYPE_CHECKING:
     from grid.transport.mesh import Mesh
 
 INCOMPATIBLE: Final = "incompatible"
-"""The state, in `grid status`, of a machine that runs but can't talk to this one."""
+"""The state in `grid status` of a running machine whose protocol version differs from ours."""
 FIRST_PROTOCOL: Final = 1
 ASK_S: Final = 1.0
-"""Machines that are not connected get this long to say which version they run, as a person is
-waiting.
-"""
+"""The time that an unconnected machine has to report its version. A user is waiting meanwhile."""
 ASKED_MAX: Final = 1_000
-"""At most this many machines are asked, which is as many as `grid status` lists."""
-TOLD_AGAIN_S: Final = 3600.0
-"""The log names a machine that can't talk to this one at most this often."""
-MEMBERS_TOLD_MAX: Final = 256
-CALLERS_TOLD_MAX: Final = 8
-"""Addresses logged in that time. Anybody can call with another version, so strangers get few."""
+"""The number of machines that are asked, which is as many as `grid status` lists."""
+REPORT_AGAIN_S: Final = 3600.0
+"""The shortest time between two log messages about the same incompatible machine."""
+MEMBERS_REPORTED_MAX: Final = 256
+CALLERS_REPORTED_MAX: Final = 8
+"""The number of addresses of incompatible incoming connections that are logged within
+`REPORT_AGAIN_S`. It is low because anyone can open such a connection.
+"""
 
 
 def read_any_info(info: bytes) -> dict[str, Any]:
-    """Return another machine's line of `grid status`, also if it runs 19180a6. Raises
-    CodecError.
+    """Decode a machine's row of `grid status`, in our format or in that of release 19180a6.
+
+    Raises CodecError if it has neither format.
     """
     try:
         return read_info(info)
@@ -68,7 +72,7 @@ def read_any_info(info: bytes) -> dict[str, Any]:
             info, tuple[str, bytes, Count, Count, tuple[bytes, ...], str, str, str]
         )
         name, owner, _, _, _, version, _, user = fields
-        # a later release that still takes this machine for 19180a6
+        # A later release sends the old format if it still believes that this machine runs 19180a6.
         if version != release.UNNUMBERED:
             raise
         return row(name, owner, version=version, state=INCOMPATIBLE, user=user) | {
@@ -86,14 +90,13 @@ class Releases:
     presence: Presence
     directory: Directory
     overseer: Overseer
-    _members_told: dict[PeerId, float] = field(default_factory=dict)
-    _callers_told: dict[str, float] = field(default_factory=dict)
-    """These tables hold the time, by trio's clock, at which the log last named a machine or an
-    address.
-    """
+    _members_reported: dict[PeerId, float] = field(default_factory=dict)
+    """The time, on trio's clock, at which each incompatible member was last logged."""
+    _callers_reported: dict[str, float] = field(default_factory=dict)
+    """The time at which each address of an incompatible incoming connection was last logged."""
 
     def start(self) -> None:
-        """Begin to hear of failed handshakes, and to answer 19180a6 in its own format."""
+        """Register the callbacks for failed handshakes, and for answering release 19180a6."""
         self.mesh.on_incompatible = self._dial_failed
         self.mesh.on_incompatible_caller = self._call_failed
         self.node.info_for = self._info_for
@@ -103,8 +106,9 @@ class Releases:
     def annotate(
         self, own: dict[str, Any], rows: dict[PeerId, dict[str, Any]]
     ) -> list[dict[str, Any]]:
-        """Add "features", "protocol" and "update" to rows of `grid status`. Return who should
-        update.
+        """Add "features", "protocol" and "update" to the rows of `grid status`.
+
+        `own` is this machine's row. Return the machines that should be updated.
         """
         for peer, protocol in self.mesh.incompatible().items():
             found = rows.setdefault(peer, {"id": peer.hex(), "address": ""} | row(""))
@@ -130,7 +134,9 @@ class Releases:
         return outdated
 
     async def outdated(self) -> list[dict[str, Any]]:
-        """Return the machines that should be updated. Only those without a connection are asked."""
+        """Return the machines that should be updated, asking the unconnected ones for their
+        versions.
+        """
         hellos = {peer: hello for peer in self.mesh.connected() if (hello := self.mesh.hello(peer))}
         rows = {peer: {"id": peer.hex()} | row(hello.name) for peer, hello in hellos.items()}
 
@@ -149,7 +155,9 @@ class Releases:
         )
 
     def with_updates(self, handler: Handler) -> Handler:
-        """Return a command that adds the key "updates" to this command's answer."""
+        """Wrap a command's handler so that its reply also lists the outdated machines as
+        "updates".
+        """
 
         async def command(call: Call) -> Any:
             return {**await handler(call), "updates": await self.outdated()}
@@ -159,7 +167,7 @@ class Releases:
     # ---- machines that can't talk to this one ----
 
     def _name(self, peer: PeerId) -> str:
-        """Return a machine's name, from the roster or an earlier meeting if it hasn't said it
+        """Return a machine's name, falling back to the saved directory if it hasn't been seen
         lately.
         """
         if (name := self.presence.name(peer)) != peer.hex()[:8]:
@@ -174,10 +182,10 @@ class Releases:
         )
 
     def _dial_failed(self, peer: PeerId, protocol: int) -> None:
-        if _is_due(self._members_told, peer, MEMBERS_TOLD_MAX):
-            self.overseer.start_soon(self._tell_of_member, peer, protocol)
+        if _is_due(self._members_reported, peer, MEMBERS_REPORTED_MAX):
+            self.overseer.start_soon(self._report_member, peer, protocol)
 
-    async def _tell_of_member(self, peer: PeerId, protocol: int) -> None:
+    async def _report_member(self, peer: PeerId, protocol: int) -> None:
         for contact in [contact for contact in self.node.contacts() if contact.id == peer]:
             with suppress(OSError, Unanswered, CodecError):
                 self.presence.met(
@@ -186,12 +194,15 @@ class Releases:
         self.presence.tell(_cannot_talk(self._name(peer), protocol))
 
     def _call_failed(self, host: str, protocol: int) -> None:
-        """Log a caller of another protocol version. It may be joining, and it gets no chance to say
-        its name.
+        """Log an incoming connection that uses another protocol version.
+
+        The handshake fails before the caller sends its name, so only its address is known. It may
+        be a machine that is trying to join.
         """
-        if not _is_due(self._callers_told, host, CALLERS_TOLD_MAX):
+        if not _is_due(self._callers_reported, host, CALLERS_REPORTED_MAX):
             return
-        # If it may be a member, our own dial finds out which one.
+        # If the address may be a member's, this peer's own attempt to connect will report it by
+        # name.
         if not any(
             contact.ip == host and self.mesh.hello(contact.id) is None
             for contact in self.node.contacts()
@@ -199,9 +210,7 @@ class Releases:
             self.presence.tell(_cannot_talk(f"a machine at {host}", protocol))
 
     def _info_for(self, peer: PeerId) -> bytes | None:
-        """Return this machine's line of `grid status` for a machine that runs 19180a6, else
-        None.
-        """
+        """Return this machine's row in the old format if `peer` runs release 19180a6, else None."""
         if self.mesh.incompatible().get(peer) != FIRST_PROTOCOL:
             return None
         own = read_info(self.profile.info())
@@ -221,8 +230,9 @@ class Releases:
 
 
 def update_checks(outdated: list[dict[str, Any]]) -> list[dict[str, Any]]:
-    """Return the lines of `grid doctor`. They are notes: an older machine is no fault of this
-    one.
+    """Return a line of `grid doctor` for each outdated machine.
+
+    The lines are notes and not failures, because nothing is wrong with this machine.
     """
     return [
         {"name": "update", "ok": None, "text": each["text"], "hint": each["hint"]}
@@ -254,12 +264,12 @@ def _cannot_talk(who: str, protocol: int) -> str:
     return f"{who} runs {age} peergrid ({versions}), so they can't talk. To mend that, {hint}"
 
 
-def _is_due(told: dict[Any, float], key: Any, count_max: int) -> bool:
-    """Return whether the log may name `key` now, and note it in the table `told` if so."""
+def _is_due(reported: dict[Any, float], key: Any, count_max: int) -> bool:
+    """Return whether `key` may be logged now. If so, record the current time in `reported`."""
     now_s = trio.current_time()
-    for old in [each for each, at_s in told.items() if now_s - at_s >= TOLD_AGAIN_S]:
-        del told[old]
-    if key in told or len(told) >= count_max:
+    for old in [each for each, at_s in reported.items() if now_s - at_s >= REPORT_AGAIN_S]:
+        del reported[old]
+    if key in reported or len(reported) >= count_max:
         return False
-    told[key] = now_s
+    reported[key] = now_s
     return True

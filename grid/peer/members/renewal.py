@@ -1,10 +1,15 @@
-"""Keeps this peer's certificate valid, and its chain short.
+"""Keeps this peer's membership from expiring, and keeps its certificate chain short.
 
-- Once a month a member signs an extension for a year. Others take it only while it is a member, so
-  nobody depends on the founder, and a machine that stays away for a year is out.
-- Each admission through the newest member makes chains longer. An admin's peer gives a shorter one
-  and records which it replaces: that hides from no revocation.
-- A chain is adopted only if it says the same and lasts at least as long.
+A certificate is valid for a year. About once a month, each member signs an *extension* of its own
+membership for another year, and adds it to the roster that all peers share. Peers accept an
+extension only while its signer is still a member. Renewal therefore doesn't depend on the grid's
+founder, and a machine that stays offline for a year loses its membership.
+
+A member's chain is its inviter's chain plus one certificate. If each new member invites the next,
+chains keep growing. A peer with a long chain therefore asks a connected peer with a shorter one,
+normally an admin, for a new certificate. The issuer records in the roster which chain the new one
+replaces, so the exchange can't be used to escape a revocation. The peer adopts the new chain only
+if it grants the same membership and lasts at least as long.
 """
 
 from __future__ import annotations
@@ -37,18 +42,23 @@ if TYPE_CHECKING:
     from grid.transport.mesh import Mesh
 
 RENEW_FIRST_S: Final = 10.0
-"""After the start: neighbours are connected by then."""
+"""The delay before the first search for a shorter chain, which gives other peers time to
+connect.
+"""
 RENEW_CHECK_S: Final = 3600.0
 RENEW_GAIN_S: Final = 30 * 86_400
-"""Less gained lifetime than this is not worth the messages."""
+"""An extension is signed only if it adds more than this much time."""
 RENEW_ASK_S: Final = 5.0
 log = logging.getLogger(__name__)
 
 
 def worth_asking(own: Chain, other: Chain) -> bool:
-    """Return whether a certificate under `other` would be better than `own`.
+    """Return whether a certificate issued by the holder of `other` would improve on the chain
+    `own`.
 
-    It is better not to depend on one more ordinary member, unless the chain is getting too long.
+    The new chain must be shorter. The issuer must also be an admin, so that this machine doesn't
+    come to depend on one more ordinary member. Once `own` is getting too long, any member that may
+    invite will do.
     """
     needed = Role.INVITE if len(own) > CHAIN_LENGTH_MAX // 4 else Role.ADMIN
     return 0 < len(other) < len(own) - 1 and bool(other[-1].roles & needed)
@@ -56,7 +66,7 @@ def worth_asking(own: Chain, other: Chain) -> bool:
 
 @dataclass
 class Renewal:
-    """Renews this peer's certificate, and shortens the chains of neighbours that ask for it."""
+    """Renews this peer's membership, and issues shorter chains to the peers that ask for them."""
 
     membership: Membership
     name: str
@@ -85,7 +95,9 @@ class Renewal:
         return Renewed(codec.encode(chain))
 
     async def run(self) -> None:
-        """Look after the certificate about once an hour, until cancelled."""
+        """Extend the membership and look for a shorter chain about once an hour, until
+        cancelled.
+        """
         pause_s = RENEW_FIRST_S
         while True:
             self._extend()
@@ -101,8 +113,10 @@ class Renewal:
                     await self._ask(hello.id)
 
     def _extend(self) -> None:
+        """Sign an extension of this machine's membership if one is due."""
         member, until_s = self.membership, int(self.sync.wall_s()) + CERTIFICATE_LIFETIME_S
-        # those above it may get revoked
+        # Only this member's own extension is considered. Those of the members earlier in its chain
+        # can't be relied on, since those members may be revoked.
         extended_s = member.amendments.extended.get(member.certificate.subject, 0)
         if until_s > max(extended_s, min(each.expires_s for each in member.chain)) + RENEW_GAIN_S:
             try:
@@ -121,17 +135,26 @@ class Renewal:
             log.debug("peer %s renewed nothing: %s", peer.hex()[:8], error)
 
     def _adopt(self, chain: Chain) -> None:
+        """Switch to a new chain and save it. Raises MembershipError unless it is an improvement."""
         member, expiry_s = self.membership, self.membership.amendments.expiry_s
         fresh = member.check(chain, self.sync.wall_s())
         if fresh.subject != member.certificate.subject:
-            raise MembershipError("a renewed certificate for something else")
+            raise MembershipError(
+                "the renewed certificate is for something else: another key, role or owner"
+            )
         if (
             expiry_s(chain) < expiry_s(member.chain)
             or fresh.expires_s < member.certificate.expires_s
         ):
-            raise MembershipError("a renewed certificate that ends sooner")
+            raise MembershipError(
+                f"the renewed chain ends sooner: at {expiry_s(chain)} (its certificate at "
+                f"{fresh.expires_s}), not {expiry_s(member.chain)} ({member.certificate.expires_s})"
+            )
         if not worth_asking(member.chain, chain[:-1]):
-            raise MembershipError("a renewed chain that is no better")
+            raise MembershipError(
+                f"the renewed chain of {len(chain)} certificates is no better than "
+                f"the current one of {len(member.chain)}"
+            )
         member.chain = chain
         self.save()
         log.debug("the certificate was renewed: %d signatures from the root", len(chain))

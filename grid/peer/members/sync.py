@@ -1,8 +1,13 @@
-"""Keeps the roster the same on all peers, and on this one's disk.
+"""Keeps the roster the same on all peers, and saves it to this peer's disk.
 
-A peer tells its roster's digest when a connection begins and whenever it changes. Who has another
-one asks for what it lacks. Each peer is asked by a task of its own, so a slow or hostile one holds
-back nobody else's news. What is signed here is on the disk before anybody hears of it.
+The roster is the set of signed statements that admit, extend and revoke the grid's members. A peer
+sends the digest (a hash) of its roster when a connection opens, and whenever the roster changes. A
+receiver whose digest differs then pulls the statements that it lacks: it sends the names (hashes)
+of the statements that it has, and gets the others a page at a time.
+
+Each peer is pulled from in a separate task, so a slow or hostile peer can't delay the statements of
+the others. A statement that is signed here is written to disk before other peers are notified of
+it.
 """
 
 from __future__ import annotations
@@ -31,22 +36,24 @@ if TYPE_CHECKING:
 
 ASK_S: Final = 10.0
 PAUSE_S: Final = 0.25
-"""Between two questions to one peer: it can't keep this one busy checking signatures."""
+"""The pause between two requests to one peer, so that it can't keep this peer busy with verifying
+signatures.
+"""
 RETRY_S: Final = 2.0
 REFUSED_MAX: Final = 8_192
-"""Statements of one peer that are passed over before it is asked no further."""
+"""A pull stops after this many of the other peer's statements have been rejected."""
 NAMES_MAX: Final = 56_000
-"""Of statements, in one question: what fits into a message."""
+"""The number of statement names in one request, which is as many as fit into a message."""
 CATCH_UP_S: Final = 1.0
-"""For neighbours to tell their latest before something is decided here; a person waits."""
+"""The time limit for pulling from the neighbours before a decision. A user is waiting meanwhile."""
 SPREAD_S: Final = 3.0
-"""For connected peers to confirm what was signed here; a person waits."""
+"""The time that connected peers have to confirm a new statement. A user is waiting meanwhile."""
 log = logging.getLogger(__name__)
 
 
 @dataclass
 class RosterSync:
-    """The roster of a running peer."""
+    """Exchanges this peer's roster with the connected peers."""
 
     roster: Roster
     path: Path
@@ -55,20 +62,27 @@ class RosterSync:
     wall_s: Callable[[], float]
     changed: Callable[[], None]
     disagrees: Callable[[PeerId, bytes], None]
-    """Is given a peer, and the key of a revoked admin that it has believed."""
-    _theirs: dict[PeerId, bytes] = field(default_factory=dict, init=False)
-    """The digests of connected peers."""
+    """A function that is called with a peer and the key of an admin, if that peer has accepted the
+    admin's statements although the admin is revoked here.
+    """
+    _peer_digests: dict[PeerId, bytes] = field(default_factory=dict, init=False)
+    """The latest digest from each connected peer."""
     _pulling: set[PeerId] = field(default_factory=set, init=False)
-    _untold: set[PeerId] = field(default_factory=set, init=False)
+    _sending: set[PeerId] = field(default_factory=set, init=False)
     _heard: trio.lowlevel.ParkingLot = field(default_factory=trio.lowlevel.ParkingLot, init=False)
 
     def add(self, statement: Statement) -> None:
-        """Take, save and spread a statement made here. Raises MembershipError, OSError."""
+        """Add, save and announce a statement that was signed here. Raises MembershipError,
+        OSError.
+        """
         self.roster.add(statement, self.wall_s())
         self._commit()
 
     def take(self, page: bytes, *, vouched: bool = False) -> list[bytes]:
-        """Take, save and spread another peer's statements; return their names."""
+        """Add, save and announce a page of another peer's statements, and return their names.
+
+        `vouched` is passed on to `Roster.take`. Errors are logged and not raised.
+        """
         before, names = self.roster.digest, []
         try:
             names = self.roster.take(page, self.wall_s(), vouched=vouched)
@@ -83,48 +97,51 @@ class RosterSync:
     def _commit(self) -> None:
         try:
             write_file(self.path, self.roster.dump())
-        finally:  # a full disk must not keep a revocation from taking effect
+        # A full disk must not keep a revocation from taking effect.
+        finally:
             self.changed()
             for peer in self.mesh.connected():
                 self.tell(peer)
 
-    # ---- telling ----
+    # ---- sending ----
 
     def tell(self, peer: PeerId) -> None:
-        """Have a connected peer compare its roster with this one."""
-        if self.roster.digest and peer not in self._untold:
-            self._untold.add(peer)
-            self.nursery.start_soon(self._tell, peer)
+        """Send this peer's digest to a connected peer, in the background."""
+        if self.roster.digest and peer not in self._sending:
+            self._sending.add(peer)
+            self.nursery.start_soon(self._send_digest, peer)
 
-    async def _tell(self, peer: PeerId) -> None:
+    async def _send_digest(self, peer: PeerId) -> None:
         try:
             while self.mesh.hello(peer) is not None:
                 if self.mesh.post(peer, encode(RosterDigest(self.roster.digest))):
                     return
                 await trio.sleep(PAUSE_S)
         finally:
-            self._untold.remove(peer)
+            self._sending.remove(peer)
 
     def answer(self, peer: PeerId, message: RosterWanted) -> RosterPage:
-        """Return the next statements that a peer lacks."""
+        """Return the next page of the statements that a peer lacks."""
         return RosterPage(self.roster.page(set(message.held)))
 
     async def spread(self) -> int:
-        """Wait until the connected peers hold what this one does; return how many do."""
+        """Wait briefly until all connected peers have the same roster, and return how many have."""
 
         def agreeing() -> list[bool]:
-            return [self._theirs.get(peer) == self.roster.digest for peer in self.mesh.connected()]
+            return [
+                self._peer_digests.get(peer) == self.roster.digest for peer in self.mesh.connected()
+            ]
 
         with trio.move_on_after(SPREAD_S):
             while not all(agreeing()):
                 await self._heard.park()
         return sum(agreeing())
 
-    # ---- asking ----
+    # ---- pulling ----
 
     def heard(self, peer: PeerId, message: RosterDigest) -> None:
-        """Note a peer's digest, and fetch what is new."""
-        self._theirs[peer] = message.digest
+        """Record a peer's digest, and start pulling from that peer if its roster differs."""
+        self._peer_digests[peer] = message.digest
         self._heard.unpark_all()
         if peer not in self._pulling:
             self._pulling.add(peer)
@@ -132,27 +149,36 @@ class RosterSync:
 
     def down(self, peer: PeerId) -> None:
         """Forget a peer whose connection has ended."""
-        self._theirs.pop(peer, None)
+        self._peer_digests.pop(peer, None)
         self._heard.unpark_all()
 
     async def catch_up(self) -> None:
-        """Fetch what the neighbours know and may not have told yet."""
+        """Pull from all neighbours, in case they have statements that they haven't announced
+        yet.
+        """
         with trio.move_on_after(CATCH_UP_S):
             async with trio.open_nursery() as nursery:
                 for peer in self.mesh.neighbours():
                     nursery.start_soon(self._pull, peer)
 
     async def _follow(self, peer: PeerId) -> None:
+        """Pull from a peer until its latest digest has been pulled, or it disconnects."""
         pulled = None
         try:
-            while (theirs := self._theirs.get(peer)) not in (None, pulled, self.roster.digest):
+            while (theirs := self._peer_digests.get(peer)) not in (
+                None,
+                pulled,
+                self.roster.digest,
+            ):
                 pulled = theirs if await self._pull(peer) else None
                 await trio.sleep(PAUSE_S if pulled else RETRY_S)
         finally:
             self._pulling.remove(peer)
 
     async def _pull(self, peer: PeerId) -> bool:
-        """Fetch all that a peer has and this one lacks. Return False if it didn't answer."""
+        """Fetch the statements that `peer` has and this peer lacks. Return False if it didn't
+        answer.
+        """
         refused: list[bytes] = []
         while len(refused) < REFUSED_MAX and (hello := self.mesh.hello(peer)) is not None:
             wanted = RosterWanted((*refused, *self.roster.statements)[:NAMES_MAX])

@@ -1,16 +1,19 @@
-"""Converts what the release 19180a6 stored (format 1) to format 2.
+"""The migration step that converts the data of release 19180a6 (format 1) to format 2.
 
-Identity, membership, contacts, blobs and jobs' output are the same in both formats. These differ:
+Releases are named by their commits. A peer's home stores its identity, membership, contacts, blobs
+(files named by their hashes) and jobs' output in the same way in both formats. These things differ:
 
-- A job's spec has other options. The spec is signed and the job's id is its hash, so it is never
-  rewritten: `JobSpec.from_earlier_layout` reads it as it is.
-- An outcome lists each file as a whole blob, where format 2 names a range of one.
-- The journal of a running job has another format. See `format1_restart`.
-- The trusted machines are among the settings. See `format1_trust`.
+- A job's spec (its description) has other options. The spec is signed, and the job's id is its
+  hash, so it is never rewritten. `JobSpec.from_earlier_layout` reads the old form instead.
+- A job's outcome lists each output file as a whole blob, whereas format 2 gives a byte range within
+  a blob.
+- The journal of a running job (its Raft log on disk) has another format. See `format1_restart.py`.
+- The trusted machines are stored in the settings file. See `format1_trust.py`.
 
-The release 871222d took the jobs of format 1 for damaged. It marked each one at its first start,
-and moved it to `aside/` at the second. It also deleted the file `log` of their journals. This step
-therefore judges every file by its contents, and needs no old log.
+The next release, 871222d, had no migration and treated the jobs of format 1 as damaged. It marked
+each such job at its first start, and moved the job to the folder `aside/` at its second. It also
+deleted the file `log` in their journals. This step therefore identifies every file's format by its
+content, also looks in `aside/`, and doesn't need the old logs.
 """
 
 from __future__ import annotations
@@ -30,18 +33,22 @@ from grid.storage import trees
 from grid.storage.blobs.disk import Disk, RealDisk
 
 FAILED_MARK: Final = "failed"
-"""871222d left this file in the folder of a job that it could not read."""
+"""The file that release 871222d left in the folder of a job that it could not read."""
 ALONE_MARK: Final = "alone"
-"""This file marks a job that was driven by a user's process. Such a job can't start again."""
+"""The file that marks a `grid.connect()` job. Its script ran in a process of the user, so the job
+can't be restarted.
+"""
 SCRATCH: Final = ("code", "work", "inputs")
-"""A peer of format 1 ran a job in these parts of the job's folder, and removed them at its
-start.
+"""The subfolders of a job's folder in which a peer of format 1 ran the job. They are temporary, and
+such a peer removed them whenever it started.
 """
 FILES_FIELD: Final = Outcome.__struct_fields__.index("files")
 
 
 class _WholeFile(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
-    """An output file of format 1. The longer entries of format 2 don't decode as this."""
+    """An output file as format 1 lists it. The longer entries of format 2 fail to decode as this
+    type.
+    """
 
     name: str
     blob: BlobRef
@@ -49,7 +56,7 @@ class _WholeFile(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fi
 
 
 def migrate(home: Home, progress: Callable[[int, int], None], disk: Disk | None = None) -> None:
-    """Convert whatever in the home is of format 1, and leave all else as it is.
+    """Convert everything in the home that has format 1, and leave the rest unchanged.
 
     Raises OSError if something can't be written. The call can then be repeated.
     """
@@ -68,7 +75,10 @@ def migrate(home: Home, progress: Callable[[int, int], None], disk: Disk | None 
 
 
 def _peer_id(home: Home) -> PeerId | None:
-    """Return None if the home has no usable identity. The peer reports a damaged one itself."""
+    """Return the home's peer id, or None if its key is missing or damaged.
+
+    The peer reports a damaged key itself when it starts.
+    """
     try:
         return Identity.from_seed(home.identity.read_bytes()).id
     except (FileNotFoundError, ValueError):
@@ -80,7 +90,7 @@ def _job_folders(parent: Path) -> list[Path]:
 
 
 def _spec_of_format_1(folder: Path) -> SignedSpec | None:
-    """Return None if the job is of another format, or if its spec is missing or damaged."""
+    """Return the job's signed spec if it is intact and has format 1, and None otherwise."""
     try:
         signed = codec.decode((folder / "spec").read_bytes(), SignedSpec)
     except (OSError, codec.CodecError):
@@ -93,19 +103,22 @@ def _spec_of_format_1(folder: Path) -> SignedSpec | None:
 
 
 def _belongs_here(folder: Path, home: Home, me: PeerId | None) -> bool:
-    """Return True if a job of format 1 in aside/ is to come back.
+    """Return whether a job of format 1 in `aside/` should be moved back to the home's jobs.
 
-    `grid join --new-identity` also sets jobs aside, because their replicas are another machine's.
+    `grid join --new-identity` also moves jobs there, because their journals belong to the machine's
+    former identity. Those jobs must stay.
     """
     return not (home.jobs / folder.name).exists() and format1_restart.holders(folder) <= {me}
 
 
 def _convert_job(folder: Path, signed: SignedSpec | None, me: PeerId | None, disk: Disk) -> None:
-    # This doesn't depend on the spec, so that the files are whole if a damaged spec is restored.
+    # The outcome is converted even if the spec is damaged, so that the job's files are readable if
+    # the user restores the spec later.
     _convert_outcome(folder / "outcome", disk)
     if signed is None and (folder / "spec").exists():
         return
-    for name in SCRATCH:  # a peer that only helped with the job has nothing else of it
+    # A peer that only ran tasks of the job has these subfolders, but no spec.
+    for name in SCRATCH:
         trees.remove(folder / name)
     if signed is None:
         return
@@ -118,13 +131,16 @@ def _convert_job(folder: Path, signed: SignedSpec | None, me: PeerId | None, dis
 
 
 def _convert_outcome(path: Path, disk: Disk) -> None:
-    """Give each file of an outcome the range of its whole blob. Without that it would be empty."""
+    """Give each output file a range that covers its whole blob. Without one, it would read as
+    empty.
+    """
     try:
         data = path.read_bytes()
         outcome = codec.decode(data, Outcome)
         fields = codec.decode(data, list[msgspec.Raw])
         whole = codec.decode(bytes(fields[FILES_FIELD]), list[_WholeFile]) if outcome.files else []
-    except (OSError, codec.CodecError):  # It is missing or of format 2, or the peer will report it.
+    # The outcome is missing, already has format 2, or is damaged. The peer reports damage itself.
+    except (OSError, codec.CodecError):
         return
     if whole:
         files = tuple(

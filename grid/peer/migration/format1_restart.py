@@ -1,19 +1,27 @@
-"""Lets a job that was running in format 1 start again from its first line, under its old id.
+"""Restarts, under its old id, a job that was still running when its home had format 1.
 
-The old log is of no use: it holds pickles and events of a release whose workers are gone. The job
-gets a new, empty log instead. The difficulty is that its replicas are upgraded one at a time, and
-each has to make that log without asking the others. If each founded a group of its own, the job
-would have several leaders in one epoch.
+Each job has a Raft log, of which several peers store a replica in a *journal* on disk. A log of
+format 1 is useless after the upgrade, because it holds pickles and events that only the old
+release's workers understand. The job therefore gets a new, empty log, and its script starts again
+from the first line.
 
-So every replica writes the *same* founding record, computed from the signed spec alone: the voters
-are the replicas that the spec names, all under one fixed incarnation. To Raft this is a group whose
-members have all been switched off since its founding, and the ordinary rules do the rest. A
-majority elects a leader. A minority goes on in a branch after a while, as it does after any loss of
-a majority, and the others join that branch when they come back. A peer that became a replica later
-than the founding is no voter. It waits to be enlisted, or opens a branch if no voter is left.
+The difficulty is that the job's peers are upgraded one at a time, and each must create the new log
+without asking the others. If each created a Raft group of its own, the job would have several
+leaders in the same term.
+
+Every peer therefore writes the *same* founding record, computed from the job's signed spec alone.
+Its voters are the replicas that the spec names, and all have one fixed incarnation (the number that
+distinguishes successive replicas on one peer). To Raft, this looks like a group whose members have
+all been offline since it was founded, so the ordinary rules do the rest:
+
+- A majority of the voters elects a leader.
+- After a while, a minority continues in a *branch*, a separate history of the job, as it does after
+  any loss of a majority. The other voters join that branch when they return.
+- A peer that became a replica only after the job was submitted is not a voter. It waits for a
+  leader to add it, or begins a branch if no voter is left.
 
 The script writes its output again from the first byte. The earlier output and the old journals are
-kept in the job's folder, under `RETIRED`, and are removed when the job is.
+moved to the subfolder `RETIRED` of the job's folder, and are deleted with the job.
 """
 
 from __future__ import annotations
@@ -42,19 +50,26 @@ from grid.replication.state.snapshot import encode_state
 from grid.storage.blobs.disk import Disk
 
 RETIRED: Final = "format-1"
-"""The folder, in that of a job, with the journals and the output of its run before the upgrade."""
+"""The subfolder of a job's folder that keeps the journals and the output from before the
+upgrade.
+"""
 OUTPUT: Final = ("stdout", "stderr", "stdout.missing", "stderr.missing")
 INCARNATION: Final = 2
-"""All replicas use this one. A survey reports 0 and 1 for a replica that is not the one asked
-for.
+"""The incarnation of all new replicas. The values 0 and 1 are reserved: in the message `Surveyed`,
+they mean that a peer has no replica, or another replica than the one asked about.
 """
 JOURNAL_FORMAT: Final = 2
 CHECKSUM_BYTES: Final = 16
-"""The file `replica` of an old journal begins with this much of the BLAKE3 hash of the rest."""
+"""The length of the checksum at the start of an old journal's file `replica`. The checksum is the
+truncated BLAKE3 hash of the rest of the file.
+"""
 
 
 class _OldReplica(msgspec.Struct, array_like=True, frozen=True):
-    """The file `replica` of an old journal, which 871222d did not delete."""
+    """The content of the file `replica` in an old journal.
+
+    Release 871222d deleted the file `log` of old journals, but left this one.
+    """
 
     job: bytes
     branch: Any
@@ -64,19 +79,23 @@ class _OldReplica(msgspec.Struct, array_like=True, frozen=True):
 
 
 def restart(folder: Path, signed: SignedSpec, me: PeerId, disk: Disk) -> None:
-    """Replace the job's old journals with a new one, unless that is done. Raises OSError."""
+    """Replace the job's old journals with a new one, unless that was done before. Raises
+    OSError.
+    """
     retire_journals(folder, disk)
     if any(_is_converted(journal) for journal in folder.glob("raft-*")):
         return
     for name in OUTPUT:
         if (folder / name).exists():
             durable.move(disk, folder / name, folder / RETIRED)
-    # The new journal comes last: once it exists, the output in the folder is the new run's.
+    # The new journal is written last. Once it exists, any output in the folder is from the new run.
     durable.write(disk, folder / "raft-root" / "log", _new_journal(folder, signed, me))
 
 
 def retire_journals(folder: Path, disk: Disk) -> None:
-    """Move the job's old journals to where no replica tries to open them. Raises OSError."""
+    """Move the job's old journals into `RETIRED`, where the peer won't open them. Raises
+    OSError.
+    """
     for journal in sorted(folder.glob("raft-*")):
         is_old = any((journal / name).exists() for name in ("log", "state", "replica"))
         if is_old and not _is_converted(journal):
@@ -89,8 +108,9 @@ def holders(folder: Path) -> set[bytes]:
 
 
 def _free_place(folder: Path, name: str) -> Path:
-    """Return a folder without this name in it. It is taken if the home has been downgraded
-    before.
+    """Return `folder`, or a nested subfolder of it, in which `name` doesn't exist yet.
+
+    The name can already exist if the home was upgraded, downgraded, and is being upgraded again.
     """
     while (folder / name).exists():
         folder /= RETIRED
@@ -123,12 +143,13 @@ def _new_journal(folder: Path, signed: SignedSpec, me: PeerId) -> bytes:
     peers = list(dict.fromkeys((first_leader(spec), *spec.replicas)))[:MEMBERS_MAX]
     voters = [NodeId(peer, INCARNATION) for peer in peers]
 
-    # Without this note, the first machine to be upgraded would fail the job if it can't run it.
+    # The note says that some machine has been able to start the job. Without it, the first upgraded
+    # machine would fail the job if it can't run the job itself.
     state = JobState()
     state.apply(Noted(STARTABLE, YES))
 
-    # The blobs that are listed here are kept and copied. Only the old replica names the inputs'
-    # packs.
+    # The peer keeps and replicates the stored files (blobs) that are listed here. The spec names
+    # most of them, but only the old journal names the blobs that contain the job's input files.
     blobs = {ref.id: ref.size for ref in (spec.code, spec.lock, spec.inputs, spec.stdin) if ref}
     for replica in _old_replicas(folder):
         blobs.update(replica.blobs)

@@ -1,4 +1,10 @@
-"""Moves the trusted machines from the settings of format 1 to the file that `TrustList` reads."""
+"""Migrates the list of trusted machines in a peer's home from format 1.
+
+Format 1 saved the arguments of `grid join --trust` in the settings file, as the user had typed
+them. The current format has a separate file with full ids, which `grid.peer.policy.trust` reads. An
+abbreviated id is resolved against the peer's saved contacts. If it doesn't match exactly one, it is
+dropped with a warning.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +27,7 @@ log = logging.getLogger(__name__)
 
 
 def convert(home: Home, disk: Disk) -> None:
-    """Write the list of trusted machines, unless the user has made a newer one. Raises OSError."""
+    """Write the new trust list from the old settings, unless it already exists. Raises OSError."""
     words = read_json(home.settings).get("trust")
     if not words or not isinstance(words, list) or home.trusted.exists():
         return
@@ -29,10 +35,11 @@ def convert(home: Home, disk: Disk) -> None:
         grid, chain, _ = codec.decode(
             home.membership.read_bytes(), tuple[bytes, Chain, tuple[Address, ...]]
         )
-    # A list is for one grid, and this home is in none.
+    # A trust list belongs to one grid, and this home has no readable membership.
     except (FileNotFoundError, codec.CodecError):
         return
-    # A machine that joined with --same-owner trusts its owner's machines until it has a list.
+    # A machine that joined with --same-owner trusts its owner's machines by default. That default
+    # applies only while there is no list, so the new list must include it.
     names = {OWNER: GROUPS[OWNER]} if chain and chain[-1].owner != peer_id(chain[-1].key) else {}
     contacts = [contact.id.hex() for contact in SavedContacts(home.contacts).load()]
     for word in map(str, words):
@@ -48,8 +55,8 @@ def convert(home: Home, disk: Disk) -> None:
 
 
 def _resolve(word: str, contacts: list[str]) -> str | None:
-    """Return the id or group that a word stands for. `grid join --trust` saved prefixes as
-    typed.
+    """Return the full id or the group "all" that a saved word stands for, or None if it is
+    unclear.
     """
     if word == ALL or re.fullmatch(r"[0-9a-f]{40}", word):
         return word
