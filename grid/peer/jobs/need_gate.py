@@ -1,18 +1,24 @@
-"""Holds a script back at its first use of a feature, until the job is safe from peers that lack it.
+"""Pauses a script that first uses a new feature, until no peer without it takes part in the job.
 
-The script, or one of its tasks, sends `wire.Need` and waits for the reply. In between, the leader
-takes these steps:
+Peers of different releases work together in one grid, and each announces the optional features that
+it supports. A job may start on all of them and only later use a feature that some lack. Such a
+feature is called a *need* of the job. A peer that lacks it must neither run the job's tasks nor
+store a replica of the job's log, because it could then become the leader.
 
-1. It has the job's irreplaceable files copied to the replicas that will stay.
-2. It enters the need in its table (`grid.protocol.gossip.needs`). From then on it enlists no peer
-   that lacks the feature and grants it no tasks.
-3. It takes back the tasks that such peers hold, and tells the other helpers of the need.
-4. It waits until the group's repair has replaced or dropped the replicas that lack the feature, and
-   has logged the need (`grid.replication.repair`).
+Before using the feature, the script or one of its tasks sends `wire.Need` to the job's leader and
+waits for the reply. The leader first takes these steps:
+
+1. It has the job's irreplaceable files copied to the replicas that have the feature.
+2. It enters the need in its table (`grid.protocol.gossip.needs`). From then on, a peer that lacks
+   the feature gets no replica and no tasks.
+3. It takes back the tasks that such peers hold, and notifies the other helpers (the peers that run
+   the job's tasks) of the need.
+4. It waits until `grid.replication` has replaced or dropped the replicas that lack the feature, and
+   has recorded the need in the job's log.
 
 Nothing that depends on the feature exists before the reply. If the leader dies earlier, its
-successor therefore just runs the script again, and the script asks again. A leader that lacks
-the feature itself passes the job on.
+successor simply runs the script again, and the script asks again. A leader that lacks the feature
+itself resigns in favour of a peer that has it.
 """
 
 from __future__ import annotations
@@ -39,15 +45,16 @@ if TYPE_CHECKING:
     from grid.transport.outgoing import OutgoingQueue
 
 COPY_S: Final = 10.0
-"""The script waits this long for files to reach the replicas that stay. A dropped replica deletes
-its copies only when it needs the room, so copying usually can go on afterwards."""
+"""The script waits this long for the files to reach the replicas that remain. Copying can usually
+continue afterwards, because a dropped replica deletes its copies only when it needs the space.
+"""
 WAITING_MAX: Final = 65_536
-"""At most this many requests wait at once. Each process of a job asks once for each feature."""
+"""The number of requests that may wait at once. Each process of a job asks once per feature."""
 
 
 @dataclass
 class NeedGate:
-    """Answers the `wire.Need` requests of one run."""
+    """Answers the `wire.Need` requests of one job that this peer leads."""
 
     run: JobRun
     access: Access
@@ -71,7 +78,11 @@ class NeedGate:
         return bool(self.access.missing(peer, self.run.spec))
 
     def ask(self, request: wire.Need, post: Post, nested: bool) -> None:
-        """Take a request, and answer it in the background. `nested` is True if a task asks."""
+        """Accept a request, and answer it later through `post`.
+
+        `nested` is True if a task asks, and False if the script does. Raises RefusedError if too
+        many requests are waiting.
+        """
         if self._waiting >= WAITING_MAX:
             raise RefusedError(f"more than {WAITING_MAX} processes of the job wait for a feature")
         self._waiting += 1
@@ -89,11 +100,13 @@ class NeedGate:
         post(wire.Reply(request.id, error), b"")
 
     async def _need(self, feature: str, nested: bool) -> None:
+        """Return once the job may use the feature. Raises RefusedError if it can't."""
         run, replica = self.run, self.run.replica
         if feature in (run.needs if replica is None else replica.job_state.needs):
             return
         if feature not in self._table.own:
-            # A task may run on anybody's machine, so its word must not move the job elsewhere.
+            # A task may run on an untrusted machine, so its request must not make the leader
+            # resign. A job without replicas has no other leader to move to.
             if replica is None or nested:
                 leader = self.access.jobs.names([self.access.jobs.me])
                 raise RefusedError(
@@ -122,25 +135,31 @@ class NeedGate:
             if len(replica.voters) == 1 and isinstance(
                 recorder := self._helpers.scheduler.recorder, EventRecorder
             ):
-                text = f"the job needs {in_words([feature])}, and no other machine with it could take a copy of the job"
+                text = (
+                    f"the job needs {in_words([feature])}, and no other machine with it could "
+                    "take a copy of the job"
+                )
                 recorder.tell(
                     f"alone:{feature}",
                     f"{text}: leave the machine that runs it on, and see: grid explain",
                 )
 
     def _exclude(self, feature: str) -> None:
-        """Enter the need, take tasks back from the helpers that lack it, and tell all helpers."""
+        """Record the need, take tasks back from the helpers that lack it, and notify the
+        helpers.
+        """
         self._table.add(self.run.spec, [feature])
-        news = Needs(self.run.job, self._table.of(self.run.spec))
+        message = Needs(self.run.job, self._table.of(self.run.spec))
         for peer in self._helpers.scheduler.claims.peers():
             if self.lacks(peer):
                 self._helpers.take_back(peer, self._helpers.scheduler.claims.table(peer).items())
             if features.NEEDS in (self.access.features_of(peer) or ()):
-                self.outgoing.post(peer, news)
+                self.outgoing.post(peer, message)
 
     async def _copy_files(self, replica: Replica, peers: list[PeerId], wait_s: float) -> None:
-        """Have the job's inputs and checkpoints copied to these peers. Results can be made
-        again.
+        """Have the job's inputs and checkpoints copied to `peers`, waiting for up to `wait_s`.
+
+        Results are not copied, because they can be computed again.
         """
         blobs = dict(replica.info.blobs)
         for checkpoint in replica.job_state.checkpoints.values():

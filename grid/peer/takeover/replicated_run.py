@@ -1,16 +1,24 @@
-"""The run of a submitted job, which passes the job on if this machine can't start it.
+"""Runs a submitted job on its leader, and hands the job over if this machine can't start it.
 
-Raft elects whichever replica has the longest log, and knows nothing of Pythons, packages or
-policies. Barring a replica from elections would block a group in which it has the longest log. So
-any replica may come to lead, and the one that can't start the job, or may not, *waits*: it leads
-the log, answers questions, obeys `grid cancel` and `--timeout`, and searches for a successor
-(`grid.peer.takeover.successors`). It resigns only in favour of a machine that has shown that it is
-ready, so waiting takes no elections. If this machine becomes able itself, it starts the job after
-all.
+A job's leader is the peer that leads the job's Raft log. Raft elects a replica by the state of its
+log, and knows nothing about Python versions, packages or policies. Excluding unsuitable replicas
+from elections would not work, because a group can't elect anyone else while such a replica has the
+longest log.
 
-Waiting makes sense only for a job that some machine has been able to start. A job whose packages
-can be installed nowhere would otherwise wait for ever. The log therefore has a note that the job is
-startable. Without that note the job fails as soon as all the machines at hand have failed.
+Any replica may therefore become the leader. A leader that can't or may not start the job *waits*.
+It leads the log, answers questions, obeys `grid cancel` and `--timeout`, and searches for a
+successor (see `grid.peer.takeover.successors`). It normally resigns only in favour of a machine
+that has shown that it is ready, so a long wait causes no elections. If this machine becomes able to
+start the job, it does so itself.
+
+Waiting makes sense only if some machine has been able to start the job. A job whose packages can't
+be installed anywhere would otherwise wait forever. The first successful start is therefore recorded
+in the log, as the note `STARTABLE`. Without that note, the job fails as soon as all reachable
+machines have failed to start it.
+
+For example, a laptop starts a job and is then switched off. A server without the job's Python wins
+the election and waits. When the laptop is back and reports that it is ready, the server resigns in
+its favour.
 """
 
 from __future__ import annotations
@@ -44,8 +52,10 @@ STARTABLE: Final = "startable"
 YES: Final = b"yes"
 NO: Final = b""
 INTERRUPTIONS_MAX: Final = 3
-"""A job fails when its workers have stopped starting under its running script this often on one
-machine. Trials succeeded there in between, so the job itself is the likely cause."""
+"""A job fails once its workers have failed to start this many times on one machine while its script
+was running. The machine passed its readiness trials in between, so the job itself is the likely
+cause.
+"""
 
 
 def note_startable(replica: Replica) -> None:
@@ -56,7 +66,11 @@ def note_startable(replica: Replica) -> None:
 
 
 def observed(replica: Replica, peer: PeerId) -> Prepared | None:
-    """Judge a peer that can't be asked by what the log says of its work as a helper."""
+    """Infer from the job's log whether a peer that can't be asked is able to run the job.
+
+    A peer that has finished tasks is ready, and one that has reported a problem is unable. For any
+    other peer, return None.
+    """
     if peer in replica.job_state.tallies:
         return READY
     reason = replica.job_state.notes.get(_complaint_key(peer))
@@ -68,7 +82,10 @@ def _complaint_key(peer: PeerId) -> str:
 
 
 class ReplicatedRun(JobRun):
-    """A job whose log this peer leads. `LedJobs` sets `readiness` and `candidates`."""
+    """The run of a job during one epoch (Raft term) in which this peer leads the job's log.
+
+    `LedJobs` sets `readiness` and `candidates` after creating the run.
+    """
 
     replica: Replica
     readiness: Readiness
@@ -76,12 +93,14 @@ class ReplicatedRun(JobRun):
     search: Search | None = None
     """The search for a successor while the job waits, and None otherwise."""
     _own: Prepared | None = None
-    """This machine's own answer while the job waits, or None if its policy refuses the job."""
+    """This machine's readiness while the job waits, or None if its policy refuses the job."""
     _was_running = False
     """True if an earlier leader had announced the job as running when this run began."""
     _has_timer = False
     _has_opened = False
-    """True if an attempt in this epoch got as far as writing to the log and serving helpers."""
+    """True if a failed attempt in this epoch had already written to the log and handed out
+    tasks.
+    """
 
     async def _run(self) -> Outcome:
         self._was_running = self.output.state == RUNNING
@@ -100,7 +119,9 @@ class ReplicatedRun(JobRun):
         return outcome
 
     def _start_timer(self, nursery: trio.Nursery) -> None:
-        """Enforce `--timeout` before the script has started, which is when `JobRun` begins to."""
+        """Start enforcing `--timeout` now. `JobRun` would do so only once the script has
+        started.
+        """
         if (timeout_s := self.spec.options.timeout_s) and not self._has_timer:
             self._has_timer = True
             nursery.start_soon(
@@ -119,7 +140,7 @@ class ReplicatedRun(JobRun):
     # ---- starting ----
 
     async def _attempt(self) -> Outcome | None:
-        """Run the job. Return None if it could not be started, which is this machine's failure."""
+        """Run the job and return its outcome, or return None if this machine failed to run it."""
         was_startable = self._is_startable
         try:
             return await super()._run()
@@ -132,7 +153,7 @@ class ReplicatedRun(JobRun):
                 raise
             self.readiness.failed(self.job, reason_for(self.job, error))
         if self.place is not None:
-            await self._take_back(was_startable)
+            await self._undo_start(was_startable)
         self._execution = Execution()
         return None
 
@@ -144,16 +165,16 @@ class ReplicatedRun(JobRun):
             and self.readiness.count_interruption(self.job) < INTERRUPTIONS_MAX
         )
 
-    async def _take_back(self, was_startable: bool) -> None:
-        """Undo a start that failed late, when the workspace was open and the log was being
-        written.
+    async def _undo_start(self, was_startable: bool) -> None:
+        """Undo an attempt that failed after it had opened the workspace and begun writing the
+        log.
         """
         if self._recorder is not None:
             self._recorder.lose()
         self._has_opened = True
         self._execution = Execution()
-        # Waiting for this note also waits for all earlier events. An outcome that is written later
-        # takes the length of the output from the log's state, which must be complete by then.
+        # Waiting for this note to be committed also waits for all earlier events. That is necessary
+        # because a later outcome takes the length of the output from the log's state.
         with suppress(NotLeadingError):
             await self.replica.committed(
                 self.replica.propose([Noted(STARTABLE, YES if was_startable else NO)])
@@ -167,16 +188,17 @@ class ReplicatedRun(JobRun):
 
     def _exceeded(self, error: PeerError) -> None:
         if self._execution.driver is None and self.place is not None:
-            self.place.runner.fail(error)  # This machine's limits are too tight even for a start.
+            # This machine's limits are too tight even to start the job, so another should try.
+            self.place.runner.fail(error)
         else:
             super()._exceeded(error)
 
     # ---- waiting ----
 
     async def _wait(self) -> Outcome | None:
-        """Wait until this machine can start the job, and return None, or until the job has failed.
+        """Return None once this machine can start the job, or a failed outcome if no machine can.
 
-        When another machine takes over, the run is abandoned, which cancels this call.
+        If another machine takes over, the run is abandoned, which cancels this call.
         """
         replica = self.replica
         search = self.search = Search(
@@ -192,12 +214,14 @@ class ReplicatedRun(JobRun):
             if search.ready_voters:
                 await self._hand_over(search.ready_voters)
             elif own == READY:
-                # Helpers and the log know an epoch as one run of the script, so a second run needs
-                # a new epoch. Whoever wins that election starts the job or passes it back.
+                # The log and the peers that run tasks expect one execution of the script per epoch,
+                # so a second execution needs a new election. Its winner starts the job or hands it
+                # back.
                 replica.resign([self._services.me])
             elif own != PREPARING and search.is_exhausted:
                 if search.untested_voters:
-                    # Such a voter fails the job if it can't start it, so it is the last resort.
+                    # A peer of an older release fails the job if it can't start it, so it is the
+                    # last resort.
                     await self._hand_over(search.untested_voters)
                 elif not self._is_startable and (reasons := search.explain(self._own)):
                     return Outcome(FAILED, None, self._failure(search, reasons))
@@ -206,10 +230,11 @@ class ReplicatedRun(JobRun):
             await search.pause()
 
     async def _hand_over(self, voters: list[PeerId]) -> None:
-        """Resign in favour of one of these voters, unless none has enough of the log to win yet."""
+        """Resign in favour of those `voters` that have the whole log. If none has, do nothing."""
         replica, raft = self.replica, self.replica.raft
         if self.epoch == 1 and not replica.branch.name:
-            # `grid submit -d` waits for these copies, and only the leader learns of them.
+            # `grid submit -d` waits for the job's files to be copied, and only the leader learns
+            # when they are. The first leader therefore waits for that before it resigns.
             assert self.copies is not None
             await self.copies.durable(dict(replica.info.blobs), replica.voters, DURABLE_S)
         current = {
@@ -221,22 +246,22 @@ class ReplicatedRun(JobRun):
             replica.resign(successors)
 
     def _failure(self, search: Search, reasons: list[dict[str, Any]]) -> str:
-        """Return the error of a job that no machine could start. A common reason is told once."""
+        """Return the error of a job that no machine could start, giving a shared reason only
+        once.
+        """
         if self._own is not None and all(
             answer in (None, self._own) for answer in search.answers.values()
         ):
             return self._own.reason
         return "; ".join(reason["text"] for reason in reasons)
 
-    # ---- helpers ----
+    # ---- helpers (the peers that run the job's tasks) ----
 
     def hold(self, peer: PeerId, message: Message) -> None:
-        """Keep a message until the workspace is ready, unless it would pile up during a long
-        wait.
-        """
+        """Queue a helper's message until the job's workspace is ready."""
         if isinstance(message, Claims) and message.blocked:
             self._note_complaint(peer, message.blocked)
-        # Helpers repeat these.
+        # Helpers keep resending these two messages, which would pile up during a long wait.
         if self.search is None or not isinstance(message, Claims | Completed):
             super().hold(peer, message)
 
@@ -245,7 +270,9 @@ class ReplicatedRun(JobRun):
         super().report_blocked(peer, reason)
 
     def _note_complaint(self, peer: PeerId, reason: str) -> None:
-        """Remember that a helper can't run the job, if later leaders won't be able to ask it."""
+        """Record in the log that a helper can't run the job, if later leaders can't ask that
+        helper.
+        """
         key = _complaint_key(peer)
         if not self.candidates.can_be_asked(peer) and key not in self.replica.job_state.notes:
             with suppress(NotLeadingError):
@@ -253,12 +280,10 @@ class ReplicatedRun(JobRun):
                     [Noted(key, reason[:REASON_CHARS_MAX].encode(errors="replace"))], patient=True
                 )
 
-    # ---- what it tells ----
+    # ---- reporting ----
 
     def why_waiting(self) -> list[dict[str, Any]]:
-        """Return the reasons of `grid explain` while the job waits for a machine, and []
-        otherwise.
-        """
+        """Return the reasons for `grid explain` if the job is waiting for a machine, else []."""
         if self.search is None or self.is_ending:
             return []
         return leaderless(
@@ -266,7 +291,7 @@ class ReplicatedRun(JobRun):
         ) + self.search.explain(self._own)
 
     def describe(self, stages_max: int | None = None) -> dict[str, Any]:
-        """Return the object of `grid show --json`. A waiting job has the progress that is in its
+        """Return the object that `grid show --json` prints. A waiting job's progress is from its
         log.
         """
         shown = super().describe(stages_max)
