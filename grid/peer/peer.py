@@ -1,8 +1,19 @@
-"""A peer, the daemon on each machine. `Peer` builds its parts and runs them in one nursery.
+"""Builds and runs a peer, the daemon on each machine of a grid.
 
-Parts know each other only through what is handed to them here. A fault in a part's work ends that
-work alone (`dht.supervision`). When `serve` returns, every task, process and socket of the peer is
-gone.
+`grid join` calls `serve`, which prepares the peer's home folder and runs a `Peer`. This is the only
+module that knows all parts of the daemon. It creates them and passes each one the other parts or
+callbacks that it needs. The start has four phases:
+
+1. Load the machine's membership, or join or found a grid.
+2. Open the network port. It serves both the *mesh*, which is the set of encrypted connections to
+   other peers, and the DHT, through which peers find each other.
+3. Build the parts that store files, run tasks, replicate jobs' logs and manage members, and
+   register their message handlers (`Peer._start_parts`).
+4. Open the control socket for the user's commands, and report that the peer is ready.
+
+All parts run in one trio nursery. An unexpected exception in a part's background task ends only
+that task (see `dht.supervision`). When `serve` returns, all tasks, child processes and sockets of
+the peer are gone.
 """
 
 from __future__ import annotations
@@ -81,38 +92,52 @@ from grid.worker.stealing.helper import Helper
 from grid.worker.workspace import Services
 
 STORE_SHARE = 0.5
-"""The share of the disk's free space, at the start, that blobs may take."""
+"""The fraction of the disk's free space, measured at the start, that the blob store may use.
+
+The blob store holds jobs' code, inputs and results as files that are named by their hashes.
+"""
 STORE_BYTES_MIN = 1 << 30
 RESTART_S = 120.0
-"""For unfinished jobs' logs to say again which blobs they need."""
+"""The time that unfinished jobs have after a restart to pin their blobs again. Until then, the
+store keeps all blobs from before the restart.
+"""
 BOOTSTRAP_S = 3.0
-"""For the first contact's answer, so that a peer is in its grid when it says that it is ready."""
+"""The time to wait for the first answer from another peer, so that this peer has normally found its
+grid by the time that it reports being ready.
+"""
 HAND_OVER_S = 10.0
-"""For other replicas to take over what is led here when the peer leaves; else they elect a leader.
+"""The time that a leaving peer waits for other peers to take over the jobs that it leads. If it
+leaves before that, the jobs' remaining replicas elect new leaders.
 """
 LEAVE_S = 5.0
-"""For tasks and results to reach their leaders when the peer leaves."""
+"""The time that a leaving peer has to return its tasks and results to their jobs' leaders."""
 
 Report = Callable[[dict[str, Any]], None]
 log = logging.getLogger(__name__)
 
 
 async def serve(options: JoinOptions, report: Report, network: Network | None = None) -> None:
-    """Run a peer until cancelled or told to leave. Raises ConfigError, ControlError."""
+    """Run a peer until it is cancelled or the user runs `grid leave`.
+
+    `report` receives the events for the user (see `Peer`). Raises ConfigError or ControlError if
+    the peer can't start or has to stop.
+    """
     logging.getLogger("kademlia").setLevel(logging.WARNING)  # it logs each step of each lookup
     home = Home.open(options.home, create=True)
     with home.lock():
-        # `grid join` has done this already, and shown progress.
+        # Normally this does nothing, because `grid join` has already migrated with a progress
+        # display.
         migrate(home, lambda done, total: None)
         (home.path / DISPLACED).unlink(missing_ok=True)
         aside.reset_reports(home.path)
-        # The DHT would overwrite a damaged file.
+        # The DHT would overwrite a damaged contacts file, so reading it here first moves it to
+        # safety.
         aside.read(home.path, home.contacts, decode_contacts)
         await Peer(home, home.settle(options, save=False), report, network or RealNetwork()).run()
 
 
 class Peer:
-    """One machine's peer. `run` it once."""
+    """The daemon of one machine. `run` may be called only once."""
 
     def __init__(
         self,
@@ -122,7 +147,11 @@ class Peer:
         network: Network,
         machine: Machine | None = None,
     ) -> None:
-        """report: called with each event that the user is told of: ready, invite, news."""
+        """Prepare a peer in `home`, whose lock the caller must hold.
+
+        `report` is called with each event that the user should see. Its key "event" is "ready",
+        "invite" or "news". Simulations pass their own `network` and `machine`.
+        """
         self.identity = identity_of(home)
         self.board = JobBoard()
         self.stop = trio.CancelScope()
@@ -134,7 +163,7 @@ class Peer:
         self._rng = random.Random(secrets.randbits(64))
         self._started_s = self._machine.wall_s()
 
-    # What is built when it runs, and used again after that:
+    # `run` creates these parts.
     router: MessageRouter
     jobs: JobRegistry
     mesh: Mesh
@@ -148,8 +177,10 @@ class Peer:
     retention: Retention
 
     async def run(self) -> None:
-        """Serve until cancelled or `stop` is. Raises ControlError: it can't join, or has no
-        place.
+        """Serve until this call or `self.stop` is cancelled.
+
+        Raises ControlError if the machine can't join its grid, if it is revoked, or if another
+        machine with the same identity displaces it.
         """
         home, options, machine = self._home, self._options, self._machine
         membership, bootstrap = await enrol(
@@ -222,14 +253,15 @@ class Peer:
                     refusal=self.access.refusal,
                     trusts=self.access.trusts,
                 )
-                trees.remove(home.workspaces)  # an earlier peer was killed
+                # A peer that was killed may have left the working folders of its jobs behind.
+                trees.remove(home.workspaces)
                 if self.services.sandbox is not None:
                     pool.spares.kinds = self.services.usual_enclosures
                 nursery.start_soon(self._stop_if_displaced, node)
                 await nursery.start(pool.run)
                 overseer.keep(slots.watch)
                 await self._start_parts(nursery, overseer, membership, bootstrap, node)
-                await self._tell_ready(node, membership)
+                await self._report_ready(node, membership)
                 await trio.sleep_forever()
         if self.mesh.twins.displaced.is_set():
             (home.path / DISPLACED).touch()
@@ -238,8 +270,12 @@ class Peer:
             check_still_member(home, membership)
 
     async def _stop_if_displaced(self, node: Node) -> None:
+        """Stop the peer if it must yield to another machine with the same identity, such as a
+        clone.
+        """
         await self.mesh.twins.displaced.wait()
-        node.polite = False  # what it said would be taken for the other machine's word
+        # Leave the DHT without a goodbye, which peers would attribute to the other machine.
+        node.polite = False
         self.stop.cancel()
 
     async def _listen(
@@ -291,7 +327,11 @@ class Peer:
         return node
 
     async def _same_port(self, listen: Address) -> Address:
-        """Return where to listen: if any port will do, the last one, where others look first."""
+        """Return the address to listen on.
+
+        If the user allows any port, prefer the port from the last run, where other peers look
+        first.
+        """
         host, port = listen
         if port != 0 or self._home.last_port == 0:
             return listen
@@ -311,19 +351,20 @@ class Peer:
         bootstrap: list[Address],
         node: Node,
     ) -> None:
-        """Build and start the parts that talk to other peers, and at last serve the user."""
-        home, machine, services, mesh, jobs = (
-            self._home,
-            self._machine,
-            self.services,
-            self.mesh,
-            self.jobs,
-        )
+        """Build and start the parts that talk to other peers, and then open the control socket.
+
+        Some parts depend on each other. A lambda then refers to the part that is created later, and
+        is not called until that part exists.
+        """
+        home, machine = self._home, self._machine
+        services, mesh, jobs = self.services, self.mesh, self.jobs
         store, rng, access, trust = services.store, self._rng, self.access, self._profile.trust
+        # Load the ended jobs, and set the limits on their disk usage.
         jobs.load()
         disk = shutil.disk_usage(home.jobs)
         self.retention = Retention(jobs.archived, jobs.is_open, store, disk.total, disk.free)
-        # kept files are not in the free space
+        # The store's quota was computed from the free space, which excludes the files of ended
+        # jobs.
         store.extend_quota(int(STORE_SHARE * self.retention.blob_bytes))
 
         def check(chain: Chain) -> Certificate:
@@ -333,6 +374,7 @@ class Peer:
             self.replicas.down(peer)
             led.down(peer)
 
+        # Build the parts that spread announcements of jobs and run other peers' tasks.
         outgoing = OutgoingQueue(mesh, overseer, lost)
         presence = Presence(
             self._profile.name,
@@ -370,7 +412,7 @@ class Peer:
             outgoing,
             check,
             rng,
-            lambda *news: hosted.heard(*news),
+            lambda job, entry: hosted.heard(job, entry),
             witnesses,
         )
         quarantine = Quarantine(
@@ -388,12 +430,24 @@ class Peer:
         def may_run(peer: PeerId, spec: JobSpec) -> bool:
             return access.runs(peer, spec) and not quarantine.bars(spec.owner, peer)
 
+        # Build the parts that lead jobs, store their logs and answer questions about them.
         readiness = Readiness(services, jobs, overseer, lambda: self._profile.leaving)
         candidates = Candidates(jobs, mesh, may_run, lambda: submissions.connect_widely())
         led = LedJobs(
-            self.identity, self._profile, services, jobs, gossip, mesh, outgoing, verification, copy_holder, overseer, access,
-            readiness, candidates,
-        )  # fmt: skip
+            self.identity,
+            self._profile,
+            services,
+            jobs,
+            gossip,
+            mesh,
+            outgoing,
+            verification,
+            copy_holder,
+            overseer,
+            access,
+            readiness,
+            candidates,
+        )
         answers = JobAnswers(jobs, access.check_cancel, access.explain)
         queries = JobQueries(answers, mesh, membership.grid)
         owner_requests = OwnerRequests(jobs, queries, membership, overseer)
@@ -422,13 +476,26 @@ class Peer:
         )
         jobs.why_leaderless = replicas.waiting
         members = self.members = Members(
-            home, membership, bootstrap, self._profile, node, mesh, jobs, presence, overseer, rng,
-            lambda: overseer.start_soon(self._tell_invite), helper.over, self.stop.cancel,
-        )  # fmt: skip
+            home,
+            membership,
+            bootstrap,
+            self._profile,
+            node,
+            mesh,
+            jobs,
+            presence,
+            overseer,
+            rng,
+            lambda: overseer.start_soon(self._report_invite),
+            helper.over,
+            self.stop.cancel,
+        )
 
+        # Route connection events and other peers' messages to the parts.
         def up(peer: PeerId, hello: Hello) -> None:
             access.up(peer, hello)
-            if trust.was_changed:  # perhaps during the handshake
+            # The policy may have changed after the handshake had sent it.
+            if trust.was_changed:
                 outgoing.post(peer, messages.PolicyChanged(trust.policy))
             members.up(peer, hello)
             node.expect(hello.chain)
@@ -483,6 +550,7 @@ class Peer:
             **members.requests,
             **dict.fromkeys((messages.Enlist, messages.Survey, messages.Endorse), replicas.request),
         }
+        # Build the handlers of the user's commands.
         job_list = JobList(jobs, node, mesh, presence)
         submissions = Submissions(
             membership, store, node, mesh, replicas.choose, rng, access, verification.check_owners
@@ -512,12 +580,13 @@ class Peer:
             queries, job_list, submissions, hosted, led, presence, services, node, owner_requests
         )
         on_files = route_files(self.files, router, home)
+        # Everything is connected, so the parts can start.
         await on_jobs.secrets_changed()
         await nursery.start(replicas.run)
         router.ready.set()
         members.start()
         overseer.start_soon(_end_restart, store, AsideBlobs(home.path, store))
-        for run in (helper.run, gossip.run, presence.run, self._announce):
+        for run in (helper.run, gossip.run, presence.run, self._maintain):
             overseer.keep(run)
         if self._options.discovery and not is_loopback(self._profile.listening[0]):
             overseer.keep(
@@ -535,7 +604,8 @@ class Peer:
 
     # ---- while it runs ----
 
-    async def _tell_ready(self, node: Node, membership: Membership) -> None:
+    async def _report_ready(self, node: Node, membership: Membership) -> None:
+        """Report that the peer is ready, with an invite for another machine if it may make one."""
         with trio.move_on_after(BOOTSTRAP_S):
             await node.ready.wait()
         await self.members.knock()
@@ -554,8 +624,8 @@ class Peer:
             }
         )
 
-    async def _tell_invite(self) -> None:
-        """The last invite was used: show another one."""
+    async def _report_invite(self) -> None:
+        """Report a new invite after an invite was used, if a user is watching."""
         if self._options.next_invite and (invite := await self._new_invite()):
             self._report({"event": "invite", "invite": invite})
 
@@ -566,9 +636,9 @@ class Peer:
             log.debug("no invite: %s", error)
             return ""
 
-    async def _announce(self) -> None:
-        """Announce jobs led here once more, and release jobs, copies and blobs that nobody
-        needs.
+    async def _maintain(self) -> None:
+        """Periodically announce the jobs that are led here, and free disk space that isn't
+        needed.
         """
         while True:
             await trio.sleep(limits.ANNOUNCE_S)
@@ -576,12 +646,16 @@ class Peer:
                 self.services.store.leave_free(limits.FREE_BYTES_MIN)
             for run in list(self.jobs.led.values()):
                 run.announce()
-                del run  # or it stays in memory when it is over
+                # Otherwise this variable would keep the last run in memory after it has ended.
+                del run
             self._hosted.release_unknown()
             self.retention.sweep()
 
     async def _leave(self, note: Callable[[str], Awaitable[None]], forget: bool) -> None:
-        """Hand over what is led here, take no more work, and deliver the results that are due."""
+        """Hand over the jobs that are led here, stop taking tasks, and deliver outstanding results.
+
+        `note` shows progress to the user. If `forget` is true, the membership is deleted too.
+        """
         self._profile.leaving = True
         with trio.move_on_after(HAND_OVER_S):
             for run in list(self.jobs.led.values()):
@@ -608,9 +682,12 @@ class Peer:
 
 
 async def _end_restart(store: BlobStore, aside_blobs: AsideBlobs) -> None:
-    """Release the blobs of an earlier run, except those that jobs or unreadable data refer to."""
+    """Release the blobs from before the restart, once jobs have had time to pin theirs again.
+
+    The blobs that unreadable data in the home refers to are pinned first, so they are kept.
+    """
     while True:
         await trio.sleep(RESTART_S)
-        # This is repeated because data is also set aside, and deleted, later.
+        # This repeats because unreadable data can also appear, or be deleted, while the peer runs.
         await aside_blobs.refresh()
         store.unpin("restart")

@@ -1,13 +1,23 @@
-"""Checks a claim to lead a job with the replicas that were known before.
+"""Checks a peer's claim to be a job's new leader, by asking the job's previously known replicas.
 
-A leader proof counts the signatures of whichever voters it names, so one replica can make one
-alone. That is what a lone survivor must do, and what a liar would. Rules:
+A job's log is replicated with Raft among a few peers, its *voters*. A new leader announces itself
+with a proof that lists the voters and has their signatures. But the leader writes that list itself,
+so any single replica can produce a valid proof that names only itself. An honest replica must be
+able to do that, in order to continue a job after all the other voters have died. A dishonest
+replica could do the same to steal a job from a live leader.
 
-- a claim that most of the voters known here have signed needs no witness;
-- any other waits until those voters were asked. One objects if its group has had a leader all along
-  and the claim is not that leader's. Who doesn't answer is gone, as far as this peer can see;
-- this peer's own objection decides. Those of others do unless more known voters have signed;
-- a claim is not passed on before it is believed.
+`gossip.py` therefore passes each correctly signed claim through this module before it accepts or
+forwards the claim. The voters that this peer knew before the claim serve as *witnesses*:
+
+- If more than half of them have signed the claim, it is accepted at once.
+- Otherwise this peer consults its own replica, and asks the voters that have not signed. A voter
+  *objects* if its group has had a leader without interruption, and that leader is not the claimant.
+  A voter that doesn't answer is presumed dead.
+- If this peer's own replica objects, the claim is rejected. Objections from others reject it unless
+  they are outnumbered by the known voters that have signed.
+
+For example, a job has the voters A, B and C, and C announces itself with only its own signature. If
+B answers that A is still leading, the claim is dropped. If neither A nor B answers, it is accepted.
 """
 
 from __future__ import annotations
@@ -27,22 +37,29 @@ from grid.protocol.gossip.job_board import JobBoard
 from grid.protocol.job import JobId, JobSpec, first_leader
 from grid.protocol.messages import Announcement, Survey, Surveyed
 
-HEARINGS_MAX: Final = 64
-"""Claims from one neighbour that wait at once. More are dropped: leaders repeat theirs."""
+PENDING_CLAIMS_MAX: Final = 64
+"""The number of claims from one neighbour that may be under check at once. Further claims are
+dropped, which is safe because leaders repeat their announcements.
+"""
 ROUNDS_MAX: Final = 3
-"""A witness may not yet have heard of an election, and a job's end is announced only once."""
+"""The number of times that the witnesses are asked. A witness may not have heard of an election
+yet, and a claim that announces the job's end is not repeated by its sender.
+"""
 AGAIN_S: Final = 1.0
-"""Between two rounds."""
+"""The pause between two rounds of asking the witnesses."""
 log = logging.getLogger(__name__)
 
 
 @dataclass
 class Witnesses:
-    """One peer's hearings. `survey` asks a peer, also this one, what it has of a job."""
+    """Checks the leadership claims that this peer receives."""
 
     me: PeerId
     board: JobBoard
     survey: Callable[[PeerId, Survey], Awaitable[Surveyed | None]]
+    """A function that asks a peer, which may be this one, for the state of its replica of a job. It
+    returns None if the peer doesn't answer.
+    """
     nursery: Nursery
     _waiting: dict[tuple[object, ...], tuple[PeerId, Announcement]] = field(
         default_factory=dict, init=False
@@ -54,23 +71,29 @@ class Witnesses:
         spec: JobSpec,
         claim: Announcement,
         by: PeerId,
-        believe: Callable[[Announcement], None],
+        accept: Callable[[Announcement], None],
     ) -> None:
-        """Call `believe` with a correctly signed claim, or a later one of its leadership: now,
-        later or never.
+        """Call `accept` with a claim once it is confirmed, which may be at once, later or never.
+
+        The caller must have verified the claim's signatures. `by` is the neighbour that sent it. If
+        newer announcements from the same leader and term arrive during the check, `accept` gets the
+        newest.
         """
         key = job, leadership(claim)
         if not self._needs_witnesses(job, spec, claim):
-            believe(claim)
+            accept(claim)
         elif key in self._waiting:
             first, waiting = self._waiting[key]
             self._waiting[key] = first, max(waiting, claim, key=lambda each: each.version)
-        elif sum(sender == by for sender, _ in self._waiting.values()) < HEARINGS_MAX:
+        elif sum(sender == by for sender, _ in self._waiting.values()) < PENDING_CLAIMS_MAX:
             self._waiting[key] = by, claim
-            self.nursery.start_soon(self._hear, job, spec, claim, believe)
+            self.nursery.start_soon(self._investigate, job, spec, claim, accept)
 
     def _known(self, job: JobId, spec: JobSpec) -> tuple[bytes, set[bytes]]:
-        """Return the job's branch and its voters, as they were believed last."""
+        """Return the job's branch and its voters, according to the last accepted announcement.
+
+        A branch is a separate history of the job, begun after a majority of the voters was lost.
+        """
         first = {first_leader(spec), *spec.replicas}
         entry = self.board.get(job)
         if entry is None:
@@ -84,21 +107,22 @@ class Witnesses:
         if entry is not None and leadership(entry.announcement) == leadership(claim):
             return False
         branch, voters = self._known(job, spec)
-        # Of a history that doesn't come from theirs, these voters know nothing.
+        # The known voters can judge only a claim on their own branch, or on one that descends from
+        # it.
         return branch in path(claim.branch) and 2 * len(voters & _signers(claim)) <= len(voters)
 
-    async def _hear(
+    async def _investigate(
         self,
         job: JobId,
         spec: JobSpec,
         claim: Announcement,
-        believe: Callable[[Announcement], None],
+        accept: Callable[[Announcement], None],
     ) -> None:
         key = job, leadership(claim)
         try:
             for _ in range(ROUNDS_MAX):
-                if await self._holds(job, spec, claim):
-                    believe(self._waiting[key][1])
+                if await self._is_confirmed(job, spec, claim):
+                    accept(self._waiting[key][1])
                     return
                 await trio.sleep(AGAIN_S)
             log.debug(
@@ -109,7 +133,8 @@ class Witnesses:
         finally:
             del self._waiting[key]
 
-    async def _holds(self, job: JobId, spec: JobSpec, claim: Announcement) -> bool:
+    async def _is_confirmed(self, job: JobId, spec: JobSpec, claim: Announcement) -> bool:
+        """Ask the witnesses once, and return whether the claim may be accepted."""
         branch, voters = self._known(job, spec)
         own = await self.survey(self.me, Survey(job, claim.branch.name))
         if branch not in path(claim.branch) or (own is not None and _follows(own, claim)):

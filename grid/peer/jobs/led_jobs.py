@@ -1,4 +1,16 @@
-"""The jobs that this peer leads: connects their runs to other peers and announces them."""
+"""Connects the jobs that this peer leads to the rest of the grid.
+
+A job's leader runs its script and hands out its tasks. One such execution is a *run*
+(`grid.scheduler.job_run`), and it lasts for one *epoch*, which is a numbered term of leadership.
+The scheduler itself knows nothing about the network. This module gives each run three things:
+
+- its connection to the *helpers*, which are the other peers that execute its tasks;
+- a `CopyManager`, which has the job's files and results copied to other peers;
+- a way to publish the signed announcements from which other peers learn of the job.
+
+`hosted_jobs.py` decides when a submitted job gets a run here. `grid.peer.commands.attached` starts
+the runs of `grid.connect()`.
+"""
 
 from __future__ import annotations
 
@@ -41,7 +53,7 @@ if TYPE_CHECKING:
 
 @dataclass
 class LedJobs:
-    """Starts runs of jobs. `JobRegistry.led` lists them."""
+    """Creates and announces this peer's runs. The active runs are in `JobRegistry.led`."""
 
     identity: Identity
     profile: Profile
@@ -58,7 +70,9 @@ class LedJobs:
     candidates: Candidates
 
     def new_run(self, replica: Replica, term: int, output: JobOutput) -> JobRun:
-        """Return a run of the job whose log this peer leads in `term`."""
+        """Return a new run of the job whose Raft log this peer leads in `term`. It is not
+        started.
+        """
         run = ReplicatedRun(
             replica.job, replica.spec, self.services, self.connect, term, replica, output
         )
@@ -71,7 +85,9 @@ class LedJobs:
         return run
 
     def policy_changed(self) -> None:
-        """Stop the scripts that may run here no longer: they go on elsewhere."""
+        """Stop the jobs that this peer's new policy refuses, and resign so that others continue
+        them.
+        """
         for run in self.jobs.led.values():
             if (
                 isinstance(run, ReplicatedRun)
@@ -99,12 +115,14 @@ class LedJobs:
         )
 
     def start_alone(self, run: JobRun, signed: SignedSpec, pins: str) -> None:
-        """Begin a job whose driver is a process of this machine. Raises OSError.
+        """Start the run of a `grid.connect()` job, which has no replicated log. Raises OSError.
 
-        pins: the owner of the job's blobs in the store; they are released when the job is over.
+        The job's files are pinned in the blob store under the name `pins`, and are released when
+        the job ends.
         """
         self.jobs.begin(run.job, run, signed)
-        # of what tasks store on other peers
+        # The job has no replicas, but the files that its tasks store on other peers still need
+        # copies.
         run.copies = self._copies(run.job, (), 1, run.spec.options.replicas)
         run.announce = lambda: self.announce(run, signed)
         run.announce()
@@ -124,7 +142,7 @@ class LedJobs:
                 self.jobs.ended(run)
 
     def connect(self, run: JobRun, workspace: Workspace, nursery: trio.Nursery) -> Helpers:
-        """Return the run's helpers: other peers that take tasks of it."""
+        """Return the object through which the run hands out tasks to other peers."""
         assert run.scheduler is not None
 
         async def request(peer: PeerId, message: Message, timeout_s: float) -> Message:
@@ -154,7 +172,7 @@ class LedJobs:
     # ---- announcements ----
 
     def announce(self, run: JobRun, signed: SignedSpec) -> None:
-        """Announce the state of a run, unless another peer leads the job by now."""
+        """Announce the state of a run, unless this peer has lost the job's leadership."""
         if not run.abandoned:
             work = run.place is not None and bool(run.place.runner.queue)
             self.announce_state(signed, run.epoch, run.output.state, run.replica, work=work)
@@ -168,9 +186,12 @@ class LedJobs:
         *,
         work: bool = False,
     ) -> None:
-        """Announce that this peer leads a job in `epoch`. work: other peers could take tasks."""
+        """Sign and publish an announcement that this peer leads a job in `epoch`.
+
+        `work` is True if the job has queued tasks that other peers could take.
+        """
         job = job_id(signed.payload)
-        news = Announcement(
+        announcement = Announcement(
             signed,
             epoch,
             self.identity.id,
@@ -180,16 +201,16 @@ class LedJobs:
             work,
         )
         if replica is not None:
-            news = replace(
-                news,
+            announcement = replace(
+                announcement,
                 branch=replica.standing_branch,
                 proof=replica.proof,
                 lineage=replica.info.lineage,
             )
-            news = replace(
-                news, leaders=tuple(recorded_leaders(replica, first_leader(replica.spec)))
+            announcement = replace(
+                announcement, leaders=tuple(recorded_leaders(replica, first_leader(replica.spec)))
             )
-        self.gossip.tell(sign_announcement(news, self.identity))
+        self.gossip.tell(sign_announcement(announcement, self.identity))
 
     def _version(self, job: JobId, epoch: int) -> int:
         """Return the next version of this peer's announcements of a job in an epoch."""
@@ -201,13 +222,13 @@ class LedJobs:
     # ---- connections ----
 
     def up(self, peer: PeerId) -> None:
-        """A connection to a peer was made."""
+        """Notify the runs that a peer has connected and can store copies."""
         for run in self.jobs.led.values():
             if run.copies is not None:
                 run.copies.up(peer)
 
     def down(self, peer: PeerId) -> None:
-        """A peer can't be reached: its connection ended, or it does not take its messages."""
+        """Notify the runs that a peer has disconnected or has stopped accepting messages."""
         for run in self.jobs.led.values():
             if run.helpers is not None:
                 run.helpers.lost(peer)

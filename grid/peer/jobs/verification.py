@@ -1,4 +1,14 @@
-"""Sets up `--verify` for the jobs that this peer takes in or leads."""
+"""Supplies the facts about the grid's members that `grid submit --verify` needs.
+
+With `--verify`, a task's result counts only when machines of several independent owners agree on
+it. An *owner* is the user to whom a machine belongs, according to the machine's certificate.
+`grid.scheduler.verify` compares the results, but knows nothing about the peer's connections or
+certificates.
+
+This module bridges that gap at two moments. When a job is submitted, it rejects the job if the grid
+has too few owners. When this peer starts to lead a job, it gives the scheduler the members'
+certificates and the quarantine, which lists the peers that have returned wrong results.
+"""
 
 from __future__ import annotations
 
@@ -28,18 +38,24 @@ MORE_OWNERS: Final = (
 
 @dataclass
 class Verification:
-    """names: returns what people call machines. origin: see `Roster.origin`."""
+    """The peer's view of the grid's members, for verifying results."""
 
     membership: Membership
     mesh: Mesh
     node: Node
     quarantine: Quarantine
     names: Callable[[Iterable[PeerId]], str]
+    """A function that formats the names of some machines for a message to the user."""
     origin: Callable[[Chain], Chain]
+    """A function that maps a member's chain to the certificates of its original inviters and
+    itself. A renewal can replace the chain, but doesn't change this result. See `Roster.origin`.
+    """
 
     def check_owners(self, spec: JobSpec, access: Access) -> None:
-        """Raise ControlError if the job's mode doesn't exist, or surely too few owners will run
-        it.
+        """Raise ControlError if the job's `--verify` mode is invalid, or needs more owners than
+        exist.
+
+        The job is rejected only if the owners of all known machines can be determined.
         """
         verify = spec.options.verify
         try:
@@ -60,7 +76,10 @@ class Verification:
         ]
         count = count_independent_owners((chains[peer] for peer in runners), self.membership.owner)
         if all(chains.values()) and count < mode.quorum:
-            text = f"too few owners: --verify {verify} needs machines of {mode.quorum}, and this grid has {count} for this job"
+            text = (
+                f"too few owners: --verify {verify} needs machines of {mode.quorum}, and this "
+                f"grid has {count} for this job"
+            )
             text += f"; in quarantine: {self.names(barred)}" if barred else ""
             refusals = [reason["text"] for reason in access.explain(spec)]
             raise ControlError(
@@ -79,6 +98,9 @@ class Verification:
         )
 
     def _chain_of(self, peer: PeerId) -> Chain:
+        """Return the original certificate chain of a peer, or () if it is unknown or not
+        connected.
+        """
         if peer == self.membership.identity.id:
             return self.origin(self.membership.chain) or self.membership.chain
         return self.origin(hello.chain) if (hello := self.mesh.hello(peer)) else ()

@@ -135,7 +135,7 @@ class Members:
     def _disagrees(self, peer: PeerId, admin: bytes) -> None:
         """Warn the user that `peer` has accepted statements from an admin who is revoked here.
 
-        No rule can decide which side is right (see docs/decisions.md), so a person must.
+        No rule can decide which side is right (see docs/design/network.md), so a person must.
         """
         if peer not in self._disagreeing:
             self._disagreeing = {peer, *self._disagreeing.intersection(self.mesh.connected())}

@@ -1,6 +1,8 @@
-"""File operations for migrations. Each one is atomic, and durable by the time it returns.
+"""Crash-safe file operations for the migrations that upgrade a peer's home folder.
 
-They go through a `Disk`, so that a test can cut the power at every write. All raise OSError.
+Each operation is atomic, and is synced to disk by the time that it returns. All of them raise
+OSError on failure. They use the `Disk` interface, so that a test can simulate a power cut at every
+write.
 """
 
 from __future__ import annotations
@@ -15,13 +17,13 @@ FOLDER_MODE: Final = 0o700
 
 
 def write(disk: Disk, path: Path, data: bytes) -> None:
-    """Create or replace a file, and make its folder if that is missing."""
+    """Create or replace a file, creating its folder if necessary."""
     _make_folder(disk, path.parent)
     replace_file(disk, path, data, FILE_MODE)
 
 
 def move(disk: Disk, source: Path, folder: Path) -> None:
-    """Move a file or a folder into `folder`, which is made if it is missing."""
+    """Move a file or a folder into `folder`, creating `folder` if necessary."""
     _make_folder(disk, folder)
     disk.replace(source, folder / source.name)
     sync_folder(disk, folder)
@@ -37,4 +39,5 @@ def remove(disk: Disk, path: Path) -> None:
 
 def _make_folder(disk: Disk, folder: Path) -> None:
     folder.mkdir(mode=FOLDER_MODE, exist_ok=True)
-    sync_folder(disk, folder.parent)  # also if it exists: a killed attempt may have made it
+    # Sync even if the folder existed, since a killed migration may have created it without syncing.
+    sync_folder(disk, folder.parent)
