@@ -147,7 +147,7 @@ class JobRegistry:
         self.hosted: dict[JobId, HostedJob] = {}
         self.archived = Archive(folder, me, pin, unpin)
         self.closed = trio.lowlevel.ParkingLot()
-        """Tasks wait here for `is_open` to become false for some job."""
+        """Coroutines wait here for `is_open` to become false for some job."""
         self.why_leaderless: Callable[[JobId], str] = lambda job: ""
         """A function that explains to the user why a hosted job has no leader, or returns ""."""
         self.names: Callable[[Iterable[PeerId]], str] = lambda peers: " and ".join(

@@ -122,7 +122,8 @@ async def serve(options: JoinOptions, report: Report, network: Network | None = 
     `report` receives the events for the user (see `Peer`). Raises ConfigError or ControlError if
     the peer can't start or has to stop.
     """
-    logging.getLogger("kademlia").setLevel(logging.WARNING)  # it logs each step of each lookup
+    # The DHT's library would otherwise log each step of each lookup.
+    logging.getLogger("kademlia").setLevel(logging.WARNING)
     home = Home.open(options.home, create=True)
     with home.lock():
         # Normally this does nothing, because `grid join` has already migrated with a progress

@@ -57,6 +57,7 @@ class AttachedJob(JobRun):
             place.runner.start_worker()
         driver = self._attached_driver = Child("driver", socket_of(self.stream.socket), None)
         nursery.start_soon(driver.write)
+        # The driver is sent, as `picture`, the path that its working folder has in the job's files.
         name = place.setup.workdir.removeprefix(place.setup.code).strip("/")
         driver.post(
             msgspec.structs.replace(

@@ -107,7 +107,7 @@ class HostedJobs:
     run_changed: trio.lowlevel.ParkingLot = field(
         default_factory=trio.lowlevel.ParkingLot, init=False
     )
-    """Tasks wait here for any run to begin or end."""
+    """Coroutines wait here for any run to begin or end."""
     _replacing: set[JobId] = field(default_factory=set, init=False)
     _leading: WeakValueDictionary[JobId, trio.Lock] = field(
         default_factory=WeakValueDictionary, init=False
@@ -146,7 +146,7 @@ class HostedJobs:
         finally:
             self.store.unpin(pins)
         while replica.leads() and job not in self.jobs.led and held.output.outcome is None:
-            # Nothing wakes this task if another peer becomes the leader, so it checks periodically.
+            # Nothing wakes this loop if another peer becomes the leader, so it checks periodically.
             with trio.move_on_after(limits.HEARTBEAT_S):
                 await self.run_changed.park()
         return job

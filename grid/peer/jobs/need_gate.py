@@ -117,7 +117,8 @@ class NeedGate:
             # If this peer is elected again, it searches for a successor
             # (`grid.peer.takeover.replicated_run`).
             replica.resign(self.access.runners(replica.voters, run.spec) or [self.access.jobs.me])
-            await trio.sleep_forever()  # `abandon` has cancelled this task.
+            # `abandon` has cancelled this coroutine, so the sleep ends at once.
+            await trio.sleep_forever()
         if replica is None:
             self._exclude(feature)
             run.needs = self._table.of(run.spec)

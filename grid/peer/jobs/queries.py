@@ -96,7 +96,7 @@ class JobQueries:
     announced: trio.lowlevel.ParkingLot = field(
         default_factory=trio.lowlevel.ParkingLot, init=False
     )
-    """Tasks wait here for the next announcement of any job."""
+    """Coroutines wait here for the next announcement of any job."""
     _began_s: float = field(default_factory=trio.current_time, init=False)
 
     def __post_init__(self) -> None:
