@@ -1,8 +1,12 @@
-"""Finding a recorded call that equals one that a replay makes.
+"""Finds a recorded call that equals a call which a restarted script submits.
 
-Calls are compared by the keys of their items (`items.py`). Of equal ones, the one with the lowest
-turn is handed out first, each once. Arguments that lie in blobs have to be supplied, except for
-segments of one item, whose digest is the key. No I/O.
+After a job's leader has died, the script runs again and may submit its calls in another order.
+`matching.py` uses this module to find their recorded results anyway. Two calls are equal if they
+share a *key*, which is a hash of the call's pickled arguments (`items.py`).
+
+The job's log stores arguments in *segments*, each of which holds consecutive calls. A segment with
+a single call needs no bytes, because its digest is the key. The bytes of other segments are either
+in the log or in a blob. This module does no I/O, so the caller must supply those in blobs.
 """
 
 from __future__ import annotations
@@ -15,11 +19,11 @@ from grid.replication.state.records import Piece
 from grid.scheduler.replay.items import Keys, NotItemsError, digest, split
 
 KEYS_KEPT_MAX: Final = 1 << 16
-"""Items whose keys are remembered, those of the segments split last: a few MB."""
+"""The cache of keys is cleared when it holds more than this many calls, which take a few MB."""
 
 
 class Arguments:
-    """The recorded arguments that are at hand."""
+    """Computes the keys of recorded calls from the arguments that are available."""
 
     def __init__(self) -> None:
         self._given: dict[bytes, list[tuple[int, bytes]]] = {}
@@ -27,12 +31,17 @@ class Arguments:
         self._kept = 0
 
     def supply(self, stored: Stored, data: bytes) -> None:
-        """Take the bytes, before any keys are asked for."""
+        """Take the bytes of `stored`, which is part of a blob. Call this before asking for any
+        keys.
+        """
         if len(data) == stored.size:
             self._given.setdefault(stored.blob, []).append((stored.offset, data))
 
     def keys(self, piece: Piece) -> list[Keys] | None:
-        """Return each item's keys, or None if the bytes are not at hand or hold no calls."""
+        """Return the keys of each call in a recorded segment.
+
+        Returns None if the segment's bytes are unavailable, or if it does not hold submitted calls.
+        """
         if piece.count == 1:
             return [(piece.digest,)]
         if piece.digest not in self._split:
@@ -48,7 +57,10 @@ class Arguments:
         return self._split[piece.digest]
 
     def keys_of(self, count: int, name: bytes, data: bytes | None) -> list[Keys] | None:
-        """Return each item's keys in a segment that is being declared, or None."""
+        """Return the keys of each call in a new segment, or None if they can't be computed.
+
+        The segment has `count` calls, the digest `name` and the bytes `data`.
+        """
         if count == 1:
             return [(name,)]
         return None if data is None else _split_into(count, data)
@@ -72,15 +84,16 @@ def _split_into(count: int, data: bytes) -> list[Keys] | None:
 
 
 class Call(NamedTuple):
-    """A recorded task. turn: -1 if it has none."""
+    """The position of a recorded call."""
 
     turn: int
+    """The position of the call's result in the order of delivery, or -1 if it has none."""
     stage: int
     task: int
 
 
 class Pool:
-    """The recorded calls of one function with one parent."""
+    """An index of the recorded calls that have the same function and the same parent task."""
 
     def __init__(self, calls: Iterable[tuple[Keys, Call]]) -> None:
         self._calls: dict[bytes, list[Call]] = {}
@@ -89,7 +102,9 @@ class Pool:
                 self._calls.setdefault(key, []).append(call)
 
     def take(self, keys: Keys, is_used: Callable[[Call], bool]) -> Call | None:
-        """Return an equal call that is unused, or None."""
+        """Remove and return an unused call with one of these keys, lowest turn first, or return
+        None.
+        """
         for key in keys:
             calls = self._calls.get(key)
             while calls:

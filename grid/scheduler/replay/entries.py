@@ -1,4 +1,10 @@
-"""What a stage's record says of a range of tasks, from all of its tables. No I/O."""
+"""Reads what a job's log says about a range of tasks, for a script that is being run again.
+
+The record of a stage keeps results, failures and lost results in separate tables. When an earlier
+replay has replaced a segment (the pickled arguments of consecutive tasks), the remains of the old
+segment are in yet other tables, whose names begin with `left_`. The functions here merge these
+tables into one view for `matching.py`. They do no I/O.
+"""
 
 from __future__ import annotations
 
@@ -10,25 +16,28 @@ from grid.replication.state.records import Done, Piece, StageRecord
 
 
 class Entry(NamedTuple):
-    """Recorded tasks [lo, hi) of a stage.
-
-    turn: of task `lo`, -1 if it has none. what: (first, result, peer, elapsed_us), a failure, or
-    None if no copy is left.
-    """
+    """The recorded outcome of tasks [lo, hi) of a stage."""
 
     stage: int
     lo: int
     hi: int
     turn: int
+    """The position of task `lo` in the order in which results were delivered, or -1 if it has
+    none.
+    """
     what: tuple[int, Where, bytes, int] | TaskFailed | None
+    """A result as (first, result, peer, elapsed_us), or a failure, or None if the result is lost.
+    `first` is the task with which the result's bytes begin.
+    """
 
     def part(self, lo: int, hi: int) -> Entry:
+        """Return the entry for the subrange [lo, hi)."""
         return Entry(
             self.stage, lo, hi, self.turn if self.turn < 0 else self.turn + lo - self.lo, self.what
         )
 
     def is_followed_by(self, other: Entry) -> bool:
-        """Return whether the two are neighbours in one result."""
+        """Return True if `other` directly continues this entry within the same result."""
         if (
             (self.stage, self.hi) != (other.stage, other.lo)
             or isinstance(self.what, TaskFailed)
@@ -39,18 +48,19 @@ class Entry(NamedTuple):
 
 
 def first_segment(record: StageRecord) -> tuple[int, bytes] | None:
+    """Return the number of tasks and the digest of the stage's first segment, or None."""
     piece = record.segments.starting(0)
     return None if piece is None else (piece.count, piece.digest)
 
 
 def known_count(record: StageRecord) -> int:
-    """Return how many tasks have a record, even if it only says that their results are lost."""
+    """Return the number of tasks that have an entry, including those whose results are lost."""
     tables = (record.results, record.left_results, record.lost)
     return sum(table.count for table in tables if table is not None) + len(record.failures)
 
 
 def pieces(record: StageRecord, lo: int = 0, hi: int = limits.TASKS_MAX) -> list[Piece]:
-    """Return the segments that hold any of [lo, hi), with what is left of voided ones."""
+    """Return the segments that overlap [lo, hi), including the remains of replaced segments."""
     return [
         *record.segments.of(lo, hi),
         *(record.left_segments.of(lo, hi) if record.left_segments is not None else ()),
@@ -58,7 +68,7 @@ def pieces(record: StageRecord, lo: int = 0, hi: int = limits.TASKS_MAX) -> list
 
 
 def entries(record: StageRecord, lo: int = 0, hi: int = limits.TASKS_MAX) -> list[Entry]:
-    """Return what is recorded of [lo, hi), also of voided segments, in order of the tasks."""
+    """Return the entries for [lo, hi), including those of replaced segments."""
     dones: list[Done] = record.results.of(lo, hi)
     if record.left_results is not None:
         dones += record.left_results.of(lo, hi)

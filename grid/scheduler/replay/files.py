@@ -1,11 +1,17 @@
-"""What a script asks of grid:// is recorded, and answered from the record when it runs anew.
+"""Records a script's requests to the shared file system grid://, and replays their answers.
 
-Otherwise a replay would see other listings, find its own lock taken, and clear a folder again that
-its finished tasks have filled. Rules:
-- equal requests get their recorded answers in order; a change that is on record is not made again;
-- a change is made only when all that led to it is committed, and answered when it is itself;
-- a change that is not on record voids what the record says of its paths.
-Contents are not recorded: they are read by their hash.
+When a job's leader dies, the new leader runs the script again from the start. If the script's
+requests were simply repeated, it would see different listings, find its own lock taken, and clear a
+folder that its finished tasks have already filled. The leader therefore writes each answer to the
+job's log, and the restarted script gets the recorded answers.
+
+- Equal requests get their recorded answers in order. A recorded change is not made again.
+- A change is made only after all earlier events are committed to the log, so that a later run will
+  get to the same change. The script gets the answer only after the change is committed too.
+- If the script makes a change that is not in the record, the recorded answers about the same paths
+  are not used any more.
+
+The contents of files need no record, because they are read by their hash.
 """
 
 from __future__ import annotations
@@ -31,21 +37,25 @@ if TYPE_CHECKING:
     from grid.storage.job_blobs import JobData
 
 LISTINGS_BYTES_MAX: Final = 4 << 20
-"""Listings are recorded until the answers take so much of each snapshot: about 80,000 files."""
+"""Listings are recorded until all answers together take this much room in each snapshot of the log.
+That is enough for about 80,000 files.
+"""
 CHANGES_BYTES_MAX: Final = 2 * LISTINGS_BYTES_MAX
-"""Changes for longer, as it does more harm to repeat them."""
+"""Changes are recorded up to this higher limit, because repeating a change does more harm."""
 
 
 class RecordedFiles:
-    """The requests of one run of a script. loop: the number of its last `grid.resume`."""
+    """Serves the grid:// requests of one run of a script."""
 
     def __init__(self, job_state: JobState, recorder: EventRecorder, data: JobData) -> None:
         self.loop = -1
+        """The number of the script's latest call of `grid.resume`, or -1 before the first call."""
         self._job_state = job_state
         self._recorder = recorder
         self._data = data
         self._bytes = sum(map(_size, job_state.answers))
         self._changed: set[str] = set()
+        """The recorded paths that this run has changed in a way that the record does not have."""
         self._recorded: dict[tuple[int, bytes], deque[FilesAnswered]] = {}
         for event in job_state.answers:
             self._recorded.setdefault((event.loop, event.request), deque()).append(event)
@@ -53,25 +63,35 @@ class RecordedFiles:
         if self._bytes >= LISTINGS_BYTES_MAX:
             recorder.tell(
                 "files",
-                "the script runs again, and not all that it did in grid:// is on record: check its files",
+                "the script runs again, and not all that it did in grid:// is on record: "
+                "check its files",
             )
 
     async def serve(
         self, post: Callable[[wire.ToChild], None], message: wire.Files, body: bytes
     ) -> None:
-        """Answer the script, unless another peer leads by then."""
+        """Answer a request through `post`. No answer is sent if this peer has lost the
+        leadership.
+        """
         try:
             with contextlib.suppress(NotLeadingError):
                 post(wire.Reply(message.id, text=await self._answer(body)))
-        except Exception as error:  # the script's one line, never the peer's end
+        # A failed request becomes an error in the script. It must never stop the peer.
+        except Exception as error:
             post(wire.Reply(message.id, error=in_one_line(error)))
 
     def forget(self) -> None:
-        """A checkpoint, or the script's end, has made the rest of this loop's answers useless."""
+        """Drop the unused answers up to the current loop, after a checkpoint or the script's end.
+
+        The user is warned if the earlier run made a change that this run has not repeated.
+        """
         for key in [key for key in self._recorded if key[0] <= self.loop]:
             for event in self._recorded.pop(key):
                 if event.change and self._changed.isdisjoint(event.paths):
-                    text = f"the script changed grid://{event.paths[0]} before its leader was lost, but not when it ran again"
+                    text = (
+                        f"the script changed grid://{event.paths[0]} before its leader was lost, "
+                        "but not when it ran again"
+                    )
                     self._recorder.tell(
                         "files left",
                         f"{text}: check that folder, and use the same names in each run",
@@ -79,6 +99,7 @@ class RecordedFiles:
         self._bytes = sum(map(_size, self._job_state.answers))
 
     async def _answer(self, body: bytes) -> str:
+        """Return the recorded answer to a request, or else carry it out and record the answer."""
         ask, exchange, request = (
             self._data.files,
             self._data.exchange,
@@ -92,7 +113,8 @@ class RecordedFiles:
         if isinstance(request, file_requests.Write):
             digest = blake3(repr((paths, request.overwrite)).encode())
             staged = [name for _, name in request.files]
-            # a lock is the same whichever machine's name is in it
+            # A write that must not overwrite is how a lock is taken. A lock may contain the
+            # machine's name, so its contents are left out of the request's identity.
             for path in staged if request.overwrite else ():
                 with exchange.open(path) as file:
                     await trio.to_thread.run_sync(
@@ -101,7 +123,8 @@ class RecordedFiles:
         key = self.loop, digest.digest(DIGEST_BYTES)
         if self._recorded.get(key) and self._changed.isdisjoint(paths):
             event = self._recorded[key].popleft()
-            # the script may read what it has written, though grid:// has freed that since
+            # The script may read back what it has written, although grid:// may have freed those
+            # bytes since the first run. So the job keeps its own copy.
             for path in staged:
                 await self._data.take(path)
             return zlib.decompressobj().decompress(event.answer, frames.HEADER_BYTES_MAX).decode()
@@ -119,6 +142,7 @@ class RecordedFiles:
 
 
 def _paths(request: file_requests.Request) -> tuple[str, ...]:
+    """Return the paths that a request lists or changes. Requests without any are not recorded."""
     match request:
         case file_requests.List(path):
             return (path,)
@@ -132,4 +156,5 @@ def _paths(request: file_requests.Request) -> tuple[str, ...]:
 
 
 def _size(event: FilesAnswered) -> int:
+    """Estimate the number of bytes that the event takes in a snapshot of the log."""
     return 2 * DIGEST_BYTES + len(event.answer) + sum(map(len, event.paths))

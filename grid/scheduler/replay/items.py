@@ -1,9 +1,18 @@
-"""Telling apart the submitted calls in a segment by its header alone: nothing is unpickled.
+"""Computes a key for each submitted call in a segment, without unpickling anything.
 
-An item's *key* is the digest that a segment with this item alone would have, so that calls match
-however they were grouped. A segment says two things for all its items together: whether any of them
-reads blobs (an item then has two keys, with and without), and the classes that any of them uses
-(these count for items that name one). Layout: grid/api/pickling/serialize.py. No I/O.
+A *segment* holds the pickled arguments of consecutive calls, which are its *items*. When a script
+runs again after its leader has died, it may group the same calls into different segments. To match
+the calls anyway, an item's *key* is defined as the digest that a segment with only that item would
+have.
+
+Two properties are stored for a whole segment, and must be attributed to single items:
+
+- A flag says whether any item refers to blobs. If it is set, each item gets two keys, one with the
+  flag and one without it.
+- A table holds the classes that any item uses. It becomes part of the key only for items that refer
+  to the table.
+
+`grid.ipc.segment_format` defines the layout of a segment. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -18,33 +27,35 @@ from grid.ipc.segment_format import ALIGNMENT, BUFFER, CALL, CHUNK, HAS_REFS, HE
 from grid.replication.state.events import DIGEST_BYTES
 
 Keys: TypeAlias = tuple[bytes, ...]
-"""The keys of one item. Equal items share at least one."""
+"""The keys of one item. Equal items have at least one key in common."""
 _CLASS_AT: Final = b"class_at"
-"""In the pickle of whatever names a class of its segment's table (`grid.api.pickling.classes`)."""
+"""These bytes appear in every pickle that refers to its segment's table of classes
+(`grid.api.pickling.classes`).
+"""
 
 
 class NotItemsError(ValueError):
-    """The bytes are no segment, or its items can only be told apart by unpickling them."""
+    """The bytes are not a valid segment, or its items can't be separated without unpickling."""
 
 
 def kind_of(data: bytes) -> int:
-    """ONE, MANY or CALL (grid/api/pickling/serialize.py); -1: these bytes are no segment."""
+    """Return the segment's kind (ONE, MANY or CALL), or -1 if the bytes are not a segment."""
     return data[len(MAGIC)] if len(data) >= HEAD.size and data.startswith(MAGIC) else -1
 
 
 def digest(data: bytes) -> bytes:
-    """Return a segment's name in the log."""
+    """Return the shortened hash by which the job's log identifies a segment."""
     return blake3(data).digest(DIGEST_BYTES)
 
 
 def split(data: bytes) -> list[Keys]:
-    """Return the keys of each item of a segment of calls. Raises NotItemsError."""
+    """Return the keys of each item in a segment of submitted calls. Raises NotItemsError."""
     if kind_of(data) != CALL:
-        raise NotItemsError("no segment of calls")
+        raise NotItemsError(f"the segment has kind {kind_of(data)}, but calls have kind {CALL}")
     try:
         return list(_split(memoryview(data)))
     except struct.error as error:
-        raise NotItemsError("a segment cut short") from error
+        raise NotItemsError(f"the segment is truncated after {len(data)} bytes") from error
 
 
 def _split(view: memoryview) -> Iterator[Keys]:
@@ -53,23 +64,23 @@ def _split(view: memoryview) -> Iterator[Keys]:
     start = tables + BUFFER.size * buffers
     at = start + classes_length
     if at > len(view):
-        raise NotItemsError("a segment cut short")
+        raise NotItemsError(f"the segment's tables end at byte {at} of {len(view)}")
     classes = bytes(view[start:at])
     areas: list[memoryview] = []
     for offset, length in BUFFER.iter_unpack(view[tables:start]):
         if offset + length > len(view):
-            raise NotItemsError("a buffer outside of its segment")
+            raise NotItemsError(f"a buffer ends at byte {offset + length} of {len(view)}")
         areas.append(view[offset : offset + length])
     area = 0
     for length, count, own in CHUNK.iter_unpack(view[HEAD.size : tables]):
         if count or at + length > len(view) or area + own > len(areas):
-            raise NotItemsError("items in one pickle, or cut short")
+            raise NotItemsError(f"the pickle at byte {at} has several items or is truncated")
         item = bytes(view[at : at + length])
         yield _keys(item, areas[area : area + own], flags, classes)
         at += length
         area += own
     if area != len(areas):
-        raise NotItemsError("buffers of no item")
+        raise NotItemsError(f"the items use only {area} of {len(areas)} buffers")
 
 
 def _keys(item: bytes, areas: list[memoryview], flags: int, classes: bytes) -> Keys:
@@ -80,7 +91,10 @@ def _keys(item: bytes, areas: list[memoryview], flags: int, classes: bytes) -> K
 
 
 def _digest_alone(item: bytes, areas: list[memoryview], flags: int, classes: bytes) -> bytes:
-    """Return the digest of the segment that `SegmentWriter.finish` would write for this item."""
+    """Return the digest of the segment that `SegmentWriter.finish` would write for this item alone.
+
+    `areas` holds the item's out-of-band pickle buffers.
+    """
     end = HEAD.size + CHUNK.size + BUFFER.size * len(areas) + len(classes) + len(item)
     head = HEAD.pack(MAGIC, CALL, flags, 1, len(areas), len(classes)) + CHUNK.pack(
         len(item), 0, len(areas)

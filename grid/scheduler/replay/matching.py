@@ -1,18 +1,30 @@
-"""Which recorded results belong to the calls that a restarted script makes.
+"""Decides which recorded results belong to the calls that a restarted script makes.
 
-Rules:
-- a stage continues a recorded stage with the same function, parent and ordering; each recorded
-  stage is continued once;
-- a segment that was recorded with the same place, size and digest takes its recorded results;
-- in other segments, submitted calls are matched one by one (`items.py`): first with what was
-  recorded under the same number, then with any recorded call of that function and parent, lowest
-  turn first;
-- each recorded result is used once: if n equal calls were recorded, n calls get a result;
-- other items are matched by their place alone. Where their bytes differ, the driver compares them
-  (`Differing`, `compared`).
+After a job's leader has died, the new leader runs the script again and reuses the results in the
+*record*, which is the job's log. The script declares its calls as *stages* and *segments*. A stage
+is the set of tasks of one `map`, or the submitted calls of one function. A segment holds the
+pickled arguments of consecutive tasks. The `Replayer` passes each of them to `RecordMatcher`, which
+applies these rules:
 
-The record is a copy, because the job's state goes on changing. No I/O: `needed` names the arguments
-that lie in blobs, `supply` takes them.
+1. A stage continues a recorded stage that has the same function, the same parent task, and the same
+   choice of ordered or unordered results. Each recorded stage is continued at most once.
+2. A segment that was recorded at the same position, with the same number of tasks and the same
+   digest, gets its recorded results. This is the usual case.
+3. In any other segment, submitted calls are matched one by one, because the script may have made
+   them in another order. A call is first compared with the recorded call at the same position, and
+   then with all recorded calls of the same function and parent.
+4. The items of a `map` match only at their own position. If their bytes differ, their values may
+   still be equal, so the script's process is asked to compare them (`Verdict.compare`).
+
+Each recorded result is used at most once. Suppose that the record has `f(1)` and `f(2)`, and the
+script submits `f(2)`, `f(2)` and `f(1)`. The first and the third call get recorded results, and the
+second call runs.
+
+Each recorded result of the script's unordered stages has a *turn*, which is its position in the
+order of delivery. Among equal recorded calls, the one with the lowest turn is used first.
+
+The matcher works on a copy of the record, because the job's state keeps changing. It does no I/O.
+Instead, `needed` lists the recorded arguments that are in blobs, and `supply` takes their bytes.
 """
 
 from __future__ import annotations
@@ -37,56 +49,69 @@ from grid.scheduler.replay.items import Keys, kind_of
 from grid.scheduler.replay.order import Order
 
 Parent: TypeAlias = tuple[int, int] | None
+"""The stage and number of the task that opened a stage, or None if the script opened it."""
 Kind: TypeAlias = tuple[bytes, bool, Parent]
-"""A stage's function, whether it is ordered, and its parent."""
+"""The properties by which stages match: the function, whether it is ordered, and the parent."""
 
 
 class Reuse(NamedTuple):
-    """Tasks [lo, hi) have the recorded results of the tasks from `source_first` on in stage
-    `result.stage`.
-
-    event: records them under their present numbers, unless the segment was recorded as it is now.
-    """
+    """A recorded result or failure that settles tasks [lo, hi) of the current run."""
 
     lo: int
     hi: int
     result: RangeDone | TaskFailed
+    """The event as it was recorded, possibly for another stage or other task numbers."""
     source_first: int
+    """The number of the recorded task that corresponds to task `lo`."""
     event: RangeDone | TaskFailed
+    """The same event with the current numbers. It must be logged unless `Verdict.same` is True."""
 
 
 @dataclass(frozen=True, slots=True)
 class Verdict:
-    """What the record says of a segment.
-
-    same: it was recorded as it is now, so it needs no event. cancelled: its tasks that the driver
-    had cancelled.
-    """
+    """The matcher's findings about one segment."""
 
     same: bool
+    """True if the log already has this very segment at this position."""
     reuse: list[Reuse] = field(default_factory=list)
     compare: Where = None
+    """The recorded arguments with which the script's process should compare the segment, if any."""
     cancelled: list[Range] = field(default_factory=list)
+    """The segment's tasks that the script had cancelled in the earlier run."""
 
 
 class RecordMatcher:
-    """The record of earlier epochs, as one epoch uses it up."""
+    """Hands out the recorded results during one replay, and remembers which of them are used."""
 
     def __init__(self, job_state: JobState) -> None:
         self._stages = {index: stage.copy() for index, stage in sorted(job_state.stages.items())}
         self._kinds: dict[int, Kind] = {}
         self._free: dict[Kind, list[int]] = {}
+        """The recorded stages of each kind that have not been continued yet."""
         self._arguments = Arguments()
         self._pools: dict[tuple[bytes, Parent], Pool] = {}
         self._used: dict[int, RangeSet] = {}
+        """The recorded tasks whose results have been handed out, by stage."""
         self._used_turns = RangeSet()
-        self._strayed: dict[int, RangeSet] = {}
+        self._moved: dict[int, RangeSet] = {}
+        """The tasks whose results were lost here but recorded again at another position, by
+        stage.
+        """
         self._siblings: dict[Kind, list[int]] = {}
+        """All recorded stages of each kind."""
         self._called: set[int] = set()
+        """The stages that consist of submitted calls."""
         self._passed: dict[tuple[bytes, Parent], int] = {}
+        """The number of recorded calls that the script has passed without using their results, by
+        function and parent. Later calls may still match them.
+        """
         self._blobs: dict[int, dict[int, list[Stored]]] = {}
-        """What tasks and the calls that they made have stored, by stage and task."""
-        for index, stage in reversed(self._stages.items()):  # a task's own stages follow its stage
+        """The blobs that each task has stored, including those of its own calls, by stage and
+        task.
+        """
+        # A stage has a higher index than its parent's stage, so the reverse order visits children
+        # first.
+        for index, stage in reversed(self._stages.items()):
             table = self._blobs.setdefault(index, {}) if stage.blobs else self._blobs.get(index, {})
             for task, stored in stage.blobs.items():
                 table.setdefault(task, []).extend(stored)
@@ -107,7 +132,11 @@ class RecordMatcher:
         self.order: Order[Any] = Order(turns)
 
     def _lost(self, stage: StageRecord, turns: RangeSet) -> list[Range]:
-        """Return the turns of lost results. Forget those that were recorded elsewhere since."""
+        """Return the turns of a stage's lost results, except for those that are among `turns`.
+
+        A turn that is among `turns` has been recorded again elsewhere, so its entry here is
+        removed.
+        """
         assert stage.lost is not None
         found: list[Range] = []
         for lost in list(stage.lost.all()):
@@ -116,7 +145,7 @@ class RecordMatcher:
             for a, b in turns.intersect(lost.turn, end):
                 lo, hi = lost.lo + a - lost.turn, lost.lo + b - lost.turn
                 stage.lost.cut(lo, hi)
-                self._strayed.setdefault(stage.index, RangeSet()).add(lo, hi)
+                self._moved.setdefault(stage.index, RangeSet()).add(lo, hi)
         return found
 
     # ---- stages ----
@@ -130,11 +159,12 @@ class RecordMatcher:
         options: StageOptions,
         first: tuple[int, bytes] | None,
     ) -> int | None:
-        """Return the index of the recorded stage that this one continues, or None if it is new:
-        then call `opened`.
+        """Return the index of the recorded stage that a new stage continues.
 
-        That is the stage whose first segment is `first` (count, digest), else the lowest. An empty
-        stage (`first` is None) continues only an empty one.
+        `first` is the number of tasks and the digest of the new stage's first segment. A recorded
+        stage that starts with the same segment is preferred, and otherwise the earliest one is
+        chosen. An empty stage, for which `first` is None, can only continue an empty one. If there
+        is no match, this returns None, and the caller must call `opened`.
         """
         free = self._free.get((function, ordered, parent), [])
         for index in free:
@@ -144,13 +174,13 @@ class RecordMatcher:
         return free.pop(0) if free and first is not None else None
 
     def opened(self, stage: int, function: bytes, ordered: bool, parent: Parent) -> None:
-        """A stage that is not in the record has this index."""
+        """Note the index that was given to a stage which is not in the record."""
         self._kinds[stage] = (function, ordered, parent)
 
     # ---- segments ----
 
     def is_alike(self, stage: int, first: int, count: int, digest: bytes) -> bool:
-        """Return whether this very segment was recorded at this place."""
+        """Return True if this very segment was recorded at this position."""
         record = self._stages.get(stage)
         piece = record.segments.starting(first) if record is not None else None
         return piece is not None and (piece.count, piece.digest) == (count, digest)
@@ -158,11 +188,11 @@ class RecordMatcher:
     def segment(
         self, stage: int, first: int, count: int, digest: bytes, data: bytes | None
     ) -> Verdict:
-        """Tasks [first, first + count) are declared. Return what is recorded of them; tasks not in
-        `reuse` must run.
+        """Match the segment of tasks [first, first + count) with the record.
 
-        data: the segment's bytes, if they are at hand. Without them, only a single item can match a
-        call elsewhere.
+        Tasks that the verdict neither reuses nor cancels must run, unless a comparison matches
+        them. `data` holds the segment's bytes if they are available. Without them, a segment can
+        match a call at another position only if it has a single task.
         """
         record = self._stages.get(stage)
         end = first + count
@@ -198,12 +228,14 @@ class RecordMatcher:
         for piece in unmatched:
             if data is not None and (piece.first, piece.count) == (first, count):
                 return Verdict(False, reuse, piece.arguments)
-        if not is_call and (unmatched or data):  # a call may yet be made elsewhere
-            self._strike(record, first, end)
+        # The results recorded here will never be used, so delivery must not wait for their turns.
+        # Submitted calls keep their turns, because the script may still make them later.
+        if not is_call and (unmatched or data):
+            self._drop_turns(record, first, end)
         return Verdict(False, reuse)
 
     def _is_call(self, stage: int, count: int, data: bytes | None) -> bool:
-        """Return whether the segment holds submitted calls, which may match elsewhere."""
+        """Return True if the segment holds submitted calls, which can match at any position."""
         return (
             stage in self._kinds
             and not self._kinds[stage][1]
@@ -211,11 +243,15 @@ class RecordMatcher:
         )
 
     def _looks_elsewhere(self, stage: int, lo: int, hi: int) -> bool:
-        """Return whether tasks lack a result of their own that an equal call elsewhere may have."""
+        """Return True if an unchanged segment's calls should still be matched one by one.
+
+        That is worthwhile if some of them have no unused result at their own position, while an
+        equal call at another position may have one.
+        """
         record = self._stages[stage]
         known = entries(record, lo, hi)
         if any(map(self._is_used, known)) or (
-            stage in self._strayed and self._strayed[stage].touches(lo, hi)
+            stage in self._moved and self._moved[stage].touches(lo, hi)
         ):
             return True
         settled = sum(entry.hi - entry.lo for entry in known)
@@ -230,11 +266,10 @@ class RecordMatcher:
         )
 
     def compared(self, stage: int, first: int, count: int, equal: Iterable[Range]) -> list[Reuse]:
-        """The driver has compared a segment: return the results of the tasks in `equal`, whose
-        arguments are unchanged.
+        """Return the recorded results for a segment that the script's process has compared.
 
-        Nobody waits for the other tasks' turns any more; `order.ready()` returns what may be
-        delivered now.
+        `equal` lists the tasks whose arguments are unchanged. The turns of the other tasks are
+        dropped, so the caller should then deliver the results of `order.ready()`.
         """
         record = self._stages.get(stage)
         if record is None:
@@ -247,16 +282,16 @@ class RecordMatcher:
         reuse = self._take(
             stage, [(entry.lo, entry) for lo, hi in parts for entry in entries(record, lo, hi)]
         )
-        self._strike(record, first, first + count)
+        self._drop_turns(record, first, first + count)
         return reuse
 
     def unused(self, cancelled: Container[int]) -> int:
-        """Return how many recorded results of the driver's own calls were not used, though they
-        could have been.
+        """Return the number of recorded results of the script's own maps that were not used.
 
-        Cancelled stages don't count: how far a script gets before it cancels is a matter of time.
-        Submitted calls don't either: a leader that died during its replay may have recorded the
-        same call in two places.
+        A positive number shows that the script has diverged from its earlier run. The `cancelled`
+        stages don't count, because timing decides how far a script gets before it cancels.
+        Submitted calls don't count either, because a leader that died during its own replay may
+        have recorded one call at two positions.
         """
         unused = 0
         for index, stage in self._stages.items():
@@ -269,7 +304,9 @@ class RecordMatcher:
     # ---- arguments ----
 
     def needed(self) -> list[Stored]:
-        """Return the arguments of calls that lie in blobs."""
+        """Return the parts of blobs that hold the arguments of recorded calls. Adjacent parts are
+        joined.
+        """
         found: list[Stored] = []
         for record in self._stages.values():
             for piece in pieces(record) if not record.ordered else ():
@@ -288,13 +325,19 @@ class RecordMatcher:
         return found
 
     def supply(self, stored: Stored, data: bytes) -> None:
-        """Take arguments that `needed` has named, before anything is declared."""
+        """Take the bytes of a part that `needed` has listed. Call this before any stage is
+        opened.
+        """
         self._arguments.supply(stored, data)
 
     # ---- matching ----
 
     def _match(self, stage: int, first: int, keys: list[Keys]) -> Iterator[tuple[int, Entry]]:
-        """Yield tasks with the records of equal ones, neighbours in one result together."""
+        """Match the calls from task `first` on, and yield each matched task with its recorded
+        entry.
+
+        Consecutive tasks that share one recorded result are yielded as a single entry.
+        """
         here = self._here(stage, first, first + len(keys))
         run: tuple[int, Entry] | None = None
         for task, own in enumerate(keys, first):
@@ -303,7 +346,7 @@ class RecordMatcher:
                 entry = self._elsewhere(stage, own)
                 if entry is None:
                     continue
-            self._note(entry)
+            self._mark_used(entry)
             if (
                 run is not None
                 and run[0] + run[1].hi - run[1].lo == task
@@ -318,7 +361,7 @@ class RecordMatcher:
             yield run
 
     def _here(self, stage: int, lo: int, hi: int) -> dict[int, tuple[Keys, Entry]]:
-        """Return what is recorded of the calls with these numbers, by number."""
+        """Return the keys and the entry of each recorded call in [lo, hi), by task number."""
         found: dict[int, tuple[Keys, Entry]] = {}
         record = self._stages.get(stage)
         for piece in pieces(record, lo, hi) if record is not None else ():
@@ -330,6 +373,7 @@ class RecordMatcher:
         return found
 
     def _elsewhere(self, stage: int, keys: Keys) -> Entry | None:
+        """Return an unused recorded call with these keys from any position, or None."""
         function, _, parent = self._kinds[stage]
         pool = self._pools.get((function, parent))
         if pool is None:
@@ -340,6 +384,7 @@ class RecordMatcher:
         )
 
     def _calls(self, function: bytes, parent: Parent) -> Iterator[tuple[Keys, Call]]:
+        """Yield every recorded call of this function and parent, together with its keys."""
         for index in self._siblings.get((function, False, parent), ()):
             record = self._stages[index]
             for piece in pieces(record):
@@ -356,25 +401,27 @@ class RecordMatcher:
         )
 
     def _is_used(self, entry: Entry) -> bool:
-        """Return whether any of it was used."""
+        """Return True if the result of any task in the entry has been handed out."""
         if entry.turn >= 0 and self._used_turns.touches(
             entry.turn, entry.turn + entry.hi - entry.lo
         ):
             return True
         return entry.stage in self._used and self._used[entry.stage].touches(entry.lo, entry.hi)
 
-    def _note(self, entry: Entry) -> None:
-        """It is used from now on."""
+    def _mark_used(self, entry: Entry) -> None:
+        """Mark the entry as used."""
         self._used.setdefault(entry.stage, RangeSet()).add(entry.lo, entry.hi)
         if entry.turn >= 0:
             self._used_turns.add(entry.turn, entry.turn + entry.hi - entry.lo)
 
     def _take(self, stage: int, matched: Iterable[tuple[int, Entry]]) -> list[Reuse]:
-        """Use up matched entries. Return the results that they have."""
+        """Mark the matched entries as used, and return the results and failures that they still
+        have.
+        """
         reuse: list[Reuse] = []
         for lo, entry in matched:
             hi = lo + entry.hi - entry.lo
-            self._note(entry)
+            self._mark_used(entry)
             if entry.turn >= 0:
                 self.order.place(stage, lo, hi, entry.turn)
             if isinstance(entry.what, TaskFailed):
@@ -393,8 +440,8 @@ class RecordMatcher:
                 reuse.append(Reuse(lo, hi, result, entry.lo, again))
         return reuse
 
-    def _strike(self, record: StageRecord, lo: int, hi: int) -> None:
-        """Nobody waits any more for what is recorded of these tasks and was not used."""
+    def _drop_turns(self, record: StageRecord, lo: int, hi: int) -> None:
+        """Stop the delivery from waiting for the unused recorded results of tasks [lo, hi)."""
         for entry in entries(record, lo, hi):
             if entry.turn >= 0:
                 self.order.strike_turns(
@@ -403,8 +450,10 @@ class RecordMatcher:
 
 
 def _unmatched(record: StageRecord, lo: int, hi: int, reuse: list[Reuse]) -> Iterator[Piece]:
-    """Yield recorded segments with arguments and with results among [lo, hi) that nothing
-    matched."""
+    """Yield the recorded segments in [lo, hi) that are worth comparing by value.
+
+    Such a segment still has its arguments, and has results or failures that `reuse` does not cover.
+    """
     open_ = RangeSet(((lo, hi),))
     for one in reuse:
         open_.remove(one.lo, one.hi)

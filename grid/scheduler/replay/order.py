@@ -1,14 +1,20 @@
-"""Delivering a replay's results of unordered stages in the same order as before.
+"""Delivers results to a restarted script in the order in which the earlier run got them.
 
-Each recorded result has a turn (grid/replication/state/job_state.py). Rules:
-- a result waits until every lower turn was delivered or struck off. A deterministic script declares
-  all of those tasks again, and lost results are made again;
-- a result without a turn is new: it waits until all turns are over;
-- `strike` takes off what the script does not want any more;
-- if the script takes another course, some turns never come. `give_up` then delivers all that waits,
-  and everything after it passes at once. It is called when nothing has been delivered for a while
-  though no recorded task is running.
-No I/O, no clock.
+A script that takes results as they finish may choose its next call by which result came first. To
+repeat its calls after its leader has died, it must see the same order again. The job's log
+therefore gives each such result a *turn*, which is a number that grows as results are recorded
+(`grid.replication.state.job_state`).
+
+- A result waits until every lower turn has been delivered or struck off. This normally ends,
+  because a deterministic script makes all those calls again, and lost results are computed again.
+- A result without a turn is new. It waits until all turns are over.
+- The turns of tasks that the script cancels are struck off.
+- If the script takes another course, some turns never arrive. The `Replayer` calls `give_up` when
+  results are waiting but nothing is running or making progress. From then on, all results pass at
+  once.
+
+For example, if turn 1 arrives before turn 0, `offer` first returns nothing, and then returns both
+results. This module does no I/O and reads no clock.
 """
 
 from __future__ import annotations
@@ -32,39 +38,50 @@ class Offer(NamedTuple, Generic[T]):
 
 
 class Order(Generic[T]):
-    """Stages and tasks have their present numbers; `place` says which turns they have."""
+    """Holds results back until it is their turn.
+
+    Stages and tasks have their numbers from the current run, and `place` maps them to turns.
+    """
 
     def __init__(self, turns: RangeSet) -> None:
         self._expected = turns
+        """The turns that have been neither delivered nor struck off."""
         self._places: dict[int, RangeTable] = {}
-        self._waiting: list[tuple[int, int, Offer[T]]] = []  # a heap: turn, number of the offer
+        self._waiting: list[tuple[int, int, Offer[T]]] = []
+        """A heap of (turn, serial number, offer). The serial number breaks ties."""
         self._new: list[Offer[T]] = []
         self._offers = 0
 
     @property
     def over(self) -> bool:
-        """Whether everything passes at once."""
+        """True if no turn is left, so that all results pass at once."""
         return not self._expected
 
     @property
     def held(self) -> int:
-        """How many offers wait."""
+        """The number of offers that are being held back."""
         return len(self._waiting) + len(self._new)
 
     @property
     def next_turn(self) -> int:
-        """The turn that comes next; -1 if none."""
+        """The lowest turn that is still expected, or -1 if there is none."""
         return next(iter(self._expected))[0] if self._expected else -1
 
     def place(self, stage: int, lo: int, hi: int, turn: int) -> None:
-        """Tasks [lo, hi) of this stage have the turns from `turn` on, whatever was said before."""
+        """Give tasks [lo, hi) consecutive turns from `turn` on, replacing any turns that they
+        had.
+        """
         places = self._places.setdefault(stage, RangeTable())
         places.cut(lo, hi)
+        # Only the table's first column is used. It holds the offset from a task's number to its
+        # turn.
         places.put(lo, hi, (turn - lo, 0, 0, 0, 0, 0, 0), None)
 
     def cuts(self, stage: int, lo: int, hi: int) -> list[tuple[int, int, int]]:
-        """Cut [lo, hi) into parts (lo, hi, turn) to be offered one by one; new tasks have turn
-        -1."""
+        """Split [lo, hi) into parts with consecutive turns, which must be offered separately.
+
+        Each part is returned as (lo, hi, turn). The turn of new tasks is -1.
+        """
         places = self._places.get(stage)
         parts = []
         for row in places.between(lo, hi) if places is not None else ():
@@ -77,7 +94,9 @@ class Order(Generic[T]):
         return parts
 
     def offer(self, stage: int, lo: int, hi: int, item: T) -> list[Offer[T]]:
-        """Tasks [lo, hi) are settled. Return what may be delivered now, in order."""
+        """Take the result of tasks [lo, hi), and return the results that may be delivered, in
+        order.
+        """
         offer = Offer(stage, lo, hi, item)
         if not self._expected:
             return [offer]
@@ -90,24 +109,24 @@ class Order(Generic[T]):
         return self.ready()
 
     def strike(self, stage: int, lo: int, hi: int) -> list[Offer[T]]:
-        """Nobody waits for these tasks any more. Return what may be delivered now."""
+        """Strike off the turns of tasks [lo, hi), and return the results that this releases."""
         for a, b, turn in self.cuts(stage, lo, hi):
             if turn >= 0:
                 self._expected.remove(turn, turn + b - a)
         return self.ready()
 
     def strike_turns(self, turns: list[Range]) -> None:
-        """Nothing has these turns any more. Call `ready` afterwards."""
+        """Strike off turns that no task will have. Call `ready` afterwards."""
         for lo, hi in turns:
             self._expected.remove(lo, hi)
 
     def give_up(self) -> list[Offer[T]]:
-        """Return all that waits, and let everything pass from now on."""
+        """Abandon the recorded order, and return all results that were held back."""
         self._expected.clear()
         return self.ready()
 
     def ready(self) -> list[Offer[T]]:
-        """Return what may be delivered now, in order."""
+        """Remove and return the results that may be delivered, in order."""
         out: list[Offer[T]] = []
         while self._waiting and (not self._expected or self._waiting[0][0] <= self.next_turn):
             _, _, offer = heappop(self._waiting)

@@ -1,8 +1,12 @@
-"""Output that was shown before a restart of the script is not shown again.
+"""Suppresses the output of a restarted script that the user has already seen.
 
-A replay's output is swallowed up to the length of what was shown, and compared with it. What was
-shown never changes: if the new output differs, it goes on with its next full line, and the user is
-told once. No I/O.
+When a job's leader dies, the new leader runs the script again from the start, and the script prints
+everything again. This module drops as many bytes as were already shown, and compares them with the
+earlier output. Output that was shown can't be taken back. If the new output differs, it therefore
+resumes at the start of its next full line, and `differs` is set so that the caller can notify the
+user.
+
+This module does no I/O.
 """
 
 from __future__ import annotations
@@ -13,23 +17,28 @@ from grid.protocol.ranges import Range
 
 
 class ReplayedOutput:
-    """One stream of a restarted script."""
+    """Filters either the stdout or the stderr of a restarted script."""
 
     def __init__(
         self, length: int, released: Callable[[int, int], bytes], notes: Iterable[Range] = ()
     ) -> None:
-        """length: how many bytes were shown. released(at, size): returns some of them. notes: the
-        grid's own lines among them, which no replay writes again.
+        """Prepare to skip the `length` bytes that were already shown.
+
+        `released(at, size)` reads those bytes. `notes` gives the byte ranges of the grid's own
+        notices among them, which the script did not write and will not repeat.
         """
         self._notes = sorted(notes)
         self.length = length - sum(hi - lo for lo, hi in self._notes)
+        """The number of bytes that the script itself wrote in earlier runs."""
         self.at = 0
+        """The number of bytes that the script has written in this run."""
         self.differs = False
         self._released = released
         self._seeking = False
+        """True while the rest of a differing line is being dropped."""
 
     def feed(self, data: bytes) -> bytes:
-        """Return the new part of the script's next bytes."""
+        """Take the script's next bytes, and return the part that should be shown."""
         if self.at < self.length:
             old, data = data[: self.length - self.at], data[self.length - self.at :]
             known = self._shown(self.at, len(old))
@@ -49,7 +58,10 @@ class ReplayedOutput:
         return data
 
     def _shown(self, at: int, size: int) -> bytes:
-        """Return what the script wrote before, from its byte `at` on; less if bytes are missing."""
+        """Return `size` bytes of the script's earlier output from position `at`, skipping notices.
+
+        The result is shorter if some of the bytes are unavailable.
+        """
         found = b""
         for lo, hi in self._notes:
             if at < lo:
@@ -62,11 +74,11 @@ class ReplayedOutput:
         return found + self._released(at, size - len(found))
 
     def skip_to(self, length: int) -> None:
-        """The script goes on from a checkpoint, at which so many bytes had been written."""
+        """Continue from a checkpoint at which the stream had `length` bytes, including notices."""
         self.at = length - sum(hi - lo for lo, hi in self._notes if hi <= length)
         self.differs = self._seeking = False
 
     def end(self) -> None:
-        """The stream has ended."""
+        """Note the end of the stream. Output that is shorter than before counts as different."""
         if self.at < self.length:
             self.differs = True

@@ -1,12 +1,18 @@
-"""A script that runs again after its leader died gets its recorded results; only the rest runs.
+"""Answers the calls of a restarted script with the results that an earlier leader recorded.
 
-The script makes the same calls as before; `matching.py` finds them in the record. Rules:
-- a recorded task is never run again while its result exists: in the log, or in a blob that some
-  peer holds, together with all blobs that the task stored and the script has not discarded;
-- results of unordered stages are delivered in the order in which they were recorded, until the
-  script waits for something that does not come in it;
-- tasks that were handed out and are not done wait for GRACE_S, so that their holders can claim
-  them.
+When a job's leader dies, its successor runs the script again from the start. This is a *replay*.
+The scheduler shows the replayer each stage (the tasks of one `map` or one submitted function) and
+each segment (the pickled arguments of consecutive tasks) that the script declares. `matching.py`
+finds them in the *record*, which is the job's log as the earlier leaders left it. The replayer then
+fetches the recorded results, and lets only the other tasks run.
+
+- A recorded task does not run again as long as its result is available. The result must be in the
+  log or in a blob that some peer holds. Every blob that the task stored must still exist too,
+  unless the script has discarded it.
+- Results of unordered stages are delivered in their recorded order. That order is abandoned if the
+  script gets stuck because it waits for something else.
+- Helpers may still be running tasks for the old leader. At the start of a replay, unfinished tasks
+  therefore wait for `GRACE_S`, so that those helpers can claim them.
 """
 
 from __future__ import annotations
@@ -39,22 +45,25 @@ if TYPE_CHECKING:
     from grid.storage.copies import CopyManager
 
 GRACE_S: Final = 0.4
-"""Helpers need so long to hear of the new leader and to claim what they hold."""
+"""Helpers need about this long to learn of the new leader and to claim the tasks that they hold."""
 RECALLS_MAX: Final = 8
-"""Recorded results fetched from other peers at once."""
+"""At most this many recorded results or arguments are fetched from other peers at once."""
 COMPARE_S: Final = 5.0
-"""The driver has this long to compare a segment's items: it may be busy with the script."""
+"""The script's process has this long to compare two segments. It may be busy running the script."""
 QUIET_SWEEPS_MAX: Final = 2
-"""After so many heartbeats without any progress, the recorded order is given up."""
+"""The recorded order is abandoned after this many heartbeats without any progress."""
 log = logging.getLogger(__name__)
 
 Table = list[tuple[int, int, bytes]]
-"""For each segment: (count, size, BLAKE3)."""
+"""The segments of a page, each as its number of tasks, its size in bytes and its BLAKE3 hash."""
 
 
 @dataclass(frozen=True, slots=True)
 class _Comparing:
-    """Tasks [first, first + count), the bytes of their arguments now, and the recorded ones."""
+    """A segment whose bytes differ from the record, although its arguments may still be equal.
+
+    It holds tasks [first, first + count). `new` is its bytes, and `old` locates the recorded bytes.
+    """
 
     stage: StageState
     first: int
@@ -66,18 +75,24 @@ class _Comparing:
 class Recorded:
     """The record of earlier leaders, copied and indexed for one replay.
 
-    Making it takes about a second for each 30,000 stages. A leader that stood still for so long
-    would lose its lease, and so would each successor, so a `JobRun` makes it in a thread.
+    Building it takes about a second for every 30,000 stages. A leader that blocked its event loop
+    for so long would lose its leadership, and so would each successor. `JobRun` therefore builds it
+    in a thread.
     """
 
     def __init__(self, job_state: JobState) -> None:
         self.matcher = RecordMatcher(job_state)
         self.needs_discarded = any(key.startswith(DISCARDED_NEEDED) for key in list(job_state.told))
+        """True if an earlier run missed a blob that the script had discarded. This replay must then
+        compute such blobs again.
+        """
         self.totals = {index: stage.total for index, stage in job_state.stages.items()}
         self.bare: dict[int, RangeSet] = {}
-        """Tasks that are recorded as done, but whose results nobody kept."""
+        """The tasks that are recorded as done but whose results were not kept, by stage."""
         self.cuts: list[cuts.StageCuts] = []
-        """The places where the driver cut its maps into segments."""
+        """The places at which the script split its maps into segments. The restarted script gets
+        them as hints, so that it produces the same segments.
+        """
         for index, stage in sorted(job_state.stages.items()):
             if bare := RangeSet(
                 (done.lo, done.hi) for done in stage.results.all() if done.result is None
@@ -89,7 +104,7 @@ class Recorded:
 
 
 class Replayer:
-    """One job's replay."""
+    """The replay of one job on its new leader."""
 
     def __init__(
         self,
@@ -100,6 +115,11 @@ class Replayer:
         nursery: trio.Nursery,
         counts: StoredBlobs | None = None,
     ) -> None:
+        """Begin the replay and its grace period.
+
+        `copies` fetches blobs from other peers. `counts` tracks which tasks have stored which
+        blobs.
+        """
         self._counts = counts or StoredBlobs()
         self._needs_discarded = recorded.needs_discarded
         self._comparing: dict[int, _Comparing] = {}
@@ -110,20 +130,26 @@ class Replayer:
         self._nursery = nursery
         self._recalls = trio.Semaphore(RECALLS_MAX)
         self._recalling: dict[int, TaskRange] = {}
+        """The tasks whose recorded results are being fetched, by the number of the fetch."""
         self._recall_count = 0
         self._compared = 0
         self._later: list[TaskRange] | None = []
+        """The tasks that wait for the end of the grace period, or None once it has ended."""
         self._totals = recorded.totals
         self._bare = recorded.bare
         self._quiet_sweeps = 0
         self._seen = (-1, -1)
         self.stopped = False
         self.frames = 0
-        """How many the driver has sent."""
+        """The number of frames that the script's process has sent, which serves as a sign of
+        progress.
+        """
         nursery.start_soon(self._end_grace)
 
     async def prepare(self) -> None:
-        """Fetch the arguments that tell calls apart, before the driver starts."""
+        """Fetch the recorded arguments that matching will need. Call this before the script
+        starts.
+        """
         if self._copies is None:
             return
         async with trio.open_nursery() as nursery:
@@ -148,28 +174,36 @@ class Replayer:
         options: StageOptions,
         first: tuple[int, bytes] | None,
     ) -> int | None:
-        """Return the index of the recorded stage that this one continues, or None."""
+        """Return the index of the recorded stage that a new stage continues, or None.
+
+        `first` is the number of tasks and the hash of the stage's first segment, if it has one.
+        """
         short = (first[0], first[1][:DIGEST_BYTES]) if first is not None else None
         return self._replay.open(function, name, ordered, parent, options, short)
 
     def opened(self, stage: StageState) -> None:
-        """This stage is new."""
+        """Note a stage that does not continue a recorded one."""
         self._replay.opened(stage.index, stage.function, stage.ordered, stage.parent)
 
     def knows(self, stage: int) -> bool:
-        """Return whether the record has this stage."""
+        """Return True if the record has this stage."""
         return stage in self._totals
 
     def is_closed(self, stage: int, total: int) -> bool:
-        """Return whether the record says that the stage has ended with this total."""
+        """Return True if the record says that the stage was closed with `total` tasks."""
         return self._totals.get(stage) == total
 
     def declare(
         self, stage: StageState, lo: int, table: Table, data: bytes | None
     ) -> list[TaskRange]:
-        """A page is declared: settle what is recorded of it, and return what must run now."""
+        """Settle the recorded tasks of a page, and return the tasks that must be queued at once.
+
+        A page is the set of segments that the script sends together. It starts at task `lo`. `data`
+        holds its bytes if they are in memory.
+        """
         at, offset = lo, 0
-        differing: list[tuple[int, int]] = []  # (first, number in the table)
+        # This lists the first task and the position in `table` of each segment that the log lacks.
+        differing: list[tuple[int, int]] = []
         doubtful: list[_Comparing] = []
         reuses: list[tuple[Reuse, bool]] = []
         cancelled: list[tuple[int, int]] = []
@@ -214,7 +248,7 @@ class Replayer:
         return []
 
     def _unclaimed(self, stage: StageState, work: TaskRange) -> list[TaskRange]:
-        """Return what is neither done nor claimed by a helper since an earlier epoch."""
+        """Return the parts of `work` that are neither settled nor claimed by a helper."""
         parts = RangeSet(stage.settled.gaps(work.lo, work.hi))
         for peer in self._scheduler.claims.peers():
             for part in self._scheduler.claims.held(peer, work.stage):
@@ -224,7 +258,7 @@ class Replayer:
     def _record(
         self, stage: int, differing: list[tuple[int, int]], table: Table, data: bytes | None
     ) -> None:
-        """Record the segments that differ from the record, neighbours together."""
+        """Log the segments that differ from the record, with one event for each consecutive run."""
         offsets = [0]
         for _, size, _ in table:
             offsets.append(offsets[-1] + size)
@@ -247,6 +281,7 @@ class Replayer:
     # ---- taking from the record ----
 
     def _take(self, stage: StageState, reuse: Reuse) -> None:
+        """Settle tasks with their recorded result or failure, or start to fetch the result."""
         result = reuse.result
         if isinstance(result, TaskFailed):
             failure = wire.Failed(
@@ -280,15 +315,19 @@ class Replayer:
         result: RangeDone,
         copies: CopyManager,
     ) -> None:
-        """Fetch a recorded result. If nobody holds it any more, or what it may name, the tasks run
-        again.
+        """Fetch a recorded result and settle its tasks.
+
+        The result may refer to blobs that its tasks stored. If the result or any of those blobs is
+        lost, the tasks run again.
         """
         body: Payload | None = None
         stored = [(at, blob) for at, blobs in result.blobs for blob in blobs]
         needed = [
             blob for _, blob in stored if blob.size or (blob.blob_size and self._needs_discarded)
         ]
-        for at, blob in stored:  # before the look at them, so that none is deleted after it
+        # Count the references before checking that the blobs exist, so that none is deleted after
+        # the check.
+        for at, blob in stored:
             self._counts.add(blob.blob, (stage.index, reuse.lo + at))
         try:
             async with self._recalls:
@@ -298,7 +337,8 @@ class Replayer:
                         if isinstance(result.result, Stored)
                         else result.result
                     )
-        except Exception as error:  # the disk is full, say: making it again needs no less
+        # The disk may be full, for example. The tasks then run again, as for a lost result.
+        except Exception as error:
             log.warning("a recorded result can't be had: %s", error)
         work = self._recalling.pop(number)
         if body is not None:
@@ -317,7 +357,11 @@ class Replayer:
         self._nursery.start_soon(self._ask, self._compared, one)
 
     async def _ask(self, number: int, one: _Comparing) -> None:
-        """Ask the driver. If it does not answer in time, all of the segment runs."""
+        """Ask the script's process which arguments of a segment equal the recorded ones.
+
+        Equal values can have different pickles, and only that process may unpickle them. If it does
+        not answer in time, all tasks of the segment run.
+        """
         old = one.old if isinstance(one.old, bytes) else b""
         if isinstance(one.old, Stored) and self._copies is not None:
             async with self._recalls:
@@ -331,7 +375,9 @@ class Replayer:
             self.same(number, ())
 
     def same(self, number: int, ranges: Sequence[tuple[int, int]]) -> None:
-        """The driver has answered: these tasks have the recorded arguments, in other bytes."""
+        """Take the answer to comparison `number`: the tasks in `ranges` have the recorded
+        arguments.
+        """
         one = self._comparing.pop(number, None)
         if one is None:
             return
@@ -341,6 +387,7 @@ class Replayer:
     def _differs(
         self, stage: StageState, first: int, count: int, equal: Sequence[tuple[int, int]]
     ) -> None:
+        """Use the recorded results for the `equal` tasks of a segment that has been compared."""
         for reuse in self._replay.compared(stage.index, first, count, equal):
             self._recorder.again(reuse.event)
             self._take(stage, reuse)
@@ -348,25 +395,28 @@ class Replayer:
             self._scheduler.deliver(*offer)
 
     def end(self) -> None:
-        """The script has ended. Tell the user if it made fewer of its earlier calls."""
+        """Notify the user if the script has ended without repeating some of its recorded calls."""
         cancelled = {stage.index for stage in self._scheduler.ledger.stages if stage.cancelled}
         unused = self._replay.unused(cancelled)
         if unused:
             what = f"{unused} result{'s' * (unused != 1)} of before were of no use"
             self._recorder.tell(
                 "calls",
-                f"the script made other calls when it was run anew after its leader was lost: {what}",
+                "the script made other calls when it was run anew after its leader was lost: "
+                f"{what}",
             )
 
     def stop(self) -> None:
-        """The script makes a checkpoint, which drops the record."""
+        """End the replay, because the script is making a checkpoint, which replaces the record."""
         self.stopped = True
         for offer in self._replay.order.give_up():
             self._scheduler.deliver(*offer)
         self._comparing.clear()
 
     def _busy(self) -> list[TaskRange]:
-        """Return the ranges whose results may yet come from the record."""
+        """Return the tasks whose recorded results are being fetched or whose arguments are
+        compared.
+        """
         comparing = [
             TaskRange(one.stage.index, one.first, one.first + one.count)
             for one in self._comparing.values()
@@ -376,7 +426,10 @@ class Replayer:
     def in_order(
         self, stage: int, lo: int, hi: int, item: Item
     ) -> list[tuple[int, int, int, Item]]:
-        """A result of an unordered stage is there: return what the driver may have now."""
+        """Take a result of an unordered stage, and return the results that may be delivered.
+
+        Each is returned as (stage, lo, hi, item), in the order of delivery.
+        """
         order = self._replay.order
         if order.over:
             return [(stage, lo, hi, item)]
@@ -390,17 +443,23 @@ class Replayer:
         return found
 
     def strike(self, stage: int, lo: int, hi: int) -> None:
-        """The driver no longer waits for these tasks (hi = -1: all). Others may be delivered."""
+        """Stop waiting for the cancelled tasks [lo, hi), so that later results can be delivered.
+
+        If `hi` is -1, the range extends to the end of the stage.
+        """
         for offer in self._replay.order.strike(stage, lo, limits.TASKS_MAX if hi < 0 else hi):
             self._scheduler.deliver(*offer)
 
     # ---- waiting ----
 
     def held(self) -> list[TaskRange]:
-        """Return the ranges that wait here."""
+        """Return the unsettled tasks that the replay holds back, which must not be taken for
+        lost.
+        """
         return [*self._busy(), *(self._later or ())]
 
     async def _end_grace(self) -> None:
+        """Wait for the grace period, and then queue the tasks that no helper has claimed."""
         await trio.sleep(GRACE_S)
         works, self._later = self._later or [], None
         for work in works:
@@ -408,7 +467,7 @@ class Replayer:
                 self._scheduler.run_again(part, first=False)
 
     def sweep(self) -> None:
-        """Called once per heartbeat: give up the recorded order if nothing comes in it."""
+        """Abandon the recorded order if the script is stuck on it. Call this once per heartbeat."""
         order = self._replay.order
         done = (
             sum(stage.settled.count for stage in self._scheduler.ledger.stages)

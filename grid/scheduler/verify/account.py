@@ -1,7 +1,10 @@
-"""What a job's checks have found: kept in its log for later leaders, and told to its user.
+"""Records the findings of `--verify` in the job's log, and reports them to the user.
 
-On whose word a result was used enters the log before the result does. So whichever leader catches a
-liar knows whether the script has had anything from liars alone, and then fails the job.
+If the job's leader dies, another peer continues from the log. That peer needs to know which peers
+are trusted, and on which peers the job has relied. Before a result enters the log, the account
+therefore logs the group of peers that vouched for it. When any leader later catches a liar, it can
+tell whether the script has used a result that only liars vouched for. In that case it fails the
+job.
 """
 
 from __future__ import annotations
@@ -23,18 +26,24 @@ if TYPE_CHECKING:
     from grid.scheduler.verify.validator import Decision
 
 COUNTS, TRUST, RELIED = "verify counts", "verify trust", "verify relied "
-"""Keys of notes in the log."""
+"""The keys of the account's notes in the log. `RELIED` is a prefix, followed by a group's
+number.
+"""
 GROUPS_MAX: Final = 4096
-"""Groups of peers on whose agreement results were used. Beyond that, one peer of each stands for
-it.
+"""At most this many groups of vouching peers are recorded in full. A further group is recorded as
+its first peer alone, which can only make the job fail sooner.
 """
 TOLD_MAX: Final = 20
-"""Lines about functions that one leader writes: a script may have thousands."""
+"""One leader writes at most this many notices about functions, of which a script may have
+thousands.
+"""
 
 
 class Account:
-    """One job's. notes: of earlier leaders. names: what people call machines. fail: ends the
-    job.
+    """The findings of verification in one job.
+
+    `notes` holds the notes that earlier leaders wrote to the log. `names` returns the names of
+    machines for the user. `fail` ends the job with an error message.
     """
 
     def __init__(
@@ -54,6 +63,7 @@ class Account:
             for key, data in notes.items()
             if key.startswith(RELIED)
         }
+        """The groups of peers that have vouched for a result which was used."""
         self._saved = notes.get(TRUST, b"")
         self._told: set[str] = set()
         self._recorder = recorder
@@ -61,14 +71,17 @@ class Account:
         self._fail = fail
 
     def enter(self, function: str, decisions: Sequence[Decision]) -> bool:
-        """Take decisions on tasks of this function. Return whether their results may be used."""
+        """Record decisions on tasks of `function`. Return False if their results must not be
+        used.
+        """
         for task, ruling, _, liars in decisions:
             witnesses = tuple(sorted({vote.peer for vote in ruling.witnesses}))
             if ruling.basis is Basis.CONTRADICTED:
                 others = self._names(dict.fromkeys(vote.peer for vote, _ in ruling.dissent))
                 leader = f"{self._names(witnesses)}, which runs the script,"
                 self.fail(
-                    f"{leader} has another result for task {task} of {function} than {others}: check these machines"
+                    f"{leader} has another result for task {task} of {function} "
+                    f"than {others}: check these machines"
                 )
                 return False
             self._rely(witnesses)
@@ -79,7 +92,8 @@ class Account:
                 )
             for vote, cause in ruling.dissent:
                 if vote.peer in liars:
-                    what = f"{self._names([vote.peer])} returned a wrong result for task {task} of {function}"
+                    liar = self._names([vote.peer])
+                    what = f"{liar} returned a wrong result for task {task} of {function}"
                     text = f"{what}, as {self._names(witnesses)} have shown; it is quarantined"
                     self._recorder.tell(f"verify liar {vote.peer.hex()}", text)
                 elif not vote.failed and vote.peer not in self.trust.quarantined:
@@ -90,6 +104,7 @@ class Account:
         return not self.failed
 
     def _rely(self, group: tuple[PeerId, ...]) -> None:
+        """Log that the job uses a result for which this group of peers vouches."""
         if group not in self._relied and len(self._relied) >= GROUPS_MAX:
             group = group[:1]
         if group not in self._relied:
@@ -105,18 +120,27 @@ class Account:
         used: Sequence[PeerId],
         basis: Basis,
     ) -> None:
+        """Report that `peer` disagrees with the peers in `used`, although it is no proven liar.
+
+        The job fails if the difference is doubtful and unchecked results of `peer` were already
+        used.
+        """
         if basis is Basis.VARIES and cause not in DOUBTS:
             self.tell(
                 f"varies {function}",
                 f"results of {function} differ between machines and can't be verified: {cause}",
             )
             return
-        what = f"{self._names([peer])} has another result for task {task} of {function} than {self._names(used)}"
+        what = (
+            f"{self._names([peer])} has another result for task {task} of {function} "
+            f"than {self._names(used)}"
+        )
         why = f"which may be honest: {cause}" if cause else "for no reason that can be seen"
         if cause in DOUBTS and (peer,) in self._relied:
             again = "To check all, submit it again with --verify spot:100%"
             self.fail(
-                f"the job's output may be wrong: {what}, {why}. Earlier ones were used unchecked. {again}"
+                f"the job's output may be wrong: {what}, {why}. "
+                f"Earlier ones were used unchecked. {again}"
             )
             return
         before = "; some earlier ones were used unchecked" * ((peer,) in self._relied)
@@ -124,30 +148,34 @@ class Account:
         self._recorder.tell(f"verify differs {peer.hex()} {cause} {bool(before)}", text)
 
     def tell(self, key: str, text: str, always: bool = False) -> None:
-        """Write a line to the script's stderr, once for each key. always: even after many other
-        lines.
+        """Write a notice to the script's stderr, once for each key.
+
+        Notices beyond `TOLD_MAX` are dropped, unless `always` is True.
         """
         if always or len(self._told) < TOLD_MAX:
             self._told.add(key)
             self._recorder.tell(f"verify {key}", text)
 
     def fail(self, why: str) -> None:
-        """End the job. No result is to be used from now on."""
+        """End the job with the error `why`. No further result is used."""
         self.failed = True
         self._fail(why)
 
     def save(self) -> None:
-        """Note what has changed of the peers' trust, and fail the job if it has relied on liars."""
+        """Log the peers' trust if it has changed, and fail the job if it has relied on liars."""
         if (data := msgspec.msgpack.encode(self.trust)) != self._saved:
             self._saved = data
             self._recorder.again(Noted(TRUST, data))
         liars = {*self.trust.quarantined}
         if liars and (group := next(filter(liars.issuperset, self._relied), None)):
-            what = f"the job's output may be wrong: it has used results of {self._names(group)}, since caught at a wrong one"
+            what = (
+                f"the job's output may be wrong: it has used results of {self._names(group)}, "
+                "since caught at a wrong one"
+            )
             self.fail(f"{what}. Submit it again; to keep a machine out for good: grid revoke NAME")
 
     def describe(self) -> dict[str, Any]:
-        """Return what `grid show --json` has under "verify", but for the mode."""
+        """Return the "verify" object of `grid show --json`, except for its key "mode"."""
         counts = {
             key: self.counts[key]
             for key in ("checked", "trusted", "own", "varying", "outvoted", "runs")

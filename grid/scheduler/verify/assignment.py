@@ -1,7 +1,9 @@
-"""Hands out the tasks of a job with `--verify`, and says so when there is nobody to check them.
+"""Hands out the tasks of a job with `--verify`, and reports when no machine can check them.
 
-The leader gives out all work itself, a little at a time, and a peer's checks before new tasks:
-results wait for those. Helpers pass nothing on.
+In an ordinary job, helpers take tasks from each other. With verification, the job's leader must
+control which machine runs which task, so it grants all tasks itself, a few at a time. A check is a
+second run of a task on a peer that the `Validator` has chosen. A peer gets its checks before any
+new tasks, because finished results are waiting for those checks.
 """
 
 from __future__ import annotations
@@ -24,18 +26,19 @@ if TYPE_CHECKING:
     from grid.worker.stealing.grants import Granter
 
 GRANT_S: Final = 0.5
-"""Work for each slot in one grant."""
+"""One grant contains about this many seconds of work for each of the helper's slots."""
 AHEAD_TASKS_MAX: Final = 2048
-"""With one helper. It makes tiny results faster than the leader hashes them, and its heartbeats
-queue behind them.
+"""A helper holds at most this many tasks. It can produce tiny results faster than the leader hashes
+them, and its heartbeats would be stuck behind too many of those results.
 """
 UNANSWERED_MAX: Final = 3
-"""Requests for one check after which the user is told that it waits."""
+"""The user is notified when more than this many requests for one check are unanswered."""
 
 
 class Assignment:
-    """One job's. poke: has a helper ask for work. wait_s: how long the job may lack the
-    machines.
+    """Chooses the tasks for each peer of one job, including the leader itself.
+
+    The job fails if a machine that it needs is lacking for more than `wait_s` seconds.
     """
 
     def __init__(self, context: GateContext, verifier: Verifier, wait_s: float) -> None:
@@ -47,10 +50,13 @@ class Assignment:
         self._poke = context.poke
         self._wait_s = max(wait_s, 2 * PATIENCE_S)
         self._idle: dict[PeerId, Steal] = {}
+        """The helpers that asked for tasks and got none, each with its request."""
+        # The leader's own workers must follow the same rules as helpers. No task has been queued
+        # yet, so the runner's queue can be replaced.
         self._queue = context.scheduler.runner.queue = _OwnQueue(self._choose_here)
 
     def waiting(self) -> list[TaskRange]:
-        """Return the tasks whose results wait for a check."""
+        """Return the tasks whose results are waiting for a check."""
         return [
             TaskRange(stage, *part)
             for stage, tasks in self._validator.open.items()
@@ -58,6 +64,7 @@ class Assignment:
         ]
 
     def _room(self, peer: PeerId, stage: int, slots: int) -> int:
+        """Return how many new tasks of the stage the peer may start."""
         if not self.verifier.counts(peer):
             return 0
         if self.verifier.why_own(self._scheduler.ledger.stage(stage)):
@@ -65,6 +72,9 @@ class Assignment:
         return self._validator.room(peer, stage, slots)
 
     def _choose_here(self, stage: int, count: int) -> Range | None:
+        """Choose up to `count` queued tasks of a stage for the leader's own workers, checks
+        first.
+        """
         queued = self._queue.of(stage)
         lo, hi = next(
             (part for each in self._validator.open[stage] for part in queued.intersect(*each)),
@@ -80,17 +90,17 @@ class Assignment:
     async def give(
         self, granter: Granter, peer: PeerId, steal: Steal
     ) -> tuple[Give, list[TaskRange]] | None:
-        """Return a grant for a helper that asks, and its ranges; None if there is nothing for
-        it.
-        """
+        """Return a grant for a helper and the tasks in it, or None if there are no tasks for it."""
         works = self._take(peer, steal)
         found = await granter.give(peer, steal, works)
         for given in found[1] if found else ():
             works = [part for work in works for part in work.without(*given)]
-        self.put_back(works)  # what didn't fit
+        # These tasks did not fit into the grant.
+        self.put_back(works)
         return found
 
     def _take(self, peer: PeerId, steal: Steal) -> list[TaskRange]:
+        """Take a helper's next tasks: its checks, then new tasks, or else copies of late tasks."""
         speculator, due = self._speculator, self._validator.due[peer]
         works: list[TaskRange] = []
         free = float(max(1, steal.slots))
@@ -117,7 +127,7 @@ class Assignment:
         return works
 
     def put_back(self, works: list[TaskRange]) -> None:
-        """A helper has not got these tasks after all."""
+        """Queue tasks again that a helper did not get after all. A check returns to its checker."""
         for stage, lo, hi in works:
             if stage in self._scheduler.ledger:
                 for task in RangeSet(self._validator.open[stage].intersect(lo, hi)).indexes():
@@ -128,6 +138,9 @@ class Assignment:
                     self._scheduler.run_again(TaskRange(stage, *part))
 
     def _new(self, peer: PeerId, steal: Steal) -> Iterator[tuple[TaskQueue, TaskRange]]:
+        """Yield the ranges of new tasks that the peer may start, each with the queue that holds
+        it.
+        """
         for stage in self._queue.stages():
             if self._scheduler.ledger.stage(stage).options.fits(
                 frozenset(steal.tags), steal.memory_bytes
@@ -147,7 +160,7 @@ class Assignment:
                     count -= hi - lo
 
     def hand_out(self) -> None:
-        """Have checks run, and new tasks where there is room for them again."""
+        """Queue the leader's own checks, and poke the idle helpers for which there is work."""
         runner, due = self._scheduler.runner, self._validator.due
         for stage, tasks in self._validator.disputed.items():
             if stage in runner.store.stages:
@@ -159,7 +172,11 @@ class Assignment:
                 self._poke(peer)
 
     def sweep(self, now_s: float, installing: bool) -> str:
-        """Called once per heartbeat. installing: some helper is not ready yet."""
+        """Return a sentence about the machines that the job lacks, or "" if it lacks none.
+
+        Call this once per heartbeat. A lasting shortage is reported to the user, and finally fails
+        the job. The time does not count while a helper is `installing` the job's packages.
+        """
         self.verifier.sweep()
         shortage = next(self._shortages(), "")
         if not shortage or installing:
@@ -173,14 +190,23 @@ class Assignment:
         return shortage
 
     def _shortages(self) -> Iterator[str]:
+        """Yield a sentence for each stage that lacks a machine. Also report checks that are
+        overdue.
+        """
         for stage in list(self._scheduler.ledger.live):
             ballots = self._validator.ballots.setdefault(stage.index, {}).values()
             able = self.verifier.conditions(stage).able if self._queue.count(stage.index) else None
             if why := self.verifier.why_own(stage):
                 if able is not None and not any(map(self.verifier.is_own, able)):
-                    yield f"tasks of {stage.name} {why}, so --verify needs a machine of yours that can run them"
+                    yield (
+                        f"tasks of {stage.name} {why}, "
+                        "so --verify needs a machine of yours that can run them"
+                    )
             elif any(each.checker is None and not each.ruling for each in ballots):
-                yield f"too few owners: results of {stage.name} can't be verified without a machine of another owner"
+                yield (
+                    f"too few owners: results of {stage.name} can't be verified "
+                    "without a machine of another owner"
+                )
             elif able == {} and self.verifier.account.trust.quarantined:
                 yield f"tasks of {stage.name} need a machine that isn't quarantined"
             elif any(len(each.asked) > UNANSWERED_MAX for each in ballots):
@@ -191,7 +217,7 @@ class Assignment:
 
 
 class _OwnQueue(TaskQueue):
-    """The leader's queue. choose: returns up to so many tasks of a stage for its own workers."""
+    """The leader's task queue, in which `choose` decides which tasks the local workers get."""
 
     def __init__(self, choose: Callable[[int, int], Range | None]) -> None:
         super().__init__()

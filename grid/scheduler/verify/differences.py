@@ -1,7 +1,12 @@
-"""Tells whether two results of a task differ only as those of honest machines do.
+"""Looks for an honest explanation of why two results of a task differ, in a job with `--verify`.
 
-It reads the numbers and strings out of the pickles, and builds no object. The bytes may be hostile,
-so the work is bounded. In doubt a difference is honest: that spares a peer its quarantine. No I/O.
+Honest machines may round floating-point numbers differently, or list the items of a set in another
+order. The job's leader must not quarantine a peer for such a difference, so in case of doubt this
+module calls a difference honest.
+
+A result is a *segment*, which is a header followed by a pickle and its buffers. The bytes come from
+other peers and may be hostile. This module therefore never unpickles them. It only scans the
+pickle's opcodes for numbers and strings, and it limits the work that it spends. It does no I/O.
 """
 
 from __future__ import annotations
@@ -25,33 +30,40 @@ LARGE: Final = "they are too large to tell why"
 BYTES_MAX: Final = 16 << 20
 OPCODES_MAX: Final = 20_000
 SAMPLES_MAX: Final = 256
-"""Of an array's numbers. With the two above, a comparison takes some tens of milliseconds."""
+"""At most this many numbers of an array or a text are compared. Together with `BYTES_MAX` and
+`OPCODES_MAX`, this keeps a comparison within some tens of milliseconds.
+"""
 RELATIVE, ABSOLUTE = 1e-4, 1e-9
-"""What long sums in single precision differ by; what is left where doubles should cancel."""
+"""The tolerances for rounding. Long sums in single precision differ by about `RELATIVE`. Doubles
+that should cancel out leave a remainder of up to `ABSOLUTE`.
+"""
 
 _FLOAT: Final = ord("G")
 _FIXED: Final = {ord("K"): 1, ord("M"): 2, ord("J"): 4, _FLOAT: 8, ord("N"): 0, 0x88: 0, 0x89: 0}
-"""Opcodes of numbers, None, True and False, and the size of their argument."""
+"""The pickle opcodes of numbers, None, True and False, each with the size of its argument."""
 _TEXT: Final = {0x8C: 1, ord("X"): 4, 0x8D: 8}
 _BYTES: Final = {ord("C"): 1, ord("B"): 4, 0x8E: 8, 0x96: 8}
 _COUNTED: Final = {0x8A: 1, 0x8B: 4, **_TEXT, **_BYTES}
-"""Those of long integers, text and bytes, and the size of their argument's length."""
+"""The opcodes of long integers, text and bytes, each with the size of its length prefix."""
 _GETS: Final = {ord("h"): 1, ord("j"): 4}
+"""The opcodes that refer back to an earlier object, each with the size of its argument."""
 _SKIPPED: Final = {0x80: 1, 0x95: 8, **_GETS}
 _FLOAT_TYPES: Final = frozenset({b"f2", b"f4", b"f8", b"c8", b"c16"})
-"""As numpy names them."""
+"""The names of numpy's floating-point and complex types."""
 _DECIMAL: Final = re.compile(rb"(\d{1,30}\.\d{1,30}(?:e[-+]\d{1,3})?)")
 
 Atom = tuple[int, bytes]
-"""An opcode and its argument."""
+"""One value in a pickle, as its opcode and the bytes of its argument."""
 
 
 def explain(right: bytes, other: bytes) -> str:
-    """Return how an honest machine may have made `other` instead of `right`; "" if there is no
-    way.
+    """Return how an honest machine could have produced `other` instead of `right`.
+
+    The answer is a phrase for the user, or "" if no honest cause is found.
     """
     if right[FLAGS_AT] & HAS_REFS:
-        return FILES  # only their hashes are here
+        # The result refers to stored files by their hashes, so their contents can't be compared.
+        return FILES
     try:
         ours, our_gets = _atoms(right)
     except (ValueError, struct.error):
@@ -64,7 +76,8 @@ def explain(right: bytes, other: bytes) -> str:
         return FILES
     if ours == theirs and HEAD.unpack_from(right)[-1]:
         return CLASSES
-    if our_gets != their_gets and {*ours} == {*theirs}:  # one object, or two alike
+    # One pickle refers to a single object twice where the other has two equal objects.
+    if our_gets != their_gets and {*ours} == {*theirs}:
         return ORDER
     if ours == theirs:
         return ""
@@ -87,13 +100,16 @@ def explain(right: bytes, other: bytes) -> str:
 
 
 def _atoms(segment: bytes) -> tuple[list[Atom], list[bytes]]:
-    """Return the data in a segment's first value, and its references back to objects."""
+    """Return the values in a segment's first pickle, and its references to earlier objects.
+
+    Raises ValueError or struct.error if the segment is malformed or has too many opcodes.
+    """
     _, _, _, chunks, buffers, classes = HEAD.unpack_from(segment)
     length, _, used = CHUNK.unpack_from(segment, HEAD.size)
     table = HEAD.size + chunks * CHUNK.size
     areas = list(BUFFER.iter_unpack(segment[table : table + min(used, OPCODES_MAX) * BUFFER.size]))
     if sum(size for _, size in areas) > len(segment):
-        raise ValueError("buffers that overlap")
+        raise ValueError(f"the buffers overlap: they exceed the segment's {len(segment)} bytes")
     atoms = [(ord("B"), segment[offset : offset + size]) for offset, size in areas]
     at = table + buffers * BUFFER.size + classes
     end, gets = min(at + length, len(segment)), list[bytes]()
@@ -112,10 +128,14 @@ def _atoms(segment: bytes) -> tuple[list[Atom], list[bytes]]:
             gets.append(segment[start:at])
         elif code in _FIXED or code in _COUNTED:
             atoms.append((code, segment[start:at]))
-    raise ValueError("too many opcodes")
+    raise ValueError(f"the pickle has more than {OPCODES_MAX} opcodes")
 
 
 def _is_close(ours: Atom, theirs: Atom) -> bool:
+    """Return True if two values differ only by rounding.
+
+    The values may be floats, texts that contain decimal numbers, or arrays of floats as raw bytes.
+    """
     (code, a), (other, b) = ours, theirs
     if code in _TEXT and other in _TEXT:
         x, y = _DECIMAL.split(a, SAMPLES_MAX), _DECIMAL.split(b, SAMPLES_MAX)
@@ -134,7 +154,8 @@ def _is_close(ours: Atom, theirs: Atom) -> bool:
         if len(a) % size == 0:
             places = range(0, len(a), size * (1 + len(a) // size // SAMPLES_MAX))
             u, v = ([struct.unpack_from(kind, data, at)[0] for at in places] for data in (a, b))
-            # integers read as next to nothing
+            # Integers look like tiny numbers when they are read as floats, and would all seem
+            # close. So at least one number must have a plausible size.
             if any(abs(number) > 1e-30 for number in u + v) and _are_close(u, v):
                 return True
     return False

@@ -1,8 +1,12 @@
-"""Holds a peer's results back until the checks around them have passed.
+"""Holds a peer's results back until the checks around them have passed, in a job with `--verify`.
 
-A liar is caught some results after it has begun to lie. What is still held then can be done again;
-what the script has seen can't. So a result waits for the checks of all that came before it or with
-it, and for a short while also for those of the next ones. No I/O.
+Only a sample of a trusted peer's results is checked, so a liar is caught some results after its
+first lie. A result that is still held at that point can be computed again, but a result that the
+script has seen can't be taken back. Each result therefore waits for the checks of all results that
+the peer sent before it or together with it. For a short time, it also waits for the checks among
+the peer's next results.
+
+The `Validator` keeps one escrow for each peer and stage. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -17,42 +21,50 @@ from dht.core.identity import PeerId
 from grid.scheduler.verify.ruling import Ruling, Vote
 
 LAG_RESULTS: Final = 128
-"""Later results that one waits for. Under a quorum, a peer that spoils every other one is caught in
-time in all but 1 of 4,000 cases."""
+"""A result waits for the checks among this many later results. Under a quorum, a peer that
+falsifies every second result is then caught in time in all but 1 of 4,000 cases.
+"""
 LAG_S: Final = 3.0
-"""It waits no longer for them: a user watches, and a takeover loses what is held."""
+"""A result waits at most this long for later results. A user may be watching the job, and held
+results are lost if another peer has to take the job over.
+"""
 
 
 @dataclass(slots=True)
 class Ballot:
-    """The runs of one task. asked: who owes one; the latest is `checker`, until `deadline_s`."""
+    """The runs of one task, which count as votes on its result."""
 
     task: int
     author: PeerId
+    """The peer that ran the task first."""
     votes: list[Vote]
     disputants: Sequence[PeerId] = ()
+    """The peers that had voted when a difference first appeared. It is empty while all agree."""
     asked: list[PeerId] = field(default_factory=list)
+    """The peers that were asked to run the task and have not answered yet."""
     checker: PeerId | None = None
+    """The peer that was asked last. Another peer is asked after `deadline_s`."""
     deadline_s: float = -math.inf
     held: bool = False
-    """It is in an `Escrow`."""
+    """True while the ballot is in an `Escrow`."""
     ruling: Ruling | None = None
-    """It needs no more runs, and is only held."""
+    """The ruling, once the ballot needs no more runs and only waits in the escrow."""
 
 
 class Escrow:
-    """One peer's results in one stage, in the order in which they came. `count`: how many have
-    come.
-    """
+    """The held results of one peer in one stage, in the order of their arrival."""
 
     def __init__(self) -> None:
         self.count = 0
+        """The number of results that have ever been added."""
         self._unchecked: deque[Ballot] = deque()
-        # each with the end of its batch, and of its wait
         self._held: deque[tuple[Ballot, int, float]] = deque()
+        """Each held ballot, with the value of `count` after its batch was added, and the time at
+        which it stops waiting for later results.
+        """
 
     def add(self, batch: Sequence[Ballot], now_s: float) -> None:
-        """Take results that have come together."""
+        """Hold a batch of results that arrived together."""
         self.count += len(batch)
         self._unchecked += batch
         for ballot in batch:
@@ -60,8 +72,11 @@ class Escrow:
             self._held.append((ballot, self.count, now_s + LAG_S))
 
     def release(self, lag: int, now_s: float, disputed: bool) -> Iterator[Ballot]:
-        """Yield those that have waited enough. lag: for so many later results; 0 if no more are to
-        be expected. disputed: the peer may be about to be caught.
+        """Yield the ballots that have waited long enough, in order.
+
+        `lag` is the number of later results to wait for, or 0 if no more results are expected.
+        `disputed` is True if the peer is involved in a dispute. It may then be about to be caught,
+        so its results wait for the full `LAG_S`.
         """
         while self._unchecked and (self._unchecked[0].ruling or not self._unchecked[0].held):
             self._unchecked.popleft()

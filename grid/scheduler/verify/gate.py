@@ -1,8 +1,12 @@
-"""Builds the `ResultGate` of a job. This is the only module of the package that others import.
+"""Builds the gate through which all results of a job reach its scheduler.
 
-The peer that leads a job calls `open_gate` once, before the script has made any call. The scheduler
-then passes every result through the returned gate (`grid.scheduler.tasks.result_gate`). For a job
-with `--verify`, the gate hands results to a `Verifier` and requests for tasks to an `Assignment`.
+This is the only module of `grid.scheduler.verify` that other packages import. The peer that leads a
+job calls `open_gate` once, before the script has made any call. A job without `--verify` gets a
+gate that passes every result on at once. For a job with `--verify`, the gate hands results to a
+`Verifier`, which holds them until they are checked. It hands the helpers' requests for tasks to an
+`Assignment`, which decides which machine runs which task.
+
+`grid.scheduler.tasks.result_gate` defines the gate's interface.
 """
 
 from __future__ import annotations

@@ -1,7 +1,11 @@
-"""Whose machines count as one when results are compared.
+"""Decides which machines count as one owner when `--verify` compares their results.
 
-A member that may invite can make up any number of owners. So it counts as one with all whom it has
-let in, directly or not, unless it is an admin, the job's owner or the leader's. No I/O.
+Verification needs agreement among different owners, but a member that may invite others can invent
+any number of owners. Such a member therefore counts as one owner together with everyone that it has
+invited, directly or indirectly. The exceptions are the inviters that the job has to trust anyway:
+admins, the job's owner, and the owner of the peer that leads the job.
+
+This module does no I/O.
 """
 
 from __future__ import annotations
@@ -12,15 +16,22 @@ from dht.core.membership import Chain, Role
 
 
 class Owners:
-    """One job's. trusted: the owners whose guests count by themselves."""
+    """Maps the machines of one job to owners. Members invited by a `trusted` owner count
+    separately.
+    """
 
     def __init__(self, trusted: Container[bytes]) -> None:
         self._trusted = trusted
-        # so that one owner's machines are one, whoever let them in
         self._counted: dict[bytes, bytes] = {}
+        """The first answer that was given for each owner. It keeps one owner's machines together,
+        even if different members invited them.
+        """
 
     def of(self, chain: Chain) -> bytes:
-        """Return the owner that the machine with this verified chain counts as."""
+        """Return the owner that a machine counts as.
+
+        `chain` is the machine's verified certificate chain, which ends with its own certificate.
+        """
         first = chain[-1]
         if first.owner not in self._trusted:
             for certificate in reversed(chain[:-1]):

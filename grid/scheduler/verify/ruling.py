@@ -1,11 +1,19 @@
-"""Settles a task whose results differ. It has run again since, probed for honest causes.
+"""Decides which result counts when the runs of a task differ, in a job with `--verify`.
 
-Rules:
-- where the leader can run the task, only its result is ever chosen: it is trusted with the script
-  anyway, and so no number of colluders can outvote or frame an honest peer;
-- a peer has lied only if a quorum agrees on another result, one of them twice, none of them saw the
-  task read what varies, and the difference is none that honest machines have;
-- a task that fails on one machine and not on another is nobody's lie. No I/O.
+A difference does not prove a lie, because the task may not be deterministic. So the `Validator`
+first has the task *probed*: the task runs again while the worker watches whether it reads the
+clock, random numbers and the like. The validator then passes all runs to `rule`, as votes.
+
+- If the job's leader can run the task, it is the *referee*, and no result but its own is ever
+  chosen. The leader runs the script, so it has to be trusted anyway. No number of colluding peers
+  can therefore outvote or frame an honest peer.
+- A peer has lied only if all of the following hold. A quorum of owners agrees on another result.
+  That result was produced both by an ordinary run and by a probe. None of the agreeing probes saw
+  the task read anything that varies. And the difference is not of a kind that honest machines
+  produce.
+- A task that fails on one machine and succeeds on another is never taken for a lie.
+
+This module does no I/O.
 """
 
 from __future__ import annotations
@@ -25,53 +33,61 @@ SETTINGS: Final = (
     "it reads its machine's own files, time zone or environment, or changes a global variable"
 )
 DOUBTS: Final = ("", DRIFT, SETTINGS)
-"""No cause, and those that so many tasks have that they would excuse most lies. They spare a peer
-the quarantine, but it loses its trust, and the job must not have relied on it.
+"""The causes that leave a difference in doubt. The empty string means that no cause was found. The
+other two apply to so many tasks that they would excuse most lies. They spare a peer the quarantine,
+but the peer loses its trust, and the job fails if it has already used unchecked results of that
+peer.
 """
 
 
 @dataclass(slots=True, eq=False)
 class Vote:
-    """One run of a task. owner: whom its peer counts as. reads: flags of `READS`. item: the
-    caller's.
-    """
+    """One run of a task, which counts as a vote for the hash of its result."""
 
     peer: PeerId
     owner: bytes
+    """The owner that `peer` counts as. All votes of one owner count as one."""
     hash: bytes
     item: Any = None
+    """The result itself. This module never looks at it."""
     failed: bool = False
     probed: bool = False
+    """True if the worker watched the run for causes of varying results."""
     reads: int = 0
+    """The flags from `READS` for the varying things that a probe saw the task read."""
     local: bool = False
-    """It has read its machine's files or settings."""
+    """True if a probe saw the task read its machine's own files or settings."""
 
 
 class Basis(enum.StrEnum):
-    """Why a result counts, or that none does."""
+    """The grounds on which a result is accepted or rejected."""
 
     AGREED = "checked"
+    """A quorum of owners agrees on the result."""
     TRUSTED = "trusted"
+    """The result comes from a trusted peer, and was not drawn for a check."""
     OWN = "own"
-    """It can't be compared, and ran on the leader or a machine of the job's owner."""
+    """The task can't be checked, and it ran on the leader or on a machine of the job's owner."""
     VARIES = "varying"
+    """The machines don't agree, so one result is used without being verified."""
     CONTRADICTED = "contradicted"
-    """A quorum agrees against the leader: none counts."""
+    """A quorum agrees against the leader. No result counts, and the job fails."""
 
 
 class Ruling(NamedTuple):
-    """witnesses: runs with the result that counts. dissent: the others, each with its honest cause
-    or "". proven: dissent without a cause is a lie.
-    """
+    """The decision on one task."""
 
     basis: Basis
     witnesses: Sequence[Vote]
+    """The votes for the result that counts. The first vote supplies the result."""
     dissent: Sequence[tuple[Vote, str]] = ()
+    """The other votes, each with an honest cause for its difference, or "" if none was found."""
     proven: bool = False
+    """True if the evidence is strong enough to treat dissent without a cause as a lie."""
 
 
 def count_owners(votes: Iterable[Vote]) -> int:
-    """Return how many owners these runs stand for."""
+    """Return the number of different owners among the votes."""
     return len({vote.owner for vote in votes})
 
 
@@ -82,14 +98,16 @@ def rule(
     final: bool,
     explain: Callable[[Vote, Vote], str],
 ) -> Ruling | None:
-    """Return the ruling, or None if it takes another run.
+    """Return the ruling on a disputed task, or None if another run is needed.
 
-    votes: the most trusted first. referee: the leader, if it can run the task. final: nobody else
-    can be asked. explain: returns the honest cause why the second result isn't the first, or "".
+    `votes` lists the most trusted peers first. `referee` is the leader if it can run the task, and
+    None otherwise. `final` is True if there is no other peer to ask. `explain` returns an honest
+    cause for the difference between two results, or "".
     """
     probes = sorted((vote for vote in votes if vote.probed), key=lambda vote: vote.peer != referee)
     if not probes or referee not in (None, probes[0].peer):
         return None
+    # A probe is steady if its peer has never returned a different result for this task.
     steady = [
         vote
         for vote in probes
@@ -97,6 +115,7 @@ def rule(
     ]
 
     def side(vote: Vote) -> list[Vote]:
+        """Return the steady probes that agree with `vote`."""
         return [each for each in steady if each.hash == vote.hash]
 
     best = probes[0] if referee else max(probes, key=lambda vote: count_owners(side(vote)))
@@ -107,6 +126,7 @@ def rule(
     )
 
     def cause(vote: Vote) -> str:
+        """Return an honest cause for the difference between `vote` and the best result, or ""."""
         if best.failed or vote.failed:
             return FAILS
         seen = (
@@ -129,6 +149,7 @@ def rule(
     ):
         repeated = any(vote.hash == best.hash and not vote.probed for vote in votes)
         return Ruling(Basis.AGREED, witnesses, dissent, repeated)
+    # Many owners have probed the task and no two of them agree, so it is not deterministic.
     if count_owners(probes) > quorum and max(support, against) <= 1:
         return Ruling(
             Basis.VARIES,
@@ -138,7 +159,8 @@ def rule(
     if referee and (final or all(why not in DOUBTS for _, why in dissent)):
         contradicted = against >= quorum and not all(why for _, why in dissent)
         return Ruling(Basis.CONTRADICTED if contradicted else Basis.VARIES, [best], dissent)
-    # Without a referee, `best` may be a liar's: its word alone doesn't show that the task varies.
+    # Without a referee, `best` may come from a liar. One peer's claim that the task varies is
+    # therefore not enough.
     varying = (vote for vote in probes if vote.reads or vote not in steady)
     close = (explain(vote, best) not in DOUBTS for vote, _ in dissent)
     if final and (best.failed or count_owners(varying) >= quorum or all(close)):

@@ -1,7 +1,10 @@
-"""Turns what a peer reports into votes, and the votes that have won back into results. No I/O but
-to read results.
+"""Converts between the results of tasks and the votes that `--verify` compares.
 
-The leader hashes the very bytes that it will deliver; a helper's signature has to fit those hashes.
+Each run of a task becomes a vote for the hash of its result. Once a task is decided, the winning
+vote becomes a result for the scheduler again. The job's leader computes each hash itself, from the
+very bytes that it will deliver to the script, and a helper's signature has to match those hashes.
+
+The only I/O in this module is reading results that are stored in files.
 """
 
 from __future__ import annotations
@@ -26,16 +29,20 @@ from grid.worker import result_hashes
 
 
 class Run(NamedTuple):
-    """A vote's item. body: one task's segment, or the pickled exception of its `failure`."""
+    """The data of one run of a task, which a `Vote` carries as its `item`."""
 
     body: Payload
+    """The serialized result, or the pickled exception if the task failed."""
     elapsed_us: int
     receipt: Signed | None = None
+    """The peer's signature on the hashes of the results that it sent together with this one."""
     failure: wire.Failed | None = None
 
 
 def vote_of(peer: PeerId, owner: bytes, hash_: bytes, run: Run) -> Vote:
-    """Return the vote for a result."""
+    """Return the vote for a successful run, with the flags that the worker has set in the
+    result.
+    """
     flags = result_hashes.flags_of(run.body)
     return Vote(
         peer,
@@ -49,7 +56,11 @@ def vote_of(peer: PeerId, owner: bytes, hash_: bytes, run: Run) -> Vote:
 
 
 def vote_of_failure(peer: PeerId, owner: bytes, failure: wire.Failed, exception: bytes) -> Vote:
-    """Return the vote for a failure. Its traceback names paths of its machine, and is only text."""
+    """Return the vote for a failed run.
+
+    The hash leaves out the traceback, which contains paths that differ between machines and is only
+    ever shown as text.
+    """
     hash_ = blake3(
         codec.encode((failure.kind, failure.type_name, failure.message, exception))
     ).digest()
@@ -57,7 +68,10 @@ def vote_of_failure(peer: PeerId, owner: bytes, failure: wire.Failed, exception:
 
 
 def explain(right: Vote, other: Vote) -> str:
-    """See `differences.explain`."""
+    """Return an honest cause for the difference between two results, or "" if none is found.
+
+    Results that are too large are not read. `differences.explain` examines the others.
+    """
     if right.failed or other.failed:
         return ""
     if payloads.size_of(right.item.body) > differences.BYTES_MAX:
@@ -68,7 +82,7 @@ def explain(right: Vote, other: Vote) -> str:
 
 
 class Batch(msgspec.Struct):
-    """Tasks [lo, hi) as one peer has done them."""
+    """The results of tasks [lo, hi), which one peer has computed."""
 
     peer: PeerId
     lo: int
@@ -78,8 +92,10 @@ class Batch(msgspec.Struct):
 
 
 def batches(decisions: Sequence[Decision]) -> Iterator[Batch]:
-    """Yield the results that count, those together that came so: the log has an event for each
-    batch.
+    """Yield the winning results of the decisions, and skip the failures.
+
+    The job's log needs one event for each batch. Consecutive results that arrived under one receipt
+    are therefore joined into one batch again.
     """
     receipt = None
     groups: list[tuple[Batch, list[bytes]]] = []

@@ -1,6 +1,11 @@
-"""What each peer has earned in one job, after BOINC's adaptive replication.
+"""Tracks how far each peer is trusted in a job with `--verify`.
 
-Trust is earned anew in each job, so none can be bought with a harmless one. No I/O.
+The scheme follows BOINC's adaptive replication. All results of a peer are checked until it has
+returned enough valid ones in a row (the mode's `probation`). After that, only a sample is checked.
+Every job starts without any trust, so a peer can't earn trust in a harmless job and abuse it in an
+important one.
+
+This module does no I/O.
 """
 
 from __future__ import annotations
@@ -13,24 +18,31 @@ from grid.scheduler.verify.ruling import DOUBTS, FAILS, Basis, Ruling
 
 
 class Trust(msgspec.Struct, array_like=True):
-    """It is kept in the job's log."""
+    """The standing of each peer. It is stored in the job's log, so that a new leader inherits
+    it.
+    """
 
     streaks: dict[PeerId, int] = {}
-    """Valid results in a row, up to the mode's probation."""
+    """The number of valid results in a row of each peer, capped at the mode's probation. A doubtful
+    result sets it so low that the peer needs `TRUST_RESULTS` valid ones to be trusted again.
+    """
     watched: dict[int, list[PeerId]] = {}
-    """By stage: peers whose results have differed honestly. All of theirs in that stage are
-    checked.
+    """The peers whose results have differed for an honest reason, by stage. All their further
+    results in that stage are checked.
     """
     quarantined: list[PeerId] = []
+    """The peers that were caught lying. They get no more tasks, and their votes don't count."""
 
     def trusts(self, peer: PeerId, stage: int, mode: Mode) -> bool:
-        """Return whether a sample of the peer's results is enough."""
+        """Return True if it is enough to check a sample of the peer's results in this stage."""
         return self.streaks.get(peer, 0) >= mode.probation and peer not in self.watched.get(
             stage, ()
         )
 
     def learn(self, stage: int, ruling: Ruling, mode: Mode) -> list[PeerId]:
-        """Take a ruling into account. Return who is quarantined for it."""
+        """Update the peers' standing after the ruling on a task. Return the newly quarantined
+        peers.
+        """
         for vote in ruling.witnesses if ruling.basis is Basis.AGREED else ():
             if not vote.failed:
                 self.streaks[vote.peer] = min(self.streaks.get(vote.peer, 0) + 1, mode.probation)

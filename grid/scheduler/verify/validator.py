@@ -1,14 +1,22 @@
-"""Decides which results of a job are checked, who checks them, and when they count.
+"""Decides which results of a job with `--verify` are checked, by which peer, and when they count.
 
-Rules:
-- every failure is checked, every result of a peer that isn't trusted, and a sample of the others;
-- the sample and the checker are drawn after the result is in, and nobody else's run counts. So a
-  liar knows neither whether it will be checked, nor can an accomplice volunteer;
-- a task under check has a ballot, and one run at a time is asked for, until there is a ruling;
-- what nobody disputes goes through its peer's `Escrow`, and is checked anew if that peer is caught
-  meanwhile.
+Each run of a task is a *vote* for the hash of its result, and the votes on one task form a
+*ballot*. The peer that ran the task first is the ballot's *author*. A *checker* is a peer that is
+asked to run the task again. A ballot ends with a *ruling*, which says which result counts.
 
-No I/O; time and chance are arguments.
+- Every failure is checked, and so is every result of a peer that has not yet earned trust. A
+  trusted peer has only a random sample of its results checked.
+- The sample and the checker are drawn after the result has arrived, and a vote that was not
+  requested is ignored. A liar therefore can't know whether it will be checked, and an accomplice
+  can't volunteer as the checker.
+- The validator asks one checker at a time, until there is a ruling.
+- If two votes differ, the ballot is *disputed*. The task is then *probed*: it runs again while the
+  worker watches for honest causes of the difference, such as reading the clock.
+- An undisputed result waits briefly in its author's `Escrow`. If the author is caught lying during
+  that time, the task is checked again.
+
+The `Verifier` on the job's leader calls this module. The module does no I/O, and takes the time and
+the random generator as arguments.
 """
 
 from __future__ import annotations
@@ -27,42 +35,51 @@ from grid.scheduler.verify.trust import Trust
 from grid.worker.task_queue import TaskQueue
 
 BALLOTS_MAX: Final = 4096
-"""Then no new tasks are begun. Each holds a few results: up to 128 KiB in memory, larger ones on
-disk.
+"""No new tasks are started while this many ballots are open. Each ballot holds a few results, which
+stay in memory up to 128 KiB and are on disk if they are larger.
 """
 PATIENCE_S: Final = 5.0
 PATIENCE_TASKS: Final = 6
-"""A checker has so many seconds, and so many times a task's duration; then another one is asked."""
+"""A checker has `PATIENCE_S` seconds plus `PATIENCE_TASKS` times a task's duration to answer. Then
+another checker is asked. The time doubles with each unanswered request.
+"""
 DRAW_RESULTS: Final = 2048
-"""For each so many results of a peer in a stage, one more neighbour shares a draw. Tiny tasks are
-cheaper to check in ranges, and a liar that spoils whole ranges gains 7 lies for 2,048 results.
+"""Tiny tasks are cheaper to check in ranges, so consecutive results may share one random draw. The
+range grows by one task for every `DRAW_RESULTS` results that the peer has returned in the stage. A
+liar that falsifies whole ranges gains only 7 more undetected lies for every 2,048 results.
 """
 VARYING_MIN: Final = 3
-"""Tasks without agreement after which their whole stage is taken to vary."""
+"""After honest machines have disagreed on this many tasks, the whole stage is assumed to vary."""
 
 
 class Conditions(NamedTuple):
-    """Of a stage, now. able: the peers that can run it, and their owners. task_s: how long a task
-    takes. queued: some of its tasks are yet to be begun.
-    """
+    """The circumstances of one stage at the moment of a call."""
 
     able: Mapping[PeerId, bytes]
+    """The peers that can run the stage's tasks, each with the owner that it counts as."""
     task_s: float
+    """The typical duration of a task."""
     now_s: float
     queued: bool = False
+    """True if some of the stage's tasks have not been started yet."""
 
 
 class Decision(NamedTuple):
-    """A task's ballot is closed. votes: all its runs. liars: who is quarantined for it."""
+    """The outcome of a closed ballot."""
 
     task: int
     ruling: Ruling
     votes: Sequence[Vote]
+    """All runs of the task, including those that lost."""
     liars: Sequence[PeerId] = ()
+    """The peers that this ruling has quarantined."""
 
 
 class Validator:
-    """One job's, on its leader `me`. explain: see `rule`."""
+    """Keeps the ballots of one job on its leader, which is the peer `me`.
+
+    `explain` returns an honest cause for the difference between two results, or "".
+    """
 
     def __init__(
         self,
@@ -76,35 +93,47 @@ class Validator:
         self.mode = mode
         self.trust = trust
         self.ballots: dict[int, dict[int, Ballot]] = {}
-        """By stage and task."""
+        """The open ballots, by stage and then by task."""
         self.open: defaultdict[int, RangeSet] = defaultdict(RangeSet)
+        """The tasks that have an open ballot, by stage."""
         self.disputed: defaultdict[int, RangeSet] = defaultdict(RangeSet)
-        """Both by stage: the tasks that have a ballot, and those of them that are to be probed."""
+        """The tasks whose votes differ, by stage. Further runs of these tasks must be probes."""
         self.due: defaultdict[PeerId, TaskQueue] = defaultdict(TaskQueue)
-        """The checks that each peer is yet to be given."""
+        """The checks that are assigned to each peer and have not been sent to it yet."""
         self._me = me
         self._rng = rng
         self._explain = explain
-        self._complete_s = now_s + PATIENCE_S  # until then helpers are still arriving
+        # Helpers are still connecting until this time, so a dispute must not yet conclude that
+        # there is no other peer to ask.
+        self._complete_s = now_s + PATIENCE_S
         self._escrows: defaultdict[int, defaultdict[PeerId, Escrow]] = defaultdict(
             lambda: defaultdict(Escrow)
         )
         self._open_count = 0
-        self._authored: Counter[PeerId] = Counter()  # ballots without a ruling
+        self._authored: Counter[PeerId] = Counter()
+        """The number of ballots without a ruling, by author."""
         self._disputes: Counter[PeerId] = Counter()
+        """The number of open disputes in which each peer is involved."""
         self._varied: Counter[int] = Counter()
+        """The number of tasks on which honest machines have disagreed, by stage."""
 
     def varies(self, stage: int) -> bool:
-        """Return whether honest machines don't agree on the stage's results."""
+        """Return True if even honest machines disagree on the stage's results."""
         return self._varied[stage] >= VARYING_MIN
 
     def _trusts(self, peer: PeerId, stage: int) -> bool:
-        if self.varies(stage) and self.mode.is_spot:  # where no trust can be earned
+        """Return True if it is enough to check a sample of the peer's results in this stage."""
+        # No peer can earn trust with results that never agree. Spot checks therefore trust every
+        # peer that has not lost its trust.
+        if self.varies(stage) and self.mode.is_spot:
             return self.trust.streaks.get(peer, 0) >= 0
         return self.trust.trusts(peer, stage, self.mode) and not self._disputes[peer]
 
     def room(self, peer: PeerId, stage: int, slots: int) -> int:
-        """Return how many new tasks a peer may begin: few while each of them would run twice."""
+        """Return how many new tasks of the stage a peer with `slots` slots may start.
+
+        An untrusted peer gets only a few, because each of its tasks has to run twice.
+        """
         if self._open_count >= BALLOTS_MAX:
             return 0
         if self._trusts(peer, stage):
@@ -112,7 +141,10 @@ class Validator:
         return max(0, max(self.mode.probation, 2 * slots) - self._authored[peer])
 
     def take(self, stage: int, votes: Mapping[int, Vote], now: Conditions) -> list[Decision]:
-        """Take one peer's runs of unsettled tasks, by task. Return what is decided by them."""
+        """Add one peer's votes on unsettled tasks, and return the decisions that follow from them.
+
+        `votes` is keyed by task.
+        """
         ballots = self.ballots.setdefault(stage, {})
         escrows = self._escrows[stage]
         new: list[Ballot] = []
@@ -131,6 +163,7 @@ class Validator:
                     ballot.votes, ballot.ruling = [vote], Ruling(Basis.TRUSTED, [vote])
                     continue
                 self._authored[vote.peer] += 1
+            # Ignore a vote that was not requested, and an ordinary run where a probe is needed.
             elif vote.peer not in ballot.asked or (
                 ballot.disputants and not (vote.probed or vote.failed)
             ):
@@ -144,7 +177,10 @@ class Validator:
         return self._decide(stage, changed, now)
 
     def sweep(self, stage: int, now: Conditions) -> list[Decision]:
-        """Ask others where a checker is late, gone, or was not to be had."""
+        """Choose a new checker for each ballot whose checker is late, gone or missing.
+
+        Returns the decisions that have become possible.
+        """
         ballots = (each for each in self.ballots[stage].values() if not each.ruling)
         late = [
             each.task
@@ -154,7 +190,7 @@ class Validator:
         return self._decide(stage, sorted(late), now)
 
     def close(self, stage: int, task: int) -> list[Vote]:
-        """Forget a ballot, and return its runs."""
+        """Remove a ballot and return its votes."""
         ballot = self.ballots[stage].pop(task)
         self._withdraw(stage, task, ballot)
         self.open[stage].remove(task, task + 1)
@@ -167,7 +203,7 @@ class Validator:
         return ballot.votes
 
     def forget(self, stage: int) -> None:
-        """The stage is over, and has no ballots."""
+        """Remove all state of a stage that has ended. Its ballots must be closed already."""
         for table in (
             self.ballots,
             self.open,
@@ -179,12 +215,17 @@ class Validator:
             table.pop(stage, None)
 
     def _withdraw(self, stage: int, task: int, ballot: Ballot) -> None:
+        """Cancel the request to the ballot's current checker, if it has not been sent yet."""
         if ballot.checker is not None:
             self.due[ballot.checker].remove(stage, task, task + 1)
             ballot.checker = None
 
     def _decide(self, stage: int, tasks: list[int], now: Conditions) -> list[Decision]:
-        """Go on with these ballots, and release what has waited for them."""
+        """Advance the ballots of `tasks`, and release the results that have waited long enough.
+
+        A result that leaves the escrow is checked again if its author has lost its trust in the
+        meantime, or if a peer that voted on it has been quarantined.
+        """
         decisions, doubtful = self._advance(stage, tasks, now), []
         escrows, liars = self._escrows[stage], self.trust.quarantined
         more = now.queued and self._open_count < BALLOTS_MAX
@@ -212,9 +253,12 @@ class Validator:
         )
 
     def _advance(self, stage: int, tasks: list[int], now: Conditions) -> list[Decision]:
+        """Rule on each task's ballot or ask its next checker. Return the ballots that this
+        closes.
+        """
         if not tasks:
             return []
-        # many machines buy no more checks
+        # Lots are drawn by owner, so that an owner with many machines is not chosen more often.
         lots = {owner: self._rng.random() for owner in now.able.values()}
         order = sorted(now.able, key=lambda peer: (lots[now.able[peer]], self._rng.random()))
         decisions = []
@@ -250,8 +294,10 @@ class Validator:
     def _count(
         self, stage: int, task: int, ballot: Ballot, peers: list[PeerId], now: Conditions
     ) -> Ruling | None:
-        """Return a ballot's ruling, or else choose its next checker among these peers, the first
-        that suits.
+        """Count a ballot's votes and return its ruling.
+
+        If there is no ruling yet, return None and set `ballot.checker` to the first suitable peer
+        in `peers`, if there is one.
         """
         votes = [vote for vote in ballot.votes if vote.peer not in self.trust.quarantined]
         if not ballot.disputants and any(vote.hash != votes[0].hash for vote in votes):
@@ -273,12 +319,17 @@ class Validator:
     def _dispute(
         self, ballot: Ballot, votes: list[Vote], peers: list[PeerId], now: Conditions
     ) -> Ruling | None:
+        """Return the ruling on a disputed ballot, or return None and choose the next peer to probe
+        it.
+
+        The leader acts as the referee if it can run the task, and it is asked first.
+        """
         referee = self._me if self._me in peers else None
         probes = {vote.peer: vote for vote in votes if vote.probed}
         owners = Counter(vote.owner for vote in probes.values())
         right = probes.get(self._me)
-        # Who had the leader's result repeats it, which shows that the task is steady; who had
-        # another comes last.
+        # Prefer a peer that agreed with the leader, because repeating its result shows that the
+        # task is deterministic. A peer that disagreed is asked last.
         turn = {vote.peer: -1 if right is None or vote.hash == right.hash else 1 for vote in votes}
         enough = len(probes) > 2 * (self.mode.quorum + 1)
         left = [peer for peer in peers if peer not in probes and (peer == referee or not enough)]

@@ -1,7 +1,15 @@
-"""Stands between the runs of a job's tasks and its scheduler, which hears only what counts.
+"""Stands between the workers and the scheduler of a job with `--verify`.
 
-Tasks that can't be compared run on the leader or on machines of the job's owner: impure ones, those
-that make calls of their own, and under a quorum those whose results vary.
+The verifier runs on the job's leader. It turns each reported result or failure into a vote, and
+gives the vote to the `Validator`, which decides whether the task must run again on another machine.
+The verifier passes a result on to the scheduler only when the validator has accepted it.
+
+Some tasks can't be checked by comparing two runs. They run unchecked, and only on *own machines*,
+which are the leader and the machines of the job's owner. This applies to:
+
+- impure tasks, which must not run twice;
+- tasks that make calls themselves, such as a task that calls `map`;
+- under `quorum:N`, tasks whose results differ even between honest machines.
 """
 
 from __future__ import annotations
@@ -39,21 +47,30 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class Members:
-    """What the leader's peer knows of others."""
+    """The facts about the grid's members that verification needs from the leader's peer."""
 
     identity: Identity
+    """The leader's identity, with which it signs its own results."""
     owner: bytes
-    """The job's."""
+    """The owner of the job."""
     chain_of: Callable[[PeerId], Chain]
-    """Of this peer or a connected one whose inviters can be told, else empty."""
+    """Returns the certificate chain of this peer or of a connected peer. The chain is empty if the
+    peer is not connected, or if its inviters are unknown.
+    """
     is_barred: Callable[[PeerId], bool]
-    """Whether it is quarantined from all jobs of that owner."""
+    """Returns True if a peer is quarantined from all jobs of this job's owner."""
     accuse: Callable[[int, tuple[Signed, Signed, Signed]], None]
+    """Publishes the evidence that a peer lied about a task. The evidence consists of the liar's
+    signed receipt and the receipts of two witnesses.
+    """
     names: Callable[[Iterable[PeerId]], str]
+    """Returns the names of machines as a phrase for the user."""
 
 
 class Verifier:
-    """One job's. helpers: the last request of each peer that can run it."""
+    """Checks the results of one job. It calls `on_change` when there may be new work to hand
+    out.
+    """
 
     def __init__(
         self,
@@ -66,8 +83,10 @@ class Verifier:
         scheduler = context.scheduler
         self.account = account
         self.nesting: set[int] = set()
-        """Stages whose tasks make calls. Two runs of such a task would make different stages, and a
-        helper's call could run any code in the workers of those that check it."""
+        """The stages whose tasks make calls themselves. Only own machines may run them, for two
+        reasons. Two runs of such a task would open different stages. And a helper could use a call
+        to run any code on the machines that check it.
+        """
         self._on_change = on_change
         self._began_s = trio.current_time()
         rng = random.Random(secrets.randbits(128))
@@ -80,29 +99,33 @@ class Verifier:
         self._speculator = context.speculator
         self._owners = Owners({members.owner, members.chain_of(scheduler.me)[-1].owner})
         self._known: dict[PeerId, bytes] = {}
+        """The owner that each peer counts as. It is remembered even after the peer disconnects."""
 
     # ---- who may run what ----
 
     def _owner_of(self, peer: PeerId) -> bytes:
-        """Return whom the peer counts as; b"" if its word counts for nothing."""
+        """Return the owner that the peer counts as, or b"" if the peer's votes don't count."""
         if peer not in self._known and (chain := self._members.chain_of(peer)):
             self._known[peer] = self._owners.of(chain)
         return b"" if self.is_barred(peer) else self._known.get(peer, b"")
 
     def counts(self, peer: PeerId) -> bool:
-        """Return whether the peer's results are of any use."""
+        """Return True if the peer's votes count: its owner is known, and it is not quarantined."""
         return bool(self._owner_of(peer))
 
     def is_barred(self, peer: PeerId) -> bool:
-        """Return whether the peer is quarantined."""
+        """Return True if the peer is quarantined, whether by this job or by an earlier one."""
         return peer in self.account.trust.quarantined or self._members.is_barred(peer)
 
     def is_own(self, peer: PeerId) -> bool:
-        """Return whether it is the leader or a machine of the job's owner."""
+        """Return True if the peer is the leader or a machine of the job's owner."""
         return peer == self._scheduler.me or self._owner_of(peer) == self._members.owner
 
     def why_own(self, stage: StageState) -> str:
-        """Return why only own machines may run the stage; "" if all may."""
+        """Return the reason why only own machines may run the stage, or "" if any machine may.
+
+        The reason completes a sentence that begins with "tasks of this function".
+        """
         if not stage.options.pure:
             return "must not run twice"
         if stage.index in self.nesting:
@@ -115,7 +138,7 @@ class Verifier:
         )
 
     def conditions(self, stage: StageState) -> Conditions:
-        """Return who can run the stage now, and how long its tasks take."""
+        """Return the peers that can run the stage at the moment, and how long its tasks take."""
         scheduler, fits, now_s = self._scheduler, stage.options.fits, trio.current_time()
         peers = [
             peer
@@ -128,7 +151,8 @@ class Verifier:
         task_s = self._speculator.typical_s(stage.index)
         able = {peer: owner for peer in peers if (owner := self._owner_of(peer))}
         queued = scheduler.runner.queue.count(stage.index) > 0
-        # a liar names any duration
+        # Helpers report the durations, and a liar could report a huge one to delay its checks. No
+        # task can have taken longer than this verifier has existed.
         return Conditions(able, min(task_s, now_s - self._began_s), now_s, queued)
 
     # ---- runs ----
@@ -142,8 +166,11 @@ class Verifier:
         elapsed_us: int,
         signed: Sequence[bytes] = (),
     ) -> None:
-        """A peer has run these tasks. signed: a helper's key and signature. Raises RefusedError,
-        OSError.
+        """Take the results of the tasks in `work`, which `peer` has run.
+
+        A helper signs a *receipt*, which lists the hashes of its results. `signed` holds the
+        helper's public key and that signature, and is empty for the leader's own results. Raises
+        RefusedError if the results are invalid, and OSError if they can't be read.
         """
         stage = self._stage(function, work)
         bodies = result_hashes.split(body, work.size)
@@ -175,7 +202,7 @@ class Verifier:
         self._take(peer, stage, votes)
 
     def own_result(self, work: TaskRange, body: Payload, elapsed_us: int) -> None:
-        """A worker of this peer has run these tasks."""
+        """Take results from one of the leader's own workers. Invalid results fail the job."""
         try:
             self.result(
                 self._scheduler.me,
@@ -190,7 +217,9 @@ class Verifier:
     def failure(
         self, peer: PeerId, index: int, function: bytes, failure: wire.Failed, exception: bytes
     ) -> None:
-        """A task has failed on a peer. Raises RefusedError."""
+        """Take a task's failure on `peer` as a vote. Raises RefusedError if there is no such
+        task.
+        """
         stage = self._stage(function, TaskRange(index, failure.index, failure.index + 1))
         if failure.index not in stage.settled:
             self._take(
@@ -204,12 +233,19 @@ class Verifier:
             )
 
     def _stage(self, function: bytes, work: TaskRange) -> StageState:
+        """Return the stage of `work`. Raises RefusedError unless the stage has declared those
+        tasks.
+        """
         stage = self._scheduler.ledger.stage(work.stage)
         if function != stage.function or not 0 <= work.lo < work.hi <= stage.declared:
-            raise RefusedError(f"stage {work.stage} has no such tasks")
+            raise RefusedError(f"stage {work.stage} has no such tasks: [{work.lo}, {work.hi})")
         return stage
 
     def _segment(self, work: TaskRange, task: int) -> bytes:
+        """Return the name of the segment (the block of pickled arguments) that contains `task`.
+
+        A receipt names one segment, so this raises RefusedError if `work` extends beyond it.
+        """
         known = self._scheduler.runner.store.stages[work.stage]
         segment = known.segments.at(task)
         if segment is None or not segment.first <= work.lo < work.hi <= segment.end:
@@ -219,6 +255,9 @@ class Verifier:
         return segment_name(segment.first, held.digest)
 
     def _signed(self, peer: PeerId, receipt: Receipt, signed: Sequence[bytes]) -> Signed:
+        """Return the signed receipt. Raises RefusedError if a helper's signature doesn't match
+        it.
+        """
         if peer == self._scheduler.me:
             return sign(receipt, RECEIPT_DOMAIN, self._members.identity)
         proof = Signed(codec.encode(receipt), *signed)
@@ -229,6 +268,9 @@ class Verifier:
         return proof
 
     def _take(self, peer: PeerId, stage: StageState, votes: dict[int, Vote]) -> None:
+        """Count one peer's votes, which are keyed by task, and settle the tasks that they
+        decide.
+        """
         self.account.counts["runs"] += len(votes)
         self._scheduler.tallies[peer].executed += len(votes)
         ballots = self.validator.ballots.setdefault(stage.index, {})
@@ -243,6 +285,7 @@ class Verifier:
             decisions = [
                 Decision(task, Ruling(Basis.OWN, [vote]), [vote]) for task, vote in votes.items()
             ]
+        # Free the result bytes of every vote that ended up neither in a decision nor in a ballot.
         kept = {
             decision.task for decision in decisions if votes.get(decision.task) in decision.votes
         }
@@ -256,6 +299,7 @@ class Verifier:
     # ---- decisions ----
 
     def _settle(self, stage: StageState, decisions: list[Decision]) -> None:
+        """Record the decisions, and pass the winning results and failures to the scheduler."""
         if not decisions or self.account.failed:
             return
         scheduler = self._scheduler
@@ -266,7 +310,7 @@ class Verifier:
             return
         for batch in runs.batches(decisions):
             scheduler.runner.queue.remove(stage.index, batch.lo, batch.hi)
-            # they were counted when they came
+            # `_take` has counted these runs already, and `complete` will count them again.
             scheduler.tallies[batch.peer].executed -= batch.hi - batch.lo
             place = stage.index, stage.function, batch.lo, batch.hi, batch.lo
             scheduler.complete(batch.peer, *place, batch.body, batch.elapsed_us)
@@ -274,7 +318,8 @@ class Verifier:
             if (vote := ruling.witnesses[0]).failed:
                 scheduler.runner.queue.remove(stage.index, task, task + 1)
                 scheduler.tallies[vote.peer].executed -= 1
-                # else its text will do
+                # The script unpickles the exception, which can run code. Unless the exception is
+                # confirmed or comes from an own machine, the script gets only its text.
                 believed = ruling.basis is Basis.AGREED or self.is_own(vote.peer)
                 scheduler.fail(
                     vote.peer,
@@ -285,8 +330,10 @@ class Verifier:
                 )
 
     def _accuse(self, decision: Decision) -> None:
-        """Tell the grid of liars, if this peer has seen for itself, and with its owner's own
-        script.
+        """Publish the evidence against the liars of a decision, so that other jobs avoid them too.
+
+        This happens only if the leader ran the task itself and belongs to the job's owner.
+        Otherwise the quarantine applies to this job alone.
         """
         me, witnesses = self._scheduler.me, decision.ruling.witnesses
         for vote, cause in decision.ruling.dissent:
@@ -306,8 +353,10 @@ class Verifier:
             _release(self.validator.close(stage, task))
 
     def sweep(self) -> None:
-        """Called once per heartbeat: see to ballots that are cancelled, late or without a
-        checker.
+        """Close the ballots that are not needed any more, and replace checkers that are late or
+        gone.
+
+        Call this once per heartbeat.
         """
         ledger, trust = self._scheduler.ledger, self.account.trust
         trust.quarantined += [
