@@ -1,8 +1,12 @@
-"""Who may ask what about files. What has no line here is refused.
+"""Decides which peer may make which request to the `grid://` file system.
 
-Members of any role keep files and the catalogue, or a grid of one laptop and some workers would
-lose both when the laptop closes. So a worker may come to lead it, but never by its own word
-(`witnesses.py`).
+The file names are kept in the catalogue, a table that several peers replicate with Raft. A member
+of the grid either has the role to submit jobs, or is only a worker. `node.py` checks every incoming
+request against RULES, and a request without a rule is refused.
+
+Members of any role store files and replicate the catalogue. Otherwise a grid of one laptop and some
+workers would lose its files whenever the laptop is closed. A worker can therefore become the
+catalogue's leader, but its own claim to be the leader is never enough: other peers must confirm it.
 """
 
 from __future__ import annotations
@@ -24,13 +28,14 @@ from grid.protocol.signed import Signed
 from grid.replication.replica import boot_time_s
 
 WorksFor: TypeAlias = Callable[[PeerId, bytes, Sequence[Signed]], bool]
-"""Whether a peer was given work of a running job, by these grants. It raises NoAnswer if that is
-open.
+"""A function that returns whether a peer is working for a running job. It takes the peer, the job's
+id, and the signed grants by which the peer received the job's tasks. It raises NoAnswer if it
+cannot decide.
 """
 
 
 class Who(enum.Enum):
-    """Who may send a request."""
+    """The groups of peers to which a request can be restricted."""
 
     MEMBER = "any member"
     SUBMITTER = "a member that may submit"
@@ -55,13 +60,15 @@ RULES: Final[dict[type, Who]] = {
         ),
         Who.MEMBER,
     ),
-    **dict.fromkeys((asked.Found, asked.Hold, asked.Check), Who.MEMBER),  # they change no file
+    # Any member may send these, because they cannot change a file.
+    **dict.fromkeys((asked.Found, asked.Hold, asked.Check), Who.MEMBER),
     asked.Enlist: Who.REPLICA,
     asked.Release: Who.LEADER,
     # A Commit is judged by its operation.
     **dict.fromkeys((events.Write, events.Remove, events.Rename), Who.JOB),
     events.Confirmed: Who.SUBMITTER,
-    events.Merge: Who.MEMBER,  # see `Source`
+    # A merge from a worker cannot destroy files (see `events.Source`).
+    events.Merge: Who.MEMBER,
     events.Placed: Who.NOBODY,
     events.Collected: Who.NOBODY,
 }
@@ -69,7 +76,7 @@ RULES: Final[dict[type, Who]] = {
 
 @dataclass
 class FileAccess:
-    """Applies RULES on one peer."""
+    """Applies RULES to the requests that one peer receives."""
 
     peers: Peers
     group: Group
@@ -77,7 +84,9 @@ class FileAccess:
     works_for: WorksFor
 
     async def allows(self, peer: PeerId, request: asked.Request) -> bool:
-        """Return whether a peer may ask this. Raises NoAnswer."""
+        """Return whether `peer` may make this request. Raises NoAnswer if that cannot be decided at
+        present.
+        """
         what = request.event.operation if isinstance(request, asked.Commit) else request
         who = (
             Who.SUBMITTER
@@ -104,8 +113,10 @@ class FileAccess:
         return who is Who.MEMBER
 
     def source(self, peer: PeerId, replica: CatalogueReplica) -> Source:
-        """Return as what a peer brings another history. Raises NoAnswer if it was not away for long
-        enough to have one.
+        """Return how far to trust a catalogue that `peer` wants to merge into ours.
+
+        A peer has a separate catalogue only after it was cut off from the leader for ALONE_S.
+        Raises NoAnswer for a worker that has followed this leader more recently than that.
         """
         if self.peers.may_submit(peer):
             return Source.SUBMITTER
@@ -119,6 +130,9 @@ class FileAccess:
 
 
 def _changes_views(what: object) -> bool:
+    """Return whether an operation touches the root or the folder of SQL views, which only
+    submitters may change.
+    """
     match what:
         case events.Write(files):
             paths = tuple(path for path, _ in files)

@@ -1,5 +1,8 @@
-"""What a replica answers from its catalogue. A listing is of one moment, however many pages it
-has.
+"""Computes the answers to listings and health checks of the `grid://` file system.
+
+A peer that has a replica of the catalogue (the table of all file names) calls this module when
+another peer queries it. A long listing is sent in pages. All pages come from the state of the
+catalogue at the time of the first request, so the listing is consistent.
 """
 
 from __future__ import annotations
@@ -15,21 +18,29 @@ from grid.filesystem.messages import Health, List, Page, Row, Status
 from grid.filesystem.plan import COPIES
 
 PAGE_ROWS: Final = (1 << 20) // (PATH_BYTES_MAX + 2 * FILE_BYTES)
-"""So that a page fits a message."""
+"""The number of rows in a page. It is chosen so that a page with the longest paths fits into a
+message.
+"""
 LISTINGS_MAX: Final = 32
-"""That are being paged through. The reader of an older one begins again."""
+"""The number of unfinished listings that are kept. If there are more, the oldest is dropped and its
+reader must start again.
+"""
 EXAMPLES_MAX: Final = 10
+"""The number of unavailable files that a health report names."""
 
 
 class Listings:
-    """The rest of each listing that is being read."""
+    """The unsent rows of the listings that are being read, stored under random cursors."""
 
     def __init__(self, rng: random.Random) -> None:
         self._rng = rng
         self._rests: dict[bytes, list[Row]] = {}
 
     def page(self, state: Catalogue, asked: List, stale: bool) -> Page:
-        """Return the next page; one without rows if there is no such path or cursor."""
+        """Return the first page of a listing, or the next page if the request has a cursor.
+
+        The page has no rows if the path or the cursor is unknown.
+        """
         rows = (
             self._rests.pop(asked.cursor, [])
             if asked.cursor
@@ -60,13 +71,17 @@ def _rows(state: Catalogue, path: str, depth: int) -> list[Row]:
 def health(
     state: Catalogue, statuses: Mapping[PeerId, Status], asker: PeerId, stale: bool
 ) -> Health:
-    """Count the files by how many of their holders answer."""
+    """Count the files that have too few copies, or none, on the peers in `statuses`.
+
+    `statuses` contains the peers that currently answer. The result also counts the files that would
+    be lost if `asker` left the grid.
+    """
     wanted = min(COPIES, sum(status.stores for status in statuses.values()))
     contents = [state.contents[file.blob] for file in state.files.values()]
-    size, few, only_here, lost = sum(content.size for content in contents), 0, 0, set()
+    size, under_replicated, only_here, lost = sum(content.size for content in contents), 0, 0, set()
     for known, count in Counter(content.holders for content in contents).items():
         holders = [peer for peer in known if peer in statuses]
-        few += count * (0 < len(holders) < wanted)
+        under_replicated += count * (0 < len(holders) < wanted)
         only_here += count * (
             asker in holders and all(peer == asker or statuses[peer].leaving for peer in holders)
         )
@@ -81,7 +96,7 @@ def health(
         len(state.files),
         size,
         wanted,
-        few,
+        under_replicated,
         len(unavailable),
         only_here,
         tuple(unavailable[:EXAMPLES_MAX]),

@@ -1,13 +1,31 @@
-"""The state that the catalogue's log builds: path → content → holders. No I/O.
+"""The catalogue of the `grid://` file system: the table of all files, and the operations on it.
 
-Rules:
-- an operation changes everything that it names or nothing, and the same on all replicas;
-- a folder exists while there is a file in it. No path is both a file and a folder;
-- each file carries the *dot* of the entry that wrote it (its leader's term and its index), and the
-  catalogue a version vector of all dots that it has seen. So two histories merge as observed-remove
-  sets do, without tombstones (Bieniusa et al., 2012). Where both wrote one path, no content is
-  lost;
-- nobody can check what a worker says happened in its history, so merging that destroys nothing.
+The catalogue maps each path to a blob (a file's content, named by its hash), and each blob to the
+peers that hold a copy. Several peers replicate it with Raft, and each applies the same events
+(`events.py`) to its own `Catalogue`. This module does no I/O.
+
+- An operation changes either all the paths that it names or none, and has the same effect on every
+  replica.
+- Folders are not stored. A folder exists as long as it contains a file, and no path can be both a
+  file and a folder.
+
+Merging. When the network splits, each side may continue with its own *history* of the catalogue.
+When the sides meet again, one catalogue is merged into the other. If a file exists on only one
+side, the merge must know whether that side created it or the other side removed it. We solve this
+as observed-remove sets do, without tombstones (Bieniusa et al., 2012):
+
+- Each file carries a *dot*, which identifies the log entry that wrote it by history, Raft term and
+  index.
+- Each catalogue has a *clock*, a version vector that summarises all the dots that it has seen.
+
+If the other side's clock covers a file's dot but that side lacks the file, it has removed the file.
+If its clock does not cover the dot, the file is new. For example, both sides start with the file a.
+Side 1 removes a, while side 2 writes b. Side 1 has seen the dot of a but not the dot of b, so the
+merged catalogue contains only b.
+
+A merge does not lose concurrent writes. If both sides wrote different contents to one path, the
+incoming file goes to `lost+found`. A peer that is only a worker could invent a history, so a merge
+from such a peer also moves to `lost+found` every file that it would remove or replace.
 """
 
 from __future__ import annotations
@@ -43,25 +61,36 @@ from grid.replication.raft.limits import SNAPSHOT_BYTES_MAX
 from grid.storage.blobs.blob import BlobId, blob_id
 
 PATH_BYTES_MAX: Final = 1024
-"""As in S3."""
+"""The length of the longest path, which is the same as in Amazon S3."""
 FILE_BYTES: Final = 200
-"""What a file and its content take in a snapshot, beside its path."""
+"""The estimated size of one file's records in a snapshot of the catalogue, not counting its
+path.
+"""
 BYTES_MAX: Final = SNAPSHOT_BYTES_MAX * 3 // 4
-"""For all files, about 200,000. The rest of a snapshot is for garbage and merges."""
+"""The limit on the estimated size of all files' records, which allows about 200,000 files. The rest
+of a snapshot is left for deleted contents and for merges.
+"""
 HOLDERS_MAX: Final = 8
-"""Remembered for one content, those that are away included."""
+"""The number of holders that are remembered for one blob, including unreachable ones."""
 OUTCOMES_MAX: Final = 8_192
-"""Of the latest events: more than are committed while one of them is sent again."""
+"""The number of recent events whose outcomes are remembered, so that an event that is sent again is
+applied only once. It exceeds the number of events that are committed during such a retry.
+"""
 HISTORY_BYTES: Final = 10
-"""Of a history's name. In a dot, the term follows it in decimal digits."""
+"""The length of a history's id. The first element of a dot is this id followed by the Raft term in
+decimal digits.
+"""
 CONFLICTS: Final = "lost+found"
+"""The folder that receives the files that a merge would otherwise lose."""
 
 Dot: TypeAlias = tuple[bytes, int]
+"""The identity of a log entry: its history and Raft term as one byte string, and its index."""
 Clock: TypeAlias = dict[bytes, int]
+"""A version vector, which maps each history and term to the highest index that has been seen."""
 
 
 class File(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """What a path stands for."""
+    """The catalogue's record for one path. Only an SQL view has a `signature` (see `views.py`)."""
 
     blob: BlobId
     modified_s: codec.Time
@@ -70,8 +99,12 @@ class File(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class Catalogue(msgspec.Struct, array_like=True, dict=True):
-    """Its fields are its snapshot. awaited: the voters from which this branch split, until it is
-    confirmed.
+    """The state of the catalogue. Encoding the fields gives its Raft snapshot.
+
+    `awaited` is empty unless this history was started without a majority of the previous Raft
+    group. It then lists that group's voters, until it is confirmed that they cannot continue
+    another history. `merging` holds the hash and the received bytes of a catalogue that is arriving
+    in pieces.
     """
 
     files: dict[str, File] = {}
@@ -83,12 +116,14 @@ class Catalogue(msgspec.Struct, array_like=True, dict=True):
 
     def __post_init__(self) -> None:
         self.links = Counter(file.blob for file in self.files.values())
-        """How many names each content has."""
+        """The number of paths that refer to each blob."""
         self._paths = sorted(self.files)
         self._bytes = sum(map(_cost, self._paths))
 
     def encode(self) -> bytes:
-        """Return its snapshot. Tables keep their order, which says what is oldest."""
+        """Return the catalogue's snapshot. The order of the dictionaries is preserved, because it
+        shows which entries are oldest.
+        """
         return msgspec.msgpack.encode(self)
 
     # ---- reading ----
@@ -98,7 +133,7 @@ class Catalogue(msgspec.Struct, array_like=True, dict=True):
         return self._paths[slice(*self._span(folder))]
 
     def is_folder(self, path: str) -> bool:
-        """Return whether it is the root, or there are files below it."""
+        """Return whether `path` is the root or has files below it."""
         lo, hi = self._span(path)
         return not path or lo < hi
 
@@ -112,15 +147,19 @@ class Catalogue(msgspec.Struct, array_like=True, dict=True):
             at = at + 1 if cut < 0 else self._span(path[:cut])[1]
 
     def _span(self, folder: str) -> tuple[int, int]:
+        """Return the range of positions in the sorted `_paths` that lie below `folder`."""
         if not folder:
             return 0, len(self._paths)
-        # "0" follows "/"
+        # "0" is the character after "/", so it sorts just after all paths in the folder.
         return bisect_left(self._paths, folder + "/"), bisect_left(self._paths, folder + "0")
 
     # ---- changing ----
 
     def apply(self, event: Event, dot: Dot) -> Outcome:
-        """Carry out an event, unless that was done before."""
+        """Apply the event of the log entry `dot`, and return its outcome.
+
+        If the event was already applied, nothing changes and the first outcome is returned.
+        """
         if event.id in self.outcomes:
             return self.outcomes[event.id]
         outcome = Outcome()
@@ -132,7 +171,7 @@ class Catalogue(msgspec.Struct, array_like=True, dict=True):
             case Rename():
                 outcome = self._rename(operation, dot)
             case Merge():
-                outcome = self._gather(operation, dot)
+                outcome = self._collect_merge_piece(operation, dot)
             case Placed():
                 self._place(operation)
             case Collected():
@@ -150,7 +189,7 @@ class Catalogue(msgspec.Struct, array_like=True, dict=True):
 
     def _write(self, write: Write, dot: Dot) -> Outcome:
         for content in write.contents:
-            self._learn(content)
+            self._add_holders(content)
         files, signatures = dict(write.files), dict(write.signatures)
         for path, blob in files.items():
             if fault := self._obstacle(path, write.overwrite):
@@ -164,7 +203,7 @@ class Catalogue(msgspec.Struct, array_like=True, dict=True):
         return Outcome(files=len(files))
 
     def _obstacle(self, path: str, overwrite: bool) -> int:
-        """Return why no file can be put at a path, or 0."""
+        """Return the errno that prevents writing a file at `path`, or 0 if nothing does."""
         if self.is_folder(path):
             return errno.EISDIR
         if "\0" in path or any(part in ("", ".", "..") for part in path.split("/")):
@@ -175,6 +214,7 @@ class Catalogue(msgspec.Struct, array_like=True, dict=True):
             return errno.ENOTDIR
         if overwrite:
             return 0
+        # An unconfirmed history cannot promise that a path is unused, since another may have it.
         return errno.EEXIST if path in self.files else errno.EAGAIN if self.awaited else 0
 
     def _remove(self, remove: Remove) -> Outcome:
@@ -228,7 +268,7 @@ class Catalogue(msgspec.Struct, array_like=True, dict=True):
         self._bytes += _cost(path)
 
     def _unlink(self, path: str) -> int:
-        """Remove a file, or all in a folder; return how many."""
+        """Remove a file, or all files below a folder. Return the number of files removed."""
         at = bisect_left(self._paths, path)
         lo, hi = (at, at + 1) if path in self.files else self._span(path)
         for each in self._paths[lo:hi]:
@@ -240,7 +280,7 @@ class Catalogue(msgspec.Struct, array_like=True, dict=True):
         del self._paths[lo:hi]
         return hi - lo
 
-    def _learn(self, content: Content) -> None:
+    def _add_holders(self, content: Content) -> None:
         known = self.contents.get(content.blob, content)
         holders = tuple(dict.fromkeys(known.holders + content.holders))
         self.contents[content.blob] = replace(known, holders=holders[-HOLDERS_MAX:])
@@ -248,7 +288,7 @@ class Catalogue(msgspec.Struct, array_like=True, dict=True):
     def _place(self, placed: Placed) -> None:
         for blob in placed.gained:
             if known := self.contents.get(blob):
-                self._learn(replace(known, holders=(placed.peer,)))
+                self._add_holders(replace(known, holders=(placed.peer,)))
         for blob in placed.lost:
             if known := self.contents.get(blob):
                 self.contents[blob] = replace(
@@ -257,9 +297,12 @@ class Catalogue(msgspec.Struct, array_like=True, dict=True):
 
     # ---- merging ----
 
-    def _gather(self, piece: Merge, dot: Dot) -> Outcome:
-        """Take a piece. One catalogue comes at a time: a later one makes the earlier begin
-        again.
+    def _collect_merge_piece(self, piece: Merge, dot: Dot) -> Outcome:
+        """Collect one piece of another history's catalogue, and merge that catalogue when it is
+        complete.
+
+        Only one catalogue is collected at a time. The first piece of a different catalogue replaces
+        the unfinished one, whose sender must start again.
         """
         if self.merging is None or (piece.offset == 0 and self.merging[0] != piece.digest):
             self.merging = piece.digest, bytearray()
@@ -274,23 +317,26 @@ class Catalogue(msgspec.Struct, array_like=True, dict=True):
             other = msgspec.msgpack.decode(data, type=Catalogue)
         except (msgspec.MsgspecError, ValueError, RecursionError):
             return Outcome(errno.EINVAL)
-        # Pieces may have come from several senders.
+        # The pieces may have come from several senders, so the whole is checked against its hash.
         if blob_id(bytes(data)) != digest or any(
             blob not in other.contents for blob in other.links
         ):
             return Outcome(errno.EINVAL)
-        if _foresees(other.clock, dot):
-            return self._take_aside(other, dot)
+        if _claims_future_entries(other.clock, dot):
+            return self._quarantine(other, dot)
         return Outcome(files=self._merge(other, dot, keep=piece.source is Source.WORKER))
 
-    def _take_aside(self, other: Catalogue, dot: Dot) -> Outcome:
-        """Keep what is new in another history, and believe nothing of it. The outcome names
-        CONFLICTS.
+    def _quarantine(self, other: Catalogue, dot: Dot) -> Outcome:
+        """Put the new files of a catalogue whose clock cannot be true into CONFLICTS, and change
+        nothing else.
+
+        The outcome's `path` is CONFLICTS.
         """
         new = {
             path: file for path, file in other.files.items() if not covers(self.clock, [file.dot])
         }
-        if self._bytes + sum(map(_cost, new)) > BYTES_MAX // 2:  # it shall not take others' room
+        # An untrusted catalogue must not use up the space that other writers need.
+        if self._bytes + sum(map(_cost, new)) > BYTES_MAX // 2:
             return Outcome(errno.ENFILE)
         for path, file in new.items():
             self.contents.setdefault(file.blob, other.contents[file.blob])
@@ -298,15 +344,16 @@ class Catalogue(msgspec.Struct, array_like=True, dict=True):
         return Outcome(path=CONFLICTS, files=len(new))
 
     def _set_aside(self, path: str, file: File, dot: Dot) -> None:
+        """Add a file below CONFLICTS, under a name made from its path and its hash."""
         aside = f"{CONFLICTS}/{path}.{file.blob.hex()[:12]}"
         taken = self._obstacle(aside, True) or self.files.get(aside, file).blob != file.blob
         self._link(f"{CONFLICTS}.{file.blob.hex()}" if taken else aside, replace(file, dot=dot))
 
     def _merge(self, other: Catalogue, dot: Dot, keep: bool) -> int:
-        """Do what the other history did since the two parted; return the number of paths in
-        conflict.
+        """Apply the changes that `other` has made since the two histories split. Return the number
+        of conflicting paths.
 
-        keep: set aside what it has removed or replaced.
+        If `keep` is true, files that `other` has removed or replaced are moved to CONFLICTS.
         """
         conflicts = 0
         for path, mine in list(self.files.items()):
@@ -322,13 +369,14 @@ class Catalogue(msgspec.Struct, array_like=True, dict=True):
         for path, theirs in other.files.items():
             if covers(self.clock, [theirs.dot]):
                 continue
-            self._learn(other.contents[theirs.blob])
+            self._add_holders(other.contents[theirs.blob])
             rival = self.files.get(path)
             if rival is None and not self._obstacle(path, True):
                 self._link(path, theirs)
                 continue
             conflicts += 1
-            # a new dot: a merge the other way round has seen both, and would remove it
+            # Our file gets a new dot. A catalogue that was merged in the opposite direction has
+            # seen both old dots, so a later merge with it would remove the file.
             if rival is not None:
                 self._link(path, replace(rival, dot=dot))
             if rival is None or rival.blob != theirs.blob:
@@ -344,13 +392,15 @@ def decode(snapshot: bytes) -> Catalogue:
 
 
 def covers(clock: Clock, dots: Iterable[Dot]) -> bool:
-    """Return whether a history has seen all these entries."""
+    """Return whether `clock` has seen all of `dots`."""
     return all(index <= clock.get(term, 0) for term, index in dots)
 
 
-def _foresees(clock: Clock, dot: Dot) -> bool:
-    """Return whether a clock names later entries of this dot's history: later merges would remove
-    their files.
+def _claims_future_entries(clock: Clock, dot: Dot) -> bool:
+    """Return whether `clock` claims to have seen entries of our history that come after `dot`.
+
+    Such entries do not exist yet. If we accepted the clock, later merges would treat the files that
+    those entries write as removed.
     """
     ours = (
         (len(term), term, index)
@@ -366,4 +416,5 @@ def _parents(path: str) -> Iterator[str]:
 
 
 def _cost(path: str) -> int:
+    """Return the estimated size in a snapshot of the records for a file at `path`."""
     return FILE_BYTES + len(path.encode()) + SIGNATURE_BYTES_MAX * is_view(path)

@@ -1,9 +1,13 @@
-"""Writing and reading files' contents for this machine's processes.
+"""Writes and reads the contents of `grid://` files on behalf of this machine's processes.
 
-Rules:
-- a file gets its name only when its copies are on disk, one of them on another machine if any that
-  stores answers;
-- a reader gets bytes that were checked against their hash, from here or from any holder.
+A file's content is a blob, named by its hash, of which several peers hold a copy. The catalogue, a
+replicated table, maps paths to blobs and lists their holders. `service.py` calls this module in the
+peer.
+
+- A write first has the copies made, and only then adds the path to the catalogue. At least one copy
+  must be on another machine's disk, unless no other machine that stores files is reachable.
+- A read returns only bytes that were verified against the blob's hash, whether they come from this
+  peer or from another.
 """
 
 from __future__ import annotations
@@ -32,13 +36,19 @@ from grid.storage.blobs.blob import CHUNK_BYTES, BlobId, BlobUnavailable
 from grid.storage.blobs.transfer import READ_S_PER_BYTE
 
 CACHED_MAX: Final = 4_096
-"""Cached contents of which it is remembered when they were checked."""
-NO_ROOM: Final = "no room for its copies: see grid fsck, then remove files or add room: grid leave; grid join -d --storage SIZE"
-UNAVAILABLE: Final = "no machine that answers has a good copy of this file, or it was removed meanwhile: see grid fsck"
+"""The number of cached blobs for which we remember when they were last verified."""
+NO_ROOM: Final = (
+    "no room for its copies: see grid fsck, then remove files or add room: "
+    "grid leave; grid join -d --storage SIZE"
+)
+UNAVAILABLE: Final = (
+    "no machine that answers has a good copy of this file, or it was removed meanwhile: "
+    "see grid fsck"
+)
 
 
 class Contents:
-    """Those that go through one peer."""
+    """Performs the reads and writes that one peer's processes request."""
 
     def __init__(self, node: FileNode, membership: Membership) -> None:
         self._membership = membership
@@ -50,9 +60,12 @@ class Contents:
     async def write(
         self, files: Sequence[tuple[str, Path]], overwrite: bool, job: bytes
     ) -> tuple[Outcome, int]:
-        """Take these files and name them, all or none. Return that, and the fewest copies of any.
+        """Store local files in `grid://`. Either all of them get their paths or none does.
 
-        Raises OSError, StoreFull, ValueError.
+        Each item of `files` is a path in `grid://` and the local file to move there. `job` is the
+        id of the writing job, or b"" for this machine's user. Return the catalogue's outcome and
+        the smallest number of copies that any of the files has. Raises OSError, StoreFull or
+        ValueError.
         """
         node, store, pins = self._node, self._store, f"write:{next(self._numbers)}"
         await node.catalogue.ensure()
@@ -74,7 +87,9 @@ class Contents:
                 tuple(named), tuple(contents.values()), time.time(), overwrite, tuple(signed)
             )
             outcome = await node.catalogue.commit(write, job)
-            # as garbage of old, they may have been freed
+            # If an earlier file with the same content was deleted, its copies are garbage, and only
+            # a lease protects them during this write. The lease may have expired, so we request the
+            # copies again.
             if not outcome.errno and boot_time_s() - began_s > LEASE_S / 2:
                 await self._copy(contents, named)
             return outcome, min(len(content.holders) for content in contents.values())
@@ -86,12 +101,18 @@ class Contents:
                 node.overseer.start_soon(self._abandon, tuple(contents.values()), job)
 
     async def _abandon(self, contents: tuple[Content, ...], job: bytes) -> None:
+        """Record the copies of a failed write in the catalogue without a path, so that they are
+        deleted as garbage.
+        """
         with suppress(OSError):
             await self._node.catalogue.commit(Write((), contents, 0.0), job)
 
     async def _copy(self, contents: dict[BlobId, Content], named: list[tuple[str, BlobId]]) -> None:
-        """Have copies made, on earlier holders first, and note the holders. Each peer is asked once
-        for each.
+        """Have peers store copies of the blobs, and record the holders in `contents`.
+
+        Peers that already hold a blob are asked first. If a peer fails, the next one is tried, but
+        no peer is asked twice for the same blob. Raises OSError if a file did not get the copy that
+        a write requires.
         """
         peers = self._node.peers
         plan = Plan(statuses := await peers.recent())
@@ -125,8 +146,10 @@ class Contents:
     async def read(
         self, blob: BlobId, size: int, offset: int, length: int, into: Path | None
     ) -> Path:
-        """Return a file with the whole content, or `into` with this part of it. Raises OSError,
-        StoreFull.
+        """Return the path of a file that contains either the whole blob or the requested range.
+
+        If the blob is large, is not on this peer and `into` is given, only the range is downloaded,
+        and `into` is returned. Raises OSError or StoreFull.
         """
         node = self._node
         node.holdings.lend(blob)
@@ -137,7 +160,8 @@ class Contents:
             return await self._fetch(
                 blob, size, offset, length, into, await node.catalogue.holders(blob)
             )
-        # Every copy may be damaged, or the catalogue may be behind.
+        # All listed copies may be damaged, or the list of holders may be out of date. We ask every
+        # peer to repair its copy, and then try them all.
         everybody = list(await node.peers.survey())
         await each(
             everybody,
@@ -150,8 +174,10 @@ class Contents:
         raise OSError(errno.EIO, UNAVAILABLE)
 
     def relinked(self, name: bytes, before_ns: int, after_ns: int) -> None:
-        """A blob's file has a new ctime only because the peer has added or removed a link: it needs
-        no check.
+        """Record that a blob's ctime has changed only because this peer added or removed a hard
+        link.
+
+        A changed ctime would otherwise cause the file to be hashed again.
         """
         blob = BlobId(name)
         if (copy := self._node.holdings.copies.get(blob)) is not None and copy.stamp == before_ns:
@@ -160,6 +186,11 @@ class Contents:
             self._cached[blob] = after_ns, stamp[1]
 
     async def _here(self, blob: BlobId) -> Path | None:
+        """Return the path of the blob in this peer's store, or None if it is absent or damaged.
+
+        A blob that is only cached here is hashed again if its ctime has changed, and once in every
+        period of TRUST_S.
+        """
         path = await self._store.path(blob)
         if path is None or blob in self._node.holdings.copies:
             return path

@@ -1,5 +1,8 @@
-"""What the catalogue's log holds. Paths are relative, with "/" between their parts; "" is the
-root.
+"""The operations that are stored in the Raft log of the `grid://` file system's catalogue.
+
+The catalogue is the replicated table that maps paths to contents. `catalogue.py` applies these
+operations to it. A content is a blob, which is a file's bytes named by their hash. Paths are
+relative and use "/" as the separator, and "" is the root.
 """
 
 from __future__ import annotations
@@ -14,16 +17,20 @@ from grid.protocol.codec import Time
 from grid.storage.blobs.blob import BLOB_BYTES_MAX, BlobId
 
 SIGNATURE_BYTES_MAX: Final = 8_192
-"""Of a view, with the longest chain of certificates."""
+"""The limit on the size of an SQL view's signature (see `views.py`). It allows for the longest
+chain of certificates.
+"""
 Signature: TypeAlias = Annotated[bytes, msgspec.Meta(max_length=SIGNATURE_BYTES_MAX)]
 
 
 class _Value(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """Fields are only added at the end, with a default."""
+    """The base class of the encoded values. Fields are encoded by position, so a new field must
+    come last and have a default.
+    """
 
 
 class Content(_Value, frozen=True):
-    """A file's bytes, and the peers that have them on disk."""
+    """A blob that is the content of a file, with the peers that hold a copy on disk."""
 
     blob: BlobId
     size: Annotated[int, msgspec.Meta(ge=0, le=BLOB_BYTES_MAX)]
@@ -31,8 +38,11 @@ class Content(_Value, frozen=True):
 
 
 class Write(_Value, frozen=True, tag=1):
-    """Give names to contents, all or none. Contents that get no name are garbage. signatures: of
-    views, by path.
+    """Creates or replaces files. Either all of `files` are written or none is.
+
+    `files` pairs each path with its blob, and `contents` describes those blobs. A content to which
+    no path refers is garbage, and its copies are deleted later. `signatures` pairs the path of each
+    SQL view with its signature.
     """
 
     files: tuple[tuple[str, BlobId], ...]
@@ -43,15 +53,19 @@ class Write(_Value, frozen=True, tag=1):
 
 
 class Remove(_Value, frozen=True, tag=2):
-    """Remove files or folders, all or none."""
+    """Removes files, and also folders if `recursive` is true. Either all of `paths` are removed or
+    none is.
+    """
 
     paths: tuple[str, ...]
     recursive: bool = False
 
 
 class Rename(_Value, frozen=True, tag=3):
-    """Rename a file or a folder. overwrite: a file may replace a file. replace: a folder, a
-    folder.
+    """Renames a file or a folder, or copies it if `copy` is true.
+
+    `overwrite` allows a file to replace an existing file. A folder may replace an existing folder
+    only if `replace` is true as well.
     """
 
     source: str
@@ -62,7 +76,7 @@ class Rename(_Value, frozen=True, tag=3):
 
 
 class Placed(_Value, frozen=True, tag=4):
-    """A peer has gained or lost copies."""
+    """Records that `peer` has gained or lost copies of blobs."""
 
     peer: PeerId
     gained: tuple[BlobId, ...] = ()
@@ -70,20 +84,31 @@ class Placed(_Value, frozen=True, tag=4):
 
 
 class Collected(_Value, frozen=True, tag=5):
-    """Forget these contents, unless they have a name again."""
+    """Removes the records of garbage blobs. A blob to which a path refers again is kept."""
 
     blobs: tuple[BlobId, ...]
 
 
 class Source(enum.IntEnum):
-    """Who brings another history. The leader decides that, and with it what the merge may do."""
+    """The role of the peer that sends a `Merge`, which limits what the merge may do.
 
-    SUBMITTER = 0  # anything
-    WORKER = 1  # what it removes or replaces goes to lost+found
+    The catalogue's leader sets this value. It does not trust the value from the sender.
+    """
+
+    SUBMITTER = 0
+    """The peer may submit jobs, so the merge may make any change."""
+    WORKER = 1
+    """The peer is only a worker, so files that the merge removes or replaces are kept in
+    `lost+found`.
+    """
 
 
 class Merge(_Value, frozen=True, tag=6):
-    """A piece of another history's encoded catalogue. It is merged when its last piece has come."""
+    """One piece of an encoded catalogue that was changed separately during a network split.
+
+    `digest` and `total` are the hash and the size of the whole encoding. The catalogue is merged
+    into ours when its last piece has arrived.
+    """
 
     digest: bytes
     offset: int
@@ -93,22 +118,32 @@ class Merge(_Value, frozen=True, tag=6):
 
 
 class Confirmed(_Value, frozen=True, tag=7):
-    """No other history can have a majority any more."""
+    """Ends the provisional state of a catalogue that was continued without a majority of its
+    replicas.
+
+    It records that the missing replicas cannot form a majority for a competing catalogue any more.
+    """
 
 
 Operation: TypeAlias = Write | Remove | Rename | Placed | Collected | Merge | Confirmed
 
 
 class Event(_Value, frozen=True):
-    """id: random, so that an operation that is sent again after a leader's death counts once."""
+    """An entry of the log.
+
+    `id` is random. It lets the catalogue apply an operation only once, even if the operation is
+    sent again after a leader has failed.
+    """
 
     id: bytes
     operation: Operation
 
 
 class Outcome(_Value, frozen=True):
-    """errno: 0, or why nothing was changed; then `path` is at fault. files: how many were
-    affected.
+    """The result of an operation.
+
+    On success, `errno` is 0 and `files` is the number of affected files. Otherwise no file was
+    changed, and `path` is the path that caused the error.
     """
 
     errno: Annotated[int, msgspec.Meta(ge=0, le=4_095)] = 0

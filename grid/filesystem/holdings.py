@@ -1,10 +1,19 @@
-"""The copies that this peer keeps for the file system.
+"""Keeps this peer's copies of the contents of `grid://` files.
 
-A copy is a pinned blob with a second hard link in `held/`. That link is the durable record of the
-promise, and it keeps a damaged file's good chunks when the store drops it. `sums/` has the hashes
-of those chunks. Rules:
-- a copy is promised only once it is on disk, and within the quota;
-- a copy is not released if a writer has asked for it lately: the leader may not know its name yet.
+A content is a blob, which is a file named by its hash. Writers and the file system's leader ask
+peers to hold copies of blobs, and the leader later releases them. This peer keeps a copy in three
+places:
+
+- The blob is in the peer's blob store, where it is pinned to protect it from eviction.
+- A second hard link to the blob's file is in `held/`. Pins are lost at a restart, so this link is
+  the durable record that the peer holds the copy. It also preserves the undamaged parts of a file
+  that the store deletes as damaged.
+- For a blob of several chunks, `sums/` has the hash of each chunk, which shows which parts are
+  undamaged.
+
+A copy is confirmed only after it is on the disk, and only if it fits into the quota. A copy that
+was requested within the last LEASE_S is never released. The leader could otherwise delete it as
+garbage before the writer has given it a path.
 """
 
 from __future__ import annotations
@@ -32,30 +41,44 @@ from grid.storage.blobs.disk import allocated
 from grid.storage.blobs.fetch import Fetcher
 
 OWNER: Final = "files"
+"""The owner name under which the copies are pinned in the blob store."""
 SHARE: Final = 0.4
-"""The default quota: this share of the disk that nothing else takes. Jobs' blobs may take half."""
+"""The default quota, as a share of the disk space that is free or already used for copies. The
+blobs of jobs may take another half.
+"""
 LEASE_S: Final = 16.0
-"""For a writer to name what it has had stored. One that takes longer asks again afterwards."""
+"""The time for which a requested copy cannot be released, so that its writer can give it a path. A
+writer that takes longer requests the copy again afterwards.
+"""
 TRUST_S: Final = 600.0
-"""For so long a copy that was right, and that nobody has written to, is not hashed again for a
-reader.
+"""The time for which a verified copy is given to readers without being hashed again, provided that
+its file has not changed.
 """
 FETCHES_AT_ONCE: Final = 8
-"""Hides the round trips of small files."""
+"""The number of blobs that one request downloads in parallel, which hides the round trips for small
+files.
+"""
 SYNCS_MAX: Final = 64
-"""Fetched files that wait for the disk, which then takes them together."""
+"""The number of downloaded files that may wait to be flushed to the disk. They are then flushed as
+one batch.
+"""
 BULK_BYTES: Final = 32 << 20
-"""Copies that come in larger lots leave the page cache: they would push out what this machine works
-on.
+"""The size of a request above which its downloads are dropped from the page cache. They would
+otherwise displace the data that this machine is working on.
 """
 INVENTORY_MAX: Final = 20_000
-"""Names in one answer: 700 kB."""
+"""The number of blob names in one page of the inventory, which takes 700 kB."""
 log = logging.getLogger(__name__)
 
 
 @dataclass(slots=True)
 class Copy:
-    """stamp: the file's ctime when it was last right; 0: it is to be checked."""
+    """The state of one copy.
+
+    `wanted_s` is the time of the last request to hold it, and `checked_s` is the time of its last
+    verification. `stamp` is the file's ctime at that verification, or 0 if the copy has not been
+    verified yet.
+    """
 
     size: int
     wanted_s: float
@@ -64,7 +87,9 @@ class Copy:
 
 
 class _Fetched(NamedTuple):
-    """A blob that is in the store, but perhaps not on disk. cold: nobody is about to read it."""
+    """A blob that is in the store but may not be flushed to the disk yet. If `cold` is true, it is
+    dropped from the page cache afterwards.
+    """
 
     blob: BlobId
     path: Path
@@ -73,7 +98,11 @@ class _Fetched(NamedTuple):
 
 
 class Holdings:
-    """copies: all, those in `damaged` too. version: changes with them."""
+    """All the copies that this peer holds for the file system.
+
+    `copies` includes the copies that are listed in `damaged`. `version` changes whenever a copy is
+    added, removed, damaged or repaired, so that the leader knows when to ask for a new inventory.
+    """
 
     def __init__(
         self,
@@ -87,12 +116,13 @@ class Holdings:
         self.copies: dict[BlobId, Copy] = {}
         self.damaged: dict[BlobId, None] = {}
         self.used_bytes = 0
-        self.version = int(boot_time_s() * 1e9)  # differs from the last process's
+        # Starting from the clock makes the version differ from those of the previous process.
+        self.version = int(boot_time_s() * 1e9)
         self.folder = folder
         self._fetcher = fetcher
         self._me = me
         self._rng = rng
-        self._coming_bytes = 0
+        self._reserved_bytes = 0
         self._tidied = 0
         self._unwanted: dict[BlobId, None] = {}
         shutil.rmtree(folder / "tmp", ignore_errors=True)
@@ -108,22 +138,26 @@ class Holdings:
         )
 
     def path(self, blob: BlobId, kind: str = "held") -> Path:
-        """Return the file of a copy, or of its "sums"."""
+        """Return the path of a copy's hard link, or of its chunk hashes if `kind` is "sums"."""
         return self.folder.joinpath(kind, blob.hex())
 
     def temp(self) -> Path:
-        """Return a new name for a file on its way."""
+        """Return an unused path for a temporary file."""
         return self.folder / "tmp" / self._rng.randbytes(8).hex()
 
     def inventory(self, after: bytes) -> list[BlobId]:
-        """Return the first good copies whose names follow this one."""
+        """Return one page of the sorted names of the undamaged copies, starting after the name
+        `after`.
+        """
         return sorted(blob for blob in self.copies if blob > after and blob not in self.damaged)[
             :INVENTORY_MAX
         ]
 
     async def hold(self, contents: Sequence[Content]) -> list[BlobId]:
-        """Fetch and keep those that there is room for; return those that are on disk. Raises
-        OSError.
+        """Download and keep copies of `contents`, as far as the quota allows.
+
+        Return the blobs that are safely on the disk. A blob that cannot be downloaded is left out.
+        Raises OSError.
         """
         held: list[BlobId] = []
         pins = f"hold:{self._rng.getrandbits(64)}"
@@ -140,11 +174,11 @@ class Holdings:
                 return
             room = 0 if blob in self.copies else allocated(content.size)
             if blob in reserved or (
-                room and self.used_bytes + self._coming_bytes + room > self.quota_bytes
+                room and self.used_bytes + self._reserved_bytes + room > self.quota_bytes
             ):
                 return
             reserved[blob] = room
-            self._coming_bytes += room
+            self._reserved_bytes += room
             cold, sources = (
                 bulk and not self.store.has(blob),
                 [peer for peer in content.holders if peer != self._me],
@@ -155,7 +189,7 @@ class Holdings:
                 await arrivals.send(_Fetched(blob, path, content.size, cold))
             except (*BLOB_ERRORS, OSError) as error:
                 log.debug("no copy of %s was made: %s", blob.hex()[:12], error)
-                self._coming_bytes -= reserved.pop(blob)
+                self._reserved_bytes -= reserved.pop(blob)
 
         async def secure() -> None:
             async for first in arrived:
@@ -167,7 +201,7 @@ class Holdings:
                     ),
                 ]
                 for blob, status in await self.store.disk.run(self._secure, batch, self.temp()):
-                    self._coming_bytes -= reserved.pop(blob)
+                    self._reserved_bytes -= reserved.pop(blob)
                     self._add(
                         blob, Copy(status.st_size, boot_time_s(), boot_time_s(), status.st_ctime_ns)
                     )
@@ -178,18 +212,20 @@ class Holdings:
                 nursery.start_soon(secure)
                 await each(contents, fetch, FETCHES_AT_ONCE)
         finally:
-            self._coming_bytes -= sum(reserved.values())
+            self._reserved_bytes -= sum(reserved.values())
             self.store.unpin(pins)
         await self.store.disk.run(files.sync_folder, self.store.disk, self.folder / "held")
         return held
 
     def _secure(self, batch: list[_Fetched], temp: Path) -> list[tuple[BlobId, os.stat_result]]:
-        """Sync files and link them into `held/`; return those for which that worked. Runs in a
-        thread.
+        """Flush a batch of files and link them into `held/`. Return the blob and file status for
+        each success. This runs in a thread.
         """
         disk, secured = self.store.disk, []
         for _, path, size, _ in batch:
-            # all are on their way before the first is waited for; unwritten pages stay cached
+            # `uncache` starts writing a file without waiting, so the small files are written in
+            # parallel before the first flush blocks. Pages that are not written yet stay in the
+            # cache.
             if size <= CHUNK_BYTES:
                 uncache(path)
         for blob, path, size, cold in batch:
@@ -210,12 +246,15 @@ class Holdings:
     def _link(self, blob: BlobId, path: Path, temp: Path) -> None:
         try:
             os.link(path, self.path(blob))
-        except FileExistsError:  # a damaged copy
+        # A damaged copy is in the way, and is replaced atomically.
+        except FileExistsError:
             os.link(path, temp)
             try:
                 self.store.disk.replace(temp, self.path(blob))
             finally:
-                temp.unlink(missing_ok=True)  # renaming one link of a file to another leaves both
+                # If both names are links to the same file, the rename does nothing and leaves
+                # `temp`.
+                temp.unlink(missing_ok=True)
 
     def _add(self, blob: BlobId, copy: Copy) -> None:
         self._account(blob, copy.size)
@@ -224,8 +263,10 @@ class Holdings:
         self.store.pin(OWNER, blob)
 
     def _account(self, blob: BlobId, size: int) -> None:
-        """A copy takes so many bytes from now on. They are not taken from the jobs' share of the
-        store.
+        """Record that the copy of `blob` takes `size` bytes and is not damaged.
+
+        The blob store's quota changes by the same amount, so that copies do not use up the space
+        for jobs.
         """
         more = allocated(size) - (allocated(self.copies[blob].size) if blob in self.copies else 0)
         self.used_bytes += more
@@ -234,7 +275,12 @@ class Holdings:
         self.version += 1
 
     async def release(self, blobs: Sequence[BlobId], decided_s: float) -> None:
-        """Delete copies, and what readers have cached of them."""
+        """Delete the copies of `blobs`, and also delete them from the store if they are only
+        cached.
+
+        `decided_s` is a time on this peer's clock from just before the leader's decision. A copy
+        whose lease was still running at that time is kept.
+        """
         for blob in blobs:
             await trio.lowlevel.checkpoint()
             if (copy := self.copies.get(blob)) is not None:
@@ -249,25 +295,34 @@ class Holdings:
                 self._unwanted[blob] = None
 
     def lend(self, blob: BlobId) -> None:
-        """Keep a blob's file until the second `tidy` from now, so that a reader can open it."""
+        """Protect a blob's file from deletion until `tidy` has run twice, so that a reader has time
+        to open it.
+        """
         self.store.pin(f"read:{self._tidied}", blob)
 
     def tidy(self) -> None:
-        """Delete what was in use when it was released."""
+        """Drop the older pins of `lend`, and delete the released blobs that were still in use at
+        their release.
+        """
         self.store.unpin(f"read:{self._tidied - 1}")
         self._tidied += 1
         self._unwanted = {blob: None for blob in self._unwanted if not self.store.discard(blob)}
 
     def stamp(self, blob: BlobId) -> int:
-        """Return what changes when anybody writes to a copy or unlinks it; -1 if it is gone."""
+        """Return the ctime of a copy's file, or -1 if the file is missing. The ctime changes at
+        every write and whenever a link is added or removed.
+        """
         try:
             return os.stat(f"{self.folder}/held/{blob.hex()}").st_ctime_ns
         except OSError:
             return -1
 
     async def check(self, blob: BlobId, trust_s: float = TRUST_S) -> bool:
-        """Return whether a copy is here, right, and in the store. A damaged one leaves the
-        store.
+        """Return whether this peer has an undamaged copy of the blob.
+
+        The copy is hashed unless it is unchanged and was verified within the last `trust_s`. A good
+        copy is put back into the blob store if it is missing there. A bad copy is marked as damaged
+        and removed from the store, and is hashed again only if `trust_s` is 0.
         """
         copy, store = self.copies.get(blob), self.store
         if copy is None or (blob in self.damaged and trust_s):
@@ -277,7 +332,7 @@ class Holdings:
             return True
         with suppress(*BLOB_ERRORS, OSError):
             if await store.disk.run(files.hash_file, store.disk, path) == blob:
-                # its other name was deleted, or lost with the power
+                # The store's link to the file was deleted, or was lost in a power cut.
                 if not await store.intact(blob):
                     os.link(path, temp := self.temp())
                     await store.adopt(temp, durable=True, shared=True)

@@ -1,5 +1,14 @@
-"""What peers ask each other about files, and the answers. They travel inside
-`protocol.messages.Files`.
+"""The requests that peers send each other about the `grid://` file system, and their answers.
+
+Each is encoded and sent inside a `grid.protocol.messages.Files` message, and `node.py` handles it.
+The docstrings use these terms:
+
+- The *catalogue* is the table that maps paths to contents. A group of peers replicates it with
+  Raft, and one of them is its *leader*.
+- A *history* is one line of development of the catalogue. After a network split there can be
+  several, which are merged later. A history that was started without a majority of the previous
+  group is *provisional*.
+- A *blob* is a file's content, named by its hash. Several peers each hold a *copy* of it.
 """
 
 from __future__ import annotations
@@ -16,30 +25,40 @@ from grid.replication.raft.messages import NodeId
 from grid.storage.blobs.blob import BlobId, blob_id
 
 BLOBS_MAX: Final = 2_000
-"""In one message or event: with their holders they take under half a megabyte."""
+"""The number of blobs in one message or event. With their holders, they take less than half a
+megabyte.
+"""
 VOTERS: Final = 5
-"""Of the catalogue. Any two may go, as any two of a file's three holders may."""
+"""The number of voting replicas of the catalogue. Five tolerate the loss of any two machines, as
+the three copies of a file do.
+"""
 MEMBERS_MAX: Final = VOTERS + 1
-"""With the one learner."""
+"""The size of the largest replica group, which has all its voters and one learner (a replica that
+does not vote yet).
+"""
 Members: TypeAlias = Annotated[tuple[PeerId, ...], msgspec.Meta(max_length=MEMBERS_MAX)]
 
 
 class _Value(msgspec.Struct, array_like=True, frozen=True):
-    """Fields are only added at the end, with a default."""
+    """The base class of the encoded values. Fields are encoded by position, so a new field must
+    come last and have a default.
+    """
 
 
 def masked(node: NodeId) -> NodeId:
-    """Return a replica's name for outsiders. Mail needs the true incarnation, which only its group
-    knows.
+    """Return a replica's id as it is shown to peers outside its group.
+
+    The id includes a number, the incarnation, which a Raft message must contain to be accepted.
+    Replacing it with a hash keeps outsiders from forging such messages.
     """
     return NodeId(node.peer, int.from_bytes(blob_id(node.peer + node.incarnation.to_bytes(8))[:7]))
 
 
 class Standing(_Value, frozen=True):
-    """A replica's view of its history. leader: only while it is heard. end: term and index of its
-    log.
+    """One replica's view of its history and its Raft group.
 
-    Its nodes are `masked`.
+    `leader` is None unless the replica is in contact with a leader. `end` is the term and index of
+    the last entry in its log. The ids in `node` and `members` are masked (see `masked`).
     """
 
     history: bytes
@@ -51,14 +70,20 @@ class Standing(_Value, frozen=True):
 
     @property
     def rank(self) -> tuple[bool, bool, bytes]:
-        """Where two histories meet, the lower goes on: one that is led, then a confirmed one, then
-        the older.
+        """The sort key that decides which of two histories continues when they meet.
+
+        The lower key wins. A history with a leader is preferred, then one that is not provisional,
+        and then the older one.
         """
         return self.leader is None, self.provisional, self.history
 
 
 class Status(_Value, frozen=True):
-    """What a peer says of itself. version: changes with what it holds. at_s: by its own clock."""
+    """A peer's report about itself, in answer to a `Survey`.
+
+    `standing` is None if the peer has no replica of the catalogue. `version` changes whenever its
+    copies change. `at_s` is the time of the report on the peer's own clock.
+    """
 
     standing: Standing | None
     knows_files: bool
@@ -70,16 +95,21 @@ class Status(_Value, frozen=True):
     version: int
     at_s: float
     keepers: Members = ()
-    """See `keepers.py`."""
+    """The members of the last replica group that the peer has heard of for a history that is not
+    provisional.
+    """
 
     @property
     def stores(self) -> bool:
-        """Whether it is a place for copies."""
+        """True if the peer accepts new copies."""
         return self.quota_bytes > 0 and not self.leaving
 
 
 class Row(_Value, frozen=True, gc=False):
-    """A file, or without content a folder. signature: of a view that was asked for by its path."""
+    """One entry of a listing, which is a folder if `content` is None.
+
+    `signature` is set only for an SQL view that was requested by its own path.
+    """
 
     path: str
     content: Content | None = None
@@ -88,7 +118,12 @@ class Row(_Value, frozen=True, gc=False):
 
 
 class Page(_Value, frozen=True):
-    """Part of a listing. cursor: asks for the rest. stale: a majority did not vouch for it."""
+    """One page of a listing.
+
+    If `cursor` is not empty, a `List` request with that cursor returns the next page. `stale` is
+    true if the answer may be out of date, because it does not come from the leader or the history
+    is provisional.
+    """
 
     rows: list[Row] = []
     cursor: bytes = b""
@@ -96,8 +131,10 @@ class Page(_Value, frozen=True):
 
 
 class Health(_Value, frozen=True):
-    """Counts of files. wanted: copies of each. only_here: those that no other than the asking peer
-    has.
+    """The numbers of files by the state of their copies.
+
+    `wanted` is the number of copies that each file should have. `only_here` counts the files that
+    would be lost if the asking peer left. `examples` names some of the unavailable files.
     """
 
     files: int = 0
@@ -111,29 +148,36 @@ class Health(_Value, frozen=True):
 
 
 class Survey(_Value, frozen=True, tag=1):
-    """→ Status. A leader sends its standing along."""
+    """Asks a peer for its `Status`. The catalogue's leader includes its own `standing`."""
 
     standing: Standing | None = None
 
 
 class Found(_Value, frozen=True, tag=2):
-    """Begin a catalogue, unless there is one. anyway: also if there was one that nobody keeps
-    now.
+    """Asks a peer to create the catalogue, unless the grid already has one.
+
+    If `anyway` is true, the catalogue is created even if an earlier one existed, provided that no
+    peer that answers has a replica of it.
     """
 
     anyway: bool = False
 
 
 class Enlist(_Value, frozen=True, tag=3):
-    """Keep a replica of this history. → NodeId, or None. term: the leader's."""
+    """Asks a peer to keep a replica of `history`. `term` is the leader's Raft term.
+
+    The answer is the new replica's `NodeId`, or None if the peer declines.
+    """
 
     history: bytes
     term: int = 0
 
 
 class Commit(_Value, frozen=True, tag=4):
-    """→ Outcome. job: the one that writes, if any. grants: a chain that shows that the asker works
-    for it.
+    """Asks the leader to apply an event to the catalogue. The answer is an `Outcome`.
+
+    If a job makes the change, `job` is its id, and `grants` is the chain of signed task assignments
+    that proves that the sender works for it.
     """
 
     event: Event
@@ -142,14 +186,17 @@ class Commit(_Value, frozen=True, tag=4):
 
 
 class Query(_Value, frozen=True):
-    """A question for the leader. stale: any replica may answer."""
+    """The base class of the requests that read the catalogue. Only the leader answers, unless
+    `stale` allows any replica to.
+    """
 
     stale: bool = False
 
 
 class List(Query, frozen=True, tag=5):
-    """→ Page, without rows if there is no such path. depth: 0 itself, 1 its children, -1 all files
-    below.
+    """Asks for a `Page` of a listing, which has no rows if the path does not exist.
+
+    A `depth` of 0 lists the path itself, 1 lists its children, and -1 lists all files below it.
     """
 
     path: str = ""
@@ -158,48 +205,63 @@ class List(Query, frozen=True, tag=5):
 
 
 class Locate(Query, frozen=True, tag=6):
-    """→ Content, or None."""
+    """Asks which peers hold a blob. The answer is a `Content`, or None if the blob is unknown."""
 
     blob: bytes = b""
 
 
 class Count(Query, frozen=True, tag=7):
-    """→ Health."""
+    """Asks for the `Health` of the file system."""
 
 
 class Seen(Query, frozen=True, tag=8):
-    """→ whether the catalogue has seen all these dots."""
+    """Asks whether the catalogue includes all the log entries that `dots` identify. The answer is a
+    bool.
+    """
 
     dots: tuple[tuple[bytes, int], ...] = ()
 
 
 class Hold(_Value, frozen=True, tag=9):
-    """Fetch these from their holders, and keep them. → the blobs that are on disk now."""
+    """Asks a peer to download these blobs from their holders and keep copies. The answer lists the
+    blobs that are on its disk.
+    """
 
     contents: tuple[Content, ...]
 
 
 class Release(_Value, frozen=True, tag=10):
-    """Delete copies. at_s: of the last Status before that was decided."""
+    """Asks a peer to delete its copies of these blobs.
+
+    `at_s` is taken from the peer's last `Status` before the leader made this decision. The peer
+    keeps any copy that was requested shortly before or after that time.
+    """
 
     blobs: tuple[BlobId, ...]
     at_s: float
 
 
 class Inventory(_Value, frozen=True, tag=11):
-    """→ the first good copies whose names follow this one, sorted."""
+    """Asks for one page of the sorted names of a peer's undamaged copies, starting after the name
+    `after`.
+    """
 
     after: bytes = b""
 
 
 class Check(_Value, frozen=True, tag=12):
-    """Read a copy now and mend it; without a blob, begin to do that for all."""
+    """Asks a peer to verify its copy of `blob` and repair it if it is damaged.
+
+    If `blob` is None, the peer starts verifying all its copies in the background.
+    """
 
     blob: BlobId | None = None
 
 
 class Chunk(_Value, frozen=True, tag=13):
-    """→ a chunk of a copy as it is on disk, damaged or not; nothing if there is none."""
+    """Asks for one chunk (1 MiB) of a copy as it is on disk, even if it is damaged. The answer is
+    empty if the chunk cannot be read.
+    """
 
     blob: BlobId
     index: int

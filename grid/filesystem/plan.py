@@ -1,10 +1,16 @@
-"""Where copies belong. No I/O.
+"""Decides which peers should hold copies of the contents of `grid://` files.
 
-Rules:
-- each content has three copies, or one on each peer that stores; the rarest are copied first;
-- peers that have only just gone are waited for, unless a single copy is left;
-- a new copy goes to the peer that has used the least share of its quota;
-- a copy is moved by making one too many. Only what three others that answer have is dropped.
+A `Plan` starts from the status of every peer that answers, and collects the copies that each peer
+should fetch or drop. `repair.py` makes a plan in each round of repairs, and `contents.py` makes one
+to place new files. This module does no I/O.
+
+- Each content should have three copies, or one on every peer that stores files if there are fewer
+  than three.
+- A new copy goes to the peer that has used the smallest share of its quota.
+- A peer that has only just become unreachable may be restarting. Its copy is not replaced yet,
+  unless only one other copy is left.
+- A copy is dropped only if three other peers that answer have the content. To move a copy, the plan
+  therefore adds a fourth one, and a later plan drops the surplus.
 """
 
 from __future__ import annotations
@@ -20,17 +26,19 @@ from grid.storage.blobs.blob import BlobId
 from grid.storage.blobs.disk import allocated
 
 COPIES: Final = 3
-"""Any two machines may go at once."""
+"""The number of copies of each content. With three, any two machines may fail at once."""
 ROUND_BYTES: Final = 1 << 30
-"""That a peer fetches before the plan is made anew: ten seconds of a gigabit."""
+"""The number of bytes that one plan has a peer fetch for repairs and moves. They take ten seconds
+on a gigabit network, and then a new plan is made.
+"""
 IMBALANCE: Final = 1.2
-"""Copies move from a peer that is so many times as full as another. Less isn't worth the
-traffic.
+"""The ratio by which one peer must be fuller than another before copies are moved between them. A
+smaller difference is not worth the traffic.
 """
 
 
 class Plan:
-    """What each peer is to fetch and to drop."""
+    """The copies that each peer should fetch (`fetch`) and delete (`drop`)."""
 
     def __init__(self, statuses: Mapping[PeerId, Status]) -> None:
         self.fetch: defaultdict[PeerId, list[Content]] = defaultdict(list)
@@ -41,31 +49,42 @@ class Plan:
         self._kept: dict[tuple[PeerId, ...], tuple[PeerId, ...]] = {}
 
     def fill(self, peer: PeerId, more: int = 0) -> float:
-        """Return the share of its quota that a peer will have used."""
+        """Return the share of its quota that a peer will use after this plan, with `more` further
+        bytes.
+        """
         return (self._used[peer] + more) / self._statuses[peer].quota_bytes
 
     def targets(self, content: Content, without: Container[PeerId] = ()) -> list[PeerId]:
-        """Return the peers that have room for another copy, emptiest first."""
+        """Return the peers that could take a new copy of `content`, emptiest first. Its holders and
+        the peers in `without` are left out.
+        """
         size = allocated(content.size)
         free = (peer for peer in self._used if peer not in content.holders and peer not in without)
         return sorted((peer for peer in free if self.fill(peer, size) <= 1), key=self.fill)
 
     def add(self, peer: PeerId, content: Content) -> None:
-        """Have a peer fetch a copy."""
+        """Plan that `peer` fetches a copy of `content`."""
         self.fetch[peer].append(content)
         self._used[peer] += allocated(content.size)
         self._fetched[peer] += content.size
 
     def kept(self, content: Content) -> tuple[PeerId, ...]:
-        """Return the holders that answer and stay."""
-        if (kept := self._kept.get(content.holders)) is None:  # many contents have the same
+        """Return the holders of `content` whose copies count, because they answer, have a quota and
+        are not leaving the grid.
+        """
+        # The result is cached, because many contents have the same holders.
+        if (kept := self._kept.get(content.holders)) is None:
             kept = self._kept[content.holders] = tuple(
                 peer for peer in content.holders if peer in self._used
             )
         return kept
 
     def repair(self, content: Content, expected: Container[PeerId]) -> None:
-        """Bring a content to its number of copies. expected: peers that have only just gone."""
+        """Plan the fetches or drops that give `content` the right number of copies.
+
+        `expected` contains the peers that have only just become unreachable and are expected to
+        return.
+        """
         kept = self.kept(content)
         if len(kept) == len(content.holders) == COPIES:
             return
@@ -82,7 +101,9 @@ class Plan:
                 self._copy(peer, content)
 
     def balance(self, content: Content) -> None:
-        """Move a copy from its fullest holder, if that leaves the two more even."""
+        """Plan to move a copy of `content` from its fullest holder to the emptiest other peer, if
+        the imbalance justifies it.
+        """
         kept, size = self.kept(content), allocated(content.size)
         if len(kept) == COPIES and size and (targets := self.targets(content)):
             source, target = max(kept, key=self.fill), targets[0]
@@ -92,11 +113,14 @@ class Plan:
 
     @property
     def uneven(self) -> bool:
-        """Whether `balance` may find anything to move."""
+        """True if the peers are filled so unevenly that `balance` may move a copy."""
         fills = [self.fill(peer) for peer in self._used]
         return len(fills) > COPIES and max(fills) > min(1, IMBALANCE * min(fills))
 
     def _copy(self, peer: PeerId, content: Content) -> bool:
+        """Plan a fetch and return True, unless the peer has enough to do in this round or no holder
+        answers.
+        """
         if self._fetched[peer] >= ROUND_BYTES or len(self.fetch.get(peer, ())) >= BLOBS_MAX:
             return False
         if not (sources := tuple(holder for holder in content.holders if holder in self._statuses)):

@@ -1,10 +1,21 @@
-"""What the catalogue's leader does for the contents: it learns who has what, has copies made and
-moved, and frees what has no name.
+"""Keeps the right number of copies of every file in `grid://`, and deletes unused contents.
 
-Rules:
-- the holders' disks are the truth, and the catalogue follows them;
-- a provisional branch deletes nothing: the other side may need it;
-- a round does nothing but a survey unless something has changed or is due.
+A file's content is a blob, named by its hash. The catalogue is the replicated table that maps paths
+to blobs and lists the peers that hold each blob. The peer that leads the catalogue works in rounds:
+
+1. It asks every peer for its status. If nothing has changed and no work is due, the round ends
+   here.
+2. It compares each peer's list of copies with the catalogue. The peers' disks are the truth, so the
+   catalogue is corrected to match them.
+3. It plans which copies to add, move or drop (`plan.py`), starting with the blobs that have the
+   fewest copies.
+4. It has peers delete surplus copies, *garbage* (blobs to which no path refers any more) and
+   *orphans* (copies that the catalogue does not know).
+5. It has peers fetch the new copies.
+
+After a network split, the catalogue may be provisional, which means that it was continued without a
+majority of its replicas. Step 4 is then skipped, because the other side of the split may still need
+the blobs.
 """
 
 from __future__ import annotations
@@ -28,29 +39,38 @@ from grid.storage.blobs.transfer import READ_S_PER_BYTE
 T = TypeVar("T")
 
 ROUND_S: Final = 3.0
+"""The pause after a round that made no new copies."""
 IDLE_S: Final = 600.0
-"""Between full rounds while nothing changes."""
+"""The interval between full rounds while nothing changes."""
 GONE_S: Final = 10.0
-"""Before a silent peer's copies are made anew: a restart shall move no data."""
+"""The time for which a peer must be unreachable before its copies are replaced, so that a restart
+does not cause data to move.
+"""
 GARBAGE_S: Final = 20.0
-"""For those who have just looked up a file to fetch it, after it was removed or replaced."""
+"""The time for which a blob is kept after its last path was removed or replaced. A reader that has
+just looked up the file can still fetch it.
+"""
 ORPHAN_S: Final = 86_400.0
-"""Before a copy that the catalogue doesn't know is deleted: its writer died, or its history is
-away.
+"""The time for which a copy that the catalogue does not know is kept. Its writer may have crashed,
+but it may also belong to a catalogue on the other side of a network split.
 """
 INVENTORY_PAGES_MAX: Final = 64
-"""Of one peer: several times what a full catalogue needs."""
+"""The limit on the pages in one peer's list of copies. It is several times what a full catalogue
+needs.
+"""
 
 
 async def hold(peers: Peers, peer: PeerId, contents: Sequence[Content]) -> list[BlobId]:
-    """Have a peer keep copies; return those that it has on disk. Raises NoAnswer."""
+    """Ask a peer to keep copies of `contents`, and return the blobs that it confirms. Raises
+    NoAnswer.
+    """
     timeout_s = ANSWER_S + sum(1 + content.size * READ_S_PER_BYTE for content in contents)
     held: list[BlobId] = await peers.ask(peer, Hold(tuple(contents)), list[BlobId], timeout_s)
     return held
 
 
 async def run(group: Group, peers: Peers) -> None:
-    """Repair whenever this peer leads, until cancelled."""
+    """Run rounds of repairs whenever this peer leads the catalogue, until cancelled."""
     while True:
         await trio.sleep(ROUND_S)
         if (replica := group.replica) is not None and replica.leads():
@@ -62,7 +82,9 @@ async def run(group: Group, peers: Peers) -> None:
 
 
 class Repair:
-    """One leadership's work."""
+    """The state that is kept between rounds. A new instance is made each time that this peer
+    becomes the leader.
+    """
 
     def __init__(self, group: Group, replica: CatalogueReplica, peers: Peers) -> None:
         self._group = group
@@ -76,8 +98,8 @@ class Repair:
         self._settled: object = None
 
     async def round(self) -> bool:
-        """Do what is due; return whether copies were made. Raises NoAnswer when it leads no
-        more.
+        """Run one round, and return whether it made new copies. Raises NoAnswer if this peer has
+        lost the leadership.
         """
         state = self._replica.state
         before, applied = list(state.contents.values()), self._replica.applied
@@ -97,19 +119,19 @@ class Repair:
         )
         if situation == self._settled:
             return False
-        known = await self._take_stock(before, statuses)
+        known = await self._reconcile_holders(before, statuses)
         plan = Plan(known)
         named = sorted(
             (state.contents[blob] for blob in state.links),
             key=lambda content: len(plan.kept(content)),
         )
-        async for part in _Parts(named):
+        async for part in _Batches(named):
             for content in part:
                 plan.repair(content, expected)
         if plan.uneven and not (
             plan.fetch or expected or state.awaited or self._garbage_waits(now_s)
         ):
-            async for part in _Parts(named):
+            async for part in _Batches(named):
                 for content in part:
                     plan.balance(content)
         if not state.awaited:
@@ -131,11 +153,14 @@ class Repair:
     def _garbage_waits(self, now_s: float) -> bool:
         return any(now_s - since_s < GARBAGE_S for since_s in self._garbage_s.values())
 
-    async def _take_stock(
+    async def _reconcile_holders(
         self, before: list[Content], statuses: dict[PeerId, Status]
     ) -> dict[PeerId, Status]:
-        """Record what peers have; return those that told. before: as the catalogue was before they
-        were asked.
+        """Correct the catalogue from the peers' lists of copies. Return the statuses of the peers
+        that sent their lists.
+
+        `before` holds the catalogue's contents from before the peers were asked. Only those can be
+        reported as lost, because a newer copy may be missing from a list.
         """
         known: dict[PeerId, Status] = {}
         contents, now_s = self._replica.state.contents, trio.current_time()
@@ -146,11 +171,11 @@ class Repair:
 
         async def compare(peer: PeerId) -> None:
             held = await self._inventory(peer, statuses[peer].version)
-            async for lost in _Parts(
+            async for lost in _Batches(
                 [old.blob for old in before if peer in old.holders and old.blob not in held]
             ):
                 await self._replica.commit(self._group.event(Placed(peer, lost=lost)))
-            async for gained in _Parts(
+            async for gained in _Batches(
                 [blob for blob in held if blob in contents and peer not in contents[blob].holders]
             ):
                 await self._replica.commit(self._group.event(Placed(peer, gained)))
@@ -165,6 +190,9 @@ class Repair:
         return dict(sorted(known.items()))
 
     async def _inventory(self, peer: PeerId, version: int) -> dict[BlobId, None]:
+        """Return a peer's undamaged copies. The list is cached until the peer reports a new
+        `version`.
+        """
         if peer not in self._inventories or self._inventories[peer][0] != version:
             held: list[BlobId] = []
             for _ in range(INVENTORY_PAGES_MAX):
@@ -179,8 +207,10 @@ class Repair:
         return self._inventories[peer][1]
 
     async def _free(self, plan: Plan, statuses: dict[PeerId, Status], now_s: float) -> None:
-        """Delete surplus copies and garbage. All peers hear of garbage, for readers have cached
-        it.
+        """Have peers delete surplus copies, garbage and orphans.
+
+        Garbage is reported to all peers and not only to its holders, because a peer that has read a
+        blob may have cached it.
         """
         state = self._replica.state
         self._garbage_s = {
@@ -211,18 +241,18 @@ class Repair:
                 plan.drop[peer] += garbage + orphans
 
         async def release(peer: PeerId) -> None:
-            async for blobs in _Parts(plan.drop[peer]):
+            async for blobs in _Batches(plan.drop[peer]):
                 if self._replica.leads():
                     await self._peers.ask(peer, Release(blobs, statuses[peer].at_s))
 
         await each(plan.drop, release)
-        async for blobs in _Parts(done):
+        async for blobs in _Batches(done):
             await self._replica.commit(self._group.event(Collected(blobs)))
 
 
-class _Parts(AsyncIterator[tuple[T, ...]]):
-    """A list in parts that fit a message. Other tasks, such as heartbeats, get their turn in
-    between.
+class _Batches(AsyncIterator[tuple[T, ...]]):
+    """Iterates over a list in batches that fit into a message. Other tasks, such as Raft's
+    heartbeats, can run between the batches.
     """
 
     def __init__(self, items: Sequence[T]) -> None:

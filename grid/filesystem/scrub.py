@@ -1,11 +1,16 @@
-"""Finding damaged copies here, and mending them.
+"""Finds and repairs damage in the copies of `grid://` files that this peer holds.
 
-Rules:
-- a copy that was written to is hashed within seconds. Rot leaves no such trace, so all are hashed
-  after a start, once a week, and when one of them turns out to have rotted;
-- a damaged copy is fetched anew. If all others are damaged too, it is pieced together from good
-  chunks;
-- mending needs no leader.
+A copy is a blob, which is named by the hash of its content, so hashing a copy shows whether it is
+damaged. Every peer runs a `Scrubber` in the background.
+
+- Writing to a file changes its ctime, so a copy that was modified is found and hashed within
+  seconds.
+- Bit rot leaves no such trace. All copies are therefore hashed after the peer starts, once a week,
+  and whenever one copy turns out to have rotted.
+- A damaged copy is downloaded again from another peer. If all copies are damaged, the blob is
+  assembled from their undamaged chunks.
+
+Each peer repairs its own copies, so repairs continue while the file system has no leader.
 """
 
 from __future__ import annotations
@@ -26,15 +31,18 @@ from grid.replication.replica import boot_time_s
 from grid.storage.blobs.blob import BLOB_ERRORS, BLOB_ID_BYTES, CHUNK_BYTES, BlobId, blob_id
 
 SWEEP_S: Final = 10.0
-"""Between looks at the copies' times: 50 ms for 20,000."""
+"""The interval between checks of the copies' ctimes. Checking 20,000 copies takes 50 ms."""
 SCRUB_S: Final = 7 * 86_400.0
+"""The interval at which every copy is hashed."""
 SALVAGE_AGAIN_S: Final = 60.0
-"""Between tries to piece together a file of which a chunk is bad everywhere."""
+"""The interval between attempts to assemble a blob that has a chunk which is damaged on every
+peer.
+"""
 log = logging.getLogger(__name__)
 
 
 class Scrubber:
-    """Looks after one peer's holdings."""
+    """Verifies and repairs one peer's copies."""
 
     def __init__(self, holdings: Holdings, peers: Peers, catalogue: CatalogueClient) -> None:
         self._holdings = holdings
@@ -48,17 +56,17 @@ class Scrubber:
 
     @property
     def checking(self) -> bool:
-        """Whether what `check_all` began is still going on."""
+        """True while the verification that `check_all` started is not finished."""
         return self._swept_s < self._asked_s
 
     def check_all(self) -> None:
-        """Begin to hash every copy."""
+        """Start hashing every copy in the background."""
         self._asked_s = boot_time_s()
         self._tried_s.clear()
         self._wake.set()
 
     async def run(self) -> None:
-        """Sweep until cancelled."""
+        """Check the copies every SWEEP_S and repair the damaged ones, until cancelled."""
         holdings = self._holdings
         while True:
             began_s, self._wake = boot_time_s(), trio.Event()
@@ -87,7 +95,12 @@ class Scrubber:
                 await self._wake.wait()
 
     async def check(self, blob: BlobId, trust_s: float = TRUST_S) -> None:
-        """See to it that the store has no damaged copy of this blob."""
+        """Verify this peer's copy of a blob, unless it is unchanged and was verified within
+        `trust_s`.
+
+        A damaged copy is removed from the blob store. If its file was never modified, the disk may
+        be failing, so all copies are then verified.
+        """
         holdings = self._holdings
         if (copy := holdings.copies.get(blob)) is not None and blob not in holdings.damaged:
             untouched = copy.stamp == holdings.stamp(blob)
@@ -95,7 +108,9 @@ class Scrubber:
                 self.check_all()
 
     async def mend(self, blob: BlobId) -> None:
-        """Replace a copy if it is damaged, and if that can be done now."""
+        """Replace this peer's copy of a blob if it is damaged. If that fails, the copy stays marked
+        as damaged.
+        """
         holdings = self._holdings
         if blob not in holdings.damaged:
             return
@@ -106,13 +121,14 @@ class Scrubber:
             async with self._salvaging:
                 if blob in holdings.damaged and blob not in self._tried_s:
                     self._tried_s[blob] = boot_time_s()
-                    # a read may have failed only once
+                    # The copy is hashed again first, because the read error may have been
+                    # temporary.
                     if not await holdings.check(blob, 0) and content.size > CHUNK_BYTES:
                         await self._salvage(blob)
                         await holdings.hold([content])
 
     async def chunk(self, blob: BlobId, index: int) -> bytes:
-        """Return a chunk as it is on disk; nothing if it can't be read."""
+        """Return one chunk of a copy without verifying it, or b"" if it cannot be read."""
         with suppress(OSError, ValueError, OverflowError):
             return await self._holdings.store.disk.run(
                 _read_chunk, self._holdings.path(blob), index
@@ -120,7 +136,9 @@ class Scrubber:
         return b""
 
     async def _salvage(self, blob: BlobId) -> None:
-        """Put the blob into the store if each of its chunks is good somewhere."""
+        """Assemble a blob from the undamaged chunks of all peers, and add it to the store. Give up
+        if a chunk is damaged everywhere.
+        """
         holdings, me, disk = self._holdings, self._peers.me, self._holdings.store.disk
         sums, temp = await disk.run(holdings.path(blob, "sums").read_bytes), holdings.temp()
         sources = [me, *(peer for peer in await self._peers.survey() if peer != me)]

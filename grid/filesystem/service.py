@@ -1,7 +1,11 @@
-"""What this machine's commands and jobs can ask of the file system (`grid.ipc.file_requests`), and
-leaving it.
+"""Serves the `grid://` requests of this machine's commands and jobs.
 
-Rules: a process names files only within its own staging folder; whatever goes wrong is its OSError.
+The service runs in the peer, and `grid.ipc.file_requests` defines the requests. File data is passed
+through the requesting process's staging folder, and a process cannot name a local file outside that
+folder. A failure is returned as the arguments of an OSError, which the process raises.
+
+When this machine leaves the grid, the service also waits until other peers have taken over its
+files.
 """
 
 from __future__ import annotations
@@ -31,16 +35,29 @@ from grid.storage.exchange import Exchange
 
 POLL_S: Final = 0.25
 STALLED_S: Final = 30.0
-"""A peer that leaves stops waiting when the others have taken nothing for so long."""
+"""The time without progress after which a leaving peer stops waiting for other peers to copy its
+files.
+"""
 REASONS: Final = {
-    errno.EACCES: "this machine's membership doesn't let it change files: join with an invite of grid invite --role member",
-    errno.ENFILE: "grid:// has as many files as it can keep, about 200,000: remove some, or combine small ones",
-    errno.EAGAIN: "a machine that is away may have a file of this name: start it (lost for good? grid fsck --accept-loss)",
+    errno.EACCES: (
+        "this machine's membership doesn't let it change files: "
+        "join with an invite of grid invite --role member"
+    ),
+    errno.ENFILE: (
+        "grid:// has as many files as it can keep, about 200,000: "
+        "remove some, or combine small ones"
+    ),
+    errno.EAGAIN: (
+        "a machine that is away may have a file of this name: "
+        "start it (lost for good? grid fsck --accept-loss)"
+    ),
 }
 
 
 class FileService:
-    """name: what people call a machine."""
+    """Answers local requests about `grid://`. The function `name` returns the machine name of a
+    peer, for reports.
+    """
 
     def __init__(
         self, node: FileNode, membership: Membership, name: Callable[[PeerId], str]
@@ -52,8 +69,10 @@ class FileService:
         self.relinked = self._contents.relinked
 
     async def answer(self, job: bytes, staging: Exchange, request: bytes) -> str:
-        """Return JSON: the "result", or an OSError's arguments as "error". job: b"" for this
-        machine's user.
+        """Perform an encoded request, and return the answer as a JSON object.
+
+        The object has either the key "result", or the key "error" with the arguments of an OSError.
+        `job` is the id of the requesting job, or b"" for a command of this machine's user.
         """
         try:
             return json.dumps(
@@ -130,6 +149,9 @@ class FileService:
         return await self.node.catalogue.ask(Count(), Health) or Health()
 
     async def _report(self, scrub: bool) -> dict[str, Any]:
+        """Return the report for `grid fsck`. If `scrub` is true, first have all peers verify their
+        copies.
+        """
         peers = self.node.peers
         if scrub:
             await each(await peers.survey(), lambda peer: peers.ask(peer, Check()))
@@ -149,8 +171,11 @@ class FileService:
         }
 
     async def leave(self, note: Callable[[str], Awaitable[None]], strict: bool) -> None:
-        """Hand over this peer's vote and what only it has. strict: stay and raise ControlError if
-        that fails.
+        """Wait until other peers have taken over the files that only this peer has, and its vote in
+        the Raft group that stores the file names.
+
+        Progress messages are passed to `note`. If some files remain only here and `strict` is true,
+        raise ControlError and stay in the file system.
         """
         node = self.node
         if not node.awake:
@@ -161,7 +186,10 @@ class FileService:
             with suppress(OSError):
                 left, alone = await self._hand_over(note)
             if left and strict:
-                hint = "have another machine with room join, or lose them with: grid leave --forget --force"
+                hint = (
+                    "have another machine with room join, "
+                    "or lose them with: grid leave --forget --force"
+                )
                 raise ControlError(
                     "files-here",
                     f"no other machine that answers has {left} of the files in grid://",
@@ -169,15 +197,18 @@ class FileService:
                 )
             if left:
                 await note(
-                    f"no other machine {'that answers has' if alone else 'took'} {left} of the files in grid://"
+                    f"no other machine {'that answers has' if alone else 'took'} "
+                    f"{left} of the files in grid://"
                 )
         except BaseException:
             node.leaving = False
             raise
 
     async def _hand_over(self, note: Callable[[str], Awaitable[None]]) -> tuple[int, bool]:
-        """Return how many files are here alone in the end, and whether there is nobody to take
-        them.
+        """Wait until the handover is complete or has stalled.
+
+        Return the number of files that still exist only on this peer, and whether no other peer is
+        available to take them.
         """
         peers, before, moved_s = self.node.peers, None, 0.0
         while True:
@@ -213,6 +244,7 @@ def _row(row: Row, there: set[PeerId], asked: str, grid: bytes) -> tuple[Any, ..
 
 
 def _check(outcome: Outcome) -> int:
+    """Return the number of files that an operation affected, or raise OSError if it failed."""
     if outcome.errno:
         raise OSError(
             outcome.errno, REASONS.get(outcome.errno) or os.strerror(outcome.errno), outcome.path

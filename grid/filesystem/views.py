@@ -1,7 +1,11 @@
-"""Signatures on views, which say to which server a password is sent. No I/O.
+"""Signs and verifies the definitions of SQL views, which are files in `grid://views/`.
 
-The peer at which a view is typed signs its path and content, and the peer that uses it checks that.
-So no job and no replica of the catalogue can make one up. A view outlives its author's membership.
+A view can name a database server, and a peer that uses the view sends a password to that server. A
+forged view could therefore steal the password. To prevent this, the peer on which a user defines a
+view signs the view's path and content. A peer that uses the view verifies the signature, so neither
+a job nor a peer that stores the file system can forge a view.
+
+A signature stays valid after its author has left the grid. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -17,19 +21,25 @@ VIEW_DOMAIN: Final = "grid/view/1"
 
 
 def is_view(path: str) -> bool:
-    """Return whether a file defines a view. Those in folders beside it are plain data."""
+    """Return whether the file at `path` defines a view. Only the files directly in FOLDER do, and
+    files in its subfolders are ordinary data.
+    """
     return path.rpartition("/")[0] == FOLDER
 
 
 def sign(path: str, blob: bytes, author: Membership) -> bytes:
-    """Return the author's signature and certificates."""
+    """Return the encoded signature for the content `blob` at `path`, with the author's
+    certificates.
+    """
     return codec.encode(
         (author.identity.sign(VIEW_DOMAIN, codec.encode((author.grid, path, blob))), author.chain)
     )
 
 
 def is_signed(path: str, blob: bytes, signed: bytes, grid: bytes) -> bool:
-    """Return whether a member that may submit has put this content at this path."""
+    """Return whether `signed` proves that a member with the role to submit jobs wrote the content
+    `blob` at `path`.
+    """
     try:
         signature, chain = codec.decode(signed, tuple[bytes, Chain])
         author = verify_chain(grid, chain, ANY_TIME)

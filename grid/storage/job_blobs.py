@@ -1,8 +1,14 @@
-"""The bytes a job needs on one peer: blobs its children ask for, its input files.
+"""Gives a job's processes on this peer access to blobs and input files.
 
-Every blob is pinned for the job while the job is here. Rules: a child names blobs by hash and size
-only; what is fetched is verified before its path is told; an error becomes one line for the child's
-caller.
+A blob is a file named by the hash of its content. A job's processes are the driver, which runs the
+script, and the workers, which run tasks. They do not use the peer's blob store or the network
+themselves. They send requests to the peer, and `JobData.serve` answers them.
+
+- A process refers to a blob by its hash and size, never by a path in the store.
+- A blob from another peer is verified before a process receives its path.
+- Every blob that the job uses is pinned, which protects it from eviction while the job is on this
+  peer.
+- If a request fails, the process receives a one-line error message and the peer carries on.
 """
 
 from __future__ import annotations
@@ -44,13 +50,17 @@ if TYPE_CHECKING:
     from grid.storage.loans import Loans
 
 REQUESTS_MAX = 4096
-"""Of one job, unanswered. A thread makes one at a time."""
+"""The limit on one job's unanswered requests. Each thread of a process makes one request at a
+time.
+"""
 _NAMES = re.compile(f"([0-9a-f]{{64}}){re.escape(wire.NAMES_SUFFIX)}")
 FindHolders = Callable[[bytes], Awaitable[Sequence[PeerId]]]
 
 
-async def nobody(blob: bytes) -> Sequence[PeerId]:
-    """There are no other peers."""
+async def no_holders(blob: bytes) -> Sequence[PeerId]:
+    """Return no holders. This is the default search function, for a job that runs without other
+    peers.
+    """
     return ()
 
 
@@ -63,7 +73,9 @@ async def _one() -> int:
 
 
 def relayed(message: Relay, decoder: msgpack.Decoder[Any]) -> Any:
-    """Return the frame that a message carries. Raises RefusedError."""
+    """Decode the header of the frame that another peer has forwarded in `message`. Raises
+    RefusedError if it is malformed.
+    """
     try:
         return decoder.decode(message.header)
     except ValueError as error:
@@ -71,8 +83,11 @@ def relayed(message: Relay, decoder: msgpack.Decoder[Any]) -> Any:
 
 
 class Quota(NamedTuple):
-    """What a job may store on the machine of this name, if that is less than its share of the
-    store.
+    """The limit on the bytes that a job may store on this machine.
+
+    `machine` is the machine's name, for error messages. `size` is the limit that `grid join
+    --scratch` sets, if any. The job's share of the blob store is a second limit, and the lower one
+    applies.
     """
 
     machine: str
@@ -80,14 +95,18 @@ class Quota(NamedTuple):
 
 
 class JobData:
-    """One job's blobs and inputs here. `inputs` is set once the manifest is here."""
+    """One job's blobs and input files on this peer.
+
+    The code that runs the job sets the public attributes after construction. For example, it sets
+    `inputs` once the list of input files has been downloaded.
+    """
 
     def __init__(
         self,
         job: JobId,
         store: BlobStore,
         fetcher: Fetcher | None = None,
-        find: FindHolders = nobody,
+        find: FindHolders = no_holders,
     ) -> None:
         self.job = job
         self.owner = job.hex()
@@ -96,37 +115,49 @@ class JobData:
         self.manifest: Path | None = None
         self.exchange: Exchange | None = None
         self.fetched: list[bytes] = []
+        """The blobs that have been downloaded and not yet reported to the job's leader."""
         self.stored: Callable[[Task, bytes, int], None] = lambda task, blob, size: None
-        """Told what tasks store, before anything may name it."""
+        """A callback that is invoked when a task stores a blob, before the task learns the blob's
+        name.
+        """
         self.recover: Callable[[Task | None, bytes], Awaitable[None]] = _give_up
-        """Called when nobody has a blob that a task (None: the driver) wants, before that is tried
-        once more."""
+        """A callback that tries to restore a blob that no peer could provide. It receives the
+        requesting task, or None for the driver. The download is then tried once more.
+        """
         self.loans: Loans | None = None
-        """None: the job is in no sandbox, and reads the store's own files."""
+        """The hard links through which a sandboxed job reads blobs. It is None if the job has no
+        sandbox and reads the store's files directly.
+        """
         self.counts = StoredBlobs()
         self.discarded: Callable[[dict[bytes, list[Task]]], list[bytes]] = list
-        """Told of blobs that the script has freed, and who stored them. Returns those that may
-        go.
+        """A callback that receives the blobs that the script has freed, each with the tasks that
+        stored it. It returns the blobs that may be deleted.
         """
         self.count_slots: Callable[[], Awaitable[int]] = _one
         self.files: Callable[[bytes], Awaitable[str]] | None = None
-        """Answers requests about grid://."""
+        """A callback that answers requests about the `grid://` file system."""
         self.quota: Quota | None = None
-        """None: the store is the job's alone."""
+        """The job's storage limit, or None if the job has the blob store to itself."""
         self._fetcher = fetcher
         self._find = find
         self._requests = 0
-        self._sizes: dict[bytes, int] = {}  # of what its processes have stored here
+        # These are the sizes of the blobs that the job's processes have stored on this peer.
+        self._sizes: dict[bytes, int] = {}
         self._stored_bytes = self._coming_bytes = 0
-        self._flooded = False
+        self._exceeded_quota = False
 
     @property
     def bytes_per_s(self) -> float | None:
-        """How fast blobs have come from other peers lately; None while that isn't known."""
+        """The recent speed of downloads from other peers, or None if it has not been measured."""
         return self._fetcher.meter.bytes_per_s if self._fetcher is not None else None
 
     async def path(self, blob: bytes, size: int, holders: Sequence[PeerId] = ()) -> Path:
-        """A file with the blob's content. Raises PeerError or OSError when it is not to be had."""
+        """Pin a blob for the job and return the path of its file. Download the blob first if
+        necessary.
+
+        If `holders` is empty, peers that have the blob are searched for. Raises BlobLostError or
+        OSError if the blob cannot be obtained.
+        """
         name: BlobId = blob  # type: ignore[assignment]
         self.store.pin(self.owner, name)
         path = await self.store.path(name)
@@ -139,23 +170,27 @@ class JobData:
             path = await self._fetcher.fetch(name, size, known, more_holders=self._find)
         except BLOB_ERRORS as error:
             raise BlobLostError(str(error)) from error
-        self.store.pin(self.owner, name)  # with its size
+        # Pinning again records the blob's size, which was unknown before the download.
+        self.store.pin(self.owner, name)
         self.fetched.append(blob)
         return path
 
     async def lend(self, path: Path) -> Path:
-        """Return where the job's processes can read a file that `path` has returned. Raises
+        """Return a path at which the job's processes can read a file from `JobData.path`. Raises
         OSError.
         """
         return path if self.loans is None else await self.loans.lend(path)
 
     async def read(self, ref: BlobRef, holders: Sequence[PeerId] = ()) -> bytes:
-        """All bytes of a blob."""
+        """Return the whole content of a blob, and download the blob first if necessary."""
         return await trio.Path(await self.path(ref.id, ref.size, holders)).read_bytes()
 
     async def put(self, path: str, data: bytes, durable: bool = False) -> bytes:
-        """Store bytes, or a file that the peer has taken; return the blob's name. Raises PeerError,
-        OSError.
+        """Store a blob for the job, and return its name.
+
+        If `path` is not empty, that file is moved into the store. The file must already be in the
+        peer's private folder. Otherwise `data` is stored. Raises BlobLostError if the store is
+        full, and OSError.
         """
         try:
             if path:
@@ -170,8 +205,8 @@ class JobData:
             raise BlobLostError(str(error)) from error
 
     async def take(self, path: str) -> bytes:
-        """Store the file that a child has named; return the blob's name. Raises PeerError,
-        OSError.
+        """Store a file that one of the job's processes has written, and return the blob's name.
+        Raises GridError or OSError.
         """
         assert self.exchange is not None
         with self.exchange.taking(path) as taken, self._room_for(taken.lstat().st_size):
@@ -179,7 +214,9 @@ class JobData:
 
     @contextmanager
     def _room_for(self, size: int) -> Iterator[None]:
-        """Hold so many bytes of the job's quota while they are stored. Raises RefusedError."""
+        """Reserve `size` bytes of the job's quota for a `with` block. Raises RefusedError if they
+        exceed the quota.
+        """
         if self.quota is not None:
             own, room = (
                 self._stored_bytes,
@@ -187,7 +224,7 @@ class JobData:
             )
             allowed = min(self.quota.size or math.inf, own + max(0, room))
             if own + self._coming_bytes + size > allowed:
-                self._flooded = True
+                self._exceeded_quota = True
                 rejoin = "use grid leave; grid join -d --scratch SIZE"
                 more = (
                     rejoin if allowed == self.quota.size else "free some space and restart the peer"
@@ -211,7 +248,10 @@ class JobData:
         data: bytes,
         task: Task | None = None,
     ) -> None:
-        """Answer one request of a child. task: what it runs; None for a driver."""
+        """Answer one request from a process of the job by calling `post`.
+
+        `task` is the task that the process is running, or None if the process is the driver.
+        """
         assert isinstance(
             message,
             wire.Put | wire.Fetch | wire.OpenInput | wire.ListInputs | wire.CountSlots | wire.Files,
@@ -221,7 +261,8 @@ class JobData:
         try:
             if self._requests > REQUESTS_MAX:
                 raise RefusedError(
-                    f"the job waits for more than {REQUESTS_MAX} answers of one machine: use fewer threads"
+                    f"the job waits for more than {REQUESTS_MAX} answers of one machine: "
+                    "use fewer threads"
                 )
             match message:
                 case wire.Put(id_, path):
@@ -250,7 +291,7 @@ class JobData:
                     reply = wire.Reply(id_, text=await self.files(data))
                 case wire.CountSlots(id_):
                     reply = wire.Reply(id_, text=str(await self.count_slots()))
-        # whatever it was, it is the child's one line, never the peer's end
+        # No error in a job's request may stop the peer, so every error is sent to the process.
         except Exception as error:
             reply = wire.Reply(message.id, error=f"{error}" or type(error).__name__)
         finally:
@@ -258,16 +299,23 @@ class JobData:
         post(reply)
 
     async def _stored_path(self, wanted: wire.Fetch, task: Task | None) -> Path:
+        """Return a file with the requested data. If no peer has the blob, call `recover` and try
+        once more.
+        """
         try:
             return await self._fetch(wanted)
         except BlobLostError as error:
             if not isinstance(error.__cause__, BlobUnavailable | BlobMissing):
-                raise  # there is no room for it here
+                # The failure is local, for example a full disk, so recovering the blob would not
+                # help.
+                raise
         await self.recover(task, bytes.fromhex(wanted.ref))
         return await self._fetch(wanted)
 
     async def _fetch(self, wanted: wire.Fetch) -> Path:
-        """Return the file of the whole blob, or the one to which the wanted part was written."""
+        """Return the file of the whole blob, or a new file that contains only the requested
+        range.
+        """
         blob = BlobId(bytes.fromhex(wanted.ref))
         if blob in self.counts.freed and not wanted.holders and not self.store.has(blob):
             raise FileNotFoundError(
@@ -290,10 +338,11 @@ class JobData:
     def relay(
         self, token: int, frame: wire.Message, payload: Payload
     ) -> Callable[[], Awaitable[Relay]]:
-        """What makes the message that carries a frame to or from another peer's child, when its
-        turn to leave has come.
+        """Return a function that builds the `Relay` message for a frame to or from a task on
+        another peer.
 
-        A long payload becomes a blob here, which the receiver fetches.
+        The caller invokes the function when it is ready to send, so the payload is not read until
+        then. A long payload is stored as a blob on this peer, and the receiver downloads it.
         """
 
         async def make() -> Relay:
@@ -312,7 +361,9 @@ class JobData:
         return await self.inputs.materialize(name)
 
     def release(self, needed: Container[bytes]) -> None:
-        """The job needs no other blobs any more."""
+        """Release all of the job's blobs that are not in `needed`. This is called after the job has
+        made a checkpoint.
+        """
         self.store.trim(self.owner, needed)
         self.delete(self.loans.release(needed) if self.loans is not None else ())
         self.fetched = [blob for blob in self.fetched if blob in needed]
@@ -326,7 +377,9 @@ class JobData:
         )
 
     def discard(self, message: wire.Discard) -> None:
-        """The script needs these no longer."""
+        """Handle a call of `grid.discard`, and delete the blobs that the job has no further use
+        for.
+        """
         blobs = map(bytes.fromhex, message.blobs)
         if freed := {
             blob: tasks for blob in blobs if (tasks := self.counts.discard(blob)) is not None
@@ -334,11 +387,15 @@ class JobData:
             for blob in self.discarded(freed):
                 del freed[blob]
                 self.delete([blob])
-            for blob in freed:  # the job needs these for something else
+            # The remaining blobs are still needed for another purpose, so they must not count as
+            # freed.
+            for blob in freed:
                 self.counts.freed.pop(blob, None)
 
     def delete(self, blobs: Iterable[bytes]) -> None:
-        """Delete blobs here, unless something else than this job needs them."""
+        """Release these blobs, and delete each from this peer's store unless another owner has
+        pinned it.
+        """
         for blob in map(BlobId, blobs):
             if self.exchange is not None:
                 self.exchange.remove_folder(blob.hex() + wire.NAMES_SUFFIX)
@@ -349,7 +406,11 @@ class JobData:
                 self.loans.end(blob)
 
     def close(self) -> None:
-        """The job is over here: its blobs may be evicted, and after a flood they are."""
-        if self._flooded:
+        """Release all of the job's blobs, because the job has ended on this peer.
+
+        The blobs normally stay in the store until they are evicted. If the job has exceeded its
+        quota, they are deleted as soon as their last pin is dropped.
+        """
+        if self._exceeded_quota:
             self.store.pins.doom(self.owner)
         self.store.unpin(self.owner)
