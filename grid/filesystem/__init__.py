@@ -1,7 +1,33 @@
-"""`grid://`, the grid's file system: replicated names (the catalogue) over replicated blobs.
+"""The grid's shared file system, whose paths start with `grid://`.
 
-Read `catalogue.py` first. `replica.py` keeps it with Raft, `group.py` decides where, `holdings.py`
-keeps the contents, `repair.py` has them copied, and `service.py` answers this machine's processes.
-`access.py` and `witnesses.py` say who is believed.
-Nothing runs, and nothing is sent, until somebody uses it.
+File names and file contents are stored separately. The *catalogue* is a table that maps each path
+to a content, and a group of peers replicates it with Raft. Each content is a *blob*, a file named
+by its hash, and up to three peers hold a copy of it. The file system runs no background task and
+sends no message until it is first used. Start with `catalogue.py`.
+
+The catalogue:
+
+- `catalogue.py` is the table, with its operations and its merge after a network split.
+- `events.py` defines the operations that are stored in the Raft log.
+- `answers.py` computes listings and health reports.
+- `replica.py` runs one Raft replica of the catalogue.
+- `group.py` creates and joins the group of replicas, and recovers from the loss of a majority.
+- `keepers.py` remembers the group's last members, which that recovery needs.
+- `client.py` sends changes and queries to the group's leader.
+
+The contents:
+
+- `contents.py` writes and reads files for this machine's processes.
+- `holdings.py` keeps this peer's copies.
+- `scrub.py` finds and repairs damaged copies.
+- `plan.py` decides which peers should hold copies, and `repair.py` carries that out on the leader.
+
+Requests and permissions:
+
+- `service.py` answers this machine's commands and jobs.
+- `node.py` builds all the parts on one peer, and answers other peers.
+- `messages.py` defines the requests between peers, and `peers.py` sends them.
+- `access.py` decides which peer may make which request.
+- `witnesses.py` decides whether to believe a peer's claims about the catalogue.
+- `views.py` signs the definitions of SQL views.
 """

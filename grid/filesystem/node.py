@@ -126,7 +126,7 @@ class FileNode:
                     return self.holdings.inventory(after)
                 case asked.Check(blob) if blob is not None:
                     await self.scrubber.check(blob, 0)
-                    await self.scrubber.mend(blob)
+                    await self.scrubber.repair(blob)
                 case asked.Check() if self.awake:
                     self.scrubber.check_all()
                 case asked.Chunk(blob, index):

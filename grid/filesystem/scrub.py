@@ -78,11 +78,11 @@ class Scrubber:
                 if stamp != copy.stamp or copy.checked_s < since_s:
                     await self.check(blob, 0)
             if damaged := list(holdings.damaged):
-                await each(damaged, self.mend, FETCHES_AT_ONCE)
-                if mended := sum(blob not in holdings.damaged for blob in damaged):
+                await each(damaged, self.repair, FETCHES_AT_ONCE)
+                if repaired := sum(blob not in holdings.damaged for blob in damaged):
                     log.warning(
                         "files of grid:// were damaged on this machine's disk, and are mended: %d",
-                        mended,
+                        repaired,
                     )
             holdings.tidy()
             self._tried_s = {
@@ -107,7 +107,7 @@ class Scrubber:
             if not await holdings.check(blob, trust_s) and untouched and not self.checking:
                 self.check_all()
 
-    async def mend(self, blob: BlobId) -> None:
+    async def repair(self, blob: BlobId) -> None:
         """Replace this peer's copy of a blob if it is damaged. If that fails, the copy stays marked
         as damaged.
         """
