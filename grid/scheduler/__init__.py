@@ -1,8 +1,23 @@
-"""One job on the peer that leads it: which task runs where, and what is done.
+"""Runs one job on its *leader*, the peer that runs the job's script and decides where tasks run.
 
-It runs tasks through `grid.worker`, records what happens through `grid.replication`, and knows
-nothing of the daemon. Start with `job_run.py`, which takes a job from its spec to its outcome. Then
-read `dispatcher.py` (a task's way from its declaration to its result), `helpers.py` (the peers that
-take tasks off this one) and `recorder.py` (what goes into the job's log). `replay/` runs a script
-again after its leader died, on recorded results.
+This package executes tasks through `grid.worker` and writes the job's replicated log through
+`grid.replication`. It knows nothing about the daemon (`grid.peer`) that uses it. Start reading with
+`job_run.py`, and continue with `tasks/dispatcher.py` and `helpers/helpers.py`.
+
+- `job_run.py` takes a job from its specification to its outcome.
+- `driver.py` starts the script's process and reads its requests.
+- `producer.py` turns the calls of the script, or of a task, into tasks, and sends the results back.
+- `delivery.py` orders those results and limits how many are on their way.
+- `scheduler.py` connects the job's tasks to the workers on this machine.
+- `ledger.py` knows which tasks exist and which of them are finished.
+- `recorder.py` writes the job's events to its log.
+- `checkpoints.py` serves `grid.checkpoint` and `grid.resume`.
+- `discards.py` deletes the blobs that the script has discarded.
+- `lost_blobs.py` restarts the script when a blob that it needs is lost.
+- `summary.py` and `waiting.py` describe a job for `grid show`, `grid jobs` and `grid explain`.
+- `tasks/` tracks each task from its declaration to its result.
+- `helpers/` gives tasks to other peers and takes in their results.
+- `output/` records the text and the files that the script produces.
+- `replay/` runs the script again on recorded results after a leader has died.
+- `verify/` checks results for jobs with `--verify`.
 """

@@ -1,12 +1,18 @@
-"""Taking in what other peers have finished.
+"""Takes in the results and failures that other peers send to a job's leader.
 
-Rules:
-- each numbered batch of a peer's session counts once, however often it is sent;
-- it is acknowledged when all its results are here and the log has them: the helper may forget them
-  then, and whoever leads next must know them;
-- a result that breaks a rule is left out, such as one of tasks that its sender was not granted; the
-  rest of its batch counts;
-- taking a batch in never waits: large results are fetched beside it, some of each peer's at a time.
+A peer that runs tasks for the leader is a *helper*. It sends its results in signed, numbered
+*batches*, and repeats each batch until the leader acknowledges it. The numbering restarts with each
+*session* of the helper. A small result is contained in the batch. A large result is named as a
+blob, which the leader fetches.
+
+- Each batch counts once, however often it is sent.
+- A helper may forget its results once they are acknowledged, and a later leader must still know
+  them. A batch is therefore acknowledged only when all its results have arrived and the job's log
+  has committed them.
+- An invalid result, such as one for tasks that the sender was not granted, is skipped. The rest of
+  its batch still counts.
+- Taking in a batch never blocks. Large results are fetched in the background, a few at a time from
+  each peer.
 """
 
 from __future__ import annotations
@@ -45,17 +51,22 @@ if TYPE_CHECKING:
     from grid.transport.outgoing import OutgoingQueue
 
 FETCHES_MAX = 2
-"""Batches with large results that are fetched at once from one peer: while one is asked for, the
-other fills the link. With more of them all would arrive late."""
+"""The large results of this many batches are fetched from one peer at once. One transfer keeps the
+link busy while the next is being requested. With more transfers, all of them would finish late.
+"""
 SESSIONS_MAX = 4_096
-"""Remembered sessions. A batch of an older one may be counted as executed twice."""
+"""This many sessions are remembered. A repeated batch of a forgotten session may be counted twice
+in the statistics of executed tasks.
+"""
 UNDECLARED_MAX = 4_096
-"""Results of an earlier epoch that wait until a replay declares their tasks. Others run again."""
+"""After a change of leader, results may arrive before the restarted script has declared their tasks
+again. Up to this many of them wait for that. Further ones are dropped, and their tasks run again.
+"""
 log = logging.getLogger(__name__)
 
 
 class Completions:
-    """One job's, on the peer that leads it."""
+    """The incoming results of one job."""
 
     def __init__(
         self,
@@ -66,7 +77,9 @@ class Completions:
         nursery: trio.Nursery,
         on_missing: Callable[[PeerId, str], None],
     ) -> None:
-        """on_missing: told why a result can't be fetched."""
+        """`on_missing` is called with a peer and the reason when one of its results can't be
+        fetched.
+        """
         self._scheduler = scheduler
         self._data = data
         self._epoch = epoch
@@ -74,9 +87,11 @@ class Completions:
         self._nursery = nursery
         self._on_missing = on_missing
         self.backlog_s = 0.0
-        """How long the large results that are finished elsewhere take to get here."""
-        self._coming: dict[_Coming, None] = {}
-        """Large results that are on their way here, the next ones first."""
+        """The estimated time until all announced large results have arrived."""
+        self._transfers: dict[_Transfer, None] = {}
+        """The large results that are being fetched or wait for that, in order of their
+        announcement.
+        """
         self._sessions: OrderedDict[tuple[PeerId, int], _Session] = OrderedDict()
         self._undeclared: dict[int, deque[_Undeclared]] = {}
         self._undeclared_count = 0
@@ -84,11 +99,17 @@ class Completions:
         self._wake = trio.lowlevel.ParkingLot()
 
     def take(self, peer: PeerId, signed: Signed) -> None:
-        """Take in a batch. Raises BadSignature, CodecError, RefusedError, FencedError."""
+        """Take in a signed batch from `peer`.
+
+        Raises BadSignature, CodecError or RefusedError if the batch is invalid, and FencedError if
+        it was meant for a later leader.
+        """
         signer, completion = open_signed(signed, COMPLETION_DOMAIN, Completion)
         if signer != peer or completion.job != self._scheduler.job:
             raise RefusedError("a completion that is not its sender's, or of another job")
-        # This peer's own were finished before it opened a branch, whose epochs begin anew.
+        # This peer may hand in results from its time as a helper. If it has since started a new
+        # branch of the job's log, the epochs have restarted, so those results can name a higher
+        # epoch.
         mine = peer == self._scheduler.me
         if completion.epoch > self._epoch and not mine:
             raise FencedError(
@@ -100,8 +121,10 @@ class Completions:
         while len(self._sessions) > SESSIONS_MAX:
             self._sessions.popitem(last=False)
         if session.fetching >= UNACKNOWLEDGED_MAX:
-            raise RefusedError("more batches than a helper may leave unacknowledged")
-        if not session.come.add(completion.number, completion.number + 1):
+            raise RefusedError(
+                f"the helper has {session.fetching} unacknowledged batches, too many"
+            )
+        if not session.received.add(completion.number, completion.number + 1):
             self._acknowledge(key, session)
             return
         batch = _Batch(key, session, completion.number, signed.key)
@@ -120,14 +143,14 @@ class Completions:
         large = [result for result in results if result.blob]
         if large:
             session.fetching += 1
-            coming = [_Coming(peer, result) for result in large]
-            self._coming.update(dict.fromkeys(coming))
+            coming = [_Transfer(peer, result) for result in large]
+            self._transfers.update(dict.fromkeys(coming))
             self._nursery.start_soon(self._fetch, batch, coming)
         else:
             self._end(batch)
 
     async def run(self) -> None:
-        """Acknowledge batches as the log gets them, until another peer leads it."""
+        """Acknowledge batches once the log has committed them. Return if the leadership is lost."""
         while True:
             while not self._unacknowledged:
                 await self._wake.park()
@@ -141,7 +164,9 @@ class Completions:
                 self._outgoing.post(peer, Accepted(self._scheduler.job, last, number))
 
     def _end(self, batch: _Batch) -> None:
-        """A part of a batch is dealt with. With the last one, the batch counts as taken."""
+        """Note that one part of a batch is finished, and acknowledge the batch after its last
+        part.
+        """
         batch.parts -= 1
         if batch.parts == 0:
             batch.session.taken.add(batch.number, batch.number + 1)
@@ -162,6 +187,7 @@ class Completions:
     def _complete(
         self, peer: PeerId, result: ResultRange, body: Payload, stored: Stored | None, batch: _Batch
     ) -> None:
+        """Pass a result to the scheduler, or keep it until its tasks are declared again."""
         if self._may_be_declared(result):
             batch.parts += 1
             self._undeclared.setdefault(result.stage, deque()).append(
@@ -172,7 +198,9 @@ class Completions:
         scheduler = self._scheduler
         try:
             if not 0 <= result.first <= result.lo:
-                raise RefusedError("a result that begins before its segment")
+                raise RefusedError(
+                    f"task {result.lo} is not in a segment that starts at {result.first}"
+                )
             if result.segment:
                 scheduler.check_segment(result.stage, result.lo, result.segment)
             scheduler.gate.helper_result(peer, batch.public_key, result, body, stored)
@@ -181,7 +209,9 @@ class Completions:
             payloads.release(body)
 
     def _may_be_declared(self, result: ResultRange) -> bool:
-        """Whether a replay may yet declare these tasks, which an earlier leader had given out."""
+        """Return True if the result is for an earlier leader's tasks that may yet be declared
+        again.
+        """
         if (
             self._scheduler.replayer is None
             or not result.segment
@@ -194,12 +224,14 @@ class Completions:
             return not self._scheduler.is_dropped(result.stage)
 
     def replay_ended(self) -> None:
-        """No more tasks of an earlier epoch will be declared."""
+        """Stop keeping results for undeclared tasks, because the script will not declare them any
+        more.
+        """
         for stage in list(self._undeclared):
             self.redeclared(stage)
 
     def redeclared(self, stage: int) -> None:
-        """Tasks were declared: results that wait may be theirs."""
+        """Retry the waiting results of a stage, because more of its tasks have been declared."""
         waiting = self._undeclared.pop(stage, ())
         self._undeclared_count -= len(waiting)
         for each in waiting:
@@ -207,7 +239,7 @@ class Completions:
             self._end(each.batch)
 
     def _fail(self, peer: PeerId, failure: TaskFailure, epoch: int) -> None:
-        told = wire.Failed(
+        failed = wire.Failed(
             0,
             failure.index,
             failure.kind,
@@ -223,26 +255,31 @@ class Completions:
             elif epoch != self._epoch:
                 raise RefusedError("a failure of an earlier epoch that doesn't name its arguments")
             self._scheduler.gate.failure(
-                peer, failure.stage, failure.function, told, failure.exception
+                peer, failure.stage, failure.function, failed, failure.exception
             )
         except RefusedError as error:
             log.debug("a failure of %s was refused: %s", peer.hex()[:8], error)
 
-    async def _fetch(self, batch: _Batch, results: list[_Coming]) -> None:
-        """Fetch large results. One that is lost runs again: nobody claims it any more."""
+    async def _fetch(self, batch: _Batch, results: list[_Transfer]) -> None:
+        """Fetch the large results of a batch.
+
+        If a result can't be fetched, its tasks run again later, because no peer claims them any
+        more.
+        """
         async with batch.session.fetches:
             for coming in results:
                 if self._is_awaited(coming.result):
                     with coming.transfer:
                         await self._fetch_one(coming.peer, batch, coming.result)
-                del self._coming[coming]
+                del self._transfers[coming]
         batch.session.fetching -= 1
         self._end(batch)
 
     async def _fetch_one(self, peer: PeerId, batch: _Batch, result: ResultRange) -> None:
         try:
             path = await self._data.path(result.blob, result.size, [peer])
-        except Exception as error:  # the holder is gone or lied
+        # The peer is gone, or it does not have the blob that it announced.
+        except Exception as error:
             self._on_missing(peer, f"a result could not be fetched: {error}")
             return
         body = payloads.whole_file(self._scheduler.spool.link(str(path)))
@@ -251,16 +288,18 @@ class Completions:
         self._data.store.unpin(self._data.owner, result.blob)  # type: ignore[arg-type]
 
     def sweep(self) -> list[Arrival]:
-        """Called once per heartbeat: end the transfers that nobody needs any more, and return when
-        the others will be through."""
+        """Cancel the transfers that are not needed any more, and estimate when the others will end.
+
+        Call this once per heartbeat.
+        """
         rate, size = self._data.bytes_per_s, 0
-        # not even a chunk has come since then
-        if rate is None and (first := next(iter(self._coming), None)):
+        # Without a measured rate, not even one chunk has arrived yet. That gives an upper bound.
+        if rate is None and (first := next(iter(self._transfers), None)):
             rate = min(first.result.size, CHUNK_BYTES) / max(
                 trio.current_time() - first.since_s, 1e-6
             )
         arrivals: list[Arrival] = []
-        for coming in self._coming:
+        for coming in self._transfers:
             if self._is_awaited(coming.result):
                 size += coming.result.size
                 work = TaskRange(coming.result.stage, coming.result.lo, coming.result.hi)
@@ -271,6 +310,7 @@ class Completions:
         return arrivals
 
     def _is_awaited(self, result: ResultRange) -> bool:
+        """Return True if some of the result's tasks still need a result."""
         try:
             return not self._scheduler.ledger.stage(result.stage).settled.covers(
                 result.lo, max(result.lo, result.hi)
@@ -280,8 +320,8 @@ class Completions:
 
 
 @dataclass(slots=True, eq=False)
-class _Coming:
-    """A large result that is fetched, or waits for that."""
+class _Transfer:
+    """A large result that is being fetched or waits to be fetched."""
 
     peer: PeerId
     result: ResultRange
@@ -291,17 +331,20 @@ class _Coming:
 
 @dataclass(slots=True)
 class _Batch:
-    """A batch on its way into the log. parts: those that are not dealt with yet."""
+    """A batch that has been received and is not acknowledged yet."""
 
     key: tuple[PeerId, int]
     session: _Session
     number: int
     public_key: bytes
     parts: int = 1
+    """The number of unfinished parts. The batch itself is one, and so is each `_Undeclared`
+    result.
+    """
 
 
 class _Undeclared(NamedTuple):
-    """A result of an earlier epoch that waits for its tasks to be declared."""
+    """A result for an earlier leader that waits until its tasks are declared again."""
 
     peer: PeerId
     result: ResultRange
@@ -312,16 +355,18 @@ class _Undeclared(NamedTuple):
 
 @dataclass(slots=True)
 class _Session:
-    """The batches of one session that have come, and those of them that were taken."""
+    """The state of the batches of one helper's session."""
 
-    come: RangeSet = field(default_factory=RangeSet)
+    received: RangeSet = field(default_factory=RangeSet)
+    """The numbers of the batches that have arrived."""
     taken: RangeSet = field(default_factory=RangeSet)
+    """The numbers of the batches that have been processed completely."""
     fetches: trio.Semaphore = field(default_factory=lambda: trio.Semaphore(FETCHES_MAX))
     fetching: int = 0
-    """Batches of which large results are fetched, or wait for that."""
+    """The number of batches whose large results are not all fetched yet."""
 
     @property
     def through(self) -> int:
-        """All batches up to this one were taken. The first has number 1."""
+        """The highest number up to which all batches are processed. Batches are numbered from 1."""
         lo, hi = next(iter(self.taken), (0, 1))
         return hi - 1 if lo <= 1 else 0

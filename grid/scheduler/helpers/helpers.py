@@ -1,15 +1,18 @@
-"""The peers that help with a job: they ask for tasks, say what they hold, and send what they have
-finished.
+"""Handles the messages that a job's leader receives from its helpers.
 
-Rules:
-- a message counts only in the epoch that it names, and a signed one only with its sender's
-  signature;
-- results, failures, claims, prints and calls count only for tasks that their sender was granted
-  (`grid.scheduler.tasks.granted`);
-- a peer for which there is no work waits until it is told that there is some, or asks a peer that
-  has much of it;
-- a heartbeat lists all that a peer holds. It is told what of that is over, and what it has lost
-  runs again (`grid.scheduler.tasks.claims`).
+The *leader* is the peer that runs the job's script, and a *helper* is any other peer that runs
+tasks of the job. Work is distributed by stealing. An idle peer (the *thief*) asks for tasks and
+receives a signed *grant*. It then sends heartbeats, results, and the text that its tasks print. The
+daemon passes all these messages to the job's `Helpers` object.
+
+- Each leadership has a number, its *epoch*. Requests for tasks and heartbeats count only if they
+  name the current epoch. A signed message counts only if its sender signed it.
+- Results, failures, claims, prints and calls count only for tasks that their sender was granted
+  (`grid.scheduler.tasks.granted`).
+- If the leader has no tasks for a peer, it names busy helpers that the peer can ask instead. It
+  also sends the peer a `Poke` when new tasks arrive.
+- A heartbeat lists all tasks that the helper holds. The leader replies with those that are not
+  needed any more. Tasks that no helper lists run again (`grid.scheduler.tasks.claims`).
 """
 
 from __future__ import annotations
@@ -67,7 +70,7 @@ if TYPE_CHECKING:
     from grid.transport.outgoing import OutgoingQueue
 
 BEAT_MS = round(limits.HEARTBEAT_S * 1e3)
-"""Between the heartbeats of a helper that was not told otherwise."""
+"""The interval between a helper's heartbeats, unless the leader asks for another one."""
 log = logging.getLogger(__name__)
 
 
@@ -137,9 +140,9 @@ class Helpers:
         self.scheduler = scheduler
         self.epoch = epoch
         self.reasons: dict[PeerId, str] = {}
-        """Why some peers can't run tasks of the job."""
+        """The peers that can't run the job's tasks, each with the reason."""
         self.installing: dict[PeerId, None] = {}
-        """The peers that install the job's packages."""
+        """The peers that are installing the job's packages."""
         self._policy = policy
         self._data = data
         self._outgoing = outgoing
@@ -184,7 +187,9 @@ class Helpers:
         self._declarations.clear()
 
     def _is_barred(self, peer: PeerId) -> bool:
-        """Return True if the peer is quarantined. It gets no tasks, and its messages are refused."""
+        """Return True if the peer is quarantined. It then gets no tasks, and its messages are
+        refused.
+        """
         return self.scheduler.gate.has_caught(peer) or self._policy.is_barred(peer)
 
     # ---- stealing ----
@@ -194,13 +199,18 @@ class Helpers:
         return peer in self._known and peer not in self.reasons
 
     async def steal(self, thief: PeerId, steal: Steal) -> Message:
-        """Answer a peer that asks for tasks. Raises FencedError."""
+        """Answer a peer's request for tasks with a `Give` or a `Nothing`.
+
+        Raises FencedError if the request names another epoch.
+        """
         self._check_epoch(steal.epoch)
         if not self._policy.may_lead():
             return Nothing()
         if self._is_barred(thief):
             self.reasons[thief] = "it is quarantined for a wrong result"
-            if thief not in self._placement.asked:  # else this job has caught it, and said so
+            # A peer that has asked before was caught by this very job, which has reported that
+            # already.
+            if thief not in self._placement.asked:
                 self._policy.on_blocked(thief, self.reasons[thief])
             return Nothing()
         self._placement.heard(thief, steal)
@@ -234,7 +244,7 @@ class Helpers:
         return await self.granter.give(thief, steal, copies) if copies else None
 
     def hints(self, thief: PeerId) -> tuple[PeerId, ...]:
-        """Return whom a peer may ask instead: those that hold more than they run."""
+        """Return some helpers that have queued tasks, and that `thief` can ask for them."""
         if not self.scheduler.gate.allows_referrals:
             return ()
         return self._referrals.choose(
@@ -249,10 +259,15 @@ class Helpers:
         )
 
     def _surplus(self, peer: PeerId) -> int:
+        """Return the number of tasks that the peer holds beyond those that it can run at once."""
         return self.scheduler.claims.total(peer) - self._slots_of(peer)
 
     def poke(self) -> None:
-        """There are tasks: tell the peers that found none."""
+        """Tell waiting peers that there are tasks.
+
+        Only as many peers are poked as tasks are queued, plus the peers that have the data for a
+        task.
+        """
         if not self._idle.parked:
             return
         queue = self.scheduler.runner.queue
@@ -272,7 +287,11 @@ class Helpers:
     # ---- messages ----
 
     def handle(self, peer: PeerId, message: Message) -> None:
-        """Take a message about this job. Raises RefusedError, BadSignature, CodecError."""
+        """Handle a message about this job that needs no direct answer.
+
+        Raises RefusedError, FencedError, BadSignature or CodecError if the message is not
+        acceptable.
+        """
         if self._is_barred(peer):
             raise RefusedError("the peer is quarantined")
         granted = self.scheduler.granted
@@ -303,7 +322,10 @@ class Helpers:
                     self.scheduler.print_from(peer, stage, index, fd, data)
                 if dropped > 0 and lines:
                     stage, index, _, _ = lines[-1]
-                    text = f"({dropped} bytes of prints on peer {peer.hex()[:8]} were left out: too many a second)\n"
+                    text = (
+                        f"({dropped} bytes of prints on peer {peer.hex()[:8]} were left out: "
+                        "too many a second)\n"
+                    )
                     self.scheduler.print_from(peer, stage, index, 2, text.encode())
             case Have(blobs=blobs, sizes=sizes, tasks=tasks):
                 for blob, size, task in zip(blobs[: limits.HAVE_MAX], sizes, tasks, strict=False):
@@ -321,6 +343,7 @@ class Helpers:
                 raise RefusedError(f"a leader takes no {type(message).__name__}")
 
     def _claims(self, peer: PeerId, message: Claims) -> None:
+        """Handle a helper's heartbeat."""
         self._check_epoch(message.epoch)
         if self._policy.lacks_feature(peer):
             self.take_back(peer, message.held)
@@ -351,31 +374,37 @@ class Helpers:
             self._outgoing.post(peer, Drop(self.scheduler.job, self.epoch, over))
 
     def take_back(self, peer: PeerId, held: Iterable[tuple[int, Iterable[Range]]]) -> None:
-        """Have a peer drop these tasks, and run all its tasks elsewhere. Its results so far
-        count.
+        """Tell a peer to drop the `held` tasks, and run all of its tasks elsewhere.
+
+        The results that it has already sent remain valid.
         """
         if ranges := tuple((stage, tuple(parts)) for stage, parts in held):
             self._outgoing.post(peer, Drop(self.scheduler.job, self.epoch, ranges))
         self.lost(peer)
 
     def _over(self, message: Claims) -> Iterator[tuple[int, tuple[Range, ...]]]:
-        """Yield what a peer holds though it is cancelled or done, perhaps by somebody else."""
-        for stage, ranges in dict(message.held).items():  # as `sift` has checked them
+        """Yield the tasks in a heartbeat that are already cancelled or finished, by stage."""
+        # If a stage is listed twice, `Granted.sift` has validated only its last entry.
+        for stage, ranges in dict(message.held).items():
             if self.scheduler.is_dropped(stage):
                 yield stage, ranges
-            with suppress(RefusedError):  # a replay has not come to that stage yet
+            # After a change of leader, the restarted script may not have opened this stage again
+            # yet.
+            with suppress(RefusedError):
                 settled = self.scheduler.ledger.stage(stage).settled
                 if parts := tuple(part for held in ranges for part in settled.intersect(*held)):
                     yield stage, parts
 
     def _speculate(self, now_s: float) -> None:
-        """Run late tasks a second time: here if slots are idle, and at peers that ask."""
+        """Look for late tasks, and offer copies of them to this machine and to the waiting
+        peers.
+        """
         if self._speculator.sweep(now_s, self._completions.sweep()):
             self._copy_here()
             self.poke()
 
     def _copy_here(self) -> None:
-        """Slots may have become free: run what is late elsewhere."""
+        """Run copies of late tasks on this machine, if it has idle slots."""
         runner, slots = self.scheduler.runner, self.scheduler.runner.slots
         if (
             self._speculator.late
@@ -389,17 +418,21 @@ class Helpers:
                 self.scheduler.run_again(work)
 
     def _holds(self, peer: PeerId, blobs: Sequence[bytes]) -> None:
-        """A peer has these blobs. The script may have discarded some since it fetched them."""
+        """Note that a peer has these blobs, and have it delete those that the script has
+        discarded.
+        """
         for blob in blobs:
             self._placement.holds(peer, blob)
         self.discard({blob: () for blob in blobs if blob in self._data.counts.freed})
 
     def holders(self, blob: bytes) -> list[PeerId]:
-        """Return the peers that said that they have the blob."""
+        """Return the peers that have reported having the blob."""
         return self._placement.holders(blob)
 
     def discard(self, blobs: Mapping[bytes, Sequence[PeerId]]) -> None:
-        """Have blobs deleted by the peers named with each, and by all others that have them."""
+        """Tell peers to delete blobs: the peers listed with each blob, and all its other known
+        holders.
+        """
         by_peer: dict[PeerId, list[bytes]] = {}
         for blob, peers in blobs.items():
             for peer in dict.fromkeys([*peers, *self._placement.discard(blob)]):
@@ -411,7 +444,9 @@ class Helpers:
     # ---- housekeeping ----
 
     def lost(self, peer: PeerId) -> None:
-        """The connection to a peer has ended: it claims nothing until it is heard again."""
+        """Forget a peer whose connection has ended. Its tasks run again unless it claims them
+        again.
+        """
         self.scheduler.claims.lose(peer)
         self.granter.lost(peer)
         self._referrals.heard(peer)
@@ -422,7 +457,9 @@ class Helpers:
         self._calls.lose(peer)
 
     async def run(self) -> None:
-        """Watch over claims, and keep this machine's slots busy, until cancelled."""
+        """Run the background work for the helpers, such as finding lost and late tasks, until
+        cancelled.
+        """
         self._nursery.start_soon(self._completions.run)
         self._nursery.start_soon(self._calls.run)
         self._nursery.start_soon(self._placement.run)

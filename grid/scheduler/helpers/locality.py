@@ -1,12 +1,18 @@
-"""Which queued task a peer gets when tasks read large blobs: delay scheduling (Zaharia et al.,
-2010).
+"""Chooses tasks for a peer so that tasks run where their large inputs already are.
 
-Rules:
-- a peer gets first the tasks of whose data it has as much as anybody, then those that read little;
-- it gets any other task only if moving the data takes less time than the task would wait for the
-  peers that have it, or than this peer has been idle already. So no task waits for ever;
-- a task is placed once. If it comes back, because it was lost or late, anybody may run it.
-No I/O; the time is an argument.
+The job's leader uses this module, through `placement.py`, for tasks that read large blobs. The
+method is delay scheduling (Zaharia et al., 2010): a peer may be left idle for a short time if
+another peer has the data.
+
+- A peer first gets the tasks for which it has about as much of the data as any other peer. Next, it
+  gets the tasks that read little data.
+- It gets any other task only if moving the data is faster than waiting for a peer that has the
+  data, or if it has already been idle for as long as the move would take. No task therefore waits
+  for ever.
+- A task is placed only once. If it returns to the queue because it was lost or late, any peer may
+  run it.
+
+This module does no I/O, and takes the time as an argument.
 """
 
 from __future__ import annotations
@@ -21,28 +27,36 @@ from dht.core.identity import PeerId
 from grid.protocol.ranges import Range, RangeSet
 
 MOVE_BYTES_MIN: Final = 1 << 20
-"""Less is moved in the time that it takes to hand a task to another peer."""
+"""Smaller amounts of data are ignored. Moving them is as fast as handing a task to another peer."""
 DELAY_S_MAX: Final = 10.0
-"""A slot is left idle no longer: the link may be faster than it seemed, or the holder stuck."""
+"""A slot is left idle for at most this long. The link may be faster than it was measured to be, or
+the peer with the data may be stuck.
+"""
 READS_MAX: Final = 1 << 18
-"""Remembered for one job, about 50 MB. Further tasks run wherever a slot is free."""
+"""This many reads are remembered for one job, in about 50 MB. Further tasks run in any free
+slot.
+"""
 
 
 class Read(NamedTuple):
-    """A task will read `size` bytes of a blob. whole: the peer keeps them for its later tasks."""
+    """A task's intention to read `size` bytes of a blob."""
 
     task: int
     blob: bytes
     size: int
     whole: bool
+    """True if the peer fetches the whole blob, and keeps it for its later tasks."""
 
 
 class Choice(NamedTuple):
-    """Tasks [lo, hi), and how long it would take to move one's data away from the chosen peer."""
+    """The chosen tasks [lo, hi)."""
 
     lo: int
     hi: int
     move_s: float = 0.0
+    """The time that it would take to move the first task's data from the chosen peer to another
+    one.
+    """
 
 
 class _Task(NamedTuple):
@@ -53,21 +67,29 @@ class _Task(NamedTuple):
 @dataclass(slots=True)
 class _Stage:
     tasks: dict[int, _Task] = field(default_factory=dict)
+    """The tasks that read large blobs and are not placed yet, by number."""
     bound: RangeSet = field(default_factory=RangeSet)
-    """The keys of `tasks`."""
+    """The keys of `tasks`, as ranges."""
     near: dict[PeerId, RangeSet] = field(default_factory=dict)
+    """The tasks for which each peer has about as much of the data as any other peer."""
     refused_s: dict[PeerId, float] = field(default_factory=dict)
-    """Since when a peer has got nothing."""
+    """The time since which each peer has asked for tasks without getting any."""
 
 
 class Locality:
-    """One job's tasks that are better run on some peers than on others. `in`: a stage has some."""
+    """The tasks of one job that run better on some peers than on others.
+
+    `stage in locality` is True if the stage has such tasks. `holders` returns the peers that have a
+    blob, and `bytes_per_s` returns the speed at which blobs move between peers.
+    """
 
     def __init__(
         self, holders: Callable[[bytes], Iterable[PeerId]], bytes_per_s: Callable[[], float]
     ) -> None:
         self.retry_s = math.inf
-        """When a peer that was refused will have waited long enough. Its reader resets it."""
+        """The earliest time at which a refused peer will have waited long enough. The caller resets
+        it to infinity after it has offered the tasks again.
+        """
         self._holders = holders
         self._bytes_per_s = bytes_per_s
         self._stages: dict[int, _Stage] = {}
@@ -77,12 +99,13 @@ class Locality:
         return stage in self._stages
 
     def stages(self) -> list[int]:
-        """Return the stages that have such tasks."""
+        """Return the stages that have unplaced tasks with large inputs."""
         return list(self._stages)
 
     def declare(self, index: int, reads: Sequence[Read], now_s: float) -> None:
-        """Tasks of a stage will read this. What several read whole is moved once for all of
-        them.
+        """Note which blobs the new tasks of stage `index` will read.
+
+        A blob that several tasks read whole is moved only once, so its size is split among them.
         """
         readers = Counter(read.blob for read in reads if read.whole)
         by_task: dict[int, list[tuple[bytes, int]]] = {}
@@ -102,7 +125,7 @@ class Locality:
                     stage.near.setdefault(peer, RangeSet()).add(task, task + 1)
 
     def wants(self, peer: PeerId) -> bool:
-        """Return whether some task had best run on this peer."""
+        """Return True if this peer is among the best places for some task."""
         return any(stage.near.get(peer) for stage in self._stages.values())
 
     def choose(
@@ -115,9 +138,11 @@ class Locality:
         wait_s: float,
         now_s: float,
     ) -> Choice | None:
-        """Return up to `count` of a stage's queued tasks for a peer, or None if it had better wait.
+        """Return up to `count` of a stage's queued tasks for a peer, or None if the peer should
+        wait.
 
-        able: the peers that can run them. wait_s: until the others would come to the last one.
+        `able` holds the peers that can run the stage. `wait_s` is the time that the other peers
+        would need to reach the last queued task.
         """
         stage = self._stages[index]
         near = (part for each in stage.near.get(peer, ()) for part in queued.intersect(*each))
@@ -144,8 +169,10 @@ class Locality:
         wait_s: float,
         now_s: float,
     ) -> Range | None:
-        """Return the last task, which would wait longest, or else the first, which has, if it is
-        worth moving its data.
+        """Return one task whose data is worth moving to this peer, or None.
+
+        The candidates are the last queued task, which has the longest wait ahead of it, and the
+        first, which has waited longest.
         """
         for number, ahead_s in (
             (next(reversed(queued))[1] - 1, wait_s),
@@ -166,7 +193,7 @@ class Locality:
         return None
 
     def forget(self, index: int, lo: int, hi: int) -> None:
-        """Tasks [lo, hi) are placed, or settled."""
+        """Forget tasks [lo, hi), which have been placed, finished or cancelled."""
         stage = self._stages.get(index)
         if stage is None:
             return
@@ -178,7 +205,7 @@ class Locality:
             del self._stages[index]
 
     def _held(self, task: _Task) -> Counter[PeerId]:
-        """Return how many of a task's bytes each peer has."""
+        """Return how many bytes of a task's input each peer has."""
         held: Counter[PeerId] = Counter()
         for blob, size in task.reads:
             for peer in self._holders(blob):

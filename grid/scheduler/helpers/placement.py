@@ -1,5 +1,11 @@
-"""Work goes where its data is: has `locality.py` choose for the leader's own slots and for peers
-that ask, and wakes those whose wait is over. Stages whose tasks read no large blob never come here.
+"""Sends a job's tasks to the peers that already have their large inputs.
+
+This module runs on the job's leader. It keeps track of which peers have which blobs. It asks
+`locality.py` to choose tasks, both for the leader's own workers and for other peers that request
+tasks. `locality.py` may leave a peer waiting for a while, so this module also offers the tasks
+again when that time is over.
+
+Stages whose tasks read no large blob bypass all of this.
 """
 
 from __future__ import annotations
@@ -27,20 +33,22 @@ if TYPE_CHECKING:
     from grid.storage.job_blobs import JobData
 
 BLOBS_WATCHED_MAX = 1 << 16
-"""Blobs whose holders are remembered: about 20 MB."""
+"""The holders of this many blobs are remembered, in about 20 MB."""
 LOST_MAX = 1024
-"""Peers remembered as lost. To ask an earlier one for a blob only costs time."""
+"""This many disconnected peers are remembered. Asking a forgotten one for a blob only wastes
+time.
+"""
 
 
 class Placement:
-    """Where one job's blobs are, and where its tasks go. poke: has waiting peers ask again."""
+    """The locations of one job's blobs. `poke` tells the waiting peers to ask for tasks again."""
 
     def __init__(
         self, scheduler: Dispatcher, speculator: Speculator, data: JobData, poke: Callable[[], None]
     ) -> None:
         self.locality = Locality(self._all_holders, lambda: data.bytes_per_s or COPY_BYTES_PER_S)
         self.asked: dict[PeerId, Steal] = {}
-        """The last request of each connected peer that can run the job."""
+        """The latest request for tasks from each connected peer that can run the job."""
         self._scheduler = scheduler
         self._runner = scheduler.runner
         self._speculator = speculator
@@ -53,7 +61,7 @@ class Placement:
     # ---- blobs ----
 
     def holds(self, peer: PeerId, blob: bytes) -> None:
-        """The peer has this blob."""
+        """Note that the peer has the blob."""
         holders = self._holders.setdefault(blob, [])
         if peer not in holders and len(holders) < limits.HOLDERS_MAX:
             holders.append(peer)
@@ -62,27 +70,29 @@ class Placement:
             self._holders.popitem(last=False)
 
     def holders(self, blob: bytes) -> list[PeerId]:
-        """Return the peers that are said to have the blob. Lost ones are named only if there is no
-        other, since asking them may take a timeout.
+        """Return the peers that are reported to have the blob.
+
+        Asking a disconnected peer may take a whole timeout, so such peers are returned only if no
+        other peer, including this one, has the blob.
         """
         said = self._holders.get(blob, [])
         left = [peer for peer in said if peer not in self._lost]
         return left if left or not said or self._data.store.has(BlobId(blob)) else list(said)
 
     def heard(self, peer: PeerId, steal: Steal) -> None:
-        """The peer asks for tasks."""
+        """Note a peer's request for tasks."""
         self.asked[peer] = steal
         self._lost.pop(peer, None)
 
     def lose(self, peer: PeerId) -> None:
-        """The connection to the peer has ended."""
+        """Note that the connection to the peer has ended."""
         self.asked.pop(peer, None)
         self._lost[peer] = None
         if len(self._lost) > LOST_MAX:
             self._lost.popitem(last=False)
 
     def discard(self, blob: bytes) -> list[PeerId]:
-        """Forget a blob. Return who had it."""
+        """Forget a blob, and return the peers that had it."""
         return self._holders.pop(blob, [])
 
     def _all_holders(self, blob: bytes) -> list[PeerId]:
@@ -93,7 +103,10 @@ class Placement:
     # ---- tasks ----
 
     def declare(self, stage: int, reads: Sequence[wire.Read]) -> None:
-        """Tasks that are about to be queued will read this. Raises RefusedError."""
+        """Note which blobs a stage's new tasks will read, before the tasks are queued.
+
+        Raises RefusedError if `reads` is malformed.
+        """
         found: list[Read] = []
         try:
             for task, blob, size, whole, holders in reads:
@@ -113,7 +126,11 @@ class Placement:
         return choice and (choice.lo, choice.hi)
 
     def take(self, thief: PeerId, steal: Steal) -> tuple[list[TaskRange], float]:
-        """See `Granter.choose`. A peer gets only what it needs until it asks again."""
+        """Take tasks from the queue for the peer `thief`, which has asked for work.
+
+        The peer gets only enough tasks to stay busy until its next request. Returns the tasks, and
+        the number of seconds for which the peer should not pass them on.
+        """
         queue = self._runner.queue
         works: list[TaskRange] = []
         stay_s = 0.0
@@ -151,15 +168,20 @@ class Placement:
         return choice
 
     def _task_s(self, stage: int) -> float:
+        """Return the typical duration of the stage's tasks, or 0 if it is unknown."""
         local_s = self._runner.store.stages[stage].pace.per_task_s
         return self._speculator.typical_s(stage) or local_s or 0.0
 
     def _release(self, stage: int) -> None:
+        """Let the queue hand out the stage in its usual order, if no task is left to place."""
         if stage not in self.locality:
             self._runner.queue.placed.pop(stage, None)
 
     def sweep(self) -> None:
-        """Called once per heartbeat: forget tasks that were cancelled, or found in the record."""
+        """Forget the tasks that were settled without being placed. Call this once per heartbeat.
+
+        Such tasks were cancelled, or got their result from an earlier leader's record.
+        """
         ledger = self._scheduler.ledger
         for stage in self.locality.stages():
             for part in ledger.stage(stage).settled if stage in ledger else [(0, limits.TASKS_MAX)]:
@@ -167,7 +189,7 @@ class Placement:
             self._release(stage)
 
     async def run(self) -> None:
-        """Offer tasks again when a slot has waited long enough, until cancelled."""
+        """Offer the queued tasks again whenever a peer has waited long enough, until cancelled."""
         while True:
             with trio.CancelScope(deadline=self.locality.retry_s) as self._timer:
                 await trio.sleep_forever()

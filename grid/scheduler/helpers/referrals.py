@@ -1,7 +1,11 @@
-"""Whom a leader without queued tasks names to peers that ask for some.
+"""Chooses the busy peers to which a job's leader refers an idle peer.
 
-It names a holder to as many peers as that one can serve, not to all that ask. So a peer is asked as
-often as it has tasks to give, however many peers look for some. No I/O; time is an argument.
+When the leader has no queued tasks left, it answers a request for tasks with the names of
+*holders*, which are peers that hold more tasks than they can run at once. If it always named the
+busiest holder, all idle peers would ask that one at the same time. So it names each holder only
+about as often as the holder has tasks to give, however many peers are idle.
+
+This module does no I/O, and takes the time as an argument.
 """
 
 from __future__ import annotations
@@ -14,30 +18,41 @@ from dht.core.identity import PeerId
 from grid.protocol import limits
 
 FAVOUR_MAX: Final = 64.0
-"""How much a peer prefers one holder to another that has as much: among 100, mostly ten."""
+"""The largest factor by which a peer prefers one holder over another with equally many tasks. Among
+100 holders, a peer then mostly asks the same ten.
+"""
 MIX: Final = 0x9E3779B97F4A7C15
 MASK: Final = (1 << 64) - 1
-"""Fibonacci hashing (Knuth, The Art of Computer Programming 3, 6.4) mixes the bits of two ids."""
+"""The constants of Fibonacci hashing (Knuth, The Art of Computer Programming 3, section 6.4), which
+mixes the bits of two peer ids.
+"""
 
 
 class Referrals:
-    """The peers that hold more tasks than they run.
+    """Ranks the holders of one job for each idle peer.
 
-    Each peer prefers certain holders, always the same ones, and they prefer it: their tasks count
-    up to FAVOUR_MAX times as much. So it needs connections to a few others only, but still finds
-    whoever has much more than those. A holder's tasks are known from its last heartbeat. Each time
-    that it is named, they count half as much, as if the asking peer had taken half. That ends with
-    its next heartbeat or after REFERRAL_S.
+    Every pair of peers has a fixed factor between 1 and `FAVOUR_MAX`, which is derived from their
+    ids. A holder's rank is its number of spare tasks times that factor. An idle peer therefore
+    keeps asking the same few holders and needs few connections, but it still finds any holder that
+    has far more tasks.
+
+    The number of spare tasks comes from the holder's last heartbeat. It is halved each time that
+    the holder is named first, as if the idle peer had taken half. The halving is undone by the next
+    heartbeat, or after `REFERRAL_S`.
     """
 
     def __init__(self, surplus: Callable[[PeerId], int]) -> None:
-        """surplus: returns how many tasks a peer can give."""
+        """`surplus` returns the number of tasks that a peer can spare."""
         self._surplus = surplus
         self._holders: dict[PeerId, int] = {}
+        """The holders, each with the last 64 bits of its id."""
         self._named: dict[PeerId, tuple[float, int]] = {}
+        """The holders that were named first recently, each with the first such time and the
+        count.
+        """
 
     def heard(self, peer: PeerId) -> None:
-        """The peer has said what it holds, was given more, or is gone."""
+        """Update a peer's entry after its tasks have changed or it has disconnected."""
         self._named.pop(peer, None)
         if self._surplus(peer) > 0:
             self._holders[peer] = int.from_bytes(peer[-8:], "big")
@@ -47,7 +62,7 @@ class Referrals:
     def choose(
         self, thief: PeerId, now_s: float, allowed: Callable[[PeerId], bool] = lambda peer: True
     ) -> tuple[PeerId, ...]:
-        """Return whom to ask. The others are for the case that the first has nothing."""
+        """Return the holders that `thief` should ask, best first. The later ones are fallbacks."""
         own = int.from_bytes(thief[-8:], "big")
         found: list[tuple[float, PeerId]] = []
         for peer, place in list(self._holders.items()):
@@ -62,6 +77,7 @@ class Referrals:
         return tuple(peer for _, peer in best)
 
     def _left(self, peer: PeerId, now_s: float) -> int:
+        """Estimate how many spare tasks the holder has left after the recent referrals."""
         tasks = self._surplus(peer)
         if tasks <= 0:
             self._holders.pop(peer)
@@ -73,6 +89,8 @@ class Referrals:
 
 
 def _favour(pair: int) -> float:
-    """Return 1 to FAVOUR_MAX for two ids, whichever is first. A few pairs stand out."""
+    """Return the factor, from 1 to `FAVOUR_MAX`, for the XOR of two ids. Few pairs get a high
+    one.
+    """
     mixed = (pair * MIX & MASK) >> 32
     return FAVOUR_MAX / (1 + (FAVOUR_MAX - 1) * mixed / (1 << 32))

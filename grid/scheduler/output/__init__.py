@@ -1,1 +1,6 @@
-"""Records the text and the files that a job's script produces."""
+"""Records the text and the files that a job's script produces, on the peer that runs the script.
+
+- `driver_output.py` copies the script's stdout and stderr into the job's log.
+- `output_search.py` finds the files that the job has created or changed, and applies the limits.
+- `output_files.py` stores those files as blobs when the script has ended.
+"""

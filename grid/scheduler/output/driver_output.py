@@ -1,7 +1,11 @@
-"""The script's stdout and stderr, from their pipes into the job's log.
+"""Copies a script's stdout and stderr from their pipes into the job's replicated log.
 
-What an earlier run has written is left out (`replay/output.py`). Bytes go from a pipe to the
-recorder without a pause, so that two readers can't change their order.
+The *driver* is the process that runs the script, and this module runs in the peer that started it.
+If the script is running again after a change of leader, the output of earlier runs is not recorded
+twice (`grid.scheduler.replay.output`).
+
+Both `copy` and `drain` read the pipes. Each passes its bytes to the recorder without yielding to
+other coroutines in between, so the two can't reorder the output.
 """
 
 from __future__ import annotations
@@ -22,11 +26,11 @@ if TYPE_CHECKING:
 
 READ_BYTES: Final = 64 << 10
 PIPE_BYTES_MAX: Final = 1 << 20
-"""The most that a process can make a pipe hold."""
+"""The largest capacity that a process can give to a pipe."""
 
 
 class DriverOutput:
-    """That of one run of a script."""
+    """The output of one run of a script. `shown` holds the output of earlier runs."""
 
     def __init__(
         self,
@@ -45,7 +49,7 @@ class DriverOutput:
         }
 
     async def copy(self, fd: int) -> None:
-        """Record stdout (1) or stderr (2) until it ends."""
+        """Record stdout (if `fd` is 1) or stderr (if it is 2) until the pipe is closed."""
         async with self._pipes[fd] as pipe:
             while data := await pipe.receive_some(READ_BYTES):
                 await self._record(fd, bytes(data))
@@ -53,19 +57,20 @@ class DriverOutput:
         self._tell_difference()
 
     async def drain(self) -> None:
-        """Record all that the script has written by now."""
+        """Record everything that the script has written so far, without waiting for more."""
         for fd, pipe in self._pipes.items():
-            with contextlib.suppress(OSError):  # it is empty, or closed
+            # Reading fails if the pipe is empty or closed.
+            with contextlib.suppress(OSError):
                 await self._record(fd, os.read(pipe.fileno(), PIPE_BYTES_MAX))
 
     @property
     def behind(self) -> bool:
-        """Whether the script repeats an earlier run's stdout and is not through with it."""
+        """True while the script is still repeating the stdout of an earlier run."""
         stdout = self._replayed[1]
         return stdout.at < stdout.length and not stdout.differs
 
     def skip_to(self, lengths: tuple[int, int]) -> None:
-        """The script goes on where stdout and stderr had these lengths."""
+        """Continue from a checkpoint at which stdout and stderr had these lengths."""
         self._tell_difference()
         for replayed, length in zip(self._replayed.values(), lengths, strict=True):
             replayed.skip_to(length)

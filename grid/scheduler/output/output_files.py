@@ -1,9 +1,13 @@
-"""Stores the files that a job has made or changed in the script's copy of its folders.
+"""Stores the files that a job has created or changed, so that its user can download them.
 
-They become durable blobs, small ones together in packs: a million files take some five hundred
-writes that wait for the disk. A long list of them is stored in blobs, too (`grid.protocol.listing`).
-If files can't be kept, the error says how many and why.
-The job's other processes still run, so its folders are read through `trees` alone.
+The script runs in a private copy of the job's folders. When it has ended, the peer that ran it
+calls `keep_output`, which turns the new and changed files into durable blobs. Small files are
+packed together, so that a million files need only about five hundred synchronous disk writes. The
+job's outcome lists the files. If that list is long, it is stored in blobs too
+(`grid.protocol.listing`). If some files can't be stored, the job's error says how many and why.
+
+Other processes of the job may still be running, and could replace a folder with a symbolic link.
+The folders are therefore read only through `grid.storage.trees`, which follows no links.
 """
 
 from __future__ import annotations
@@ -40,20 +44,29 @@ if TYPE_CHECKING:
 
 PACK_BYTES = 8 << 20
 PACKED_BYTES_MAX = 1 << 20
-"""A larger file is a blob of its own."""
+"""A file that is larger than this gets a blob of its own."""
 PACKED_FILES_MAX = 2_000
 NAMED_FILES_MAX: Final = 10_000
-"""An outcome names up to this many files itself, so that peers without `listing` can fetch them."""
+"""An outcome lists up to this many files directly. Peers that lack the `listing` feature can
+download only files that are listed directly.
+"""
 REST_OF_OUTCOME_BYTES: Final = 16 << 10
-"""Room beside the list of files, in the log's last entry and in the answer to a command."""
+"""The room that is reserved for an outcome's other fields, both in the log's last entry and in the
+answer to a command.
+"""
 _TROUBLES: Final = (OSError, ValueError, PeerError, StoreFull)
 
 
 async def keep_output(
     place: Workspace, root: Path, services: Services, owner: str
 ) -> tuple[tuple[OutputFile, ...], str]:
-    """Keep what is new or changed below `root`. Return `Outcome.files`, and why something is missing."""
-    if not os.path.lexists(root):  # noqa: ASYNC240 - the script has removed it
+    """Store the new and changed files below `root`, and pin their blobs for `owner`.
+
+    Returns the value for `Outcome.files`, and an error message that is empty if all files were
+    stored.
+    """
+    # The script may have removed its own folder.
+    if not os.path.lexists(root):  # noqa: ASYNC240
         return (), ""
     try:
         with trees.opened(place.folder, str(root.relative_to(place.folder))) as top:
@@ -65,7 +78,7 @@ async def keep_output(
 async def _keep(
     place: Workspace, top: int, root: Path, services: Services, owner: str
 ) -> tuple[tuple[OutputFile, ...], str]:
-    """top: `root`, open."""
+    """Do the work of `keep_output`. `top` is an open file descriptor of `root`."""
     exchange = place.spool.exchange
     home = place.setup.workdir.removeprefix(place.setup.code).strip("/") or "."
     tally, kept, why = Tally(), _FileList(services.store, owner), ""
@@ -113,22 +126,27 @@ async def _keep(
     return (
         files,
         why
-        and f"{missing:,} of {tally.files:,} files that the script left on {services.name} are lost: {why}",
+        and f"{missing:,} of {tally.files:,} files that the script left on {services.name} "
+        f"are lost: {why}",
     )
 
 
 class _FileList:
-    """Builds `Outcome.files`: the files themselves if they fit, and otherwise stand-ins."""
+    """Builds `Outcome.files`.
+
+    A short list names the files directly. A long list is stored in blobs, called pages, and the
+    outcome gets placeholder entries for the pages and for the blobs that hold the files.
+    """
 
     def __init__(self, store: BlobStore, owner: str) -> None:
         self._store = store
         self._owner = owner
         self._pending: list[OutputFile] = []
-        """The files that are on no page yet."""
+        """The files that have not been written to a page yet."""
         self._pending_bytes = 0
         self._pages: list[OutputFile] = []
         self._contents: dict[BlobRef, None] = {}
-        """The blobs that the pages name."""
+        """The blobs that hold the files on the stored pages."""
 
     async def add(self, file: OutputFile) -> None:
         self._pending.append(file)
@@ -137,12 +155,12 @@ class _FileList:
             await self._store_page()
 
     async def close(self) -> None:
-        """Store the last page, if the list needs pages. Raises StoreFull, OSError."""
+        """Store the last page, if the list needs pages. Raises StoreFull or OSError."""
         if self._pending and (self._pages or not _fit_outcome(self._pending)):
             await self._store_page()
 
     def entries(self) -> tuple[OutputFile, ...]:
-        """Return the entries. They leave out files whose page could not be stored."""
+        """Return the outcome's entries. Files whose page could not be stored may be left out."""
         if self._pages:
             return (*self._pages, *(OutputFile(listing.STAND_IN, blob) for blob in self._contents))
         files = self._pending
@@ -161,7 +179,7 @@ class _FileList:
 
 
 def _fit_outcome(files: list[OutputFile]) -> bool:
-    """Return whether these files can be named in one entry of the log and one answer to a command."""
+    """Return True if a list of these files fits into one log entry and one answer to a command."""
     return (
         sum(not stat.S_ISDIR(file.mode) for file in files) <= NAMED_FILES_MAX
         and len(codec.encode([listing.entry_of(file) for file in files]))
@@ -171,11 +189,12 @@ def _fit_outcome(files: list[OutputFile]) -> bool:
 
 
 def _alone(file: Found) -> bool:
+    """Return True if the file gets a blob of its own."""
     return stat.S_ISREG(file[1]) and file[2] > PACKED_BYTES_MAX
 
 
 def _batches(found: list[Found]) -> Iterator[list[Found]]:
-    """Yield the files that go into one blob, for each blob. A folder comes before its contents."""
+    """Yield the files in groups, one for each blob. A folder always comes before its contents."""
     batch: list[Found] = []
     size, has_folder = 0, False
     for file in found:
@@ -197,7 +216,9 @@ def _batches(found: list[Found]) -> Iterator[list[Found]]:
 
 
 def _pack(top: int, root: Path, batch: list[Found], path: Path) -> None:
-    """Write all files into one: of links the target, of folders nothing."""
+    """Concatenate the files of a batch into `path`. A link contributes its target, and a folder
+    nothing.
+    """
     with path.open("wb") as pack:
         for parent, files in groupby(batch, lambda file: file[0].rpartition("/")[0]):
             with trees.opened(top, parent) as folder:

@@ -1,12 +1,16 @@
-"""Finds the files that a job has made or changed, and holds them against the limits on output.
+"""Finds the files that a job has created or changed, and applies the limits on a job's output.
 
-A job that passes a limit is warned while it runs, but it is not ended: the files may be temporary,
-and its other work is still of use. If it is over a limit at its end, as many files as fit come home,
-and the job fails with an error that counts the rest.
+The script runs in a private copy of the job's folders. The peer that runs the script compares that
+copy with the original, the *base snapshot*.
 
-The job's processes may be running, so its folders are read through `trees` alone. The search runs
-in a thread of the peer. No single step of it may hold the GIL for long, even with a million files,
-or the peer would miss its heartbeats and lose the job.
+A job that exceeds a limit is warned while it runs. It is not stopped, because the files may be
+temporary and its other work is still useful. If it is still over the limit when it ends, as many
+files as fit are kept, and the job fails with an error that counts the others.
+
+The job's processes may be running during the search, so its folders are read only through
+`grid.storage.trees`, which follows no symbolic links. The search runs in a thread of the peer. No
+step may hold the GIL for long, even with a million files, or the peer would miss its heartbeats and
+lose the job.
 """
 
 from __future__ import annotations
@@ -34,22 +38,28 @@ if TYPE_CHECKING:
     from grid.worker.workspace import Workspace
 
 LOOK_S: Final = 1.0
-"""The time between two looks at the disk's totals, and the least between two counts of the files."""
+"""The interval between checks of the disk's free space. The files are counted at most this
+often.
+"""
 PAUSE_PER_COUNT: Final = 100
 PAUSE_PER_COUNT_NEAR: Final = 2
-"""After a count, the next one waits this many times as long: far from a limit, and near one."""
+"""The pause after counting the files is a multiple of the time that the count took. The factor is
+`PAUSE_PER_COUNT` while the job is far from all limits, and this smaller one when it is near one.
+"""
 NEAR_SHARE: Final = 0.9
-"""A job is near a limit from this share of it on. The estimate is too low if others free space."""
+"""A job is near a limit when its estimate exceeds this share of the limit. The margin is needed
+because the estimate is too low if other programs free disk space.
+"""
 SORTED_AT_ONCE: Final = 20_000
-"""Sorting this many files holds the GIL for some 20 ms."""
+"""Files are sorted in runs of this length, each of which holds the GIL for about 20 ms."""
 
 Found: TypeAlias = tuple[str, int, int, int]
-"""A file's name in the job's folders, its mode, size and time of the last change."""
+"""An output file, as its path within the job's folders, its mode, its size and its mtime in ns."""
 
 
 @dataclass
 class Tally:
-    """The totals that the limits on a job's output apply to."""
+    """The totals to which the limits on a job's output apply."""
 
     files: int = 0
     size: int = 0
@@ -61,7 +71,7 @@ class Tally:
         self.name_chars += len(file[0])
 
     def passed(self) -> str:
-        """Return the limit that is passed, such as "1,000,000 files", or "" if none is."""
+        """Return the limit that is exceeded, such as "1,000,000 files", or "" if none is."""
         if self.files > limits.OUTPUT_FILES_MAX:
             return f"{limits.OUTPUT_FILES_MAX:,} files"
         if self.size > limits.OUTPUT_FILE_BYTES_MAX:
@@ -71,16 +81,17 @@ class Tally:
         return ""
 
 
-def left_in(top: int, root: Path, picture: str, mask: int, tally: Tally) -> list[Found]:
-    """Return the output files in a copy of `picture`, sorted by name, and add all of them to `tally`.
+def left_in(top: int, root: Path, base_snapshot: str, mask: int, tally: Tally) -> list[Found]:
+    """Return the files in `root` that differ from `base_snapshot`, sorted by name.
 
-    `top` is `root`, open, and `mask` is the job's umask. To bound its memory, the list leaves out
-    files far beyond the limits, first of all those of a folder that passes the limit by itself.
+    `top` is an open file descriptor of `root`, and `mask` is the job's umask. Every file is added
+    to `tally`. To bound its memory, the returned list omits files that are far beyond the limits,
+    beginning with those in a folder that alone has too many files.
     """
     runs: list[list[Found]] = [[]]
     listed = Tally()
     in_folder: Counter[str] = Counter()
-    for file in _changed(top, root, picture, mask):
+    for file in _changed(top, root, base_snapshot, mask):
         tally.add(file)
         folder = file[0].rpartition("/")[0]
         has_room = (
@@ -99,8 +110,9 @@ def left_in(top: int, root: Path, picture: str, mask: int, tally: Tally) -> list
 def within_limits(found: list[Found]) -> list[Found]:
     """Return as many of the files as the limits allow, in the same order.
 
-    The largest files go first if there are too many bytes, and those of the fullest folder if there
-    are too many files. So a report survives the mass of files that it sums up.
+    If there are too many bytes, the largest files are dropped first. If there are too many files,
+    those in the fullest folder are dropped first. A small report thus survives next to a mass of
+    data files.
     """
     in_folder = Counter(file[0].rpartition("/")[0] for file in found)
     found = _cut(
@@ -123,7 +135,9 @@ def within_limits(found: list[Found]) -> list[Found]:
 def _cut(
     found: list[Found], budget: int, cost: Callable[[Found], int], rank: Callable[[Found], int]
 ) -> list[Found]:
-    """Keep the files of the lowest ranks whose costs fit the budget together."""
+    """Keep files in order of increasing `rank` for as long as their total `cost` fits the
+    budget.
+    """
     spent: Counter[int] = Counter()
     for file in found:
         spent[rank(file)] += cost(file)
@@ -139,12 +153,13 @@ def _cut(
     return found
 
 
-def _changed(top: int, root: Path, picture: str, mask: int) -> Iterator[Found]:
-    """Yield the new or changed files and links, and new folders that are empty or have an unusual mode.
+def _changed(top: int, root: Path, base_snapshot: str, mask: int) -> Iterator[Found]:
+    """Yield the new or changed files and links, and some of the new folders.
 
-    Other folders need no entry: they are made for the files in them.
+    A new folder is yielded only if it is empty or has an unusual mode. Other folders need no entry,
+    because the download creates them for the files in them.
     """
-    before = changes.scan(picture)
+    before = changes.scan(base_snapshot)
     maybe_empty: Found | None = None
     for name, status in trees.walk(top):
         mode, old = status.st_mode, before.get(name)
@@ -154,15 +169,18 @@ def _changed(top: int, root: Path, picture: str, mask: int) -> Iterator[Found]:
             stat.S_IFDIR,
         ):
             continue
-        if maybe_empty is not None and not name.startswith(
-            f"{maybe_empty[0]}/"
-        ):  # A folder's contents follow it.
+        # The walk lists a folder's contents right after the folder, so any other name shows that it
+        # is empty.
+        if maybe_empty is not None and not name.startswith(f"{maybe_empty[0]}/"):
             yield maybe_empty
         maybe_empty = None
-        if old is not None and old.is_link and stat.S_ISREG(mode):  # an input file
-            target = os.stat(os.path.join(picture, name))
+        # The snapshot has links in place of the job's input files, so compare with the link's
+        # target.
+        if old is not None and old.is_link and stat.S_ISREG(mode):
+            target = os.stat(os.path.join(base_snapshot, name))
             old = changes.State(mode, target.st_size, target.st_mtime_ns)
-        # If the script has changed the mode of a file that it brought along, it meant that very mode.
+        # If the script has changed the mode of an existing file, it meant exactly that mode, so the
+        # umask is not taken into account.
         requested = (
             mode if old is not None and old.mode != mode else umask.requested_mode(mode, mask)
         )
@@ -182,7 +200,7 @@ def _changed(top: int, root: Path, picture: str, mask: int) -> Iterator[Found]:
 
 
 def link_target(folder: int, root: Path, name: str) -> bytes:
-    """Return the target of the link `name` below `root`. `folder` is the link's folder, open."""
+    """Return the target of the link `name` below `root`. `folder` is a descriptor of its folder."""
     return os.fsencode(changes.target_of(str(root / name), str(root), folder))
 
 
@@ -195,16 +213,18 @@ def umask_of(place: Workspace) -> int:
 async def warn_of_limits(
     place: Workspace, root: Path, exited: trio.Event, tell: Callable[[str, str], None]
 ) -> None:
-    """Watch the script's folder until it has exited. Call `tell` with a key and a text if it passes a limit.
+    """Watch the script's folder until the script exits, and warn once if it exceeds a limit.
 
-    Counting a million files takes seconds, so counts are rare until the job is near a limit. In
-    between, the inodes and bytes that the whole disk has lost serve as an estimate.
+    The warning is passed to `tell`, as a key and a text. Counting a million files takes seconds, so
+    counts are rare until the job is near a limit. Between counts, the drop in the whole disk's free
+    inodes and bytes serves as an estimate.
     """
     estimate, free = Tally(), (0, 0)
     counted_s = spent_s = 0.0
     while not exited.is_set():
         await trio.sleep(LOOK_S)
-        with suppress(OSError, trees.TooDeepError):  # The script changes the folder meanwhile.
+        # These errors are expected, because the script is changing the folder during the count.
+        with suppress(OSError, trees.TooDeepError):
             disk = os.statvfs(place.folder)
             before, free = free, (disk.f_ffree, disk.f_bfree * disk.f_frsize)
             estimate.files += max(0, before[0] - free[0])
@@ -227,8 +247,9 @@ async def warn_of_limits(
             if (passed := estimate.passed()) and not exited.is_set():
                 tell(
                     "output-limit",
-                    f"the job has written more than {passed}, which is the most that comes home. Unless it removes some "
-                    "before it ends, the rest is lost and the job fails. Write fewer or smaller files, or write to grid://",
+                    f"the job has written more than {passed}, which is the most that comes home. "
+                    "Unless it removes some before it ends, the rest is lost and the job fails. "
+                    "Write fewer or smaller files, or write to grid://",
                 )
                 return
 

@@ -1,12 +1,17 @@
-"""Which peer claims which tasks of a job. What nobody claims any more runs again.
+"""Tracks which peers hold which tasks of a job, so that the job's leader can find lost tasks.
 
-Each peer's heartbeat lists all that it holds, so ranges may move between peers without telling the
-leader. Rules:
-- a range is queued again when no live peer has claimed it in CLAIM_MISSED_MAX sweeps in a row,
-  which are a heartbeat apart;
-- a peer that is gone, or silent for LEASE_HEARTBEATS, claims nothing;
-- a grant counts as claimed from the moment it is given, so the first heartbeat may come late.
-No I/O; the time is an argument, from a clock that goes on while the machine is suspended.
+Each peer that helps with a job sends the leader regular heartbeats, which list all tasks that the
+peer holds. We say that the peer *claims* these tasks. Because each list is complete, peers can pass
+tasks to each other without asking the leader.
+
+- A task is queued again when no peer has claimed it in `CLAIM_MISSED_MAX` consecutive sweeps, which
+  are one heartbeat apart. A single miss may only mean that the task is moving between two peers.
+- A peer loses its claims when it disconnects, or when it is silent for `LEASE_HEARTBEATS`.
+- Tasks count as claimed as soon as the leader grants them, so the peer's first heartbeat may be
+  late.
+
+This module does no I/O. The caller passes the time, from a clock that keeps running while the
+machine is suspended.
 """
 
 from __future__ import annotations
@@ -23,38 +28,42 @@ StageRanges = Mapping[int, Iterable[tuple[int, int]]]
 
 
 class ClaimTable:
-    """What other peers claim of one job."""
+    """The claims of other peers on the tasks of one job."""
 
     def __init__(self) -> None:
         self.interval_s = limits.HEARTBEAT_S
-        """Between the heartbeats of one peer, as the leader has asked for."""
+        """The interval between heartbeats that the leader currently asks of each peer."""
         self._held: dict[PeerId, dict[int, RangeSet]] = {}
         self._heard_s: dict[PeerId, float] = {}
         self._suspects: dict[int, list[RangeSet]] = {}
+        """The unclaimed tasks of the most recent sweeps, newest first, by stage."""
 
     def pace(self) -> float:
-        """Return the seconds between each peer's heartbeats: more, the more peers there are.
+        """Update and return the interval between heartbeats, which grows with the number of peers.
 
-        It only ever doubles, so that peers which have not heard of it yet are not taken for lost.
+        The interval never shrinks. Otherwise a peer that had not yet learned of the change would be
+        taken for lost.
         """
         while self.interval_s * limits.CLAIMANTS_MAX < len(self._heard_s) * limits.HEARTBEAT_S:
             self.interval_s *= 2
         return self.interval_s
 
     def peers(self) -> list[PeerId]:
-        """Return the peers that claim something or were heard lately."""
+        """Return the peers that have recently sent a heartbeat or received a grant."""
         return list(self._heard_s)
 
     def held(self, peer: PeerId, stage: int) -> RangeSet:
-        """Return what the peer claims of a stage."""
+        """Return the tasks of a stage that the peer claims."""
         return self._held.get(peer, {}).get(stage, RangeSet())
 
     def table(self, peer: PeerId) -> Mapping[int, RangeSet]:
-        """Return all that the peer claims, by stage."""
+        """Return all tasks that the peer claims, by stage."""
         return self._held.get(peer, {})
 
     def silent_s(self, peer: PeerId, now_s: float) -> float:
-        """Return the seconds since the peer's last heartbeat, infinite if there was none."""
+        """Return the seconds since the peer's last heartbeat or grant, or infinity if there was
+        none.
+        """
         return now_s - self._heard_s.get(peer, -math.inf)
 
     def total(self, peer: PeerId) -> int:
@@ -62,7 +71,9 @@ class ClaimTable:
         return sum(ranges.count for ranges in self._held.get(peer, {}).values())
 
     def claim(self, peer: PeerId, held: StageRanges, now_s: float) -> None:
-        """Take a heartbeat: all that the peer claims now. Raises RefusedError."""
+        """Replace the peer's claims with those of its heartbeat. Raises RefusedError for a bad
+        range.
+        """
         table: dict[int, RangeSet] = {}
         for stage, ranges in held.items():
             ranges_held = table.setdefault(stage, RangeSet())
@@ -74,21 +85,21 @@ class ClaimTable:
         self._heard_s[peer] = now_s
 
     def grant(self, peer: PeerId, works: Iterable[tuple[int, int, int]], now_s: float) -> None:
-        """Ranges (stage, lo, hi) were handed to the peer."""
+        """Add ranges that were just granted to the peer's claims. Each range is (stage, lo, hi)."""
         table = self._held.setdefault(peer, {})
         for stage, lo, hi in works:
             table.setdefault(stage, RangeSet()).add(lo, hi)
         self._heard_s[peer] = now_s
 
     def settle(self, stage: int, lo: int, hi: int) -> None:
-        """Tasks are settled: nobody claims them."""
+        """Remove the finished or cancelled tasks [lo, hi) from all claims."""
         for table in self._held.values():
             ranges = table.get(stage)
             if ranges is not None:
                 ranges.remove(lo, hi)
 
     def lose(self, peer: PeerId) -> None:
-        """The peer is gone: it claims nothing."""
+        """Remove all claims of a peer that is gone."""
         self._held.pop(peer, None)
         self._heard_s.pop(peer, None)
 
@@ -98,8 +109,11 @@ class ClaimTable:
         own: Mapping[int, RangeSet],
         now_s: float,
     ) -> list[tuple[int, int, int]]:
-        """Called once per heartbeat: return which missing tasks to queue again. own: the
-        leader's."""
+        """Return the ranges (stage, lo, hi) that are lost and must be queued again.
+
+        Call this once per heartbeat. `missing` lists the tasks that still need a result, and `own`
+        lists the tasks that the leader itself holds. Both are keyed by stage.
+        """
         for peer, heard_s in list(self._heard_s.items()):
             if now_s - heard_s > self.interval_s * limits.LEASE_HEARTBEATS:
                 self.lose(peer)

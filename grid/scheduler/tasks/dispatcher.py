@@ -1,11 +1,16 @@
-"""The tasks of one job on the peer that leads it, from their declaration to their results.
+"""Tracks the tasks of one job, from their declaration to the delivery of their results.
 
-Rules:
-- a task is settled once (the ledger decides), and its result reaches the owner of its stage once,
-  in the stage's order;
-- all here is synchronous: a frame from a worker has reached the script's channel when the call
-  returns;
-- argument bytes over the memory bound are on disk.
+The dispatcher runs on the job's leader, which is the peer that runs the script. The script, or a
+task that makes calls itself, *declares* tasks by opening a *stage* (the tasks of one `map`, or the
+submitted calls of one function) and sending *pages* of arguments. A page consists of *segments*,
+each of which holds the pickled arguments of consecutive tasks. The dispatcher queues these tasks
+for this machine's workers, and other peers (the *helpers*) take some of them from that queue.
+
+- A task is *settled* when it is done, has failed for good, or is cancelled. The `Ledger` ensures
+  that this happens only once, so the stage's owner gets exactly one outcome for each task.
+- All methods are synchronous. When a worker's result has been passed in, it is on the channel to
+  the script before the call returns, unless it has to wait for its turn.
+- Arguments that exceed the limit on memory are kept on disk.
 """
 
 from __future__ import annotations
@@ -39,58 +44,69 @@ if TYPE_CHECKING:
     from grid.scheduler.tasks.speculation import Speculator
 
 Declare = Callable[[StageState, int, list[tuple[int, int, bytes]], bytes | None], list[TaskRange]]
+"""The signature of `Replayer.declare`, which looks a page up in an earlier leader's record."""
 
 
 @dataclass(slots=True)
 class PeerTally:
-    """How many tasks a peer settled, how many it executed in all, and how many it was granted."""
+    """The number of tasks that one peer has contributed to a job."""
 
     done: int = 0
+    """The tasks for which this peer's result was the one that counted."""
     executed: int = 0
+    """All runs on this peer, including duplicates and failures."""
     stolen: int = 0
+    """The tasks that this peer took over through grants."""
 
 
 class Item(msgspec.Struct):
-    """A settled range: its result without the first `skip` values, a failure, or neither."""
+    """The outcome of a range of settled tasks: results, a failure, or neither if it was
+    cancelled.
+    """
 
     body: Payload | None = None
     skip: int = 0
+    """The number of values at the start of `body` that belong to earlier tasks."""
     failure: wire.Failed | None = None
     exception: bytes = b""
 
 
 class Function(NamedTuple):
-    """What a stage's tasks call."""
+    """The pickled function that the tasks of a stage call."""
 
     same: bytes
-    """Its name for every leader: its bytes may depend on when the script was started."""
+    """An identifier that is equal in every run of the script. `digest`, the hash of `body`, can't
+    serve for that, because the pickle may depend on when the script was started.
+    """
     digest: bytes
     body: Payload
     name: str
 
 
 class StageOwner(Protocol):
-    """Whoever made a stage and gets its results: the script, or a task."""
+    """The process that opened a stage and receives its results. It is the script or a task."""
 
     def number(self, index: int) -> int:
-        """Return its own number for the stage."""
+        """Return the number by which the process itself knows the stage."""
 
     def settle(self, stage: StageState, lo: int, hi: int, item: Item) -> None:
-        """Tasks [lo, hi) are settled."""
+        """Take the outcome of tasks [lo, hi). A replay may hold it back to keep the recorded
+        order.
+        """
 
     def deliver(self, index: int, lo: int, hi: int, item: Item) -> None:
-        """Tasks [lo, hi) are settled, and it is their turn."""
+        """Take the outcome of tasks [lo, hi), which a replay does not hold back any longer."""
 
     def compare(
         self, number: int, index: int, first: int, count: int, old: bytes, new: bytes
     ) -> bool:
-        """Have it compare two segments. Return whether it can."""
+        """Ask the process which arguments of two segments are equal. Return False if it can't."""
 
     def relax(self) -> None:
-        """Tasks were settled: it may send more."""
+        """Let a throttled process send pages again, if enough tasks have been settled."""
 
     def owes(self, index: int) -> bool:
-        """Return whether results of the stage wait to be delivered."""
+        """Return True if results of the stage are still waiting for delivery."""
 
     def remove(self, index: int) -> None:
         """Forget the stage."""
@@ -126,7 +142,7 @@ class HelperHooks:
 
 
 class Dispatcher:
-    """The tasks of one job. Whoever opens the job's workspace sets `runner`."""
+    """The tasks of one job. The code that opens the job's workspace must set `runner`."""
 
     runner: TaskRunner
 
@@ -155,14 +171,17 @@ class Dispatcher:
         self._owners: dict[int, StageOwner] = {}
         self._worked = worked
         self.throttled: dict[StageOwner, None] = {}
+        """The owners that were asked to pause, because too many of their tasks are unsettled."""
 
     def in_transit(self) -> list[TaskRange]:
         """Return the unsettled tasks that are not lost, although no queue or worker has them."""
         return self.hooks.in_transit()
 
     def changed(self) -> None:
-        """Wake whoever watches the job's progress."""
-        if self.progress:  # called several times per task, and waking nobody costs two microseconds
+        """Wake the coroutines that watch the job's progress."""
+        # This runs several times per task, and `unpark_all` takes two microseconds even without
+        # waiters.
+        if self.progress:
             self.progress.unpark_all()
 
     # ---- stages ----
@@ -178,8 +197,11 @@ class Dispatcher:
         index: int | None = None,
         submitted: bool = False,
     ) -> StageState:
-        """Return a new stage, or the recorded one of this index, which goes on. submitted: it is no
-        map.
+        """Open a stage and return it.
+
+        `parent` is the stage and number of the task that opens it, or None for the script. `index`
+        is given if the stage continues one from an earlier leader's record. `submitted` is True if
+        the stage holds submitted calls, and False for a `map`.
         """
         size = payloads.size_of(function.body)
         stage = self.ledger.open_stage(name, ordered, options, function.same, size, parent, index)
@@ -193,7 +215,9 @@ class Dispatcher:
         return stage
 
     def made_by(self, index: int) -> int:
-        """Return the driver's number for a stage, or for the one from which it descends; or -1."""
+        """Return the script's own number for the stage or for its topmost ancestor, or -1 if
+        unknown.
+        """
         while index in self.ledger and (parent := self.ledger.stage(index).parent) is not None:
             index = parent[0]
         return self._owners[index].number(index) if index in self.ledger else -1
@@ -207,10 +231,12 @@ class Dispatcher:
         digests: list[bytes],
         declare: Declare | None = None,
     ) -> None:
-        """Declare a page's tasks and queue them.
+        """Declare the tasks of a page, starting at task `first`, and queue them.
 
-        digests: BLAKE3 of each segment, or none. declare: finds the page in the record of an
-        earlier leader and returns what of it must run.
+        `pieces` describes each segment in `body` by its number of tasks, its size, and the blobs
+        that it refers to. `digests` has the BLAKE3 hash of each segment, or is empty if they are
+        not computed yet. During a replay, `declare` settles the tasks that have recorded results,
+        and returns the tasks to queue. Raises RefusedError if the page does not continue the stage.
         """
         lo, hi = self.ledger.add_segments(stage.index, first, pieces)
         if lo == hi or stage.cancelled:
@@ -254,19 +280,24 @@ class Dispatcher:
             self.runner.push(parts, head=stage.parent is not None)
         else:
             self.runner.push([TaskRange(stage.index, lo, hi)], head=stage.parent is not None)
-            if digests:  # a worker has begun meanwhile; what it says is heard after this call
+            # The tasks were queued first, so that a worker starts at once. Its result can't
+            # overtake the event below, because it is handled only after this call returns.
+            if digests:
                 self.recorder.segments(stage.index, lo, _table(pieces, digests), data)
             elif self.recorder.keeps and isinstance(body, FileSlice):
                 self.recorder.large_segment(
                     stage.index, self.runner.store.stages[stage.index].held[lo]
                 )
-        # Else this peer's workers have taken all, and helpers would ask in vain.
+        # If the local workers have taken every task, there is no point in waking the helpers.
         if self.runner.queue or self.runner.fetches:
             self._worked()
         self.changed()
 
     def close_stage(self, stage: StageState, total: int, recorded: bool = False) -> None:
-        """No task follows. recorded: the log says so already. Raises RefusedError."""
+        """Note that the stage has `total` tasks and gets no more.
+
+        `recorded` is True if the log says so already. Raises RefusedError if `total` is wrong.
+        """
         known = stage.total
         self.ledger.close_stage(stage.index, total)
         if known is None and not recorded:
@@ -274,7 +305,7 @@ class Dispatcher:
         self.changed()
 
     def take_back(self, work: TaskRange) -> int:
-        """A helper hands queued tasks back. Return how many of them are still to be done."""
+        """Queue tasks that a helper has handed back, and return how many of them are unsettled."""
         stage = self.ledger.stage(work.stage)
         if not 0 <= work.lo < work.hi <= stage.declared:
             raise RefusedError(
@@ -287,13 +318,17 @@ class Dispatcher:
     # ---- results ----
 
     def check_segment(self, index: int, task: int, name: bytes) -> None:
-        """Raise RefusedError if the task's arguments are not the segment of this name."""
+        """Raise RefusedError unless the task's arguments are in the segment called `name`.
+
+        A helper may have got the task from an earlier leader, whose script passed other arguments.
+        """
         known = self.runner.store.stages[self.ledger.stage(index).index]
         segment = known.segments.at(task)
         held = known.held[segment.first] if segment is not None else None
         if segment is None or held is None or not (held.digest or self.recorder.keeps):
             return
-        if not held.digest and held.body is not None:  # it is being hashed
+        # The recorder hashes large segments in the background, and has not finished this one.
+        if not held.digest and held.body is not None:
             held.digest = payloads.hash_of(held.body)
         if segment_name(segment.first, held.digest) != name:
             raise RefusedError(f"task {task} of stage {index} has other arguments in this epoch")
@@ -310,7 +345,13 @@ class Dispatcher:
         elapsed_us: int = 0,
         stored: Stored | None = None,
     ) -> int:
-        """A peer finished tasks [lo, hi). Return how many are new. Raises RefusedError."""
+        """Settle tasks [lo, hi) of stage `index` with results from `peer`.
+
+        `body` holds the results from task `first` on, and the dispatcher takes ownership of it.
+        `stored` names a blob that holds the same bytes, if there is one. Returns the number of
+        tasks that were not settled before. Raises RefusedError if the stage has another function or
+        no such tasks.
+        """
         stage = self.ledger.stage(index)
         new = self.ledger.complete(index, function, lo, hi)
         tally = self.tallies[peer]
@@ -322,7 +363,9 @@ class Dispatcher:
             return 0
         if isinstance(body, FileSlice):
             body.file.owners += len(new) - 1
-        deliver_first = isinstance(body, bytes)  # a file would be the driver's then
+        # Delivering before recording lets the script continue sooner. But delivering a file hands
+        # it over to the script's process, so a file has to be recorded first.
+        deliver_first = isinstance(body, bytes)
         if deliver_first:
             self._deliver(stage, new, first, body)
         for a, b in new:
@@ -340,14 +383,19 @@ class Dispatcher:
     def _deliver(
         self, stage: StageState, new: list[tuple[int, int]], first: int, body: Payload
     ) -> None:
-        """Give results to the owner. What it does next enters the log after them."""
+        """Give results to the stage's owner. Its next calls will enter the log after these
+        results.
+        """
         for a, b in new:
             self._owners[stage.index].settle(stage, a, b, Item(body, a - first))
 
     def recorded(
         self, stage: StageState, lo: int, hi: int, skip: int, body: Payload, peer: bytes
     ) -> None:
-        """Tasks [lo, hi) were done in an earlier epoch. Their results follow the first `skip`."""
+        """Settle tasks [lo, hi) with results from an earlier leader's record.
+
+        The first `skip` values in `body` belong to other tasks.
+        """
         new = self.ledger.complete(stage.index, stage.function, lo, hi)
         if not new:
             payloads.release(body)
@@ -361,7 +409,7 @@ class Dispatcher:
         self.changed()
 
     def recorded_failure(self, stage: StageState, failure: wire.Failed, exception: bytes) -> None:
-        """The task failed for good in an earlier epoch."""
+        """Settle a task with a final failure from an earlier leader's record."""
         index = failure.index
         if index in stage.settled:
             return
@@ -374,15 +422,17 @@ class Dispatcher:
     def compare(
         self, number: int, stage: StageState, first: int, count: int, old: bytes, new: bytes
     ) -> bool:
-        """Have the stage's owner compare two segments. Return whether it can."""
+        """Ask the stage's owner which arguments of two segments are equal. Return False if it
+        can't.
+        """
         return self._owners[stage.index].compare(number, stage.index, first, count, old, new)
 
     def deliver(self, index: int, lo: int, hi: int, item: Item) -> None:
-        """Give the owner what has waited for its turn."""
+        """Give the stage's owner an outcome that a replay has held back until its turn."""
         self._owners[index].deliver(index, lo, hi, item)
 
     def run_again(self, work: TaskRange, first: bool = True) -> None:
-        """Queue what is not settled of a range. first: before everything else."""
+        """Queue the unsettled tasks of `work`, at the head of the queue if `first` is True."""
         parts = self.ledger.stage(work.stage).settled.gaps(work.lo, work.hi)
         self.runner.push([TaskRange(work.stage, *part) for part in parts], head=first)
         self._worked()
@@ -390,7 +440,10 @@ class Dispatcher:
     def fail(
         self, peer: PeerId, index: int, function: bytes, failure: wire.Failed, exception: bytes
     ) -> None:
-        """A task failed on a peer: run it again, or tell the stage's owner. Raises RefusedError."""
+        """Take a task's failure on `peer`. Retry the task if allowed, and otherwise settle it.
+
+        Raises RefusedError if the stage has another function or no such task.
+        """
         stage = self.ledger.stage(index)
         self.tallies[peer].executed += 1
         again = self.ledger.fail(index, function, failure.index, failure.kind)
@@ -410,7 +463,10 @@ class Dispatcher:
         self.changed()
 
     def cancel(self, index: int, lo: int, hi: int, record: bool = False) -> None:
-        """Tasks [lo, hi) (hi = -1: all) are no longer wanted. record: tell the log."""
+        """Cancel tasks [lo, hi), or the whole rest of the stage if `hi` is -1.
+
+        The cancellation is written to the log only if `record` is True.
+        """
         stage = self.ledger.stage(index)
         if record:
             self.recorder.cancelled(index, lo, hi)
@@ -420,7 +476,9 @@ class Dispatcher:
         self.changed()
 
     def _settled(self, stage: StageState, lo: int, hi: int, by: PeerId | None = None) -> None:
-        """Tasks are settled: forget what was kept for them. by: who ran them, if anybody did."""
+        """Free the claims and arguments of settled tasks. `by` is the peer that ran them, if
+        any.
+        """
         if by != self.me:
             self.runner.drop(stage.index, lo, hi)
         self.claims.settle(stage.index, lo, hi)
@@ -436,7 +494,7 @@ class Dispatcher:
     # ---- housekeeping ----
 
     def sweep(self, now_s: float) -> list[TaskRange]:
-        """Called once per heartbeat: queue what nobody claims any more, and return it."""
+        """Queue and return the unsettled tasks that no peer holds. Call this once per heartbeat."""
         missing = {stage.index: self.ledger.missing(stage.index) for stage in self.ledger.live}
         own = self.runner.held()
         for work in self.in_transit():
@@ -449,12 +507,12 @@ class Dispatcher:
 
     @property
     def unsettled(self) -> int:
-        """Tasks declared and not settled."""
+        """The number of tasks that are declared but not settled."""
         return self.ledger.unsettled
 
 
 def _table(
     pieces: list[tuple[int, int, tuple[bytes, ...]]], digests: list[bytes]
 ) -> list[tuple[int, int, bytes]]:
-    """Return (count, size, BLAKE3) for each segment."""
+    """Return the number of tasks, the size and the hash of each segment."""
     return [(count, size, digest) for (count, size, _), digest in zip(pieces, digests, strict=True)]

@@ -1,9 +1,15 @@
-"""What a leader lets a helper speak of: the tasks that it was granted, in any epoch.
+"""Tracks which tasks each helper was granted, so that the job's leader can ignore other reports.
 
-The leader knows its own grants. Those of other helpers and of earlier leaders are shown to it as
-chains (`grid.protocol.grant_chain`). Who has led is in the job's log. An earlier leader's word
-counts only for stages that the log had when this one took over: it can't grant itself later ones.
-No I/O.
+A *helper* is a peer that runs tasks for the leader, and a *grant* is a signed handover of tasks. A
+helper may claim a task or report its result only if it was granted that task.
+
+The leader knows the grants that it made itself. A helper may also have got tasks from another
+helper or from an earlier leader. It then proves this with a chain of grants
+(`grid.protocol.grant_chain`). The job's log says which peers have been leaders. An earlier leader's
+grant is valid only for stages that were in the log when the current leader took over, so that a
+former leader can't grant itself tasks of later stages.
+
+This module does no I/O.
 """
 
 from __future__ import annotations
@@ -20,46 +26,57 @@ from grid.protocol.ranges import RangeSet
 from grid.protocol.signed import Signed
 
 UNPROVEN_HEARTBEATS_MAX: Final = 3
-"""Then a helper is told to drop what it has no grant for. Its chains may come late after a
-reconnection.
+"""A helper must drop tasks that it has claimed without a grant in this many heartbeats in a row. It
+gets this much time because its proofs may arrive late after a reconnection.
 """
 
 Held = Sequence[tuple[int, Ranges]]
+"""The ranges of tasks that a heartbeat claims, as pairs of a stage and its ranges."""
 
 
 class Granted(GrantTable):
-    """One job's, on its leader. recorded_stages: how many stages earlier leaders have opened."""
+    """The grants of one job, as its leader `me` knows them."""
 
     def __init__(self, job: bytes, me: PeerId, recorded_stages: int) -> None:
         super().__init__()
         self.leaders: list[Leadership] = []
+        """The job's earlier leaders, each with the epoch (the numbered term) in which it led."""
         self.recorded_stages = recorded_stages
+        """The number of stages that earlier leaders have opened."""
         self._job = job
         self._me = me
         self._unproven: dict[PeerId, int] = {}
 
     def show(self, peer: PeerId, chain: Sequence[Signed]) -> None:
-        """Take a helper's chain. Raises RefusedError, BadSignature, CodecError."""
+        """Check a helper's chain of grants, and add the tasks that it proves.
+
+        Raises RefusedError, BadSignature or CodecError if the chain is invalid.
+        """
         self.prove(peer, open_chain(chain, self._job), self._is_root)
 
     def _is_root(self, link: Link, stage: int) -> bool:
+        """Return True if an earlier leader signed the link, and may grant tasks of this stage."""
         return 0 <= stage < self.recorded_stages and (link.signer, link.grant.epoch) in self.leaders
 
     def allows(self, peer: PeerId, stage: int, lo: int, hi: int) -> bool:
-        """Return whether the peer may speak of tasks [lo, hi). This one checked its grants as a
-        helper.
+        """Return True if the peer may report on tasks [lo, hi) of the stage.
+
+        The leader itself always may. If it got the tasks while it was still a helper, it checked
+        its grants then.
         """
         return peer == self._me or self.covers(peer, stage, lo, hi)
 
     def sift(self, peer: PeerId, held: Held) -> tuple[Held, Held]:
-        """Return the claims of a heartbeat that count, and those to be dropped. Raises
-        RefusedError.
+        """Split a heartbeat's claims into those that count and those that the helper must drop.
+
+        A claim without a grant is in neither group until `UNPROVEN_HEARTBEATS_MAX` is reached.
+        Raises RefusedError if a range is malformed.
         """
         good: list[tuple[int, Ranges]] = []
         bad: list[tuple[int, Ranges]] = []
         for stage, ranges in dict(held).items():
             if not all(0 <= lo < hi <= limits.TASKS_MAX for lo, hi in ranges):
-                raise RefusedError("a claim that is no range of tasks")
+                raise RefusedError(f"a claim on stage {stage} has a malformed range of tasks")
             rest = RangeSet(sorted(ranges))
             if parts := tuple(part for each in rest for part in self.parts(peer, stage, *each)):
                 good.append((stage, parts))

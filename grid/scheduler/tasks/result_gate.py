@@ -1,11 +1,12 @@
 """Defines the interface through which every result and failure reaches a job's scheduler.
 
-An ordinary job believes the first result of each task, and `OpenGate` passes results straight on.
-A job that was submitted with `--verify` has the gate of `grid.scheduler.verify.gate` instead. That
-gate holds a result back until it has been checked. It also decides which peer runs which task,
+An ordinary job believes the first result of each task, so its `OpenGate` passes results straight
+on. A job that was submitted with `--verify` has the gate of `grid.scheduler.verify.gate` instead.
+That gate holds a result back until it has been checked. It also decides which peer runs which task,
 because a check is a second run of a task on a machine that the gate has chosen.
 
-The rest of the scheduler knows only the `ResultGate` protocol, and never asks which gate it has.
+The gate runs on the job's *leader*, the peer that runs the script. *Helpers* are the other peers
+that run the job's tasks. The rest of the scheduler knows only the `ResultGate` protocol.
 """
 
 from __future__ import annotations
@@ -36,7 +37,9 @@ class GateContext(NamedTuple):
     scheduler: Dispatcher
     speculator: Speculator
     requests: Mapping[PeerId, Steal]
-    """The latest request for tasks from each connected peer that can run the job. It is live."""
+    """The latest request for tasks from each connected peer that can run the job. The mapping is
+    updated as peers come and go.
+    """
     poke: Callable[[PeerId], None]
     """Tells a helper to ask for tasks again."""
 

@@ -1,16 +1,19 @@
-"""Second copies of late tasks, so that a slow, paused or half-dead peer holds nothing up.
+"""Finds late tasks to start a second time, so that a slow or paused peer does not hold up a job.
 
-Whoever has an idle slot when nothing else is left of a stage runs what has been late for longest.
-Rules, after MapReduce's backup tasks:
-- tasks are late when their peer should have finished them twice over: all it holds, if it finishes
-  nothing at all; the last ones, which its slots all run at once, each by itself;
-- tasks that are done, and whose results are on their way, are not late. But over a slow link that
-  may take longer than running them once more: the leader's own idle slots do so with those that
-  would come last;
-- a task runs at two peers at most, and at the leader: two helpers may both still wait for the
-  arguments, which the leader has. One that waits for tasks of its own is never copied, nor one of
-  an impure stage;
-- the first result counts. The other peer hears so at its next heartbeat.
+This is speculative execution, like MapReduce's backup tasks, and it runs on the job's leader. When
+a stage (the tasks of one `map` or one function) has no queued tasks left, a peer with an idle slot
+runs a copy of the task that has been late for longest.
+
+- The time limit is twice the median duration of the stage's tasks. If a peer holds no more tasks
+  than it has slots, they all run at once, and each is timed separately. If it holds more, they all
+  become late when the peer finishes no task within the limit.
+- A finished task whose result is being transferred is not late. Over a slow link, however, the
+  transfer may take longer than running the task again. The leader's own idle slots then run the
+  tasks whose results would arrive last.
+- A task runs on at most two peers, and possibly on the leader in addition. The leader is exempt
+  because two other peers may both still be waiting for arguments that the leader already has.
+- An impure task is never copied, and neither is a task that waits for calls of its own.
+- The first result counts. The other peer is asked to drop the task at its next heartbeat.
 """
 
 from __future__ import annotations
@@ -32,18 +35,19 @@ if TYPE_CHECKING:
     from grid.worker.runner import TaskRunner
 
 SLOWNESS: Final = 2.0
-"""Times the median before a task counts as late: tasks of one stage seldom differ by more."""
+"""A task is late after this multiple of the median. Tasks of one stage seldom differ by more."""
 LATE_S: Final = 2 * limits.HEARTBEAT_S
-"""Nothing is late before: a peer says once per heartbeat what it holds."""
+"""No task is late sooner than this, because peers report their tasks only once per heartbeat."""
 SAMPLES_MAX: Final = 65
-"""Latest reports of a stage whose median counts."""
+"""A stage's median is taken over this many of its most recent reports."""
 SILENT_HEARTBEATS: Final = 2.5
-"""A peer that missed two may be stopped; its claims stand until LEASE_S."""
+"""A peer that has missed two heartbeats may be stopped, although its claims are still valid."""
 ALL: Final = -1
+"""Replaces the stage and the task in a key of `Speculator._since_s` that covers a whole peer."""
 
 
 class Arrival(NamedTuple):
-    """Tasks whose results a peer is sending, and in how many seconds they will be here."""
+    """Tasks whose results `peer` is sending, and the estimated seconds until they have arrived."""
 
     work: TaskRange
     peer: PeerId
@@ -51,7 +55,7 @@ class Arrival(NamedTuple):
 
 
 class Speculator:
-    """One job's. slots_of: how many tasks a peer runs at a time."""
+    """Finds the late tasks of one job. `slots_of` returns how many tasks a peer runs at a time."""
 
     def __init__(
         self,
@@ -66,25 +70,34 @@ class Speculator:
         self._claims = claims
         self._runner = runner
         self._slots_of = slots_of
-        self._durations: dict[int, deque[float]] = {}  # seconds per task, by stage
-        # Since when a task runs at a peer (by peer, stage and task), or a peer has finished nothing
-        # of all that it holds (by peer, ALL, ALL).
+        self._durations: dict[int, deque[float]] = {}
+        """The most recently reported seconds per task, by stage."""
         self._since_s: dict[tuple[PeerId, int, int], float] = {}
+        """The time since which a task has been running, keyed by (peer, stage, task). The key
+        (peer, ALL, ALL) has the time since which a peer with queued tasks has finished none.
+        """
         self._late: list[tuple[float, PeerId, TaskRange]] = []
+        """The late tasks that any peer may copy, as (start time, current holder, tasks), oldest
+        first.
+        """
         self._slow: list[tuple[float, PeerId, TaskRange]] = []
-        """For the leader alone: another helper's results would come over the same link, or two
-        helpers have the task."""
+        """The tasks that only the leader may copy. Either another peer's result would have to cross
+        the same slow link, or two other peers have the task already.
+        """
         self._stalled: set[PeerId] = set()
+        """The peers that have queued tasks and have finished none within the time limit."""
 
     def finished(self, peer: PeerId, stage: int, tasks: int, elapsed_us: int) -> None:
-        """A peer reported tasks done, new or not."""
+        """Note that a peer has run `tasks` tasks in `elapsed_us`, even if their results were
+        duplicates.
+        """
         if stage not in self._durations:
             self._durations[stage] = deque(maxlen=SAMPLES_MAX)
         self._durations[stage].append(elapsed_us / 1e6 / tasks)
         self._since_s.pop((peer, ALL, ALL), None)
 
     def sweep(self, now_s: float, arrivals: Sequence[Arrival] = ()) -> bool:
-        """Called once per heartbeat: look for late tasks. Return whether there are any."""
+        """Look for late tasks, and return True if there are any. Call this once per heartbeat."""
         stages = {stage.index: stage for stage in self._ledger.live if stage.options.pure}
         for index in [index for index in self._durations if index not in stages]:
             del self._durations[index]
@@ -112,12 +125,13 @@ class Speculator:
                             self._stalled.add(peer)
         self._since_s = since_s
         late = [each for each in sorted(late) if not self._runner.queue.count(each[2].stage)]
-        # a replay may not be so far yet
+        # After a change of leader, a peer may hold tasks that the restarted script has not declared
+        # again yet.
         late = [each for each in late if each[2].lo < stages[each[2].stage].declared]
         self._slow = self._slower_than_here(
             [each for each in arrivals if each.work.stage in late_s]
         )
-        never = self._never([table for _, table in holdings]) if late else {}
+        never = self._not_to_copy([table for _, table in holdings]) if late else {}
         for index, lo, hi in (each.work for each in arrivals if late):
             never[index].add(lo, hi)
         self._late = [
@@ -132,14 +146,14 @@ class Speculator:
 
     @property
     def late(self) -> bool:
-        """Whether there is anything to run a second time."""
+        """True if some task should be started a second time."""
         return bool(self._late or self._slow)
 
     def _slower_than_here(
         self, arrivals: Sequence[Arrival]
     ) -> list[tuple[float, PeerId, TaskRange]]:
-        """Return results that take longer to get here than to make here, the last ones first."""
-        # two peers may be sending the same
+        """Return the tasks that run faster here than their results arrive, latest arrival first."""
+        # If two peers are sending the same results, only the earlier arrival matters.
         first = {each.work: each for each in reversed(arrivals)}
         slow = [each for each in first.values() if each.after_s > self._duration_s(each.work.stage)]
         mine, nothing = self._runner.held() if slow else {}, RangeSet()
@@ -156,8 +170,9 @@ class Speculator:
         never: Mapping[int, RangeSet],
         arrivals: Sequence[Arrival],
     ) -> Iterator[tuple[float, PeerId, TaskRange]]:
-        """Yield late tasks that are not to be copied only because two helpers have them."""
-        barred = self._never([])  # those that wait for tasks of their own
+        """Yield the late tasks that only the limit of two peers keeps from being copied."""
+        # Without any holdings, this returns just the tasks that wait for calls of their own.
+        barred = self._not_to_copy([])
         for index, ranges in self._runner.held().items():
             barred[index].update(ranges)
         for index, lo, hi in (each.work for each in arrivals):
@@ -166,12 +181,16 @@ class Speculator:
             stage = self._ledger.stage(index)
             barred[index].update(stage.settled.intersect(lo, hi))
             for part in never[index].intersect(lo, min(hi, stage.declared)):
-                for rest in barred[index].add(*part):  # once, though both helpers are late with it
+                # `add` returns only new parts, so a task is yielded once even if both peers are
+                # late with it.
+                for rest in barred[index].add(*part):
                     yield since, peer, TaskRange(index, *rest)
 
-    def _never(self, tables: Iterable[Mapping[int, RangeSet]]) -> defaultdict[int, RangeSet]:
-        """Return what is not to be copied: tasks that two peers have, or that wait for their
-        own.
+    def _not_to_copy(self, tables: Iterable[Mapping[int, RangeSet]]) -> defaultdict[int, RangeSet]:
+        """Return the tasks that must not be copied, by stage.
+
+        These are the tasks that appear in two of the peers' `tables`, or that wait for calls of
+        their own.
         """
         never: defaultdict[int, RangeSet] = defaultdict(RangeSet)
         seen: defaultdict[int, RangeSet] = defaultdict(RangeSet)
@@ -188,8 +207,11 @@ class Speculator:
     def copies(
         self, peer: PeerId, tags: frozenset[str], memory_bytes: int, slots: int
     ) -> list[TaskRange]:
-        """Return late tasks for a peer with idle slots: one for each, or what it does in two
-        heartbeats."""
+        """Take late tasks for a peer that has `slots` idle slots, the given tags and the given
+        memory.
+
+        Each slot gets one task, or as many short tasks as it can run in two heartbeats.
+        """
         free = float(slots)
         found: list[TaskRange] = []
         for waiting in (self._slow, self._late) if peer == self._me else (self._late,):
@@ -211,14 +233,16 @@ class Speculator:
         return found
 
     def suspect(self, peer: PeerId) -> bool:
-        """Return whether the peer is silent or finishes nothing: it may not answer a request."""
+        """Return True if the peer is silent or stalled, so that it might not answer a request."""
         silent_s = self._claims.silent_s(peer, trio.current_time())
         return peer in self._stalled or silent_s > SILENT_HEARTBEATS * self._claims.interval_s
 
     def typical_s(self, stage: int) -> float:
-        """Return how long a task of the stage takes, wherever it runs; 0 if that isn't known."""
+        """Return the median duration of the stage's tasks on all peers, or 0 if none has
+        finished.
+        """
         return self._duration_s(stage) if stage in self._durations else 0.0
 
     def _duration_s(self, stage: int) -> float:
-        """Return the median of the stage's tasks."""
+        """Return the median duration of the stage's tasks, which is never 0."""
         return max(median(self._durations[stage]), 1e-6)
