@@ -1,8 +1,20 @@
-"""The command `grid`, with a file for each group of commands. Start with `main.py`; only
-`console.py` prints.
+"""The command-line program `grid`.
+
+Most commands are thin clients. They send a request over a local socket to the peer, which is the
+daemon that `grid join` runs on each machine, and they print the answer.
+
+- `main.py` is the entry point and lists all commands. Start there.
+- `commands/` implements the commands.
+- `display/` formats and prints all output.
+- `peer_process/` starts peers and prepares their data folders.
+- `options.py` declares shared options, and `option_types.py` makes parsing them fast.
+- `errors.py` maps errors to exit statuses, and `interrupts.py` handles signals.
+- `follow.py` shows a submitted job until it ends.
+- `download.py` fetches a job's output files, and `destination.py` writes them safely.
 """
 
 import sys
 
 if sys.platform == "win32":
-    import grid.platform  # noqa: F401 - it ends the program with advice, before a command imports what Windows lacks
+    # On Windows, this import exits with advice, before a command fails on a missing module.
+    import grid.platform  # noqa: F401

@@ -1,4 +1,4 @@
-"""`python -m cli`: the program `grid`."""
+"""Runs the command-line program `grid` when it is started as `python -m cli`."""
 
 import sys
 

@@ -1,13 +1,18 @@
-"""Writes a job's output files to this machine's disk, and decides where they may not go.
+"""Writes a job's output files to this machine's disk, and refuses files that would be unsafe.
 
-- Names come from other machines: one that leads out of the folders that the job may write to, or
-  through a symbolic link out of them, is refused.
-- So is what shells, git and editors would run by themselves, unless it goes into a new folder.
-- A file appears whole: it is written under a temporary name and moved.
-- A new file or folder is created with the mode that the script asked for, so the kernel applies the
-  user's umask, or the default ACL and the group of the folder. See `grid.ipc.umask`.
+`cli.download` calls this module. The names and contents come from other machines, which may be
+malicious, so these rules apply:
 
-A job may leave a million files, so paths are plain strings, and the checks of a folder are cached.
+- A file must stay within an allowed folder, which is called its bounds. A name that leaves the
+  bounds, directly or through a symbolic link, is refused.
+- A startup file is one that a shell, git, an editor or Python would run or load automatically, such
+  as `.bashrc`. Startup files are refused unless the destination is a new folder.
+- A file is written under a temporary name and then renamed, so it never appears half written.
+- A new file or folder is created with the mode that the script asked for. The kernel then applies
+  the user's umask, or the folder's default ACL and group. See `grid.ipc.umask`.
+
+A job may write a million files. For speed, paths are plain strings and the checks of each folder
+are cached.
 """
 
 from __future__ import annotations
@@ -24,19 +29,22 @@ from typing import Final
 from grid.ipc import umask
 
 STARTUP_NAMES = re.compile(
-    r"\.(git|hg|svn|jj|github|husky|ssh|gnupg|config|local|venv|tox|vscode|idea|ipython|jupyter|gitconfig|pre-commit-config\.yaml"
-    r"|env|z?login|z?logout|zshenv|[rxz]?profile|bash_\w+|gdbinit|\w+rc)|site-packages|__pycache__|(site|user)customize\.py"
-    r"|uv\.toml",
+    r"\.(git|hg|svn|jj|github|husky|ssh|gnupg|config|local|venv|tox|vscode|idea|ipython|jupyter"
+    r"|gitconfig|pre-commit-config\.yaml"
+    r"|env|z?login|z?logout|zshenv|[rxz]?profile|bash_\w+|gdbinit|\w+rc)"
+    r"|site-packages|__pycache__|(site|user)customize\.py|uv\.toml",
     re.IGNORECASE,
 )
-"""Files and folders whose content other programs run unasked. In the home folder, all hidden ones
-count.
+"""Matches the names of startup files and of folders that contain them. Directly in the user's home
+folder, `bin` and all hidden names count too.
 """
 STARTUP_MARKS = "pyvenv.cfg", "conda-meta", "control.sock"
-"""A folder with one of these entries is a Python environment or a peer's home."""
+"""Entries that identify a folder as a Python environment or as the data folder of the grid's
+daemon. Everything in such a folder counts as a startup file.
+"""
 LINK_BYTES_MAX = 4096
 FOLDERS_CACHED: Final = 1024
-"""Files arrive sorted by name, so only the folders above the current one are needed again."""
+"""The size of the caches. Files arrive sorted by name, so only recent folders are needed again."""
 
 
 def lies_within(path: str, folder: str) -> bool:
@@ -50,9 +58,9 @@ def home_folder() -> str:
 
 
 class Destination:
-    """The folder `into`, to which files' names are relative.
+    """Writes files whose names are relative to the folder `into`.
 
-    `bounds` returns, for a name, the folder that the file must not leave.
+    `bounds` takes a file's name and returns the folder that the file must not leave.
     """
 
     def __init__(self, into: str, bounds: Callable[[str], str]) -> None:
@@ -65,8 +73,9 @@ class Destination:
         self._is_startup_folder = functools.lru_cache(FOLDERS_CACHED)(self._is_startup)
 
     def path_of(self, name: str, mode: int) -> str | None:
-        """Return where a file goes, or None if it would leave its bounds or a folder is in the
-        way.
+        """Return the absolute path for the file `name`, or None if the file is refused.
+
+        A file is refused if it would leave its bounds or replace a folder.
         """
         if not name or name.startswith("/") or "\0" in name:
             return None
@@ -81,10 +90,11 @@ class Destination:
             else path
         )
 
-    def runs_unasked(self, path: str, base: str = "") -> bool:
-        """Return whether a file is or lies in one of STARTUP_NAMES or a folder with STARTUP_MARKS.
+    def is_run_automatically(self, path: str, base: str = "") -> bool:
+        """Return whether `path` is a startup file or lies in a folder of startup files.
 
-        The folders that `base` lies in don't count. By default that is the destination itself.
+        The folder `base` and its ancestors are not checked, because the user chose them. `base`
+        defaults to the destination folder.
         """
         folder, name = os.path.split(path)
         base = base or self._into
@@ -92,12 +102,15 @@ class Destination:
         return any(self._is_startup(*way) for way in ways)
 
     def place(self, path: str, mode: int, time_ns: int, bodies: Iterable[bytes]) -> bool:
-        """Make a file, link or folder. Return False if the link leads out of the bounds. Raises
-        OSError.
+        """Create a file, symbolic link or folder at `path`, depending on the type in `mode`.
+
+        `bodies` yields the file's content or the link's target. Return False for a link whose
+        target is outside the bounds or is a startup file. Raises OSError.
         """
         if not os.path.isdir(folder := os.path.dirname(path)):
             os.makedirs(folder, exist_ok=True)
-        # A new link, a replaced link or a new mark changes what is true of the folders.
+        # Creating or replacing a link, or creating one of STARTUP_MARKS, invalidates the cached
+        # checks of folders.
         outdates_cache = (
             stat.S_ISLNK(mode)
             or os.path.islink(path)
@@ -140,18 +153,21 @@ class Destination:
         return self._is_startup_folder(folder, base)
 
     def _link(self, path: str, bodies: Iterable[bytes]) -> bool:
-        # With ".." in its middle, a later link could make it lead elsewhere.
-        leads = os.path.normpath(os.fsdecode(b"".join(body[:LINK_BYTES_MAX] for body in bodies)))
+        # The target is normalized, because a link created later could change the meaning of a ".."
+        # in its middle.
+        link_text = os.path.normpath(
+            os.fsdecode(b"".join(body[:LINK_BYTES_MAX] for body in bodies))
+        )
         folder = os.path.dirname(path)
-        target = os.path.realpath(os.path.join(folder, leads))
-        # The bounds are the target's own: a link at a `../` path that the script names must not
-        # open up its neighbours.
+        target = os.path.realpath(os.path.join(folder, link_text))
+        # The target is checked against its own bounds, not the link's. Otherwise a link at a
+        # permitted `../` path could give access to the files next to that path.
         bounds = self._bounds(os.path.relpath(target, self._real(self._into)))
-        if not lies_within(target, self._real(bounds)) or self.runs_unasked(target, folder):
+        if not lies_within(target, self._real(bounds)) or self.is_run_automatically(target, folder):
             return False
         with contextlib.suppress(FileNotFoundError):
             os.unlink(path)
-        os.symlink(leads, path)
+        os.symlink(link_text, path)
         return True
 
     def _write(self, path: str, mode: int, time_ns: int, bodies: Iterable[bytes]) -> None:
@@ -174,11 +190,11 @@ class Destination:
             raise
 
     def _inherit(self, path: str, temporary: str, mode: int) -> None:
-        """Give a file the group, ACL and mode of the one that it replaces, as writing in place
-        would.
+        """Give `temporary` the group, ACL and mode of the file at `path`, which it will replace.
 
-        A mode that the script has chosen counts, but grants only what the umask or the old mode
-        does.
+        This imitates overwriting the file in place. If the script chose a `mode` other than the
+        default, that mode is used instead, limited to the permissions that the umask or the old
+        file allows.
         """
         old = os.stat(path)
         with contextlib.suppress(OSError):  # The user may not be in that group.

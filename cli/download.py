@@ -1,8 +1,11 @@
-"""Bringing a job's files home: `grid submit` and `grid result -o`.
+"""Downloads the files that a job has written, for `grid submit` and `grid result -o`.
 
-They go where `python job.py` would have left them, also over what an earlier run left, or all into
-one folder. `cli.destination` writes them. If it refuses some, the rest are still fetched, and the
-command then fails.
+`fetch_in_place` puts each file where `python job.py` would have written it, replacing files from
+earlier runs. `fetch` puts all files into one folder. Both get the data from the peer, which is the
+grid's daemon on this machine.
+
+Other machines choose the file names, so `cli.destination` checks each one before it writes the
+file. If it refuses some files, the others are still downloaded, and the command then fails.
 """
 
 from __future__ import annotations
@@ -23,20 +26,25 @@ from grid.protocol import limits, listing
 
 OUTPUT_PREFIX = "output/"
 PACK_BYTES_MAX = 16 << 20
-"""Kept in memory. An honest peer's packs have half of that."""
+"""The largest pack (see `Packs`) that is kept in memory. A correct peer's packs are half as
+large.
+"""
 FILES_BETWEEN_UPDATES = 5_000
 """The progress line is redrawn after this many files, which take about half a second."""
 
 Entry: TypeAlias = Mapping[str, Any]
-"""A file as `grid.protocol.answers.File` describes it."""
+"""The description of one output file, with the fields of `grid.protocol.answers.File`."""
 
 
 class FileList:
-    """All files of a job, given the entries with which the peer has answered `result`.
+    """The complete list of a job's output files, built from the peer's reply to `result`.
 
-    The pages of a long list (`grid.protocol.listing`) are fetched once and kept compressed. Each
-    iteration unpacks them again, because a million entries would take half a gigabyte. Raises
-    Failure if the list is damaged or passes the limits that every leader keeps.
+    If a job has many files, the reply contains placeholder entries that refer to compressed pages
+    of the list (see `grid.protocol.listing`). The constructor downloads these pages. They stay
+    compressed and are unpacked on each iteration, because a million entries would take half a
+    gigabyte.
+
+    The constructor raises Failure if the list is damaged, or is larger than a job may produce.
     """
 
     def __init__(self, client: Client, job: str, entries: Sequence[Entry]) -> None:
@@ -86,22 +94,27 @@ def _damaged(why: object) -> Failure:
     )
 
 
-def bring_home(
+def fetch_in_place(
     client: Client, job: str, entries: Sequence[Entry], script: Path, arguments: Sequence[str]
 ) -> None:
-    """Put the files where the script, started here with these arguments, would have left them.
-    Raises Failure.
+    """Download each file to where `script` would have written it if it had run here.
+
+    `entries` is the list of files in the peer's reply to `result`, and `arguments` are the script's
+    arguments. Raises Failure if a file is refused or can't be written.
     """
-    here, beside = os.getcwd(), str(script.resolve().parent)
-    common = os.path.commonpath([here, beside])
+    here, script_folder = os.getcwd(), str(script.resolve().parent)
+    common = os.path.commonpath([here, script_folder])
     holds_home = lies_within(home_folder(), common)
     named = "\n".join(arguments)
     with contextlib.suppress(OSError):
         named += script.read_text(errors="replace")
 
     def bounds(name: str) -> str:
-        """Beside these folders only what the user or the script names: other machines can't know
-        what lies there.
+        """Return the folder within which the file `name` must stay.
+
+        Normally that is the common ancestor of the working folder and the script's folder. A job
+        must not overwrite unrelated files next to that ancestor. A `../` path may therefore go one
+        level higher only if the script's text or its arguments mention the path.
         """
         path = os.path.normpath(os.path.join(here, name))
         while name.startswith("../") and name not in named:
@@ -112,8 +125,9 @@ def bring_home(
             and lies_within(path, os.path.normpath(os.path.join(here, name)))
         ):
             return os.path.dirname(common)
-        if holds_home:  # all of the user's files are no project
-            return beside if lies_within(path, beside) and common != here else here
+        # The common ancestor contains the user's whole home folder, which is too much to expose.
+        if holds_home:
+            return script_folder if lies_within(path, script_folder) and common != here else here
         return common
 
     files = FileList(client, job, entries)
@@ -121,7 +135,11 @@ def bring_home(
 
 
 def fetch(client: Client, job: str, entries: Sequence[Entry], into: Path, prefix: str = "") -> None:
-    """Put all files into one folder; what lies in `prefix` there, at its top. Raises Failure."""
+    """Download all files into the folder `into`. Raises Failure if one can't be written.
+
+    Leading `../` components and `prefix` are removed from the names, unless two files would then
+    have the same name.
+    """
     files = FileList(client, job, entries)
     names = files.names
     while any(name.startswith("../") for name in names):
@@ -129,7 +147,8 @@ def fetch(client: Client, job: str, entries: Sequence[Entry], into: Path, prefix
     shorter = [name.removeprefix(prefix) for name in names]
     if len(set(shorter)) == len(names):
         names = shorter
-    if len(set(names)) < len(names):  # one beside the script, one where it was started
+    # Two names differ only in their leading "../", so those parts are kept, as "up/".
+    if len(set(names)) < len(names):
         names = [name.replace("../", "up/") for name in files.names]
     folder = os.path.abspath(into)
     _fetch(client, job, files, names, folder, lambda name: folder, fresh=not into.exists())
@@ -145,8 +164,10 @@ def _fetch(
     *,
     fresh: bool,
 ) -> None:
-    """Fetch the files under these names, which are relative to `into`. Raises Failure after
-    fetching all that may be.
+    """Download `files` under `names`, which are relative to the folder `into`.
+
+    `bounds` returns the folder within which a name must stay. `fresh` is true if `into` does not
+    exist yet. If files are refused, Failure is raised after the others have been written.
     """
     packs, destination = Packs(client, job), Destination(into, bounds)
     written: list[str] = []
@@ -157,7 +178,7 @@ def _fetch(
         for done, (name, file) in enumerate(zip(names, files, strict=True), 1):
             mode = int(file.get("mode") or 0o666)
             path = destination.path_of(name, mode)
-            if path is not None and not fresh and destination.runs_unasked(path):
+            if path is not None and not fresh and destination.is_run_automatically(path):
                 startup.append(clean(name))
             elif path is not None and destination.place(
                 path, mode, int(file.get("time_ns") or 0), packs.bodies(file)
@@ -167,16 +188,8 @@ def _fetch(
             else:
                 refused.append(clean(name))
             if done % FILES_BETWEEN_UPDATES == 0:
-                console.live(
-                    [
-                        [
-                            (
-                                f"{bar(done, len(names), 20)} {done:,} of {plural(len(names), 'file')} fetched",
-                                "",
-                            )
-                        ]
-                    ]
-                )
+                count = f"{done:,} of {plural(len(names), 'file')}"
+                console.live([[(f"{bar(done, len(names), 20)} {count} fetched", "")]])
     except OSError as error:
         message = f"can't write {clean(str(error.filename or into))}: {error.strerror}"
         raise Failure(
@@ -202,14 +215,21 @@ def _fetch(
             status=GRID_FAILED,
         )
     if refused:
-        message = f"not written: {listed(refused)} would lie outside of {clean(bounds(''))}, or a folder is in the way"
+        message = (
+            f"not written: {listed(refused)} would lie outside of {clean(bounds(''))}, "
+            "or a folder is in the way"
+        )
         raise Failure(
             "output", message, f"get them with: grid result {job[:8]} -o DIR", status=GRID_FAILED
         )
 
 
 class Packs:
-    """Fetches files of a job. Small ones lie together in blobs: each of these is fetched once."""
+    """Downloads the contents of a job's files.
+
+    Small files are stored together in packs. The most recent pack is cached, so that consecutive
+    files need only one download.
+    """
 
     def __init__(self, client: Client, job: str) -> None:
         self._client = client
@@ -218,7 +238,7 @@ class Packs:
         self._data = b""
 
     def bodies(self, file: Entry) -> Iterable[bytes]:
-        """What a file holds, piece by piece."""
+        """Return the file's content as an iterable of chunks."""
         if "blob" not in file:
             return self._fetch(name=file["name"])
         blob, start, size, whole = (

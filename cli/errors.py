@@ -1,8 +1,9 @@
-"""What went wrong, as an exit status.
+"""Defines the exit statuses of the program `grid`, and maps errors and job outcomes to them.
 
-`submit`, `wait` and `result` end with the driver's own status, so their failures are kept apart
-from it: 125 where other commands say 1 (failed) or 3 (no peer to talk to). 2 is wrong use
-everywhere.
+Most commands exit with 1 if they fail, and with 3 if the peer (this machine's daemon) is not
+available. `submit`, `wait` and `result` exit with the status of the job's script, which may well be
+1 or 3. These three commands therefore report their own failures as 125. Every command exits with 2
+for incorrect usage.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ JOB_COMMANDS = frozenset({"submit", "wait", "result"})
 
 
 class Failure(ControlError):
-    """A failure of a command whose exit status isn't the usual one for its kind."""
+    """An error that specifies the command's exit status, instead of leaving it to `status_of`."""
 
     def __init__(self, code: str, message: str, hint: str = "", *, status: int) -> None:
         super().__init__(code, message, hint)
@@ -32,14 +33,14 @@ class Failure(ControlError):
 
 
 class UsageError(Failure):
-    """What was typed can't be meant."""
+    """The command line is invalid."""
 
     def __init__(self, message: str, hint: str = "") -> None:
         super().__init__("usage", message, hint, status=WRONG_USE)
 
 
 def status_of(error: CodedError, command: str) -> int:
-    """Return the exit status of `command` after this error."""
+    """Return the exit status for `error` in the command named `command`."""
     if isinstance(error, Failure):
         return error.status
     if isinstance(error, PackError) or error.code == "usage":
@@ -50,7 +51,11 @@ def status_of(error: CodedError, command: str) -> int:
 
 
 def status_of_outcome(outcome: Mapping[str, Any]) -> int:
-    """Return the exit status that a job's outcome {state, exit_code, signal, error} stands for."""
+    """Return the exit status for a finished job.
+
+    `outcome` is the peer's report of how the job ended, with the keys "state", "exit_code",
+    "signal" and "error".
+    """
     error = outcome.get("error") or {}
     if error.get("code") == "timeout":
         return TIMED_OUT

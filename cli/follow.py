@@ -1,8 +1,12 @@
-"""Following a job that was just submitted: its output, its progress, its end; and what Ctrl-C means
-meanwhile.
+"""Shows the output and progress of a job that was just submitted, until the job ends.
 
-A connection that breaks is taken up again where it stopped: the offsets of stdout and stderr say
-what was shown.
+`grid submit` and `grid sql` use this module. The peer (this machine's daemon) sends the job's
+events as a stream over a local socket. If the connection breaks, for example because the peer
+restarts, the follower reconnects. It sends the number of bytes of stdout and stderr that it has
+shown, so the output continues without gaps or repetitions.
+
+Ctrl-C only stops the display, and the job keeps running. The exception is a job on a throwaway
+grid, which is a temporary grid that ends with the command.
 """
 
 from __future__ import annotations
@@ -23,18 +27,16 @@ from grid.ipc.control_client import Client, ConnectionLost, ControlError, NoPeer
 from grid.protocol.transcript import Transcript
 
 RECONNECT_S = 15.0
-"""A peer that is restarted answers again within seconds; a laptop that woke takes a moment."""
+"""The time to keep trying to reconnect. A peer needs a few seconds after a restart or a wake-up."""
 RETRY_INTERVAL_S = 0.25
 
 
 class Detached(Exception):
-    """The user left (or who read our stdout did); the job goes on, unless its grid ends with this
-    command.
-    """
+    """The command stopped following the job, because of Ctrl-C or because stdout was closed."""
 
 
 class Follower:
-    """Shows one job until it ends. `client` is replaced when its connection breaks."""
+    """Shows one job until it ends. The attribute `client` is replaced after each reconnect."""
 
     def __init__(self, home: Path, client: Client, *, throwaway: bool = False) -> None:
         self._home = home
@@ -48,10 +50,11 @@ class Follower:
         self._prints = Prints(console, "")
 
     def run(self, stream: Stream, on_accepted: Callable[[str], None]) -> dict[str, Any]:
-        """Show a `submit` (or `follow`) stream to the job's end; return {state, exit_code, signal,
-        error}.
+        """Show the events of a `submit` or `follow` request, and return the job's outcome.
 
-        Raises Detached, ControlError.
+        The outcome has the keys "state", "exit_code", "signal" and "error". `on_accepted` is called
+        with the job's id when the peer accepts the job. Raises Detached if the user stops watching,
+        and ControlError if the request fails.
         """
         try:
             events: Iterable[tuple[str, dict[str, Any], bytes]] = stream
@@ -63,7 +66,8 @@ class Follower:
                 except ConnectionLost:
                     events = self._reconnect()
         except (KeyboardInterrupt, StdoutClosed):
-            with handled(signal.SIG_IGN):  # a second Ctrl-C by habit changes nothing
+            # Users often press Ctrl-C twice, and the second one must not suppress the message.
+            with handled(signal.SIG_IGN):
                 self._progress.close()
                 self._leave()
         finally:
@@ -85,7 +89,8 @@ class Follower:
             else:
                 console.raw_stderr(body)
         elif name == "print":
-            # there it comes with the task's result
+            # A task's stdout also reaches the script's stdout with the task's result. On a
+            # terminal, showing it here too would print it twice.
             if data.get("fd") != 1 or not sys.stdout.isatty():
                 self._prints.show(int(data["stage"]), int(data["index"]), body)
             self._print_at = {"from_print": int(data.get("next", 0)), "by": str(data.get("by", ""))}
@@ -101,7 +106,7 @@ class Follower:
             self._progress.take(name, data)
 
     def _unseen(self, name: str, data: Mapping[str, Any], body: bytes) -> bytes:
-        """Return what of an output event was not shown yet."""
+        """Return the part of an output event's `body` that has not been shown yet."""
         transcript = self._shown[name]
         new = body[max(transcript.at - int(data.get("offset", transcript.at)), 0) :]
         transcript.add(new)
@@ -112,7 +117,8 @@ class Follower:
         if self._throwaway or not self.job:
             raise ConnectionLost
         console.say(
-            "This machine's peer went away; the job continues on the other machines. Waiting for the peer …",
+            "This machine's peer went away; the job continues on the other machines. "
+            "Waiting for the peer …",
             "yellow",
         )
         deadline = time.monotonic() + RECONNECT_S
@@ -130,13 +136,18 @@ class Follower:
             time.sleep(RETRY_INTERVAL_S)
 
     def _lost(self) -> Failure:
-        """This command can't go on without its peer; the job can."""
-        how = f"on another machine of the grid: grid logs -f {short(self.job)}; or here, after grid join -d"
+        """Return the error for a peer that did not come back. The job itself may still be
+        running.
+        """
+        how = (
+            f"on another machine of the grid: grid logs -f {short(self.job)}; or here, "
+            "after grid join -d"
+        )
         text = "this machine's peer is gone; the job continues if another machine keeps it"
         return Failure("peer-lost", text, f"follow it {how}", status=GRID_FAILED)
 
     def _leave(self) -> None:
-        """Stop watching, and say what that means for the job. Raises Detached."""
+        """Disconnect, tell the user what happens to the job, and raise Detached."""
         self.client.close()
         id_ = short(self.job)
         if not self.job:
@@ -145,6 +156,7 @@ class Follower:
             console.say("The job is cancelled: its throwaway grid ends with this command")
         else:
             console.say(
-                f"The job keeps running. Follow: grid logs -f {id_}. To cancel it: grid cancel {id_}"
+                f"The job keeps running. Follow: grid logs -f {id_}. To cancel it: "
+                f"grid cancel {id_}"
             )
         raise Detached

@@ -1,4 +1,4 @@
-"""What SIGINT, SIGTERM and SIGHUP do to a command."""
+"""Context managers that control how a `grid` command reacts to SIGINT, SIGTERM and SIGHUP."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ INTERRUPTS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 
 class Terminated(KeyboardInterrupt):
-    """SIGTERM or SIGHUP came: to a command the same as Ctrl-C."""
+    """The process received SIGTERM or SIGHUP. Commands handle this in the same way as Ctrl-C."""
 
 
 @contextlib.contextmanager
 def handled(handler: Any, numbers: Sequence[signal.Signals] = INTERRUPTS) -> Iterator[None]:
-    """Have these signals handled so inside."""
+    """Install `handler` for the signals `numbers` during the block, then restore the old ones."""
     old = {number: signal.signal(number, handler) for number in numbers}
     try:
         yield
@@ -27,7 +27,7 @@ def handled(handler: Any, numbers: Sequence[signal.Signals] = INTERRUPTS) -> Ite
 
 @contextlib.contextmanager
 def termination_raises() -> Iterator[None]:
-    """Make SIGTERM and SIGHUP raise Terminated, so that what must be put in order is."""
+    """Make SIGTERM and SIGHUP raise Terminated during the block, so that cleanup code runs."""
 
     def leave(number: int, frame: object) -> None:
         raise Terminated
@@ -38,7 +38,7 @@ def termination_raises() -> Iterator[None]:
 
 @contextlib.contextmanager
 def interrupted_later() -> Iterator[None]:
-    """Hold back what interrupts the command until the end of this block."""
+    """Delay SIGINT, SIGTERM and SIGHUP until the end of the block."""
     came: list[int] = []
     try:
         with handled(lambda number, _frame: came.append(number)):

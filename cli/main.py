@@ -1,8 +1,10 @@
-"""The program `grid`: finds the command, runs it, turns what went wrong into one line and an exit
-status.
+"""The entry point of the program `grid`.
 
-Only the module of the command that was typed is imported: the time from Enter to the first result
-is felt.
+`main` finds the command that the user typed and runs it. It turns any exception into a one-line
+message and an exit status.
+
+Users notice start-up time, so only the typed command's module is imported. For the same reason,
+many imports in `cli` are inside functions.
 """
 
 from __future__ import annotations
@@ -17,7 +19,7 @@ if TYPE_CHECKING:
 
 
 class Command(NamedTuple):
-    """Where a command's function is, and under which heading `grid --help` lists it."""
+    """The location of a command's function, and the heading (`panel`) that lists it in the help."""
 
     module: str
     function: str
@@ -28,13 +30,18 @@ class Command(NamedTuple):
 
 GRID, JOBS, MACHINE = "The grid", "Jobs", "This machine"
 FILES = "Files in grid://"
-VERBATIM = {"allow_interspersed_args": False}  # what follows the script is the script's
+# With this setting, every argument after the script's name is passed to the script.
+VERBATIM = {"allow_interspersed_args": False}
 COMPLETING = "_GRID_COMPLETE"
-"""Set by the shell that asks what can be typed next."""
-EXIT_STATUS = """Exit status: 0 done, 1 failed, 2 wrong use, 3 this machine isn't on a grid or its peer isn't running. \
-submit, wait and result exit as the script did: see grid submit --help."""
-OF_THE_SCRIPT = """Exit status: the script's own (128+N if signal N ended it); 2 wrong use, 124 timed out, \
-125 the grid failed or isn't there, 130 Ctrl-C or cancelled."""
+"""The environment variable that the shell sets when it asks for tab completions."""
+EXIT_STATUS = (
+    "Exit status: 0 done, 1 failed, 2 incorrect usage, 3 this machine isn't on a grid or its peer "
+    "isn't running. submit, wait and result exit with the script's status: see grid submit --help."
+)
+SCRIPT_EXIT_STATUS = (
+    "Exit status: the script's own (128+N if signal N ended it), or 2 incorrect usage, "
+    "124 timed out, 125 the grid failed or is unavailable, 130 Ctrl-C or cancelled."
+)
 
 COMMANDS = {
     "join": Command("cli.commands.join", "join", GRID),
@@ -43,7 +50,7 @@ COMMANDS = {
     "leave": Command("cli.commands.members", "leave", GRID),
     "revoke": Command("cli.commands.members", "revoke", GRID),
     "keys": Command("cli.commands.keys", "keys", GRID),
-    "submit": Command("cli.commands.submit", "submit", JOBS, VERBATIM, OF_THE_SCRIPT),
+    "submit": Command("cli.commands.submit", "submit", JOBS, VERBATIM, SCRIPT_EXIT_STATUS),
     "run": Command("cli.commands.run", "run", JOBS, VERBATIM),
     "sql": Command("cli.commands.sql", "sql", JOBS),
     "view": Command("cli.commands.sql_views", "view", JOBS),
@@ -51,8 +58,8 @@ COMMANDS = {
     "jobs": Command("cli.commands.jobs", "jobs", JOBS),
     "show": Command("cli.commands.jobs", "show", JOBS),
     "logs": Command("cli.commands.results", "logs", JOBS),
-    "wait": Command("cli.commands.results", "wait", JOBS, epilog=OF_THE_SCRIPT),
-    "result": Command("cli.commands.results", "result", JOBS, epilog=OF_THE_SCRIPT),
+    "wait": Command("cli.commands.results", "wait", JOBS, epilog=SCRIPT_EXIT_STATUS),
+    "result": Command("cli.commands.results", "result", JOBS, epilog=SCRIPT_EXIT_STATUS),
     "cancel": Command("cli.commands.jobs", "cancel", JOBS),
     "forget": Command("cli.commands.forget", "forget", JOBS),
     "explain": Command("cli.commands.jobs", "explain", JOBS),
@@ -69,22 +76,21 @@ COMMANDS = {
 
 
 def main(arguments: list[str] | None = None) -> int:
-    """Run one command line and return its exit status."""
+    """Run one command line and return its exit status. `arguments` defaults to `sys.argv[1:]`."""
     argv = (sys.argv[1:] if arguments is None else arguments) or ["--help"]
     if argv in (["--version"], ["-V"]):
         return _version()
-    name = (
-        ""
-        if COMPLETING in os.environ
-        else next((word for word in argv if not word.startswith("-")), "")
-    )
+    first_word = next((word for word in argv if not word.startswith("-")), "")
+    name = "" if COMPLETING in os.environ else first_word
     try:
         try:
             return _run(name, argv)
         finally:
-            if arguments is None:  # the program ends: one more Ctrl-C must not change its status
+            # The process is about to exit, and a late Ctrl-C must not change its exit status.
+            if arguments is None:
                 signal.signal(signal.SIGINT, signal.SIG_IGN)
-    except KeyboardInterrupt:  # before there was a command to handle it
+    # Ctrl-C arrived before the command had started.
+    except KeyboardInterrupt:
         return 130
 
 
@@ -102,7 +108,7 @@ def _run(name: str, argv: list[str]) -> int:
     NOTICE.show = lambda text: (
         None if COMPLETING in os.environ else console.say(f"warning: {text}", "yellow")
     )
-    # ClickException: typer carries its own copy of click
+    # This is ClickException. It can't be imported from click, because typer bundles its own copy.
     click_error = typer.BadParameter.__mro__[2]
     try:
         command = _command(name)
@@ -131,14 +137,12 @@ def _run(name: str, argv: list[str]) -> int:
 
 
 def _command(name: str) -> Any:
-    """Return the click command for this command line: with the one subcommand that is named, or
-    with all.
-    """
+    """Build the click application. If `name` is a known command, load only that command."""
     import importlib
 
     import typer
 
-    from cli.option_types import lighten, lighten_help
+    from cli.option_types import speed_up, speed_up_help
 
     app = typer.Typer(
         help="Run a Python script on all your machines. Start with: grid join",
@@ -163,15 +167,17 @@ def _command(name: str) -> Any:
                 functions[command]
             )
     group: Any = typer.main.get_command(app)
-    lighten_help(group)
+    speed_up_help(group)
     for option in group.params:
-        option.metavar = " "  # in its help
+        # A blank metavar hides the option's type in the help.
+        option.metavar = " "
     for command, function in functions.items():
-        lighten(group.commands[command], function)
+        speed_up(group.commands[command], function)
     return group
 
 
 def _usage(error: Any, name: str) -> ControlError:
+    """Convert one of click's parsing errors into a UsageError."""
     from cli.errors import UsageError
 
     message = str(error.format_message()).strip().rstrip(".")
@@ -182,6 +188,7 @@ def _usage(error: Any, name: str) -> ControlError:
 
 
 def _fault(error: Exception) -> ControlError:
+    """Convert an unexpected exception into an error that can be shown to the user."""
     from grid.ipc.control_client import ControlError
 
     if isinstance(error, OSError) and error.strerror:
@@ -195,7 +202,10 @@ def _fault(error: Exception) -> ControlError:
 
 
 def _wants_json(name: str, argv: list[str]) -> bool:
-    """Whether errors of parsing are wanted as JSON, too; what a script is passed doesn't count."""
+    """Return whether the command line has `--json`, ignoring the arguments of a script.
+
+    This is checked before parsing, so that parsing errors are printed as JSON too.
+    """
     if name in ("submit", "run"):
         script = next((i for i, word in enumerate(argv) if word.endswith(".py")), len(argv))
         argv = argv[:script]

@@ -1,8 +1,9 @@
-"""Reading option values without pydantic.
+"""Speeds up the start of every command by parsing simple option values without pydantic.
 
-typer converts every value, even an absent one, through pydantic, whose import and set-up cost more
-than all the rest of a command's start. Plain strings, paths and numbers in range need none of that;
-anything else, errors included, goes typer's way.
+typer converts every option's value through pydantic, even if the option is absent. Importing and
+setting up pydantic takes longer than the rest of a command's start. `cli.main` therefore patches
+each command, so that strings, paths and integers within their range are converted directly. Every
+other value, including an invalid one, still goes through typer, so error messages are unchanged.
 """
 
 from __future__ import annotations
@@ -15,23 +16,22 @@ from typing import Any
 _PLAIN: dict[Any, Callable[[str], Any]] = {str: str, Path: Path, int: int}
 
 
-def lighten(command: Any, function: Callable[..., Any]) -> None:
-    """Make the parameters of a click command, built from this function, read simple values
-    themselves.
-    """
-    lighten_help(command)
+def speed_up(command: Any, function: Callable[..., Any]) -> None:
+    """Patch the click `command`, which typer built from `function`, to parse simple values."""
+    speed_up_help(command)
     hints = typing.get_type_hints(function, include_extras=True)
     for parameter in command.params:
         if getattr(parameter, "is_flag", False):
-            parameter.metavar = " "  # in its help
+            # A blank metavar hides the flag's type in the help.
+            parameter.metavar = " "
         if parameter.name in hints:
             parameter.process_value = _reader(
                 parameter, hints[parameter.name], parameter.process_value
             )
 
 
-def lighten_help(command: Any) -> None:
-    """Make an absent --help cost nothing."""
+def speed_up_help(command: Any) -> None:
+    """Patch the `--help` option of `command` so that it skips pydantic when it is absent."""
     usual_option = command.get_help_option
 
     def get_help_option(context: Any) -> Any:
@@ -48,6 +48,7 @@ def lighten_help(command: Any) -> None:
 def _reader(
     parameter: Any, hint: Any, usual: Callable[[Any, Any], Any]
 ) -> Callable[[Any, Any], Any]:
+    """Return a converter for a parameter's value that falls back to typer's converter, `usual`."""
     kind, info = typing.get_args(hint)
     plain = [_PLAIN[part] for part in (kind, *_parts(kind)) if part in _PLAIN]
     many = parameter.multiple or parameter.nargs == -1
@@ -67,14 +68,17 @@ def _reader(
 
 
 def _parts(kind: Any) -> list[Any]:
-    """Return what a union or list is made of: `list[str] | None` gives list[str], None and str."""
+    """Return the types within a type. For example, `list[str] | None` gives list[str], None,
+    str.
+    """
     parts = list(typing.get_args(kind))
     return parts + [inner for part in parts for inner in typing.get_args(part)]
 
 
 def _is_simple(word: Any, number: bool, low: float | None, high: float | None) -> bool:
     if not isinstance(word, str):
-        return isinstance(word, (int, Path)) and not isinstance(word, bool)  # a default
+        # A value that is not a string is the parameter's default.
+        return isinstance(word, (int, Path)) and not isinstance(word, bool)
     if not number:
         return True
     return (

@@ -1,4 +1,7 @@
-"""Options that several commands share, and how their values are read."""
+"""Declares the options and arguments that several commands share, and interprets their values.
+
+It also connects commands to the peer, which is the grid's daemon on this machine.
+"""
 
 from __future__ import annotations
 
@@ -26,13 +29,14 @@ def _set_debug(value: bool) -> bool:
 
 
 Json = Annotated[
-    bool, typer.Option("--json", help="Print JSON for programs.", callback=_set_json, is_eager=True)
+    bool,
+    typer.Option("--json", help="Print the output as JSON.", callback=_set_json, is_eager=True),
 ]
 Overwrite = Annotated[
-    bool, typer.Option("--overwrite", help="Replace existing files, which is also the default.")
+    bool, typer.Option("--overwrite", help="Replace existing files. This is the default.")
 ]
-"""Programs written for the first release pass this flag. It doesn't lift the checks of
-`cli.destination`.
+"""A flag that has no effect. It is accepted because programs written for the first release pass it.
+It does not disable the safety checks in `cli.destination`.
 """
 Debug = Annotated[
     bool,
@@ -43,7 +47,10 @@ Debug = Annotated[
 
 
 def _complete_job(incomplete: str) -> list[tuple[str, str]]:
-    """What the shell offers for a job: the newest by name, others by id."""
+    """Return the tab completions for a job argument, each with a description.
+
+    The newest job with a given name is offered by its name, and older ones by their ids.
+    """
     with contextlib.suppress(ControlError):
         _home, client = open_client()
         with client:
@@ -60,29 +67,35 @@ def _complete_job(incomplete: str) -> list[tuple[str, str]]:
     return []
 
 
-_JOB_HELP = "A job's name, its id or the beginning of the id; 'last' is the newest submitted from this machine."
+_JOB_HELP = (
+    "A job's name, its id, or the start of its id. "
+    "'last' is the newest job submitted from this machine."
+)
 JobArgument = Annotated[
     str,
     typer.Argument(metavar="JOB", help=_JOB_HELP, show_default=False, autocompletion=_complete_job),
 ]
-_LAST_HELP = f"{_JOB_HELP.rstrip('.')}, or of the grid if none was."
+_LAST_HELP = f"{_JOB_HELP.rstrip('.')}, or the grid's newest job if there is none."
 LastJob = Annotated[
     str, typer.Argument(metavar="JOB", help=_LAST_HELP, autocompletion=_complete_job)
 ]
-"""The same where 'last' is the default."""
+"""A job argument for commands in which it is optional and defaults to "last"."""
 
 
 def open_client() -> tuple[Home, Client]:
-    """Return this machine's home and a connection to its peer. Raises NoPeer, ConfigError."""
+    """Return the peer's home (its data folder) and a connection to the peer.
+
+    Raises NoPeer if the peer isn't running, and ConfigError if the home is unusable.
+    """
     home = Home.open()
     return home, Client.open(home.path)
 
 
 def resolve_job(home: Home, client: Client, text: str, *, own: bool = False) -> str:
-    """Return the full id that `text` stands for. Raises ControlError: unknown or ambiguous.
+    """Return the full id of the job that `text` names: a name, a prefix of an id, or "last".
 
-    own: 'last' is only ever a job submitted from this machine. Else it may be another's, which is
-    said.
+    "last" is the newest job submitted from this machine. If there is none, it is the grid's newest
+    job, unless `own` is true. Raises ControlError if the job is unknown or ambiguous.
     """
     if text == "last":
         return home.last_job or _job_of_grid([] if own else client.call("jobs"))
@@ -91,7 +104,7 @@ def resolve_job(home: Home, client: Client, text: str, *, own: bool = False) -> 
 
 
 def _job_of_grid(jobs: Sequence[Mapping[str, Any]]) -> str:
-    """Return the newest job, of those that run if there are any, and say which one it is."""
+    """Return the id of the newest job, preferring running jobs, and tell the user which it is."""
     from cli.display.overview import in_order
 
     if not jobs:
@@ -107,7 +120,7 @@ def _job_of_grid(jobs: Sequence[Mapping[str, Any]]) -> str:
 
 
 def parse_task(text: str) -> tuple[int, int]:
-    """Return (stage, index) for "S:I"."""
+    """Parse "STAGE:INDEX", which identifies one task of a job, into two integers."""
     stage, colon, index = text.partition(":")
     if not (colon and stage.isdecimal() and index.isdecimal()):
         raise Failure(

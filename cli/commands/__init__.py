@@ -1,1 +1,12 @@
-"""The commands of the program `grid`, with one file for each group."""
+"""The commands of the program `grid`. `cli.main.COMMANDS` maps each name to its function.
+
+Typer builds a command's options from its function's signature, and shows the function's docstring
+to users as help.
+
+- Machines: `join.py`, `members.py` (invite, revoke, leave), `keys.py`, `trust.py`, `status.py` and
+  `doctor.py`.
+- Jobs: `submit.py`, `run.py`, `jobs.py` (jobs, show, cancel, explain), `results.py` (logs, wait,
+  result) and `forget.py`.
+- SQL: `sql.py`, `sql_views.py`, `secrets.py`, and their helper `sql_tables.py`.
+- The shared file system, grid://: `fs.py` (ls, mv, rm, fsck) and `fs_transfer.py` (put, get, cat).
+"""

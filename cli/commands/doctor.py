@@ -1,5 +1,8 @@
-"""`grid doctor`: what this machine has, checked here, and what its peer says of itself if one
-runs.
+"""Implements `grid doctor`, which checks whether this machine is set up correctly.
+
+The command itself checks Python, uv, the disk, the clock and the home, which is the data folder of
+the peer (the grid's daemon). If the peer is running, the command adds the peer's own checks.
+Otherwise it tests the ports and the sandbox directly.
 """
 
 from __future__ import annotations
@@ -26,12 +29,13 @@ from grid.platform import features
 from grid.platform.memory import has_memfd
 
 DISK_FREE_BYTES_MIN = 1 << 30
-"""Below this, spooled results of a modest job fill the disk."""
+"""The free space that the disk check requires. With less, a modest job's results fill the disk."""
 YEAR_2025_S = 1_735_689_600
+"""The Unix time of 1 January 2025. A clock that shows an earlier time is certainly wrong."""
 
 
 class Check(NamedTuple):
-    """One finding. `ok` is None where something is merely worth knowing."""
+    """The result of one check. `ok` is None for a note that is neither a success nor a failure."""
 
     name: str
     ok: bool | None
@@ -40,7 +44,7 @@ class Check(NamedTuple):
 
 
 def doctor(json: Json = False, debug: Debug = False) -> None:
-    """Check this machine: Python, uv, sandbox, ports, clock, disk."""
+    """Check this machine's Python, uv, sandbox, ports, clock and disk."""
     checks = list(_checks())
     failed = any(check.ok is False for check in checks)
     if json:
@@ -69,7 +73,9 @@ def _checks() -> Iterator[Check]:
             else "this system lacks Linux's /proc or memfds"
         )
         yield Check(
-            "platform", None, f"POSIX fallbacks are in use because {reason}: see docs/platforms.md"
+            "platform",
+            None,
+            f"POSIX fallbacks are in use because {reason}: see docs/start/machines.md",
         )
     yield _uv()
     try:
@@ -157,7 +163,10 @@ def _sandbox() -> Check:
 
     found = probe()
     if found.why:
-        text = f"no sandbox ({found.why}): this machine will run only its own jobs and those of machines that it trusts"
+        text = (
+            f"no sandbox ({found.why}): this machine will run only its own jobs and those of "
+            "machines that it trusts"
+        )
         return Check("sandbox", None, text, found.hint)
     return Check("sandbox", True, f"jobs will run in bubblewrap ({found.bwrap})")
 

@@ -1,4 +1,8 @@
-"""The command that removes ended jobs: forget."""
+"""Implements `grid forget`, which deletes ended jobs from the machines that store them.
+
+The grid's daemon on this machine contacts the other machines. For each job, its reply lists the
+machines that removed the job and those that still keep it.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +17,10 @@ from cli.errors import FAILED
 from cli.options import Debug, Json, open_client, resolve_job
 from grid.ipc.control_client import ConnectionLost, ControlError
 
-_HELP = "A job's name, its id or the beginning of the id; 'last' is the newest submitted from this machine."
+_HELP = (
+    "A job's name, its id, or the start of its id. "
+    "'last' is the newest job submitted from this machine."
+)
 
 
 def forget(
@@ -21,7 +28,7 @@ def forget(
     json: Json = False,
     debug: Debug = False,
 ) -> None:
-    """Remove ended jobs of yours, with their output and files, from all machines."""
+    """Remove your ended jobs, with their output and files, from all machines."""
     home, client = open_client()
     done: list[dict[str, Any]] = []
     refused: list[dict[str, str]] = []
@@ -40,14 +47,14 @@ def forget(
                     console.fail(error)
             else:
                 if not json:
-                    _tell(done[-1])
+                    _report(done[-1])
     if json:
         console.record({"jobs": done, "refused": refused})
     if refused or any(each["kept_on"] and not each["removed_from"] for each in done):
         raise typer.Exit(FAILED)
 
 
-def _tell(result: Mapping[str, Any]) -> None:
+def _report(result: Mapping[str, Any]) -> None:
     job = short(result["job"])
     if names := [clean(machine["name"]) for machine in result["removed_from"]]:
         console.say(f"job {job} is removed from {listed(names, len(names))}")

@@ -1,4 +1,9 @@
-"""Names in grid://: ls, rm, mv; and fsck, for the state of it all."""
+"""Implements `grid ls`, `grid rm`, `grid mv` and `grid fsck`.
+
+These commands work on grid://, the file system that the grid's machines share and replicate. They
+use the same client, `grid.api.remote_files.fs`, as users' scripts do. The commands that copy data
+are in `fs_transfer.py`.
+"""
 
 from __future__ import annotations
 
@@ -29,8 +34,10 @@ NoClobber = Annotated[
 
 
 def remote(url: str) -> str:
-    """Return the path of an argument. Raises UsageError: a shell's `*` must never name the grid's
-    files.
+    """Return the path in a grid:// URL. Raises UsageError if `url` has no such prefix.
+
+    The prefix is required so that local names, such as those that the shell expands from `*`, are
+    never taken for files on the grid.
     """
     if not fs.is_url(url):
         raise UsageError(f"{url} is not a path on the grid", f"write: grid://{url.lstrip('/')}")
@@ -46,8 +53,10 @@ def is_folder(path: str) -> bool:
 
 
 def matches(url: str) -> dict[str, list[fs.Info]]:
-    """Return the files and folders that an argument names, each with its files. Raises
-    FileNotFoundError.
+    """Return the files and folders that the path or pattern `url` matches.
+
+    The result maps each matching path to the files at or below it. Raises FileNotFoundError if
+    nothing matches.
     """
     pattern = remote(url)
     files, fits = _noted(fs.glob(pattern)), matcher(pattern, whole=True)
@@ -66,6 +75,7 @@ def matches(url: str) -> dict[str, list[fs.Info]]:
 
 
 def _noted(found: fs.Listing) -> fs.Listing:
+    """Warn the user if the listing may be out of date, and return it."""
     if found.stale:
         console.say(fs.STALE, "yellow")
     return found
@@ -76,10 +86,10 @@ def ls(
         str, typer.Argument(metavar="[grid://PATH]", help="A folder, a file or a pattern.")
     ] = "grid://",
     recursive: Annotated[
-        bool, typer.Option("--recursive", "-r", "-R", help="All files below, at any depth.")
+        bool, typer.Option("--recursive", "-r", "-R", help="List the files in all subfolders.")
     ] = False,
     long: Annotated[
-        bool, typer.Option("--long", "-l", help="With sizes, copies and ages.")
+        bool, typer.Option("--long", "-l", help="Show each file's size, number of copies and age.")
     ] = False,
     json: Json = False,
     debug: Debug = False,
@@ -133,12 +143,12 @@ def rm(
         bool, typer.Option("--recursive", "-r", "-R", help="Remove folders, too.")
     ] = False,
     force: Annotated[
-        bool, typer.Option("--force", "-f", help="What isn't there is no error.")
+        bool, typer.Option("--force", "-f", help="Ignore paths that don't exist.")
     ] = False,
     json: Json = False,
     debug: Debug = False,
 ) -> None:
-    """Remove files from the grid, for good. Their space is free in about a minute."""
+    """Permanently remove files from the grid. Their space is freed in about a minute."""
     found: dict[str, list[fs.Info]] = {}
     for url in urls:
         if not remote(url):
@@ -162,18 +172,24 @@ def mv(
     urls: Annotated[
         list[str],
         typer.Argument(
-            metavar="grid://FROM... grid://TO", help="With a / at the end: into that folder."
+            metavar="grid://FROM... grid://TO",
+            help=(
+                "The sources and the new name. If TO ends with /, "
+                "move the sources into that folder."
+            ),
         ),
     ],
     no_clobber: NoClobber = False,
     replace: Annotated[
         bool,
-        typer.Option("--replace", help="A folder takes the place of the folder TO and all in it."),
+        typer.Option(
+            "--replace", help="When moving a folder, replace the folder TO and everything in it."
+        ),
     ] = False,
     json: Json = False,
     debug: Debug = False,
 ) -> None:
-    """Rename a file or folder of the grid in one step: readers see the old or the new."""
+    """Rename a file or folder on the grid atomically."""
     *sources, url = urls
     if not sources:
         raise UsageError(
@@ -201,20 +217,21 @@ def _report(files: int, what: str) -> None:
 def fsck(
     scrub: Annotated[
         bool,
-        typer.Option("--scrub", help="First have every copy read, and mended if it is damaged."),
+        typer.Option("--scrub", help="First read every copy, and repair the damaged ones."),
     ] = False,
     accept_loss: Annotated[
         bool,
         typer.Option(
             "--accept-loss",
-            help="Stop waiting for machines that kept the names and are lost for good.",
+            help="Stop waiting for permanently lost machines that stored the list of files.",
         ),
     ] = False,
     json: Json = False,
     debug: Debug = False,
 ) -> None:
-    """Show how full the machines are and whether all files have their copies. Fails if one can't be
-    read.
+    """Show each machine's disk usage, and check that all files have enough copies.
+
+    The command fails if a file can't be read.
     """
     console.busy("checking")
     report = fs_link.ask(file_requests.Check(scrub, accept_loss))
@@ -234,16 +251,19 @@ def fsck(
         console.data(f"{plural(report['files'], 'file')}, {format_size(report['bytes'])}")
         if few := report["under_replicated"]:
             console.data(
-                f"{plural(few, 'file')} with fewer than {report['wanted']} copies: more are made where there is room"
+                f"{plural(few, 'file')} with fewer than {report['wanted']} copies: "
+                "more are made where there is room"
             )
         if lost := report["unavailable"]:
             names = listed([f"grid://{clean(path)}" for path in report["examples"][:3]])
             console.data(
-                f"{plural(lost, 'file')} without a good copy on any machine that answers, such as {names}"
+                f"{plural(lost, 'file')} without a good copy on any machine that answers, "
+                f"such as {names}"
             )
         if report["stale"]:
             console.say(
-                f"{fs.STALE}, and no space is freed. If they are lost for good: grid fsck --accept-loss",
+                f"{fs.STALE}, and no space is freed. If they are lost for good: "
+                "grid fsck --accept-loss",
                 "yellow",
             )
     if report["unavailable"]:

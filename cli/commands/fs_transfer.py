@@ -1,4 +1,8 @@
-"""Files into and out of grid://: put, get, cat. They read their arguments as `cp -r` does."""
+"""Implements `grid put`, `grid get` and `grid cat`, which copy files to and from grid://.
+
+grid:// is the file system that the grid's machines share and replicate. `put` and `get` interpret
+their arguments as `cp -r` does.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +28,7 @@ from grid.peer.home import Home
 
 READ_BYTES = 4 << 20
 GETS_AT_ONCE = 4
-"""Hides the round trips of small files."""
+"""The number of parallel downloads. Several at once hide the latency of small files."""
 
 
 class _Progress:
@@ -36,7 +40,10 @@ class _Progress:
     def add(self, files: int, size: int) -> None:
         self.files += files
         self.bytes += size
-        text = f"{self.files:,} of {plural(self._all_files, 'file')}, {format_size(self.bytes)} of {format_size(self._all_bytes)}"
+        text = (
+            f"{self.files:,} of {plural(self._all_files, 'file')}, "
+            f"{format_size(self.bytes)} of {format_size(self._all_bytes)}"
+        )
         console.live([[(f"{bar(self.bytes, self._all_bytes or 1, 20)} {text}", "")]])
 
     def end(self, where: str, **more: int) -> None:
@@ -51,25 +58,30 @@ def put(
     paths: Annotated[
         list[str],
         typer.Argument(
-            metavar="PATH... grid://DIR/", help="Files or folders (-: stdin), and where."
+            metavar="PATH... grid://DIR/",
+            help="Local files or folders (- for stdin), followed by the destination.",
         ),
     ],
     no_clobber: NoClobber = False,
     json: Json = False,
     debug: Debug = False,
 ) -> None:
-    """Store files on the grid. Returns once three machines have them on disk, or all if there are
-    fewer.
+    """Store files on the grid.
 
-    With a / at the end they go into that folder: grid put sales grid://data/ makes
-    grid://data/sales.
+    The command returns once three machines (or all, if fewer) have them on disk.
 
-    Without it, one file or folder gets that name.
+    If the destination ends with /, the files go into that folder.
+
+    For example, grid put sales grid://data/ creates grid://data/sales.
+
+    Otherwise a single file or folder is stored under the destination's name.
     """
     *sources, url = paths
     if not sources or not fs.is_url(url):
         raise UsageError("say what to store, and where", "for example: grid put sales grid://data/")
-    Home.open()  # Files are staged in the home, so one of a newer release must be refused first.
+    # Uploads pass through the daemon's data folder. Opening it raises an error if it belongs to a
+    # newer release, which must happen before anything is written.
+    Home.open()
     target = fs.normal(url)
     if sources == ["-"]:
         if url.endswith("/"):
@@ -106,7 +118,8 @@ def put(
     progress.end(f"stored at grid://{where}, on {plural(copies, 'machine')}", copies=copies)
     if copies == 1:
         console.say(
-            "Only one machine has a copy. Others get theirs when they join or come back: see grid fsck",
+            "Only one machine has a copy. Others get theirs when they join or come back: "
+            "see grid fsck",
             "yellow",
         )
 
@@ -117,8 +130,10 @@ def _name(source: str) -> str:
 
 
 def _walk(local: str, path: str, above: tuple[str, ...]) -> Iterator[tuple[str, str]]:
-    """Yield each file and its path on the grid. Links are followed; what can't be stored is an
-    error.
+    """Yield the local path and the grid path of each file at or below `local`.
+
+    `path` is the grid path of `local`. Symbolic links are followed, and `above` holds the enclosing
+    folders so that loops are detected. Raises OSError for a loop or a special file.
     """
     if os.path.isdir(local):
         if (real := os.path.realpath(local)) in above:
@@ -135,13 +150,19 @@ def _walk(local: str, path: str, above: tuple[str, ...]) -> Iterator[tuple[str, 
 def get(
     paths: Annotated[
         list[str],
-        typer.Argument(metavar="grid://PATH... [DEST]", help="Paths or patterns, and where to."),
+        typer.Argument(
+            metavar="grid://PATH... [DEST]",
+            help="Paths or patterns on the grid, followed by the local destination.",
+        ),
     ],
     json: Json = False,
     debug: Debug = False,
 ) -> None:
-    """Fetch files from the grid: into DEST if that is a folder (default: this one), else under that
-    name.
+    """Download files from the grid.
+
+    If DEST is a folder, the files go into it. Otherwise DEST is the new name.
+
+    DEST defaults to the current folder.
     """
     *urls, dest = [*paths, "."] if fs.is_url(paths[-1]) or len(paths) == 1 else paths
     files: dict[Path, fs.Info] = {}
@@ -158,7 +179,8 @@ def get(
                         "fetch the folder above them",
                     )
     for folder in {local.parent for local in files if local != Path(dest)}:
-        # any member chooses the names
+        # Any member of the grid can choose file names, so a name must not lead through a local
+        # symbolic link to a place outside the destination.
         if not Path(real := os.path.realpath(folder)).is_relative_to(os.path.realpath(dest)):
             raise UsageError(
                 f"a link leads from {folder} out of {dest}",
@@ -177,7 +199,11 @@ def get(
 
 
 def _fetch(info: fs.Info, local: Path, stopped: list[bool]) -> int:
-    """Write a file, whole or not at all. A device or a pipe is written to, not replaced."""
+    """Download a file to `local` atomically, and return its size.
+
+    A device or pipe is written to directly. The download is abandoned as soon as the list `stopped`
+    is not empty.
+    """
     local.parent.mkdir(parents=True, exist_ok=True)
     special = local.exists() and not local.is_file()
     temporary = local.with_name(f".grid-{os.urandom(6).hex()}")
@@ -200,7 +226,7 @@ def _read(source: IO[bytes], info: fs.Info) -> bytes:
 
 
 def cat(urls: Urls, debug: Debug = False) -> None:
-    """Print files of the grid."""
+    """Print the contents of files on the grid."""
     for url in urls:
         for top, (info, *_) in matches(url).items():
             if info.path != top:

@@ -1,4 +1,7 @@
-"""What runs and why it waits: jobs, show, cancel, explain."""
+"""Implements `grid jobs`, `grid show`, `grid cancel` and `grid explain`.
+
+Each command sends a request to the grid's daemon on this machine, and formats the reply.
+"""
 
 from __future__ import annotations
 
@@ -12,17 +15,19 @@ import typer
 
 from cli.display.console import console, is_terminal, size
 from cli.display.overview import in_order, job_lines, owner_of, plain_jobs
-from cli.display.text import format_age, format_duration, format_size, listed, short, table
+from cli.display.text import Cell, format_age, format_duration, format_size, listed, short, table
 from cli.display.verify import checks_of
 from cli.options import Debug, JobArgument, Json, LastJob, open_client, resolve_job
 from grid.replication import aside
 
 UNREADABLE_SHOWN_MAX = 5
-"""More warnings than this would push the jobs off the screen."""
+"""The most warnings about unreadable data that are shown. More would push the jobs off the
+screen.
+"""
 
 
 def jobs(json: Json = False, debug: Debug = False) -> None:
-    """List the grid's jobs: those that run, then the newest."""
+    """List the grid's jobs, with running jobs first and then the newest."""
     home, client = open_client()
     with client:
         stream = client.stream("jobs", older=True)
@@ -55,7 +60,7 @@ def jobs(json: Json = False, debug: Debug = False) -> None:
 
 
 def show(job: LastJob = "last", json: Json = False, debug: Debug = False) -> None:
-    """Show one job: how far it is, which machines keep it, and what each of them did."""
+    """Show a job's progress, the machines that keep it, and the work that each did."""
     home, client = open_client()
     with client:
         found = client.call("show", job=resolve_job(home, client, job))
@@ -66,15 +71,22 @@ def show(job: LastJob = "last", json: Json = False, debug: Debug = False) -> Non
 
 
 def _show(job: Mapping[str, Any]) -> None:
+    """Print the daemon's reply to `show` as tables of properties, stages and machines."""
     names = dict(job.get("names") or {})
 
     def name(peer: object) -> str:
         return str(names.get(str(peer)) or short(str(peer)))
 
     leader = job.get("leader")
+    # If most machines with a copy of a job are cut off, the job may continue in two places. Each of
+    # these histories is called a branch, and "conflicts" lists the other branches.
     split = bool(job.get("conflicts"))
     uncopied = int(job.get("uncopied_bytes") or 0)
     epoch = f" (epoch {job.get('epoch', 0)})" if split else ""
+    took = ""
+    if job.get("ended_s") and job.get("submitted_s"):
+        took = format_duration(job["ended_s"] - job["submitted_s"])
+    recovered = "yes: it continued although most of the machines that kept it were gone"
     fields = {
         "job": str(job.get("name", "")),
         "id": str(job.get("id", "")),
@@ -82,9 +94,7 @@ def _show(job: Mapping[str, Any]) -> None:
         "state": str(job.get("state", "")),
         "exit": "" if job.get("exit_code") is None else str(job["exit_code"]),
         "submitted": format_age(job.get("submitted_s")),
-        "took": format_duration(job["ended_s"] - job["submitted_s"])
-        if job.get("ended_s") and job.get("submitted_s")
-        else "",
+        "took": took,
         "error": str(job.get("error") or ""),
         "runs on": f"{name(leader)}{epoch}" if leader else "no machine now. Why: grid explain",
         "copies on": ", ".join(map(name, job.get("replicas", ()))),
@@ -93,18 +103,17 @@ def _show(job: Mapping[str, Any]) -> None:
         "not copied": f"{format_size(uncopied)}, on one machine only so far" if uncopied else "",
         "files": str(job.get("files") or ""),
         "kept until": _kept_until(job),
-        # before, most branches have the same
+        # Most branch ids share their first 16 characters, so the part after them is shown.
         "branch": short(str(job.get("branch") or "")[16:]) if split else "",
-        "recovered": "yes: it continued although most of the machines that kept it were gone"
-        if job.get("recovered")
-        else "",
+        "recovered": recovered if job.get("recovered") else "",
         "outcomes": _outcomes(job, name),
     }
     if job.get("state") not in ("running", "pending"):
         fields["ran on"] = fields.pop("runs on")
-    lines = table(["", ""], [[(title, "dim"), value] for title, value in fields.items() if value])[
-        1:
+    properties: list[list[str | Cell]] = [
+        [(title, "dim"), value] for title, value in fields.items() if value
     ]
+    _titles, *lines = table(["", ""], properties)
     if stages := list(job.get("stages", ())):
         rows = [
             [
@@ -115,7 +124,7 @@ def _show(job: Mapping[str, Any]) -> None:
             ]
             for s in stages
         ]
-        # a number for `grid logs --task`
+        # The column is titled only after failures, when the user needs it for `grid logs --task`.
         title = "stage" if any(s.get("failed") for s in stages) else ""
         lines += [[], *table([title, "function", "done", "failed"], rows)]
     if rows := [
@@ -128,7 +137,7 @@ def _show(job: Mapping[str, Any]) -> None:
 
 
 def _kept_until(job: Mapping[str, Any]) -> str:
-    """Return when the machine that answered will remove an ended job."""
+    """Return the time at which an ended job will be removed from the machine that answered."""
     if "kept_until_s" not in job:
         return ""
     when = time.strftime("%Y-%m-%d %H:%M", time.localtime(job["kept_until_s"]))
@@ -136,7 +145,7 @@ def _kept_until(job: Mapping[str, Any]) -> str:
 
 
 def _outcomes(job: Mapping[str, Any], name: Any) -> str:
-    """What other branches of the job ended with, where several did."""
+    """Describe how the job's other branches ended, or return "" if it has only one."""
     others = [
         f"{each.get('state')} on {name(each.get('leader', ''))}"
         for each in job.get("conflicts", ())

@@ -1,4 +1,12 @@
-"""`grid join`: runs this machine's peer, in the foreground or detached."""
+"""Implements `grid join`, which runs the peer: the daemon that makes this machine part of a grid.
+
+The peer keeps its keys, settings and data in a folder called its home. To join an existing grid, it
+needs an invite, which is a secret token from a member of that grid.
+
+By default the peer runs in this process, and a terminal shows its log above a live overview of the
+grid. With `--detach` or `--service`, the command starts another `grid join` process in the
+background, and returns when that process is ready.
+"""
 
 from __future__ import annotations
 
@@ -30,8 +38,8 @@ if TYPE_CHECKING:
     import trio
 
 DESCRIPTORS = 8192
-"""Files and sockets a peer may have open: the transport's CONNECTIONS_MAX, and several for each
-child.
+"""The limit on open files that the peer asks for. It covers the transport's CONNECTIONS_MAX sockets
+and several descriptors for each child process.
 """
 YOUNG_OBJECTS_MAX = 7_000
 """The garbage collector runs after this many new objects, ten times Python's default. A job's
@@ -40,10 +48,10 @@ peer.
 """
 POLL_INTERVAL_S = 1.0
 LOG_BYTES_MAX = 8 << 20
-"""A larger log of a detached peer is put aside when the next one starts; one old log is kept."""
+"""A log above this size is rotated when a detached peer starts. One old log is kept."""
 FOOTER = "Add a machine: grid invite     Stop helping: Ctrl-C (jobs continue elsewhere)"
 LOG_LINES_LEAST = 6
-"""Kept free above the view, for what the peer reports."""
+"""The number of terminal lines above the overview that are reserved for the peer's log."""
 
 
 def join(
@@ -51,13 +59,16 @@ def join(
         str | None,
         typer.Argument(
             metavar="INVITE",
-            help="Printed by another machine; - reads it from stdin, out of sight of other users.",
+            help=(
+                "The output of grid invite on a member. Use - to read it from stdin, "
+                "where other users can't see it."
+            ),
             show_default=False,
         ),
     ] = None,
     listen: Annotated[
         str | None,
-        typer.Option(metavar="HOST:PORT", help="Serve at this address (default: 0.0.0.0:4743)."),
+        typer.Option(metavar="HOST:PORT", help="Listen on this address (default: 0.0.0.0:4743)."),
     ] = None,
     advertise: Annotated[
         str | None,
@@ -79,12 +90,13 @@ def join(
         typer.Option(metavar="SIZE", help="Memory that all tasks together may use, e.g. 8G."),
     ] = None,
     cores: Annotated[
-        int | None, typer.Option(metavar="N", min=1, help="Keep all jobs to so many CPU cores.")
+        int | None, typer.Option(metavar="N", min=1, help="Limit all jobs together to N CPU cores.")
     ] = None,
     scratch: Annotated[
         str | None,
         typer.Option(
-            metavar="SIZE", help="Disk for each job's working files. Default: 90% of what is free."
+            metavar="SIZE",
+            help="Disk space for each job's working files (default: 90% of the free space).",
         ),
     ] = None,
     processes: Annotated[
@@ -92,38 +104,44 @@ def join(
         typer.Option(
             metavar="N",
             min=16,
-            help="Processes and threads of each job. Default: 4096 + 128 a core.",
+            help="Limit on each job's processes and threads (default: 4096, plus 128 per core).",
         ),
     ] = None,
     storage: Annotated[
         str | None,
         typer.Option(
-            metavar="SIZE", help="Disk for grid://, e.g. 500G, or 0. Default: 40% of what is free."
+            metavar="SIZE",
+            help="Disk space for grid://, e.g. 500G or 0 (default: 40% of the free space).",
         ),
     ] = None,
     keep: Annotated[
         str | None,
         typer.Option(
             metavar="TIME",
-            help="How long to keep ended jobs and their files, e.g. 90d. Default: 30d.",
+            help="How long to keep ended jobs and their files, e.g. 90d (default: 30d).",
         ),
     ] = None,
     tag: Annotated[
         list[str] | None,
         typer.Option(
-            metavar="T", help="Mark this machine for jobs that ask for it with --tag. Repeatable."
+            metavar="T", help="Tag this machine, so that jobs can select it with --tag. Repeatable."
         ),
     ] = None,
     share: Annotated[
         list[str] | None,
         typer.Option(
             metavar="PATH[:rw]",
-            help='Show this folder to jobs, read-only unless :rw. Repeatable; "" for none.',
+            help=(
+                "Let jobs read this folder, or also write it with :rw. Repeatable. "
+                'Use "" to share nothing.'
+            ),
         ),
     ] = None,
     name: Annotated[
         str | None,
-        typer.Option(metavar="NAME", help="What to call this machine (default: its host name)."),
+        typer.Option(
+            metavar="NAME", help="This machine's name in the grid (default: its host name)."
+        ),
     ] = None,
     home: Annotated[
         Path | None,
@@ -149,13 +167,19 @@ def join(
     ] = None,
     trust: Annotated[
         list[str] | None,
-        typer.Option(metavar="PEER|all", help="Run its jobs even without a sandbox. Repeatable."),
+        typer.Option(
+            metavar="PEER|all",
+            help="Run this member's jobs even if there is no sandbox here. Repeatable.",
+        ),
     ] = None,
     new_identity: Annotated[
         bool,
         typer.Option(
             "--new-identity",
-            help="Be a machine of its own: this one's disk was copied from another machine.",
+            help=(
+                "Give this machine a new identity. "
+                "Use it if the disk was copied from another member."
+            ),
         ),
     ] = False,
     service: Annotated[
@@ -170,7 +194,10 @@ def join(
     json: Json = False,
     debug: Debug = False,
 ) -> None:
-    """Add this machine to a grid. Without an INVITE: rejoin its grid, or start a new one."""
+    """Add this machine to a grid.
+
+    Without an INVITE, the machine rejoins its grid, or starts a new grid if it has none.
+    """
     if invite == "-":
         invite = (
             getpass.getpass("Paste the invite: ") if sys.stdin.isatty() else sys.stdin.readline()
@@ -214,7 +241,8 @@ def join(
             if not new_identity and (role := role_despite(place, invite)):
                 how = "To take the invite's role: grid leave; grid join --new-identity - <<<INVITE"
                 console.say(
-                    f"warning: this machine is in that grid already, and keeps its role ({role}). {how}",
+                    f"warning: this machine is in that grid already, and keeps its role ({role}). "
+                    f"{how}",
                     "yellow",
                 )
     if new_identity:
@@ -225,12 +253,12 @@ def join(
     if service:
         from cli.peer_process.service import install
 
-        _tell_started(
+        _report_started(
             install(place, options),
             " in the background, also when this machine starts again. Stop it: grid leave",
         )
     elif detach:
-        _tell_started(
+        _report_started(
             _detach(place, options), f" in the background (log: {place.log}). Stop it: grid leave"
         )
     else:
@@ -268,8 +296,10 @@ def _checked_shares(texts: list[str]) -> tuple[str, ...]:
 
 
 def _checked_keep(text: str) -> float:
-    """Return the seconds of `--keep`. Elsewhere a bare number means seconds, but here that would
-    remove results.
+    """Parse `--keep` into seconds, and require a unit.
+
+    Other options read a bare number as seconds. Here, a user who meant 30 days would lose results
+    after 30 seconds.
     """
     keep_s = parse_duration(text)
     if text.strip()[-1].isdigit():
@@ -285,15 +315,16 @@ def _checked_name(text: str | None) -> str | None:
     return text
 
 
-# ---- detached
-# --------------------------------------------------------------------------------------------------------
+# ---- running in the background ----
 
 
 def _detach(home: Home, options: JoinOptions) -> dict[str, Any]:
+    """Start the peer as a background process, and return its "ready" event."""
     from cli.peer_process.spawn import start_peer, wait_ready
 
+    # If a peer is already running, taking its lock fails here with a clear message.
     with home.lock():
-        pass  # an error about a running peer is clearest here
+        pass
     with contextlib.suppress(OSError):
         if home.log.stat().st_size > LOG_BYTES_MAX:
             home.log.replace(home.log.with_suffix(".log.1"))
@@ -313,7 +344,7 @@ def _detach(home: Home, options: JoinOptions) -> dict[str, Any]:
         raise
 
 
-def _tell_started(ready: Mapping[str, Any], how: str) -> None:
+def _report_started(ready: Mapping[str, Any], how: str) -> None:
     if console.json:
         console.record(ready)
     else:
@@ -321,8 +352,10 @@ def _tell_started(ready: Mapping[str, Any], how: str) -> None:
 
 
 def _as_arguments(options: JoinOptions) -> list[str]:
-    """Return the command line that says the same; the invite goes by stdin, out of sight of other
-    users' `ps`.
+    """Convert `options` back into command-line arguments for the background process.
+
+    The invite is replaced by "-" and must be sent on stdin, because other users can see arguments
+    with `ps`.
     """
     values = {
         "--listen": options.listen,
@@ -356,12 +389,11 @@ def _as_arguments(options: JoinOptions) -> list[str]:
     return [*words, "-"] if options.invite else words
 
 
-# ---- foreground
-# ------------------------------------------------------------------------------------------------------
+# ---- running in the foreground ----
 
 
 def _announce(ready: Mapping[str, Any], how: str = "") -> None:
-    """Tell where this machine serves, and print the line to paste on the next one."""
+    """Print the peer's address, and the command with which the next machine can join."""
     console.say(f"Serving at {ready.get('address', '')}{how}")
     if ready.get("warning"):
         console.say(f"warning: {ready['warning']}. See: grid doctor, grid trust", "yellow")
@@ -371,17 +403,18 @@ def _announce(ready: Mapping[str, Any], how: str = "") -> None:
 
 
 class Report:
-    """What a peer reports, as lines: the paste-ready command on stdout, the rest on stderr with the
-    time.
+    """Prints the events of a running peer. An instance is the callback for those events.
 
-    On a terminal the state of the grid stays below them.
+    The command with which another machine can join goes to stdout. Log entries go to stderr with a
+    timestamp. If `live` is true, an overview of the grid stays below them.
     """
 
     def __init__(self, live: bool) -> None:
         self._live = live
 
     def __call__(self, event: Mapping[str, Any]) -> None:
-        with contextlib.suppress(StdoutClosed):  # a peer outlives who read its first line
+        # The command that started a background peer exits after reading the first line of stdout.
+        with contextlib.suppress(StdoutClosed):
             self._report(event)
 
     def _report(self, event: Mapping[str, Any]) -> None:
@@ -397,11 +430,12 @@ class Report:
             first, *others = str(event["text"]).splitlines()
             console.say_line(news_line(time.time(), first))
             if others and (console.debug or not self._live):
-                # so that none passes for an entry
+                # Further lines are indented, so that they can't be mistaken for separate log
+                # entries.
                 console.say("\n".join(f"  {line}" for line in others))
 
     async def poll(self, home: Home) -> None:
-        """Redraw the view each second from what the peer says of the grid."""
+        """Ask the peer for the grid's status every second, and redraw the overview."""
         import trio
 
         from dht.supervision import contained
@@ -412,7 +446,7 @@ class Report:
                 return client.call("status")
 
         while self._live:
-            # not serving yet, or no more
+            # The request fails while the peer is starting or stopping.
             with contained("the view of the grid"), contextlib.suppress(ControlError):
                 found = await trio.to_thread.run_sync(ask, abandon_on_cancel=True)
                 width, height = size()
@@ -431,7 +465,7 @@ class Report:
             await trio.sleep(POLL_INTERVAL_S)
 
     def close(self, may_continue: bool) -> None:
-        """Take the view away."""
+        """Remove the overview. If `may_continue` is true, tell the user how to rejoin."""
         if self._live:
             console.live([])
         if self._live and may_continue:
@@ -439,7 +473,11 @@ class Report:
 
 
 def _serve(home: Home, options: JoinOptions, *, invites: bool) -> None:
-    """invites: print them; a service's output is kept in the journal, where others may read it."""
+    """Run the peer in this process until it stops.
+
+    Invites are printed only if `invites` is true. It is false for a systemd service, whose output
+    goes to a journal that other users may be able to read.
+    """
     import trio
 
     live = not console.json and is_terminal(sys.stderr) and is_terminal(sys.stdout)
@@ -448,7 +486,8 @@ def _serve(home: Home, options: JoinOptions, *, invites: bool) -> None:
 
     def on_event(event: Mapping[str, Any]) -> None:
         if event.get("event") == "ready" and not options.throwaway:
-            home.settle(options)  # what worked is remembered
+            # The options are saved for the next start only after they have proved to work.
+            home.settle(options)
         if not invites:
             event = {key: value for key, value in event.items() if key != "invite"}
         if event.get("event") != "invite" or invites:
@@ -474,7 +513,7 @@ def _serve(home: Home, options: JoinOptions, *, invites: bool) -> None:
 
 
 def raise_descriptor_limit() -> None:
-    """Allow as many connections as a leader may have: the usual soft limit is 1,024 files."""
+    """Raise the soft limit on open files. The usual 1,024 is too low for a job on many machines."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     wanted = DESCRIPTORS if hard == resource.RLIM_INFINITY else min(DESCRIPTORS, hard)
     if soft != resource.RLIM_INFINITY and soft < wanted:
@@ -498,8 +537,9 @@ async def _run(home: Home, options: JoinOptions, report: Report, on_event: Any) 
 
 
 async def _stop_on_signal(scope: trio.CancelScope) -> None:
-    """The first signal stops the peer in good order; the next one finds Python's own handlers
-    again.
+    """Cancel `scope` on the first signal, so that the peer shuts down cleanly.
+
+    The previous signal handlers are then restored, so a second signal interrupts the shutdown.
     """
     import signal
 
@@ -512,8 +552,9 @@ async def _stop_on_signal(scope: trio.CancelScope) -> None:
 
 
 async def _stop_at_end_of_input(scope: trio.CancelScope) -> None:
-    """Stop once the command that started this throwaway peer is gone: the other end of stdin closes
-    with it.
+    """Cancel `scope` when stdin is closed.
+
+    A temporary peer of `grid submit --local` uses this to stop when that command exits.
     """
     import os
 
@@ -527,12 +568,14 @@ async def _stop_at_end_of_input(scope: trio.CancelScope) -> None:
 
 
 def _leaf(error: BaseException) -> BaseException:
-    """Return the one error inside groups that nurseries made of it, in words for people where it is
-    well known.
+    """Extract the error to report from trio's nested exception groups.
+
+    A failure to bind the port is converted into a ControlError with advice.
     """
     import errno
 
-    while isinstance(error, BaseExceptionGroup):  # of several, the one that is meant for people
+    # Prefer a ControlError, because it has a message for the user.
+    while isinstance(error, BaseExceptionGroup):
         error = next(
             (each for each in error.exceptions if isinstance(each, ControlError)),
             error.exceptions[0],

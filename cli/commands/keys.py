@@ -1,4 +1,8 @@
-"""`grid keys`: a recovery key, for the day when the machine that started the grid is lost."""
+"""Implements `grid keys`, which exports and imports recovery keys.
+
+A recovery key is a secret file that can make any machine an admin of the grid. It lets the owner
+keep control of the grid if the machine that started the grid is lost.
+"""
 
 from __future__ import annotations
 
@@ -19,11 +23,13 @@ from cli.peer_process.migrating import open_migrated
 from grid.ipc.control_client import ControlError
 
 KEY_BYTES_MAX = 1 << 20
-"""A key's file holds one page of statements about members; a larger file is something else."""
+"""The most bytes that are read from a key file. A real one holds only the key and a limited number
+of membership records.
+"""
 
 
 class Action(enum.StrEnum):
-    """What to do with a recovery key."""
+    """The subcommands of `grid keys`."""
 
     export = "export"
     import_ = "import"
@@ -32,10 +38,14 @@ class Action(enum.StrEnum):
 def keys(
     action: Annotated[
         Action,
-        typer.Argument(metavar="export|import", help="Make a key, or use one.", show_default=False),
+        typer.Argument(
+            metavar="export|import",
+            help="Create a recovery key, or use an existing one.",
+            show_default=False,
+        ),
     ],
     file: Annotated[
-        str, typer.Argument(metavar="FILE", help="The key's file; - is stdout or stdin.")
+        str, typer.Argument(metavar="FILE", help="The key file, or - for stdout or stdin.")
     ] = "-",
     json: Json = False,
     debug: Debug = False,
@@ -58,7 +68,9 @@ def _export(file: str) -> None:
     with client:
         if file == "-":
             made = client.call("export_key")
-            if stat.S_ISREG(os.fstat(1).st_mode):  # the shell has made it readable for all
+            # The shell may have created the redirected file with a mode that lets other users read
+            # it.
+            if stat.S_ISREG(os.fstat(1).st_mode):
                 os.fchmod(1, 0o600)
         else:
             with os.fdopen(os.open(file, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w") as out:

@@ -1,4 +1,8 @@
-"""Who belongs to the grid: invite, revoke, leave."""
+"""Implements `grid invite`, `grid revoke` and `grid leave`, which change the grid's membership.
+
+An invite is a secret token with which a new machine can join the grid. The commands send their
+requests to the peer, which is the grid's daemon on this machine.
+"""
 
 from __future__ import annotations
 
@@ -18,13 +22,13 @@ from grid.ipc.control_client import Client, NoPeer
 from grid.peer.home import ConfigError, Home, parse_duration
 
 STOP_TIMEOUT_S = 10.0
-"""For a peer that has answered to end its processes."""
+"""The time to wait for the peer's process to exit after it has confirmed that it is leaving."""
 NAMED_MAX = 100
-"""Machines named in one sentence; --json has all."""
+"""The most machines that one message names. The output of `--json` lists all of them."""
 
 
 class RoleName(enum.StrEnum):
-    """What an invited machine may do."""
+    """The roles that an invite can grant to a machine."""
 
     member = "member"
     worker = "worker"
@@ -39,17 +43,24 @@ def invite(
             "--uses",
             min=1,
             max=10_000,
-            help="How many machines may join with it; one invite admits up to 256.",
+            help="How many machines may join with this invite (at most 256).",
         ),
     ] = 1,
     expires: Annotated[
-        str, typer.Option("--expires", metavar="TIME", help="How long it can be used, up to 30d.")
+        str,
+        typer.Option(
+            "--expires", metavar="TIME", help="How long the invite is valid (at most 30d)."
+        ),
     ] = "24h",
     role: Annotated[
-        RoleName, typer.Option("--role", help="What the machines that join may do.")
+        RoleName,
+        typer.Option("--role", help="The role of the machines that join with this invite."),
     ] = RoleName.member,
     same_owner: Annotated[
-        bool, typer.Option("--same-owner", help="The machines are yours, and so are their jobs.")
+        bool,
+        typer.Option(
+            "--same-owner", help="Treat the machines that join, and their jobs, as your own."
+        ),
     ] = False,
     list_: Annotated[
         bool, typer.Option("--list", help="List this machine's invites that can still be used.")
@@ -59,7 +70,7 @@ def invite(
         typer.Option(
             "--revoke",
             metavar="ID",
-            help="End an invite: its id, or - to read the invite from stdin.",
+            help="Revoke the invite with this id. Use - to read the invite itself from stdin.",
         ),
     ] = None,
     json: Json = False,
@@ -82,12 +93,14 @@ def invite(
     text = _call("invite", **terms, same_owner=same_owner)["invite"]
     if uses > USES_MAX:
         console.say(
-            f"This invite admits {USES_MAX} machines, not {uses:,}: that is the limit. Run grid invite again for more."
+            f"This invite admits {USES_MAX} machines, not {uses:,}: that is the limit. "
+            "Run grid invite again for more."
         )
     if asked_s > INVITE_LIFETIME_S_MAX:
         days = INVITE_LIFETIME_S_MAX // 86_400
         console.say(
-            f"This invite lasts {days} days, not {clean(expires)}: that is the limit. Run grid invite again then."
+            f"This invite lasts {days} days, not {clean(expires)}: that is the limit. "
+            "Run grid invite again then."
         )
     if json:
         console.record({"invite": text, **terms})
@@ -143,10 +156,11 @@ def _revoke_invite(text: str) -> None:
     if console.json:
         console.record(done)
         return
-    console.say(f"Invite {short(done['id'])} is revoked. {_told(done['told'])}")
+    console.say(f"Invite {short(done['id'])} is revoked. {_confirmations(done['told'])}")
     if done["used_by"]:
         console.say(
-            f"Already in with it: {clean(listed(done['used_by'], NAMED_MAX))}. To throw one out: grid revoke NAME"
+            f"Already in with it: {clean(listed(done['used_by'], NAMED_MAX))}. To throw one out: "
+            "grid revoke NAME"
         )
 
 
@@ -155,34 +169,42 @@ def revoke(
         str, typer.Argument(metavar="PEER", help="A machine's name, or its id.", show_default=False)
     ],
     with_invited: Annotated[
-        bool, typer.Option("--with-invited", help="Also all machines that came in through it.")
+        bool,
+        typer.Option("--with-invited", help="Also revoke all machines that joined through PEER."),
     ] = False,
     keep: Annotated[
         list[str] | None,
-        typer.Option("--keep", metavar="PEER", help="Let this one stay all the same. Repeatable."),
+        typer.Option(
+            "--keep",
+            metavar="PEER",
+            help="Let this machine stay, although it joined through the revoked one. Repeatable.",
+        ),
     ] = None,
     json: Json = False,
     debug: Debug = False,
 ) -> None:
-    """Throw a machine out of the grid, for good. Only an admin may.
+    """Permanently remove a machine from the grid. This needs the admin role.
 
-    Its jobs are cancelled and its invites end. The machines that it has invited stay.
+    Its jobs are cancelled and its invites become invalid. The machines that it invited stay.
     """
     params = {"peer": peer, "with_invited": with_invited, "keep": keep or []}
     done = _call("revoke", **params, ask=not json and sys.stdin.isatty())
+    # A reply without "told" (the number of machines notified) is a preview to be confirmed.
     if "told" not in done:
         console.say(
-            f"These came in through it and would go, too (--keep PEER spares one): {_machines(done['revoked'][1:])}"
+            "These came in through it and would go, too (--keep PEER spares one): "
+            f"{_machines(done['revoked'][1:])}"
         )
         typer.confirm("Revoke them all?", abort=True, err=True)
         done = _call("revoke", **params)
     if json:
         console.record(done)
         return
-    console.say(f"Revoked {_machines(done['revoked'])}. {_told(done['told'])}")
+    console.say(f"Revoked {_machines(done['revoked'])}. {_confirmations(done['told'])}")
     if done["kept"]:
         console.say(
-            f"These came in through it and stay: {_machines(done['kept'])}. Revoke any that you don't know."
+            f"These came in through it and stay: {_machines(done['kept'])}. "
+            "Revoke any that you don't know."
         )
 
 
@@ -196,30 +218,40 @@ def _machines(machines: list[dict[str, Any]]) -> str:
     )
 
 
-def _told(count: int) -> str:
+def _confirmations(count: int) -> str:
+    """Return a sentence that says that `count` other machines have confirmed a revocation."""
     if not count:
         return "No other machine has heard of it yet: they will when they meet this one."
-    return f"Confirmed by {plural(count, 'other machine')}; any others hear of it as soon as they are on."
+    return (
+        f"Confirmed by {plural(count, 'other machine')}; "
+        "any others hear of it as soon as they are on."
+    )
 
 
 def leave(
     forget: Annotated[
-        bool, typer.Option("--forget", help="Forget the grid, too: coming back needs a new invite.")
+        bool,
+        typer.Option(
+            "--forget", help="Also give up the membership, so that rejoining needs a new invite."
+        ),
     ] = False,
     force: Annotated[
         bool,
         typer.Option(
             "--force",
-            help="With --forget: even if that loses jobs or files that no other machine keeps.",
+            help=(
+                "With --forget, leave even if jobs or files that only this machine keeps are lost."
+            ),
         ),
     ] = False,
     json: Json = False,
     debug: Debug = False,
 ) -> None:
-    """Take this machine out of the grid; its jobs continue elsewhere.
+    """Take this machine out of the grid. Its jobs continue elsewhere.
 
-    A job that no other machine keeps stays on this one's disk, and goes on when the machine joins
-    again. With --forget it would be lost, so that is refused.
+    A job that no other machine keeps stays on this disk, and goes on when the machine joins again.
+
+    Such a job would be lost with --forget, so --forget is then refused.
     """
     from cli.peer_process import service
 
@@ -235,7 +267,7 @@ def leave(
             if home.joined:
                 raise
             service.remove(home)
-            _tell_left({"forgotten": True}, "To come back, ask for an invite")
+            _report_left({"forgotten": True}, "To come back, ask for an invite")
             return
         if forget or not service.remove(home):
             raise
@@ -254,10 +286,10 @@ def leave(
         if forget
         else f"To come back: grid join {'--service' if had_service else '-d'}"
     )
-    _tell_left({"forgotten": forget, **(stream.result or {})}, back)
+    _report_left({"forgotten": forget, **(stream.result or {})}, back)
 
 
-def _tell_left(result: dict[str, Any], back: str) -> None:
+def _report_left(result: dict[str, Any], back: str) -> None:
     if console.json:
         console.record({"left": True, **result})
     else:
@@ -265,7 +297,7 @@ def _tell_left(result: dict[str, Any], back: str) -> None:
 
 
 def _wait_until_free(home: Home) -> None:
-    """Wait until the peer's process is gone, so that a `join` typed next finds the home free."""
+    """Wait until the peer releases the lock on its data folder, so that `grid join` can follow."""
     deadline = time.monotonic() + STOP_TIMEOUT_S
     while time.monotonic() < deadline:
         with contextlib.suppress(ConfigError), home.lock():

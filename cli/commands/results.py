@@ -1,4 +1,8 @@
-"""What a job said and made: logs, wait, result; and the line that tells how it ended."""
+"""Implements `grid logs`, `grid wait` and `grid result`, which show a job's output and outcome.
+
+The commands get their data from the peer, which is the grid's daemon on this machine. `grid submit`
+and `grid sql` also use `report_end`, to print how a job ended.
+"""
 
 from __future__ import annotations
 
@@ -23,15 +27,18 @@ from grid.peer.home import parse_duration
 def logs(
     job: LastJob = "last",
     follow: Annotated[
-        bool, typer.Option("--follow", "-f", help="Continue until the job ends.")
+        bool, typer.Option("--follow", "-f", help="Keep printing new output until the job ends.")
     ] = False,
     task: Annotated[
-        str | None, typer.Option(metavar="S:I", help="One task's output: its stage and index.")
+        str | None,
+        typer.Option(
+            metavar="S:I", help="Print only the output of task I in stage S (see: grid show)."
+        ),
     ] = None,
     json: Json = False,
     debug: Debug = False,
 ) -> None:
-    """Print the script's output, or one task's."""
+    """Print the output of a job's script, or of one of its tasks."""
     stage, index = parse_task(task) if task else (None, None)
     home, client = open_client()
     with client:
@@ -40,12 +47,13 @@ def logs(
             client.stream("logs", job=full, follow=follow, stage=stage, index=index), full
         ).get("outcome")
         if outcome and not json and (follow or outcome["state"] == "failed"):
-            tell_end(client, full, outcome)
+            report_end(client, full, outcome)
 
 
 def _watch(stream: Stream, job: str, text: bytearray | None = None) -> dict[str, Any]:
-    """Show a job's output (or collect its stdout), and on a terminal its progress; return what the
-    stream ended with.
+    """Show the output and progress events in `stream`, and return the request's result.
+
+    If `text` is given, the output is appended to it instead of being printed.
     """
     progress = Progress(console, lasting=False)
     try:
@@ -90,7 +98,7 @@ def wait(
     json: Json = False,
     debug: Debug = False,
 ) -> None:
-    """Wait until a job ends; exit with the script's exit status."""
+    """Wait until a job ends, and exit with its script's exit status."""
     timeout_s = parse_duration(timeout) if timeout else None
     home, client = open_client()
     with client:
@@ -104,20 +112,21 @@ def wait(
         if json:
             console.record({"job": full, **outcome})
         else:
-            tell_end(client, full, outcome, output=True)
+            report_end(client, full, outcome, output=True)
     raise typer.Exit(status_of_outcome(outcome))
 
 
 def result(
     job: LastJob = "last",
     output: Annotated[
-        Path | None, typer.Option("--output", "-o", metavar="DIR", help="Download its files there.")
+        Path | None,
+        typer.Option("--output", "-o", metavar="DIR", help="Download the job's files into DIR."),
     ] = None,
     overwrite: Overwrite = False,
     json: Json = False,
     debug: Debug = False,
 ) -> None:
-    """Print a job's output; with -o, download its files. Exit with the script's exit status."""
+    """Print a job's output, and download its files if -o is given."""
     from cli.download import FileList, fetch
 
     home, client = open_client()
@@ -141,7 +150,7 @@ def result(
             )
         else:
             if status_of_outcome(outcome) or outcome.get("error"):
-                tell_end(client, full, outcome)
+                report_end(client, full, outcome)
             if files and output is None:
                 left = FileList(client, full, files)
                 console.say_line(
@@ -157,13 +166,15 @@ def result(
     raise typer.Exit(status)
 
 
-# ---- words about an end
-# ----------------------------------------------------------------------------------------------
+# ---- reporting how a job ended ----
 
 
-def tell_end(client: Client, job: str, outcome: Mapping[str, Any], *, output: bool = False) -> None:
-    """Say in a line how a job ended and what it did. output: and how to get at what it printed and
-    made.
+def report_end(
+    client: Client, job: str, outcome: Mapping[str, Any], *, output: bool = False
+) -> None:
+    """Print one line that says how the job ended and how many tasks it ran.
+
+    If `output` is true, also print the command that fetches the job's output and files.
     """
     error = outcome.get("error")
     if error:
@@ -174,7 +185,8 @@ def tell_end(client: Client, job: str, outcome: Mapping[str, Any], *, output: bo
         )
         return
     shown: dict[str, Any] = {}
-    with suppress(ControlError):  # the outcome is known: without this there is less to say of it
+    # The reply only adds details, so the outcome is reported even if the request fails.
+    with suppress(ControlError):
         shown = client.call("show", job=job)
     name = str(shown.get("name") or f"job {short(job)}")
     console.say_line(_end_line(name, outcome, shown))

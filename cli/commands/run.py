@@ -1,9 +1,12 @@
-"""`grid run`: `python job.py` with the packages that the script declares, for who installed grid as
-a program of its own.
+"""Implements `grid run`, which runs a script on this machine with the packages that it declares.
 
-The declared packages are built once, as on every peer. The script then runs in a small virtual
-environment that finds them first, and behind them grid and what it needs. This process becomes the
-script's: signals, streams and the exit status are its own.
+The command is for users who installed peergrid as a standalone tool, and whose own `python`
+therefore can't import `grid`.
+
+The declared packages are installed into a cached environment, in the same way as on the grid's
+machines. The script runs in a small virtual environment that finds those packages first, and then
+peergrid and its dependencies. The command replaces itself with the script's interpreter by `exec`,
+so the script gets the signals and the standard streams, and determines the exit status.
 """
 
 from __future__ import annotations
@@ -32,24 +35,28 @@ def run(
         Path, typer.Argument(metavar="JOB.py", help="The script.", show_default=False)
     ],
     arguments: Annotated[
-        list[str] | None, typer.Argument(metavar="ARGS", help="The script's own arguments.")
+        list[str] | None, typer.Argument(metavar="ARGS", help="Arguments for the script.")
     ] = None,
     requirement: Annotated[
         list[str] | None,
         typer.Option(
-            "--with", metavar="REQUIREMENT", help="A package the script imports. Repeatable."
+            "--with", metavar="REQUIREMENT", help="Install this package for the script. Repeatable."
         ),
     ] = None,
     debug: Debug = False,
 ) -> None:
-    """Run a script on this machine alone, with the packages it declares."""
+    """Run a script on this machine only, with the packages that it declares."""
     python = python_for(script, requirement or [])
     sys.stdout.flush()
     os.execv(python, [python, str(script), *(arguments or [])])
 
 
 def python_for(script: Path, texts: list[str]) -> str:
-    """The interpreter that runs the script. Raises PackError, Failure."""
+    """Return the path of an interpreter that has the script's packages and those in `texts`.
+
+    Raises PackError if the script or its requirements are invalid, and Failure if the packages
+    can't be installed.
+    """
     from grid.ipc import script_header
     from grid.packing import implied, imports
     from grid.packing import lock as pack_lock
@@ -78,7 +85,10 @@ def python_for(script: Path, texts: list[str]) -> str:
 
 
 def _interpreter(built: Environment, folder: Path) -> str:
-    """The Python of a virtual environment in which the built packages come before grid's own."""
+    """Return the interpreter of a virtual environment that layers `built` over our own packages.
+
+    The virtual environment is created below `folder` on first use.
+    """
     built.keep()
     own = sysconfig.get_path("purelib")
     content = "\0".join((*built.sites, own, sys.executable))
@@ -100,6 +110,7 @@ def _interpreter(built: Environment, folder: Path) -> str:
     (site / "packages.pth").write_text("".join(lines))
     try:
         os.rename(work, place)
-    except OSError:  # another process was quicker: it made the same
+    # Another process has created the same environment in the meantime.
+    except OSError:
         shutil.rmtree(work, ignore_errors=True)
     return str(place / "bin" / "python")

@@ -1,5 +1,8 @@
-"""`grid secret`: passwords that this machine keeps for queries. A value is never an argument, and
-never printed.
+"""Implements `grid secret`, which stores database passwords on this machine for SQL queries.
+
+Each secret is a file that only the user can read, in the data folder of the grid's daemon. A
+password is never printed. It is never accepted as a command-line argument either, because other
+users can see those.
 """
 
 from __future__ import annotations
@@ -22,17 +25,20 @@ from grid.ipc import secrets
 from grid.ipc.control_client import Client, NoPeer
 from grid.peer.home import Home
 
-NAME = "Without it, list the names. The password is asked for, or read from stdin."
+NAME = (
+    "The secret's name. Omit it to list all names. The password is prompted for, "
+    "or read from stdin."
+)
 
 
 def secret(
     name: Annotated[
         str | None, typer.Argument(metavar="[NAME]", help=NAME, show_default=False)
     ] = None,
-    drop: Annotated[bool, typer.Option("--drop", help="Forget the secret.")] = False,
+    drop: Annotated[bool, typer.Option("--drop", help="Delete the secret.")] = False,
     debug: Debug = False,
 ) -> None:
-    """Keep a database's password on this machine, for postgresql://…?secret=NAME."""
+    """Store a database password on this machine, for postgresql://…?secret=NAME."""
     known = secrets.names(Home.open().path)
     if drop:
         if name is None or name not in known:
@@ -59,18 +65,24 @@ def secret(
             raise UsageError("the password is empty", f"type it, or: grid secret {name} < FILE")
         _change(name, value)
         console.say(
-            f"This machine keeps the secret {name}. Use it as postgresql://USER@HOST/DATABASE/TABLE?secret={name}"
+            f"This machine keeps the secret {name}. "
+            f"Use it as postgresql://USER@HOST/DATABASE/TABLE?secret={name}"
         )
 
 
 @contextlib.contextmanager
-def lent(value: str) -> Iterator[str]:
-    """Keep a password while one command runs; yield its name."""
+def temporary_secret(value: str) -> Iterator[str]:
+    """Store the password `value` as a secret during the block, and yield the secret's name.
+
+    The name includes this process's id, so that a later command can remove the secret if this
+    process is killed.
+    """
     import psutil
 
     for name in secrets.names(Home.open().path):
         lender = re.match(r"_lent-(\d{1,9})-", name)
-        if lender and not psutil.pid_exists(int(lender[1])):  # its command was killed
+        # The command that stored this secret was killed before it could remove it.
+        if lender and not psutil.pid_exists(int(lender[1])):
             _change(name, None)
     name = f"_lent-{os.getpid()}-{os.urandom(4).hex()}"
     try:
@@ -81,6 +93,7 @@ def lent(value: str) -> Iterator[str]:
 
 
 def _change(name: str, value: str | None) -> None:
+    """Store the secret, or delete it if `value` is None. Notify the daemon if it is running."""
     home = Home.open(create=True).path
     folder = secrets.folder(home)
     if value is None:
@@ -91,7 +104,7 @@ def _change(name: str, value: str | None) -> None:
                 f"a machine keeps {secrets.SECRETS_MAX} secrets at most", "grid secret NAME --drop"
             )
         folder.mkdir(mode=0o700, exist_ok=True)
-        # only its owner can read it
+        # A temporary file is created with mode 0600, so other users can never read it.
         with tempfile.NamedTemporaryFile(dir=folder, prefix=".", delete=False) as file:
             file.write(os.fsencode(value))
         os.replace(file.name, folder / name)

@@ -1,9 +1,12 @@
-"""`grid sql`: runs a query as a job, or without a grid as `grid run` would, and hands over its
-result.
+"""Implements `grid sql`, which runs a query and prints or saves its result.
 
-The job is a script of two lines, so its packages and files travel as any job's do. It leaves the
-result as a file: printed, all of it would pass through the job's log. Nothing reaches stdout or the
-output file unless the query succeeded.
+The command generates a two-line script that runs the query, and submits it as an ordinary job. The
+query's packages and files are therefore sent in the same way as for any script. If this machine has
+not joined a grid, the script runs locally, as with `grid run`.
+
+The script writes the result to a file, because everything that a job prints is stored in the job's
+replicated log. The command copies that file to stdout or to the output file only if the query
+succeeded.
 """
 
 from __future__ import annotations
@@ -44,15 +47,19 @@ raise SystemExit(main(*{arguments!a}))
 """
 COPY_BYTES = 1 << 20
 NAME_CHARS = 40
-"""Of the query, as its job's name."""
+"""The number of leading characters of the query that are used as the job's name."""
 QUERY = "A SELECT, such as \"SELECT count(*) FROM 'sales/*.parquet'\"; a .sql file; or - for stdin."
-TABLE = """Name a table: a file, folder or pattern (Parquet, CSV, JSON, Delta, Iceberg; here or in grid://), FILE.db/TABLE, \
+TABLE = """Give a table a name. PATH is a file, folder or pattern on this machine or in grid:// \
+(Parquet, CSV, JSON, Delta or Iceberg), or FILE.db/TABLE, \
 or postgresql://USER@HOST/DB/TABLE. Repeatable."""
-FORMAT = "table, csv, json or parquet. By default what -o's suffix says; else table on a terminal, csv elsewhere."
+FORMAT = (
+    "One of table, csv, json or parquet. The default follows the suffix of -o. Without -o, "
+    "it is table on a terminal and csv otherwise."
+)
 
 
 class Format(enum.StrEnum):
-    """How rows are written."""
+    """The output formats that `--format` accepts."""
 
     table = "table"
     csv = "csv"
@@ -71,18 +78,26 @@ def sql(
         typer.Option("--output", "-o", metavar="FILE", help="Write the result to this file."),
     ] = None,
     explain: Annotated[
-        bool, typer.Option("--explain", help="Show the stages instead of running them.")
+        bool, typer.Option("--explain", help="Show the query's plan instead of running it.")
     ] = False,
     memory: Annotated[
         str | None, typer.Option(metavar="SIZE", help="Memory per task, e.g. 1G.")
     ] = None,
     partitions: Annotated[
         int | None,
-        typer.Option(metavar="N", min=1, max=512, help="Tasks per stage (default: by size)."),
+        typer.Option(
+            metavar="N",
+            min=1,
+            max=512,
+            help="Number of tasks for each stage of the query (default: based on the data's size).",
+        ),
     ] = None,
     debug: Debug = False,
 ) -> None:
-    """Run a SQL query over files: on the grid, or on this machine if it isn't on one."""
+    """Run a SQL query over files.
+
+    The query runs on the grid, or on this machine if it has not joined a grid.
+    """
     query, output = query_text(query), None if output == "-" else output
     chosen = "explain" if explain else _format(form, output)
     with termination_raises(), contextlib.ExitStack() as stack:
@@ -98,8 +113,10 @@ def run(
     memory: str | None = None,
     partitions: int | None = None,
 ) -> int:
-    """Run a query and deliver its result; return the exit status. chosen: a format, "preview" or
-    "explain".
+    """Run a query, write its result to `output` or stdout, and return the exit status.
+
+    `chosen` is a value of `Format`, "preview" for a shortened table, or "explain" for the query
+    plan.
     """
     suffix = Path(output).suffix if output and formats.codec_of(output) else ""
     result = f"result.{chosen}{suffix}"
@@ -134,7 +151,10 @@ def run(
 
 
 def query_text(query: str) -> str:
-    """Return the query that an argument is or names. Raises UsageError."""
+    """Return the SQL for an argument that is a query, a .sql file or "-" for stdin.
+
+    Raises UsageError if the query is empty.
+    """
     if query == "-":
         query = sys.stdin.read()
     elif query.endswith(".sql") and (os.path.exists(query) or " " not in query):
@@ -145,7 +165,7 @@ def query_text(query: str) -> str:
 
 
 def _format(form: Format | None, output: str | None) -> str:
-    """Return the result's format. Raises UsageError if it can't go where it should."""
+    """Choose the result's format. Raises UsageError if the result can't be written to `output`."""
     if output is None:
         if form == Format.parquet and is_terminal(sys.stdout):
             raise UsageError("Parquet can't be read on a terminal", "add -o FILE")
@@ -162,7 +182,7 @@ def _format(form: Format | None, output: str | None) -> str:
 
 
 def _run_here(script: Path, env: dict[str, str], result: str, output: str | None) -> int:
-    """Run the script with an embedded grid, which reads the files where they are."""
+    """Run the script on this machine. It reads the tables' files in place, without copying them."""
     from cli.commands.run import python_for
 
     console.busy("Preparing DataFusion")
@@ -190,7 +210,7 @@ def _run_on_grid(
     result: str,
     output: str | None,
 ) -> int:
-    from cli.commands.results import tell_end
+    from cli.commands.results import report_end
     from cli.commands.submit import Job, pack_job, staging_folder
     from cli.download import Packs
     from cli.follow import Detached, Follower
@@ -215,8 +235,9 @@ def _run_on_grid(
                 ),
                 output,
             )
-        elif status != FAILED:  # else the script has said why
-            tell_end(follower.client, follower.job, outcome)
+        # With the status FAILED, the script has already printed its own error.
+        elif status != FAILED:
+            report_end(follower.client, follower.job, outcome)
     except Detached:
         return DETACHED
     finally:
@@ -225,7 +246,7 @@ def _run_on_grid(
 
 
 def _deliver(bodies: Iterable[bytes], output: str | None) -> None:
-    """Write the result to stdout, or to a file, which appears whole."""
+    """Write the chunks `bodies` to stdout or to `output`. A regular file is replaced atomically."""
     if output is None:
         for body in bodies:
             console.raw(body, plain=True)
@@ -234,7 +255,8 @@ def _deliver(bodies: Iterable[bytes], output: str | None) -> None:
         with fs.open(output, "wb") as file:
             file.writelines(bodies)
         return
-    if os.path.exists(output) and not os.path.isfile(output):  # a device or a pipe
+    # A device or a pipe must be written to directly, not replaced.
+    if os.path.exists(output) and not os.path.isfile(output):
         with open(output, "wb") as file:
             file.writelines(bodies)
         return

@@ -1,5 +1,8 @@
-"""The tables of `grid sql` and `grid view`: what a job calls them, and which files and packages it
-needs for them.
+"""Resolves the tables that a query uses, for `grid sql` and `grid view`.
+
+A query runs as a job, possibly on other machines. This module determines each table's location (a
+`Place`), the local files that must be sent with the job, and the packages and options that the job
+needs.
 """
 
 from __future__ import annotations
@@ -14,7 +17,7 @@ from pathlib import Path
 
 import typer
 
-from cli.commands.secrets import lent
+from cli.commands.secrets import temporary_secret
 from cli.display.console import console
 from cli.errors import FAILED, UsageError
 from grid.api.remote_files import fs
@@ -33,13 +36,18 @@ LIBPQ_VARIABLES = {
     "PGSSLMODE": "sslmode",
     "PGPASSFILE": "passfile",
 }
-"""Tasks don't have the shell's variables, so these go into a URL that doesn't say otherwise."""
+"""Maps PostgreSQL's environment variables to URL options. Tasks don't inherit the shell's
+variables, so their values are copied into a table's URL unless the URL already sets them.
+"""
 
 
 class Tables:
-    """Those of one query. What is made for them lasts as long as `stack`. Raises UsageError.
+    """The tables of one query. The constructor raises UsageError if a table is invalid.
 
-    lasting: they are a view's, so a password from this shell's variables is of no use.
+    `given` holds the values of `--table`. Temporary resources, such as a copy of a SQLite file, are
+    released when `stack` closes. `lasting` is true if the query is being saved as a view. A
+    password in the shell's environment is then ignored, because it would not be available when the
+    view is used.
     """
 
     def __init__(
@@ -47,7 +55,7 @@ class Tables:
     ) -> None:
         self._query, self._stack, self._lasting = query, stack, lasting
         self.files: list[str] = []
-        """Absolute paths and patterns, to be sent along."""
+        """The absolute paths and patterns of the local files to send with the job."""
         try:
             self.places = {
                 name: list(map(self._place, texts)) for name, texts in _used(query, given).items()
@@ -59,8 +67,8 @@ class Tables:
             raise UsageError(str(error)) from None
         here = any(place.kind == "postgresql" for each in self.places.values() for place in each)
         self.options = {"network": "postgresql" in kinds, "here": here}
-        """Of the job. here: this machine must run it, for no other may reach the database or have
-        its password.
+        """The job's options. "here" makes the job's script run on this machine, because other
+        machines may lack access to the database or its password.
         """
         self.requirements = [*REQUIREMENTS, *places.requirements(kinds)]
         for name, each in self.places.items():
@@ -72,7 +80,7 @@ class Tables:
 
     @property
     def texts(self) -> dict[str, list[str]]:
-        """The places of each table, as `grid.sql` takes them."""
+        """Each table's locations as strings, in the form that `grid.sql` accepts."""
         return {name: list(map(str, each)) for name, each in self.places.items()}
 
     def _place(self, given: str) -> Place:
@@ -104,14 +112,15 @@ class Tables:
         if name not in secrets.names(home_folder()):
             value = None if self._lasting else os.environ.get(name or "PGPASSWORD")
             if value:
-                options["secret"] = self._stack.enter_context(lent(value))
+                options["secret"] = self._stack.enter_context(temporary_secret(value))
             elif name:
                 raise UsageError(f"this machine has no secret {name}", f"type: grid secret {name}")
         return replace(place, options=options)
 
     def _backup(self, path: str) -> str:
-        """Return a copy of a SQLite file as it is at one moment, with what its write-ahead log
-        holds.
+        """Make a consistent copy of a SQLite database, including its write-ahead log.
+
+        Return the path of the copy.
         """
         folder = self._stack.enter_context(TemporaryFolder())
         copy = os.path.join(folder, os.path.basename(path))
@@ -122,7 +131,8 @@ class Tables:
                 ) as source,
                 contextlib.closing(sqlite3.connect(copy)) as target,
             ):
-                # if it is locked, a backup would wait for ever
+                # If the database is locked, this query fails, whereas the backup would wait
+                # forever.
                 source.execute("SELECT count(*) FROM sqlite_master").fetchall()
                 source.backup(target)
         except sqlite3.Error as error:
@@ -131,7 +141,7 @@ class Tables:
 
 
 def _used(query: str, given: list[str]) -> dict[str, list[str]]:
-    """Return the places of each table that the query uses."""
+    """Return the locations of each table that the query uses, by the table's name."""
     tables: dict[str, list[str]] = {}
     for word in given:
         places.refuse_password(word)
@@ -145,7 +155,9 @@ def _used(query: str, given: list[str]) -> dict[str, list[str]]:
 
 
 def _absolute(place: str, query: str) -> str:
-    """Return a path or pattern of this machine as an absolute one. It must name a file."""
+    """Return the absolute form of a local path or pattern. Exit with an error if no file
+    matches.
+    """
     from grid.packing.inputs import expand
 
     path = os.path.abspath(place)

@@ -1,5 +1,8 @@
-"""`grid view`: named queries. A view is planned before it is kept, so a wrong one never replaces a
-good one.
+"""Implements `grid view`, which defines, shows, lists and drops views (named SQL queries).
+
+On a grid, views are stored in the shared file system, grid://, so that every machine can use them.
+Otherwise they are stored on this machine. A new definition is first checked by planning its query,
+so an invalid query never replaces a working view.
 """
 
 from __future__ import annotations
@@ -27,9 +30,9 @@ from grid.peer.home import Home
 from grid.replication import aside
 
 VERBS = ("list", "show", "drop")
-"""`grid view drop NAME` is understood, too; so no view has one of these names."""
-NAME = "Without it, list the views."
-QUERY = "A SELECT, a .sql file, or - for stdin. Without it, show the view."
+"""Words that act as subcommands, as in `grid view drop NAME`. A view can't have these names."""
+NAME = "The view's name. Omit it to list all views."
+QUERY = "A SELECT, a .sql file, or - for stdin. Omit it to show the view."
 
 
 def view(
@@ -46,10 +49,11 @@ def view(
     json: Json = False,
     debug: Debug = False,
 ) -> None:
-    """Give a query a name, which queries on all machines of the grid can use as a table."""
+    """Save a query as a view, which queries on every machine can use as a table."""
     if name in VERBS:
         name, query, drop = query, None, name == "drop"
-    Home.open()  # This refuses a home that we must not change.
+    # Opening the daemon's data folder raises an error if this release must not modify it.
+    Home.open()
     kept = Views()
     try:
         if name is None and not drop:
@@ -87,7 +91,7 @@ def _all(kept: Views, but: str = "") -> dict[str, View]:
         try:
             if name != but and (found := kept.get(name)) is not None:
                 views[name] = found
-        # any member can write there, and the other views are as good as before
+        # Any member of the grid can store a broken view, and that must not hide the other views.
         except SqlError as error:
             console.say(str(error), "yellow")
     return views
@@ -109,6 +113,7 @@ def _list(kept: Views) -> None:
 
 
 def _define(kept: Views, name: str, query: str, given: list[str]) -> None:
+    """Check the query and save it as the view `name`, replacing any earlier definition."""
     if text.tokens(query)[0].key in ("explain", "describe", "show"):
         raise UsageError("only a SELECT can be a view")
     home = Home.open(create=True)
@@ -137,13 +142,15 @@ def _define(kept: Views, name: str, query: str, given: list[str]) -> None:
     else:
         where = "This machine is on no grid, so it alone" if kept.folder else "The grid"
         console.say(
-            f'{where} keeps the {"new " * (before is not None)}view {name}. Try: grid sql "SELECT * FROM {name}"'
+            f"{where} keeps the {'new ' * (before is not None)}view {name}. Try: "
+            f'grid sql "SELECT * FROM {name}"'
         )
 
 
 def _copy(name: str, tables: Tables) -> str:
-    """Put the local files where all machines find them, and let the tables name those. Return the
-    folder.
+    """Copy the view's local files to a new folder in grid://, and return that folder.
+
+    `tables` is changed to refer to the copies, which all machines can read.
     """
     from grid.packing.inputs import expand
 
@@ -157,14 +164,16 @@ def _copy(name: str, tables: Tables) -> str:
             for place in each
         ]
     console.say(
-        "The view reads copies of this machine's files as they are now. For files that change, name them in grid://"
+        "The view reads copies of this machine's files as they are now. For files that change, "
+        "name them in grid://"
     )
     return folder
 
 
 def _drop(kept: Views, name: str) -> None:
     found = None
-    with contextlib.suppress(SqlError):  # nobody shall have to sign a view to be rid of it
+    # A view that can't be loaded, for example because it is unsigned, can still be dropped.
+    with contextlib.suppress(SqlError):
         found = kept.get(name)
     if users := [other for other, each in _all(kept, but=name).items() if name in each.uses]:
         raise Failure(

@@ -1,4 +1,4 @@
-"""`grid status`: the grid as this machine's peer sees it."""
+"""Implements `grid status`, which shows the jobs and machines known to this machine's daemon."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ WATCH_FOOTER = "Ctrl-C closes this view; everything keeps running"
 
 def status(
     watch: Annotated[
-        bool, typer.Option("--watch", "-w", help="Keep it on the screen, live.")
+        bool, typer.Option("--watch", "-w", help="Keep updating the display until Ctrl-C.")
     ] = False,
     json: Json = False,
     debug: Debug = False,
@@ -38,12 +38,12 @@ def status(
 
 
 def show(found: Mapping[str, Any]) -> None:
-    """Print one status object: as much as fits on a terminal, everything elsewhere."""
+    """Print a reply to the `status` request. On a terminal, it is shortened to fit the screen."""
     if console.json:
         console.record(found)
     elif is_terminal(sys.stdout):
         width, height = size()
-        # the prompts before and after it stay on the screen
+        # Two lines are left for the shell's prompts before and after the output.
         console.lines(overview(found, width, height - 2))
     else:
         jobs = in_order(found.get("jobs", ()))
@@ -53,7 +53,7 @@ def show(found: Mapping[str, Any]) -> None:
 
 
 def _watch_on_screen(client: Client) -> None:
-    """Raises KeyboardInterrupt: there is no other end."""
+    """Redraw the status on the whole screen every second, until KeyboardInterrupt is raised."""
     rate = Rate()
     with console.whole_screen():
         while True:
@@ -66,15 +66,15 @@ def _watch_on_screen(client: Client) -> None:
 
 
 class Rate:
-    """Tasks per second, measured over the last looks."""
+    """Measures the tasks that finish per second, over the last five status replies."""
 
     def __init__(self) -> None:
-        self._looks: list[tuple[float, dict[str, int]]] = []
+        self._samples: list[tuple[float, dict[str, int]]] = []
 
     def update(self, found: Mapping[str, Any], now_s: float | None = None) -> float:
-        """Take in a status object read at `now_s` (monotonic)."""
+        """Record the status reply `found` from the monotonic time `now_s`, and return the rate."""
         done = {str(job.get("id", "")): int(job.get("done") or 0) for job in found.get("jobs", ())}
-        self._looks = [*self._looks[-4:], (time.monotonic() if now_s is None else now_s, done)]
-        (first_s, before), (last_s, _) = self._looks[0], self._looks[-1]
+        self._samples = [*self._samples[-4:], (time.monotonic() if now_s is None else now_s, done)]
+        (first_s, before), (last_s, _) = self._samples[0], self._samples[-1]
         gained = sum(max(count - before.get(job, 0), 0) for job, count in done.items())
         return gained / (last_s - first_s) if last_s > first_s else 0.0

@@ -1,4 +1,13 @@
-"""`grid submit`: runs a script on the grid, on this machine's peer or on a throwaway grid."""
+"""Implements `grid submit`, which runs a script as a job on the grid.
+
+The command packs the script and its files (see `grid.packing`), and hands them to the peer, which
+is the grid's daemon on this machine. It then shows the job's output until the job ends, and
+downloads the files that the job wrote. With `--detach`, it instead returns as soon as the job can
+continue without this machine.
+
+With `--local`, or if this machine has not joined a grid, the job runs on a throwaway grid. That is
+a temporary grid on this machine, which ends with the command.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +27,7 @@ from typing import Annotated, Any
 
 import typer
 
-from cli.commands.results import tell_end
+from cli.commands.results import report_end
 from cli.display.console import console, is_terminal
 from cli.display.text import format_duration, format_size, listed, short
 from cli.display.verify import checked_mode
@@ -36,18 +45,22 @@ ENVIRONMENT, LIMITS, PLACE, OUTPUT = (
     "Output",
 )
 WAKE_S = 0.2
-"""A Ctrl-C that comes just before a read that waits is only seen after it: so long at most."""
+"""The polling interval while waiting for stdin. Python would not notice a Ctrl-C that arrives just
+before a blocking read until that read returns, so the wait needs a timeout.
+"""
 SEED_MAX = (1 << 63) - 1
 READS_STDIN = re.compile(
     r"\bsys\.stdin\b|\bimport\b.*\bstdin\b|(?<![\w.])input\(|\bfileinput\b|/dev/stdin"
 )
-"""In a script's text."""
+"""Matches the source of a script that reads its stdin."""
 READS_DASH = re.compile(r"\bFileType\b|\bclick\.File\b")
-"""Where the argument "-" is stdin."""
+"""Matches the source of a script that treats the argument "-" as stdin."""
 ON_CTRL_C = {False: "Ctrl-C stops watching; the job keeps running.", True: "Ctrl-C cancels it."}
-"""By whether the grid ends with the command."""
+"""The explanation of Ctrl-C, keyed by whether the job runs on a throwaway grid."""
 HEADER_STDIN = re.compile(r"^#\s*stdin\s*=", re.MULTILINE)
-MANY_FILES = "Send this file, folder or pattern along; open it with grid.files(). Repeatable."
+MANY_FILES = (
+    "Send this file, folder or pattern with the job. Open it with grid.files(). Repeatable."
+)
 
 
 def submit(
@@ -56,7 +69,7 @@ def submit(
         Path, typer.Argument(metavar="JOB.py", help="The script.", show_default=False)
     ],
     arguments: Annotated[
-        list[str] | None, typer.Argument(metavar="ARGS", help="The script's own arguments.")
+        list[str] | None, typer.Argument(metavar="ARGS", help="Arguments for the script.")
     ] = None,
     file: Annotated[
         list[str] | None, typer.Option(metavar="PATH", help=MANY_FILES, rich_help_panel=ENVIRONMENT)
@@ -66,7 +79,7 @@ def submit(
         typer.Option(
             "--with",
             metavar="REQUIREMENT",
-            help="A package the script imports. Repeatable.",
+            help="Install this package for the script. Repeatable.",
             rich_help_panel=ENVIRONMENT,
         ),
     ] = None,
@@ -81,14 +94,16 @@ def submit(
     stdin: Annotated[
         str | None,
         typer.Option(
-            metavar="FILE|-", help="What the script reads as stdin.", rich_help_panel=ENVIRONMENT
+            metavar="FILE|-",
+            help="Use this file as the script's stdin (- for this command's stdin).",
+            rich_help_panel=ENVIRONMENT,
         ),
     ] = None,
     network: Annotated[
         bool,
         typer.Option(
             "--network",
-            help="Use the network, on machines that allow it.",
+            help="Give the job network access. It then runs only on machines that allow this.",
             rich_help_panel=ENVIRONMENT,
         ),
     ] = False,
@@ -110,7 +125,7 @@ def submit(
             metavar="N",
             min=0,
             max=1000,
-            help="Run a task that raised up to this many times more.",
+            help="Retry a task up to N times if it raises an exception.",
             rich_help_panel=LIMITS,
         ),
     ] = None,
@@ -142,7 +157,7 @@ def submit(
             metavar="N",
             min=1,
             max=99,
-            help="Machines that keep a copy of the job (default 5).",
+            help="Number of machines that keep a copy of the job (default 5).",
             rich_help_panel=PLACE,
         ),
     ] = None,
@@ -150,7 +165,7 @@ def submit(
         bool,
         typer.Option(
             "--strict",
-            help="Pause if most of the machines keeping the job are gone.",
+            help="Pause the job while most machines with a copy of it are unreachable.",
             rich_help_panel=PLACE,
         ),
     ] = False,
@@ -158,7 +173,10 @@ def submit(
         str | None,
         typer.Option(
             metavar="TIME",
-            help="If most of them are gone, show output after this long (2m).",
+            help=(
+                "If most machines with a copy of the job are unreachable, "
+                "hold back its output for this long (default 2m)."
+            ),
             rich_help_panel=PLACE,
         ),
     ] = None,
@@ -166,12 +184,17 @@ def submit(
         str | None,
         typer.Option(
             metavar="MODE",
-            help="Have other owners check results: none, spot:P% or quorum:N.",
+            help="Have other owners' machines check the results: none, spot:P% or quorum:N.",
             rich_help_panel=PLACE,
         ),
     ] = None,
     seed: Annotated[
-        int | None, typer.Option(metavar="N", help="Fix the random seeds.", rich_help_panel=PLACE)
+        int | None,
+        typer.Option(
+            metavar="N",
+            help="Set the job's random seed, to make runs repeatable.",
+            rich_help_panel=PLACE,
+        ),
     ] = None,
     local: Annotated[
         int | None,
@@ -202,7 +225,7 @@ def submit(
         Path | None,
         typer.Option(
             metavar="DIR",
-            help="Put the job's files there, not where the script leaves them.",
+            help="Download the job's files into DIR, instead of the paths that the script wrote.",
             rich_help_panel=OUTPUT,
         ),
     ] = None,
@@ -212,8 +235,9 @@ def submit(
 ) -> None:
     """Run a script on the grid.
 
-    Options go before the script; everything after it is the script's. Ctrl-C stops watching; the
-    job keeps running.
+    Put options before the script. Everything after the script is passed to it.
+
+    Ctrl-C only stops showing the output. The job keeps running.
     """
     if seed is not None and not 0 <= seed <= SEED_MAX:
         raise UsageError(f"--seed {seed} is not between 0 and {SEED_MAX}")
@@ -264,7 +288,7 @@ def submit(
 
 @dataclass(frozen=True, slots=True)
 class Job:
-    """What was typed."""
+    """The job as the user described it on the command line."""
 
     script: Path
     arguments: list[str]
@@ -272,17 +296,18 @@ class Job:
     stdin: str | None
     detach: bool
     output: Path | None
-    # for stderr, below the job's id, which comes first
+    # These messages are collected and printed later, because the job's id must come first on
+    # stderr.
     notes: list[str] = field(default_factory=list)
     option_names: Sequence[str] = ()
 
     @property
     def called(self) -> str:
-        """The job's name, for people."""
+        """The job's name as it appears in messages."""
         return str(self.options.get("name") or self.script.name)
 
-    def tell_notes(self) -> None:
-        """Say what there is to say."""
+    def print_notes(self) -> None:
+        """Print the collected notes to stderr."""
         for note in self.notes:
             console.say(note, "yellow" if note.startswith("warning:") else "dim")
 
@@ -303,7 +328,8 @@ def _submit(job: Job, local: int | None) -> int:
     from cli.peer_process.local import LocalGrid
 
     with LocalGrid(local) as grid, staging_folder(grid.staging) as staging:
-        submission = pack_job(job, staging)  # while the peers start
+        # The script is packed while the first peer is starting, to save time.
+        submission = pack_job(job, staging)
         console.busy("Starting a throwaway grid")
         grid.ready()
         with Client.open(grid.home) as client:
@@ -319,12 +345,14 @@ def _run(job: Job, home: Home, client: Client, staging: Path) -> int:
 
 
 def _detached(job: Job, home: Home, stream: Stream) -> int:
-    """Return once the machine may be switched off: the job's id goes to stdout, what there is to
-    say to stderr.
+    """Show the progress of a detached submit, and return the exit status once it is accepted.
+
+    The peer accepts the job when this machine may be switched off. The job's id is printed to
+    stdout, and all messages go to stderr.
     """
     submitted = warning = ""
-    # the first and the last one: when, and how many bytes were missing
-    looks: list[tuple[float, int]] = []
+    # The first and the latest progress sample, each a time and the number of bytes still to copy.
+    samples: list[tuple[float, int]] = []
     try:
         for name, data, _body in stream:
             if name == "submitted":
@@ -332,25 +360,27 @@ def _detached(job: Job, home: Home, stream: Stream) -> int:
                 submitted = str(data["job"])
                 home.remember_job(submitted)
             elif name == "copying":
-                looks = [*looks[:1], (time.monotonic(), int(data["missing"]))]
-                console.busy(f"Copying {job.called} to other machines: {_left(looks)}")
+                samples = [*samples[:1], (time.monotonic(), int(data["missing"]))]
+                console.busy(f"Copying {job.called} to other machines: {_remaining(samples)}")
             elif name == "preparing":
                 console.busy(
-                    f"Waiting until another machine has prepared the Python and packages of {job.called}"
+                    "Waiting until another machine has prepared the Python and packages of "
+                    f"{job.called}"
                 )
             elif name == "note":
                 warning = str(data.get("text", ""))
             elif name == "accepted":
                 home.remember_job(str(data["job"]))
                 job.notes.extend(data.get("notes", ()))
-                _tell_detached(job, data, warning)
+                _report_detached(job, data, warning)
                 return 0
     except KeyboardInterrupt:
         if not submitted:
             raise
         id_ = short(submitted)
         console.say(
-            f"Interrupted: {job.called} ({id_}) is running, but leave this machine on: no other one is ready for it"
+            f"Interrupted: {job.called} ({id_}) is running, but leave this machine on: "
+            "no other one is ready for it"
         )
         console.say(f"Follow: grid logs -f {id_}. To cancel it: grid cancel {id_}")
         return DETACHED
@@ -359,32 +389,40 @@ def _detached(job: Job, home: Home, stream: Stream) -> int:
     )
 
 
-def _left(looks: Sequence[tuple[float, int]]) -> str:
-    """Say how much is to be copied yet, and how long that will take once that can be said."""
-    (began_s, before), (now_s, missing) = looks[0], looks[-1]
+def _remaining(samples: Sequence[tuple[float, int]]) -> str:
+    """Describe the bytes that remain to be copied, with a time estimate if there is progress."""
+    (began_s, before), (now_s, missing) = samples[0], samples[-1]
     size = f"{format_size(missing)} to go"
     if missing >= before:
         return size
-    return f"{size}, about {format_duration(max(1, round(missing * (now_s - began_s) / (before - missing))))}"
+    return (
+        f"{size}, about "
+        f"{format_duration(max(1, round(missing * (now_s - began_s) / (before - missing))))}"
+    )
 
 
-def _tell_detached(job: Job, accepted: Mapping[str, Any], warning: str) -> None:
+def _report_detached(job: Job, accepted: Mapping[str, Any], warning: str) -> None:
     id_, copies = str(accepted["job"]), [str(name) for name in accepted.get("copies", ())]
-    if console.json:  # A peer of an earlier release doesn't say whether this machine can be closed.
+    # A peer of an earlier release does not send "can_close".
+    if console.json:
         console.record({key: accepted[key] for key in ("job", "can_close") if key in accepted})
         if warning:
             console.say(f"warning: {warning}", "yellow")
         return
     for_people = is_terminal(sys.stderr)
-    if not (for_people and is_terminal(sys.stdout)):  # on a terminal the sentence below has it
+    # On a terminal, the message below already includes the id.
+    if not (for_people and is_terminal(sys.stdout)):
         console.data(id_)
     close = f" {warning[:1].upper()}{warning[1:]}." if warning else ""
     if copies:
-        close = f" {'Copies are' if len(copies) > 1 else 'A copy is'} on {listed(copies)}: you can close this machine."
+        close = (
+            f" {'Copies are' if len(copies) > 1 else 'A copy is'} on {listed(copies)}: "
+            "you can close this machine."
+        )
     if failure := accepted.get("failure"):
         console.say(f"{job.called} has failed ({short(id_)}): {failure}", "red")
     elif for_people or close:
-        # what is running has copies, or a warning says that it has none
+        # A running job has either copies or a warning that it has none. With neither, it has ended.
         state = "is running" if close else "is done"
         console.say_line(
             [
@@ -392,10 +430,11 @@ def _tell_detached(job: Job, accepted: Mapping[str, Any], warning: str) -> None:
                 (close, "yellow" if warning else ""),
             ]
         )
-    job.tell_notes()
+    job.print_notes()
     if for_people:
         console.say(
-            f"  follow it    grid logs -f {short(id_)}\n  get results  grid result {short(id_)} -o ."
+            f"  follow it    grid logs -f {short(id_)}\n"
+            f"  get results  grid result {short(id_)} -o ."
         )
 
 
@@ -408,6 +447,8 @@ def _follow(
     throwaway: bool = False,
     home: Home | None = None,
 ) -> int:
+    """Submit the job, show it until it ends, download its files, and return the exit status."""
+
     def accepted(id_: str) -> None:
         if is_terminal(sys.stderr):
             console.say_line(
@@ -418,7 +459,7 @@ def _follow(
             )
         else:
             console.say(f"job {id_}")
-        job.tell_notes()
+        job.print_notes()
         if home is not None:
             home.remember_job(id_)
 
@@ -428,9 +469,9 @@ def _follow(
             client.stream("submit", submission=submission, detach=False), accepted
         )
         status = status_of_outcome(outcome)
-        tell_end(follower.client, follower.job, outcome)
+        report_end(follower.client, follower.job, outcome)
         output = job.output or submission["options"].get("output")
-        _bring_files(follower, job, Path(output) if output else None, status)
+        _download_files(follower, job, Path(output) if output else None, status)
     except Detached:
         return DETACHED
     finally:
@@ -438,14 +479,18 @@ def _follow(
     return status
 
 
-def _bring_files(follower: Follower, job: Job, output: Path | None, status: int) -> None:
-    """Fetch the files that the job left. A failure counts only if the job had none."""
-    from cli.download import OUTPUT_PREFIX, bring_home, fetch
+def _download_files(follower: Follower, job: Job, output: Path | None, status: int) -> None:
+    """Download the job's files.
+
+    If the job itself failed, a download error is only printed, so that the command still exits with
+    the job's status.
+    """
+    from cli.download import OUTPUT_PREFIX, fetch, fetch_in_place
 
     try:
         files = follower.client.call("result", job=follower.job, stdout=False).get("files") or []
         if output is None:
-            bring_home(follower.client, follower.job, files, job.script, job.arguments)
+            fetch_in_place(follower.client, follower.job, files, job.script, job.arguments)
         else:
             fetch(follower.client, follower.job, files, output, OUTPUT_PREFIX)
     except ControlError as error:
@@ -455,8 +500,9 @@ def _bring_files(follower: Follower, job: Job, output: Path | None, status: int)
 
 
 def pack_job(job: Job, staging: Path) -> Any:
-    """Return the submission as plain data. Raises Failure: what is wrong with the script or its
-    options.
+    """Pack the job into the folder `staging`, and return the submission as plain data.
+
+    Raises PackError or UsageError if something is wrong with the script or its options.
     """
     console.busy(f"Preparing {job.called}: its files and packages")
     from grid.packing import locale
@@ -474,13 +520,16 @@ def pack_job(job: Job, staging: Path) -> Any:
 
 
 def _is_given_input(job: Job) -> bool:
-    """Whether this command's stdin is a file or a pipe that the script reads, as in `sort names |
-    grid submit job.py`.
+    """Return whether to send this command's stdin with the job, although `--stdin` is absent.
+
+    That is the case if stdin is a file or pipe and the script reads it, as in `sort names | grid
+    submit job.py`, unless the script's header names another input.
     """
     try:
         mode = os.fstat(sys.stdin.fileno()).st_mode
         text = job.script.read_text("utf-8", "replace")
-    except (OSError, ValueError):  # it is closed, or no file at all
+    # stdin is closed or has no file descriptor, or the script can't be read.
+    except (OSError, ValueError):
         return False
     reads = READS_STDIN.search(text) or ("-" in job.arguments and READS_DASH.search(text))
     return (
@@ -494,7 +543,8 @@ def _stdin_file(text: str, staging: Path) -> Path:
     if text != "-":
         if not Path(text).is_file():
             raise UsageError(f"no such file for --stdin: {text}", "")
-        return Path(text).absolute()  # the peer runs in another folder
+        # The path must be absolute, because the peer has another working folder.
+        return Path(text).absolute()
     path = staging / "stdin"
     stdin = sys.stdin.fileno()
     with path.open("wb") as file:
@@ -524,8 +574,9 @@ def _environment(words: list[str]) -> dict[str, str] | None:
 
 @contextlib.contextmanager
 def staging_folder(parent: Path) -> Iterator[Path]:
-    """A folder on the peer's disk for what is submitted; the peer has adopted its files once it
-    accepted the job.
+    """Create a temporary folder in `parent` for a submission's files, and remove it afterwards.
+
+    The peer takes the files when it accepts the job, so the folder is not needed after that.
     """
     try:
         path = Path(tempfile.mkdtemp(prefix="submit-", dir=parent))

@@ -1,4 +1,8 @@
-"""`grid trust`: whose jobs may run here without a sandbox, and read this machine's secrets."""
+"""Implements `grid trust`, which edits the list of machines that this machine trusts.
+
+Jobs from a trusted machine may run here even if no sandbox is available, and may read the passwords
+stored with `grid secret`. The grid's daemon on this machine keeps the list.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +14,10 @@ from cli.display.console import console
 from cli.errors import UsageError
 from cli.options import Debug, Json, open_client
 
-PEERS = "A machine's name or id, all, or owner (machines joined with --same-owner). Without it, list who is trusted."
+PEERS = (
+    "A machine's name or id, 'all', or 'owner' for the machines invited with --same-owner. "
+    "Omit it to list the trusted machines."
+)
 
 
 def trust(
@@ -18,14 +25,15 @@ def trust(
         list[str] | None, typer.Argument(metavar="[PEER]...", help=PEERS, show_default=False)
     ] = None,
     drop: Annotated[
-        bool, typer.Option("--drop", help="Stop trusting; with all: trust nobody.")
+        bool,
+        typer.Option("--drop", help="Stop trusting these machines. With 'all', clear the list."),
     ] = False,
     json: Json = False,
     debug: Debug = False,
 ) -> None:
-    """Let another machine's jobs run here without a sandbox, if there is none.
+    """Let another machine's jobs run here even if there is no sandbox.
 
-    They may also read this machine's secrets. Trust only people you'd give a shell to.
+    Those jobs may also read this machine's secrets. Trust only people you would give a shell to.
     """
     if drop and not peers:
         raise UsageError("--drop needs a machine", "grid trust --drop PEER")

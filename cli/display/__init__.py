@@ -1,1 +1,10 @@
-"""Formats and prints the command line's output."""
+"""Formats and prints the output of the command-line program `grid`.
+
+- `console.py` does all writing to stdout and stderr.
+- `terminal.py` removes dangerous escape sequences from a job's output.
+- `text.py` formats numbers, lists and tables.
+- `overview.py` builds the tables of jobs and machines.
+- `progress.py` shows a running job's progress bars and its tasks' output.
+- `verify.py` describes how a job's results were verified.
+- `peer_log.py` rate-limits the log of the daemon that `grid join` runs.
+"""

@@ -1,8 +1,13 @@
-"""The one place that prints.
+"""Writes all output of the program `grid`, through the single instance `console`.
 
-Data goes to stdout, words for people to stderr. Colour and live lines only on a terminal that wants
-them. Words are cleaned of control characters here, whoever chose them; a job's output passes byte
-for byte, except to a terminal (`cli.display.terminal`).
+Data goes to stdout, and messages for the user go to stderr. Colours are used only on a terminal
+that supports them. So are live lines, which are lines such as progress bars that stay at the bottom
+of the screen and are redrawn in place. Every write erases the live lines first and draws them again
+afterwards.
+
+Messages may contain text from other machines, so control characters are removed from them. A job's
+own output is passed on byte for byte, unless it goes to a terminal. In that case
+`cli.display.terminal` filters it.
 """
 
 from __future__ import annotations
@@ -22,6 +27,7 @@ from cli.display.text import EMPTY, Line, clean, fit_line, format_duration, one_
 from grid.ipc.errors import CodedError
 
 SCHEMA = 1
+"""The version of the JSON output. Every JSON object includes it under the key "schema"."""
 _STYLES = {
     "title": "2",
     "bold": "1",
@@ -31,16 +37,17 @@ _STYLES = {
     "yellow": "33",
     "cyan": "36",
 }
-_EMPTY_STYLE = "90"  # of the empty part of a bar
+# The colour of the unfilled part of a progress bar.
+_EMPTY_STYLE = "90"
 _PROGRAMS = ("grid ", "pip ", "uv ")
 
 
 class StdoutClosed(Exception):
-    """Who read our stdout is gone."""
+    """The reader of stdout has closed it, as `head` does in `grid logs | head`."""
 
 
 class Console:
-    """stdout and stderr of one command."""
+    """The stdout and stderr of one command. `json` and `debug` reflect the command's flags."""
 
     def __init__(self) -> None:
         self.json = False
@@ -50,7 +57,8 @@ class Console:
         self._busy_with = ""
         self._busy_over = threading.Event()
         self._busy: threading.Thread | None = None
-        self._at_line_start = True  # where the cursor of stdout is
+        # These record whether the last write to stdout, and to stderr, ended a line.
+        self._at_line_start = True
         self._at_error_line_start = True
         self._screen = Screen()
         self._stdout, self._stderr = Filter(self._screen), Filter(self._screen)
@@ -58,17 +66,19 @@ class Console:
     # -- data
 
     def data(self, text: str) -> None:
-        """Print a line of data."""
+        """Print one line to stdout."""
         self.raw(text.encode("utf-8", "surrogateescape") + b"\n", plain=True)
 
     def raw(self, data: bytes, *, plain: bool = False) -> None:
-        """Pass bytes to stdout, to a terminal only harmless ones. plain: not even colours. Raises
+        """Write bytes to stdout. On a terminal, dangerous escape sequences are removed.
+
+        If `plain` is true, a terminal gets no escape sequences at all, not even colours. Raises
         StdoutClosed.
         """
         self._write(self._stdout.feed(data, plain=plain) if _is_tty(sys.stdout) else data)
 
     def restore(self) -> None:
-        """Undo what a job's output has set on the terminal, such as black on black."""
+        """Reset the colours and cursor visibility that a job's output has set on the terminal."""
         if undo := self._screen.restore():
             with contextlib.suppress(OSError, ValueError):
                 print(
@@ -94,17 +104,17 @@ class Console:
         self.data(json.dumps({"schema": SCHEMA, **value}, separators=(",", ":"), default=_plain))
 
     def lines(self, lines: Iterable[Line]) -> None:
-        """Print lines of data for people."""
+        """Print styled lines, such as a table, to stdout."""
         self._write("\n".join(render(line, sys.stdout) for line in lines).encode() + b"\n")
 
-    # -- words
+    # -- messages
 
     def say(self, text: str = "", style: str = "") -> None:
-        """Print lines for a person."""
+        """Print a message to stderr in a single style."""
         self.say_line(*[[(line, style)] for line in text.splitlines() or [""]])
 
     def say_line(self, *lines: Line) -> None:
-        """Print lines for a person in several styles."""
+        """Print styled lines to stderr. On a terminal they are wrapped to its width."""
         self._erase()
         self.restore()
         self._fresh_line()
@@ -119,7 +129,7 @@ class Console:
         self._draw()
 
     def raw_stderr(self, data: bytes) -> None:
-        """Pass bytes to stderr, to a terminal only harmless ones."""
+        """Write bytes to stderr. On a terminal, dangerous escape sequences are removed."""
         data = self._stderr.feed(data) if _is_tty(sys.stderr) else data
         if data:
             self._erase()
@@ -130,7 +140,7 @@ class Console:
             self._draw()
 
     def fail(self, error: CodedError) -> None:
-        """Print an error: one line, or one JSON object on stdout."""
+        """Print an error as one line on stderr or, with `--json`, as one JSON object on stdout."""
         self.live([])
         message, hint = one_line(error.message), one_line(error.hint)
         if self.json:
@@ -142,19 +152,17 @@ class Console:
             message = f"{message.rstrip('.')}{'' if message.endswith('?') else '.'} {advice}"
         self.say_line([("error:", "red"), (f" {message}", "")])
 
-    # -- live lines: redrawn in place below what was printed
+    # -- live lines
 
     def live(self, lines: Sequence[Line]) -> None:
-        """Show these lines at the bottom of the terminal until told otherwise; nothing where stderr
-        is no terminal.
-        """
+        """Replace the live lines with `lines`. Do nothing if stderr is not a terminal."""
         if is_terminal(sys.stderr):
             self._erase()
             self._live = [[(clean(text), style) for text, style in line] for line in lines]
             self._draw()
 
     def busy(self, text: str) -> None:
-        """Until something else is printed, say what takes so long once it has taken a second."""
+        """Show `text` and a timer as a live line, from one second on until the next output."""
         self._busy_with = text
         if self._busy is None and is_terminal(sys.stderr):
             self._busy_over.clear()
@@ -164,20 +172,12 @@ class Console:
     def _tick(self) -> None:
         began_s = time.monotonic()
         while not self._busy_over.wait(1.0):
-            self.live(
-                [
-                    [
-                        (
-                            f"{self._busy_with} … {format_duration(round(time.monotonic() - began_s))}",
-                            "dim",
-                        )
-                    ]
-                ]
-            )
+            elapsed = format_duration(round(time.monotonic() - began_s))
+            self.live([[(f"{self._busy_with} … {elapsed}", "dim")]])
 
     @contextlib.contextmanager
     def whole_screen(self) -> Iterator[Console]:
-        """Give `frame` the whole terminal; what was on it comes back at the end."""
+        """Switch to the terminal's alternate screen during the block, for use with `frame`."""
         self._write(b"\x1b[?1049h\x1b[?25l")
         try:
             yield self
@@ -185,7 +185,7 @@ class Console:
             self._write(b"\x1b[?25h\x1b[?1049l")
 
     def frame(self, lines: Sequence[Line]) -> None:
-        """Show these lines instead of those before."""
+        """Replace the content of the whole screen with `lines`."""
         width, height = size()
         shown = [render(fit_line(line, width), sys.stdout) for line in lines[:height]]
         self._write(("\x1b[H" + "\x1b[K\n".join(shown) + "\x1b[J").encode("utf-8", "replace"))
@@ -200,7 +200,7 @@ class Console:
             self._drawn = 0
 
     def _mid_line(self) -> bool:
-        """Whether the cursor of the terminal stands behind unfinished output."""
+        """Return whether the terminal's cursor is at the end of an unfinished line of output."""
         return (
             not self._at_line_start and is_terminal(sys.stdout)
         ) or not self._at_error_line_start
@@ -221,12 +221,13 @@ class Console:
 
     def _error_text(self, text: str) -> None:
         with contextlib.suppress(OSError, ValueError):
-            sys.stderr.write(text)  # which writes what its encoding lacks as a backslash and digits
+            # stderr escapes characters that its encoding lacks, so this can't fail on them.
+            sys.stderr.write(text)
             sys.stderr.flush()
 
     @staticmethod
     def _swallow_stdout() -> None:
-        """Point stdout at nothing, or Python complains about it once more when it exits."""
+        """Redirect stdout to /dev/null, so that Python reports no broken pipe when it exits."""
         with contextlib.suppress(OSError, ValueError):
             null = os.open(os.devnull, os.O_WRONLY)
             os.dup2(null, sys.stdout.fileno())
@@ -237,12 +238,12 @@ console = Console()
 
 
 def size() -> tuple[int, int]:
-    """The terminal's columns and lines."""
+    """Return the terminal's width and height in characters."""
     return shutil.get_terminal_size()
 
 
 def is_terminal(stream: TextIO) -> bool:
-    """Whether a stream is a terminal that can move its cursor."""
+    """Return whether `stream` is a terminal that supports cursor movement."""
     return _is_tty(stream) and os.environ.get("TERM") != "dumb"
 
 
@@ -254,7 +255,7 @@ def _is_tty(stream: TextIO) -> bool:
 
 
 def render(line: Line, stream: TextIO) -> str:
-    """Return a line in colour where this stream shows it; elsewhere titles are capitals."""
+    """Return `line` as text for `stream`. If colours are unavailable, titles are in upper case."""
     if not is_terminal(stream) or os.environ.get("NO_COLOR"):
         return "".join(
             clean(text.upper() if style == "title" else text) for text, style in line

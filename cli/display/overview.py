@@ -1,9 +1,12 @@
-"""The grid at a glance: jobs, then machines, then the latest news, made for the terminal that there
-is.
+"""Builds the overview of jobs, machines and recent events for `grid status`, `jobs` and `join`.
 
-Works on what the peer's `status` says; nothing here prints. Rules: every machine is shown as long
-as there is any room, in columns if need be; what is left out is counted, with the command that
-shows it.
+The input is the reply to a `status` request from the peer, which is the grid's daemon on this
+machine. In that reply, "peers" lists the grid's machines and "news" lists recent events. The
+functions return styled lines and print nothing.
+
+The overview adapts to the terminal's size. If there are too many machines for one line each, they
+are arranged in columns. If jobs or machines still don't fit, a last line gives their number and the
+command that lists them all.
 """
 
 from __future__ import annotations
@@ -33,15 +36,15 @@ from cli.display.text import (
 )
 
 WIDE = 110
-"""From this width on there is room for ids, owners and addresses."""
+"""The terminal width from which ids, owners and addresses are shown too."""
 SMALL = 15
-"""With fewer lines there is room for jobs and machines alone."""
+"""On a terminal with fewer lines than this, only jobs and machines are shown."""
 BAR_CHARS = 8
 JOBS_LEAST = 4
-"""Jobs that are shown however many machines there are."""
+"""The number of jobs for which room is reserved, however many machines there are."""
 NEWS_MOST = 4
 UPDATES_MOST = 3
-"""Machines for which the view says in full why they should be updated."""
+"""The most machines for which the overview explains why they should be updated."""
 LIVE_STATES = ("running", "pending")
 ENDED_STYLES = {"finished": "green", "failed": "red", "cancelled": "yellow", "removed": "dim"}
 OWNER_CHARS_MAX = 24
@@ -56,8 +59,10 @@ def overview(
     news: bool = True,
     footer: str = "",
 ) -> list[Line]:
-    """Return the whole view, at most `height` lines. rate: tasks per second, where it was
-    measured.
+    """Return the whole overview in at most `height` lines.
+
+    `rate` is the number of tasks per second, if the caller has measured it. `news` selects whether
+    recent events are shown.
     """
     peers, jobs = list(status.get("peers", ())), in_order(status.get("jobs", ()))
     tail = _updates(status.get("updates", ()), width, height // 4) if height >= SMALL else []
@@ -71,8 +76,10 @@ def overview(
         ]
     if footer and height >= SMALL:
         tail += [[], [(footer, "dim")]]
-    room = height - 2 - len(tail)  # the head and a blank line
-    jobs_room = min(len(jobs), JOBS_LEAST) + 2 if jobs else 0  # with titles and a blank line
+    # The summary line and the blank line after it take two lines.
+    room = height - 2 - len(tail)
+    # The table of jobs needs two more lines, for its titles and a blank line.
+    jobs_room = min(len(jobs), JOBS_LEAST) + 2 if jobs else 0
     machines = _machines(peers, jobs, str(status.get("self", "")), width, max(room - jobs_room, 2))
     lines = [_head(peers, jobs, rate), []]
     if jobs:
@@ -96,7 +103,7 @@ def _head(
 
 
 def _updates(updates: Sequence[Mapping[str, Any]], width: int, room: int) -> list[Line]:
-    """Return why machines should be updated, in at most `room` lines and a blank one."""
+    """Return a blank line, and up to `room` lines that say why machines should be updated."""
     if not updates:
         return []
     lines = [
@@ -112,7 +119,7 @@ def _updates(updates: Sequence[Mapping[str, Any]], width: int, room: int) -> lis
 
 
 def news_line(at_s: float, text: str) -> Line:
-    """Return a line that tells what happened when; a machine that went away stands out."""
+    """Return the line for an event and its time. The loss of a machine is highlighted."""
     when = time.strftime("%H:%M:%S", time.localtime(at_s))
     first, rest, more = text.partition(";")
     return [
@@ -123,9 +130,7 @@ def news_line(at_s: float, text: str) -> Line:
 
 
 def plain_jobs(jobs: Sequence[Mapping[str, Any]]) -> list[Line]:
-    """Return all there is to say of jobs in a table for `grep` and `awk`: one line each, nothing
-    cut.
-    """
+    """Return a table with one untruncated line per job, suitable for `grep` and `awk`."""
     return table(
         ["job", "id", "state", "done", "failed", "submitted", "by", "where"],
         [
@@ -145,7 +150,7 @@ def plain_jobs(jobs: Sequence[Mapping[str, Any]]) -> list[Line]:
 
 
 def plain_machines(status: Mapping[str, Any]) -> list[Line]:
-    """The same of machines."""
+    """Return a table with one untruncated line per machine, suitable for `grep` and `awk`."""
     jobs, peers = list(status.get("jobs", ())), list(status.get("peers", ()))
     return table(
         ["machine", "id", "state", "cores", "address", "owner", "role", "version", "note"],
@@ -166,12 +171,11 @@ def plain_machines(status: Mapping[str, Any]) -> list[Line]:
     )
 
 
-# ---- jobs
-# ------------------------------------------------------------------------------------------------------------
+# ---- jobs ----
 
 
 def in_order(jobs: Sequence[Mapping[str, Any]]) -> list[Mapping[str, Any]]:
-    """The jobs that are not over, then the others, the newest first."""
+    """Return the jobs sorted with unfinished jobs first, and newest first within each group."""
     return sorted(
         jobs,
         key=lambda job: (job.get("state") not in LIVE_STATES, -float(job.get("submitted_s") or 0)),
@@ -181,11 +185,10 @@ def in_order(jobs: Sequence[Mapping[str, Any]]) -> list[Mapping[str, Any]]:
 def job_lines(
     jobs: Sequence[Mapping[str, Any]], width: int, height: int, *, ids: bool = False, known: int = 0
 ) -> list[Line]:
-    """Return a table of jobs with a bar for each, and the number of those for which there is no
-    room.
+    """Return a table of jobs with progress bars, and a count of the jobs that don't fit.
 
-    ids: with the jobs' ids, however narrow it is. known: how many jobs there are, if `jobs` are not
-    all.
+    If `ids` is true, the jobs' ids are shown even on a narrow terminal. `known` is the total number
+    of jobs, in case `jobs` holds only some of them.
     """
     known = max(known, len(jobs))
     shown = jobs if known < height else jobs[: height - 2]
@@ -220,16 +223,18 @@ def job_lines(
 
 
 def job_state(job: Mapping[str, Any]) -> str:
-    """Return a job's state in words; "silent" where its leader was not heard of for a while; and if
-    it ended twice.
+    """Return a job's state as text.
+
+    The state is "silent" if the machine that coordinates the job has not been heard from for a
+    while. "two outcomes" is appended if the job continued in two places and ended in both.
     """
     state = "silent" if job.get("reachable") is False else str(job.get("state", ""))
     return f"{state}, two outcomes" if job.get("conflict") else state
 
 
 def owner_of(row: Mapping[str, Any]) -> str:
-    """Return who a peer or job belongs to: the user's name as the machine gives it, else the
-    owner's short id.
+    """Return the owner of a machine or job: the user name if known, or else the owner's short
+    id.
     """
     return clean(
         str(row.get("owner_name") or "").partition("@")[0] or short(str(row.get("owner", "")))
@@ -237,13 +242,14 @@ def owner_of(row: Mapping[str, Any]) -> str:
 
 
 def _owners(peers: Sequence[Mapping[str, Any]]) -> list[str]:
-    """Return each machine's owner, with the owner's id where several have one name."""
+    """Return the name of each machine's owner. An id is added if two owners have the same name."""
     owners = [(owner_of(peer), str(peer.get("owner", ""))) for peer in peers]
     counts = Counter(name for name, _ in set(owners))
     return [f"{name}/{short(id_)}" if counts[name] > 1 else name for name, id_ in owners]
 
 
 def _left(job: Mapping[str, Any], done: int, total: int) -> Cell:
+    """Return the cell with a running job's estimated remaining time, or else with its state."""
     state = job_state(job)
     if state == "running":
         elapsed_s = time.time() - float(job.get("submitted_s") or 0)
@@ -251,9 +257,8 @@ def _left(job: Mapping[str, Any], done: int, total: int) -> Cell:
         return format_duration(elapsed_s / done * (total - done)) if known else "", ""
     if state == "pending":
         return "starting", "cyan"
-    return {"finished": "done", "silent": "silent"}.get(
-        state, state.partition(",")[0]
-    ), ENDED_STYLES.get(state, "yellow")
+    text = "done" if state == "finished" else state.partition(",")[0]
+    return text, ENDED_STYLES.get(state, "yellow")
 
 
 def _where(job: Mapping[str, Any], call: str) -> str:
@@ -262,7 +267,12 @@ def _where(job: Mapping[str, Any], call: str) -> str:
 
 
 def _place(job: Mapping[str, Any], call: str) -> str:
-    """Where a job runs; of one that is over: how to get at what it made, else when it ended."""
+    """Return the text for the column "where".
+
+    For a running job, that is the list of its machines. For an ended job, it is a command that
+    shows the result, or else the time since the job ended. `call` is the name or id to use in that
+    command.
+    """
     state, files = str(job.get("state", "")), int(job.get("files") or 0)
     machines = ", ".join(map(str, job.get("machines", ())))
     if state in LIVE_STATES:
@@ -281,8 +291,7 @@ def _place(job: Mapping[str, Any], call: str) -> str:
     )
 
 
-# ---- machines
-# --------------------------------------------------------------------------------------------------------
+# ---- machines ----
 
 
 def _machines(
@@ -292,8 +301,10 @@ def _machines(
     width: int,
     height: int,
 ) -> list[Line]:
-    """One line for each machine if there is room, else several machines on a line; those with
-    something to tell come first.
+    """Return one line per machine if they fit into `height` lines.
+
+    Otherwise this machine (`own`) and machines with a note come first, and the rest are arranged in
+    columns.
     """
     names = short_names([str(peer.get("name") or short(str(peer.get("id", "")))) for peer in peers])
     names = [
@@ -302,12 +313,13 @@ def _machines(
     rows = [(name, peer, _note(peer, jobs)) for name, peer in zip(names, peers, strict=True)]
     if len(rows) < height:
         return _machine_table(rows, width)
-    telling = [row for row in rows if row[2][0] or row[1].get("id") == own][: max(height // 3, 1)]
-    lines = _machine_table(telling, width)
-    others = [row for row in rows if row not in telling]
+    notable = [row for row in rows if row[2][0] or row[1].get("id") == own][: max(height // 3, 1)]
+    lines = _machine_table(notable, width)
+    others = [row for row in rows if row not in notable]
     names_width = max(cell_len(name) for name, _, _ in others)
     cores_width = max(len(_cores_of(peer)) for _, peer, _ in others)
-    for bar_width in (4, 0):  # without bars there is room for more
+    # If the machines don't fit with bars, try again without them.
+    for bar_width in (4, 0):
         cell_width = names_width + 1 + (bar_width + 1) * (bar_width > 0) + cores_width + 3
         across = max((width + 3) // cell_width, 1)
         down = -(-len(others) // across)
@@ -363,9 +375,7 @@ def _machine_table(rows: Sequence[tuple[str, Mapping[str, Any], Cell]], width: i
 
 
 def _note(peer: Mapping[str, Any], jobs: Sequence[Mapping[str, Any]]) -> Cell:
-    """Return a machine's note for the terminal, where the reason for an update stands below the
-    table.
-    """
+    """Return a machine's note for a terminal. The reason for an update is shown separately."""
     text, style = _condition(peer, jobs)
     if not peer.get("update"):
         return text, style
@@ -378,7 +388,7 @@ def _whole_note(peer: Mapping[str, Any], jobs: Sequence[Mapping[str, Any]]) -> s
 
 
 def _condition(peer: Mapping[str, Any], jobs: Sequence[Mapping[str, Any]]) -> Cell:
-    """Return what there is to say of a machine beside its cores and its release."""
+    """Return a remark on a machine's state, such as "does not answer". It may be empty."""
     state = str(peer.get("state", ""))
     if state == "gone":
         done = sum(
@@ -392,9 +402,8 @@ def _condition(peer: Mapping[str, Any], jobs: Sequence[Mapping[str, Any]]) -> Ce
     if state == "silent":
         return "does not answer", "red"
     if state == "incompatible":
-        return "can't talk to this machine" + (
-            "" if peer.get("update") else ", which is too old for it"
-        ), "red"
+        why = "" if peer.get("update") else ", which is too old for it"
+        return f"can't talk to this machine{why}", "red"
     if state == "leaving":
         return "is leaving", "yellow"
     if findings := peer.get("quarantined"):
@@ -420,6 +429,7 @@ def _condition(peer: Mapping[str, Any], jobs: Sequence[Mapping[str, Any]]) -> Ce
 
 
 def _cores(peer: Mapping[str, Any]) -> tuple[int, int]:
+    """Return the numbers of busy cores and of all cores that a machine offers."""
     slots = peer.get("slots") or {}
     return int(slots.get("busy") or 0), int(slots.get("total") or 0)
 
@@ -430,6 +440,6 @@ def _cores_of(peer: Mapping[str, Any]) -> str:
 
 
 def short_names(names: Sequence[str]) -> list[str]:
-    """Host names without their domains, as long as they still tell the machines apart."""
+    """Return the host names without their domains, unless that would make them ambiguous."""
     cut = [name.partition(".")[0] or name for name in names]
     return cut if len(set(cut)) == len(set(names)) else list(names)

@@ -1,6 +1,8 @@
-"""What a peer logs, on its way to the terminal or its log file.
+"""Rate-limits the log of the peer, which is the daemon that `grid join` runs.
 
-Others can make a peer log, so each place in the code has a rate, and each entry a length.
+Other machines can cause log entries, for example by sending invalid messages. To keep them from
+flooding the terminal or the disk, each logging call in the source has its own rate limit, and long
+entries are shortened. `--debug` turns both limits off.
 """
 
 from __future__ import annotations
@@ -15,15 +17,19 @@ from cli.display.console import console
 from dht.core.rates import Buckets
 
 WARNINGS = (1 / 60, 20)
-"""Entries a second, and at once, from one place in the code: the first few say all."""
+"""The rate per second and the burst size for warnings and errors from one line of source code. The
+rate is low because the first few entries of a kind are enough.
+"""
 NOTES = (1.0, 200)
-"""The same for what is no warning: a script may submit many jobs."""
+"""The rate and burst size for informational entries. They are higher because a user may submit many
+jobs in a row.
+"""
 ENTRY_CHARS_MAX = 8_000
-"""Room for a traceback. Of a longer entry the middle is left out."""
+"""The length of an entry, which suffices for a traceback. A longer entry loses its middle."""
 
 
 class LogHandler(logging.Handler):
-    """Passes what the parts of the peer log to the report; with --debug all of it."""
+    """A logging handler that applies the limits and passes each entry to the callback `report`."""
 
     def __init__(
         self, report: Callable[[Mapping[str, Any]], None], now: Callable[[], float] = time.monotonic
@@ -36,7 +42,7 @@ class LogHandler(logging.Handler):
         self._left_out: Counter[tuple[str, int]] = Counter()
 
     def emit(self, record: logging.LogRecord) -> None:
-        """Report a line, and in a log the traceback below it."""
+        """Report the record with its traceback, or only count it if the rate limit is exceeded."""
         level = "" if record.levelno <= logging.INFO else f"{record.levelname.lower()}: "
         place = record.pathname, record.lineno
         if not console.debug and not (self._warnings if level else self._notes).allows(
@@ -51,5 +57,6 @@ class LogHandler(logging.Handler):
             if left_out := self._left_out.pop(place, 0):
                 text = f"(after {left_out:,} more like it) {text}"
             self._report({"event": "log", "text": level + text})
-        except Exception:  # a line that can't be shown must not end who wrote it
+        # A failure to log must not crash the code that logs.
+        except Exception:
             self.handleError(record)

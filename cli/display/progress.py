@@ -1,8 +1,11 @@
-"""How far a followed job is, on stderr: a bar for each `map` that is running, why nothing happens,
-and the tasks' prints.
+"""Shows a running job's progress on stderr, for `grid submit`, `grid logs` and similar commands.
 
-On a terminal the lines stay at the bottom and move; elsewhere there is one now and then. Prints are
-limited to a rate: a million tasks that print must not drown the terminal.
+`Progress` draws a bar for each running stage, and shows why the job is waiting if it is. A stage is
+the set of tasks from one `map` call, or from the `submit` calls of one function. On a terminal, the
+bars stay at the bottom and are redrawn. Otherwise a line is printed every ten seconds.
+
+`Prints` shows the text that tasks print. It is rate-limited, because a million tasks would
+otherwise flood the terminal.
 """
 
 from __future__ import annotations
@@ -17,33 +20,35 @@ from cli.display.text import Line, bar, format_duration, format_rate, one_line, 
 
 REDRAW_INTERVAL_S = 0.1
 LINE_INTERVAL_S = 10.0
-"""Where stderr is a file: how often a running stage says how far it is."""
+"""The time between progress lines when stderr is not a terminal."""
 STAGES_SHOWN = 4
 LONG_S = 1.0
-"""A stage that took less needs no line of its own at its end: a script may have thousands."""
+"""Only a stage that took at least this long gets a summary line, since there may be thousands."""
 PRINT_LINES_PER_S = 50
-"""More than this can't be read as it passes; `grid logs JOB --task S:I` has all."""
+"""Faster output could not be read anyway. `grid logs JOB --task S:I` shows a task's full output."""
 PRINT_LINES_BURST = 200
 PRINT_LINE_CHARS_MAX = 2000
 BAR_CHARS = 24
 USUAL = ("driver", "installing", "starting")
-"""Codes of reasons to wait that pass by themselves."""
+"""The codes of waiting reasons that resolve themselves. They are shown dimmed, not in yellow."""
 
 
 class Progress:
-    """The stages of a job."""
+    """Shows the progress of one job's stages."""
 
     def __init__(
         self, console: Console, now: Callable[[], float] = time.monotonic, *, lasting: bool = True
     ) -> None:
-        """lasting: False: nothing stays on the screen, and nothing is said where stderr is no
-        terminal.
+        """If `lasting` is false, show only temporary lines on a terminal, and print nothing
+        else.
         """
         self._console = console
         self._now = now
         self._lasting = lasting
         self._began: dict[int, tuple[float, int]] = {}
-        """When each stage was first seen, and how many of its tasks were done then."""
+        """Maps each stage's index to the time when it was first seen and its finished tasks
+        then.
+        """
         self._ended: set[int] = set()
         self._next_s = 0.0
         self._next_line_s = now() + LINE_INTERVAL_S
@@ -51,7 +56,7 @@ class Progress:
         self._machines = 0
 
     def take(self, name: str, data: Mapping[str, Any]) -> None:
-        """Take in an event; those that are not about progress are nothing to it."""
+        """Handle a "progress" or "waiting" event of the job. Ignore other events."""
         if name == "progress":
             self._update(list(data.get("stages", ())), int(data.get("peers") or 0))
         elif name == "waiting":
@@ -62,13 +67,13 @@ class Progress:
             )
 
     def close(self) -> None:
-        """Take the moving lines away."""
+        """Remove the progress bars from the terminal."""
         self._console.live([])
 
     def _update(self, stages: list[Mapping[str, Any]], machines: int) -> None:
         now_s = self._now()
         self._stages, self._machines = stages, machines
-        # a job with checkpoints makes stages without end
+        # A long-running job can create stages indefinitely, so forget those that are not listed.
         if len(self._began) > 2 * len(stages) + STAGES_SHOWN:
             listed = {int(stage["index"]) for stage in stages}
             self._began = {index: began for index, began in self._began.items() if index in listed}
@@ -140,7 +145,9 @@ class Progress:
 
 
 class Prints:
-    """The tasks' prints, prefixed and rate-limited (a token bucket)."""
+    """Shows the lines that tasks print, with a [stage:index] prefix and a token-bucket rate
+    limit.
+    """
 
     def __init__(
         self, console: Console, job: str, now: Callable[[], float] = time.monotonic
@@ -153,7 +160,7 @@ class Prints:
         self._left_out = 0
 
     def show(self, stage: int, index: int, body: bytes) -> None:
-        """Show what a task printed, or count it."""
+        """Show the lines in `body`. Lines over the rate limit are only counted."""
         now_s = self._now()
         self._tokens = min(
             PRINT_LINES_BURST, self._tokens + (now_s - self._at_s) * PRINT_LINES_PER_S
@@ -170,7 +177,7 @@ class Prints:
             )
 
     def close(self) -> None:
-        """Say what was left out."""
+        """Report how many lines were omitted since the last one that was shown."""
         if self._left_out:
             left_out = plural(self._left_out, "printed line")
             self._console.say(

@@ -1,9 +1,12 @@
-"""What a terminal gets of bytes that a job wrote.
+"""Filters a job's output before it reaches the user's terminal.
 
-Colours and progress bars work: output may redraw the lines that it has written itself. It can't
-reach what was on the screen before, the title, the clipboard or the terminal's modes, make the
-terminal answer, or turn text around. This is a list of what passes, and it doesn't matter where the
-stream is cut.
+A job runs on other people's machines, so its output may contain malicious escape sequences. The
+filter is an allowlist that keeps colours and progress bars working. The output may move the cursor
+and redraw lines, but only lines that the job itself has written.
+
+The output can't alter earlier screen content, the window title, the clipboard or the terminal's
+modes. Nor can it make the terminal send a reply, or reverse the direction of text. These guarantees
+also hold if an escape sequence is split across several chunks.
 """
 
 from __future__ import annotations
@@ -13,14 +16,16 @@ import re
 
 _TOKEN = re.compile(
     r"\x1b\[(?P<numbers>[0-?]{0,128})(?P<command>[ -/]{0,4}[@-~])"
-    r"|\x1b[\]PX^_][^\x07\x1b\n]{0,4096}(?:\x07|\x1b\\)"  # strings, such as titles and links
-    r"|(?P<unfinished>\x1b(?:\[[0-?]{0,128}[ -/]{0,4}|[\]PX^_][^\x07\x1b\n]{0,4096}\x1b?|[ -/]{0,4})\Z)"
+    # Control strings, which set titles and hyperlinks, for example.
+    r"|\x1b[\]PX^_][^\x07\x1b\n]{0,4096}(?:\x07|\x1b\\)"
+    r"|(?P<unfinished>\x1b(?:\[[0-?]{0,128}[ -/]{0,4}"
+    r"|[\]PX^_][^\x07\x1b\n]{0,4096}\x1b?|[ -/]{0,4})\Z)"
     r"|\x1b[ -/]{0,4}[0-~]"
     r"|\x07"
 )
 _CONTROLS = "\x00-\x07\x0b\x0c\x0e-\x1f\x7f-\x9f\udc80-\udc9f\u202a-\u202e\u2066-\u2069"
-"""C0 but for backspace, tab and line ends; C1, also as single bytes; what changes the direction of
-text.
+"""The unsafe characters: C0 controls except backspace, tab, CR and LF; C1 controls, both as UTF-8
+and as single bytes; and the Unicode controls for text direction.
 """
 _UNSAFE = re.compile(f"[{_CONTROLS}]")
 _NOT_TEXT = re.compile(f"[{_CONTROLS}\b]|\r(?!\n)")
@@ -28,21 +33,21 @@ _COLOUR = re.compile(r"[0-9;:]*")
 
 
 def visible(text: str) -> str:
-    """Return lines of data with a mark for each control character."""
+    """Replace every control character, except tabs and line endings, with a visible mark."""
     return _NOT_TEXT.sub("�", text)
 
 
 class Screen:
-    """What a job's stdout and stderr have done to the terminal that they share."""
+    """The terminal state that a job has changed. The filters for stdout and stderr share it."""
 
     def __init__(self) -> None:
         self.rows = 0
-        """How many lines above the cursor are the job's."""
+        """The number of lines above the cursor that the job has written, and so may redraw."""
         self._coloured = False
         self._cursor_hidden = False
 
     def control(self, numbers: str, command: str) -> str:
-        """Return what passes of a control sequence."""
+        """Return the safe form of the sequence `ESC [ numbers command`, or "" to drop it."""
         count = int(numbers or 1) if numbers.isdigit() or not numbers else None
         if command == "m" and _COLOUR.fullmatch(numbers):
             self._coloured = bool(numbers.strip("0"))
@@ -55,7 +60,8 @@ class Screen:
             self.rows -= up
             if up != (count or 1):
                 return f"\x1b[{up}{command}" if up else ""
-        # at the screen's end these stay where they are, and line feeds don't
+        # At the bottom of the screen, "cursor down" does not scroll, so `rows` would become too
+        # large. ESC D is sent instead, because it scrolls as a line feed does.
         elif command in ("B", "E"):
             down = min(count or 1, 1_000)
             self.rows += down
@@ -65,14 +71,17 @@ class Screen:
         return f"\x1b[{numbers}{command}"
 
     def restore(self) -> str:
-        """Return what undoes the job's settings. What is on the screen now is out of its reach."""
+        """Return the sequences that reset the colours and show the cursor, where needed.
+
+        After this call, the job can't redraw the lines that it has written so far.
+        """
         undo = "\x1b[0m" * self._coloured + "\x1b[?25h" * self._cursor_hidden
         self.rows, self._coloured, self._cursor_hidden = 0, False, False
         return undo
 
 
 class Filter:
-    """One stream on its way to a terminal."""
+    """Filters one output stream, chunk by chunk."""
 
     def __init__(self, screen: Screen) -> None:
         self._screen = screen
@@ -80,9 +89,7 @@ class Filter:
         self._unfinished = ""
 
     def feed(self, data: bytes, *, plain: bool = False) -> bytes:
-        """Return what to write for the next bytes. plain: they are data, which has no colours
-        either.
-        """
+        """Return the filtered form of the next chunk. If `plain` is true, allow no sequences."""
         text, self._unfinished = self._unfinished + self._decoder.decode(data), ""
         return (visible(text) if plain else self._filtered(text)).encode("utf-8", "surrogateescape")
 

@@ -1,8 +1,10 @@
-"""Words, figures and tables for people. Nothing here prints.
+"""Formats text, numbers and tables for the output of the program `grid`. Nothing here prints.
 
-Rules: what comes from elsewhere (names, tags, messages) is cleaned of control characters here, and
-nothing in it is markup. A line is made of cells, each a text and its style; `cli.display.console`
-paints them where colour is wanted.
+A `Line` is a list of cells, and a `Cell` pairs a text with the name of a style, such as "red".
+`cli.display.console` turns the styles into colours.
+
+Names, tags and messages may come from other machines. They are never interpreted as markup, and
+`clean` removes control characters from them.
 """
 
 from __future__ import annotations
@@ -21,9 +23,11 @@ Line: TypeAlias = list[Cell]
 SHORT_ID_CHARS = 8
 GAP = 2
 COLUMN_LEAST = 12
-"""A first or last column that has to give way keeps this many."""
+"""The minimum width to which a table's first or last column is shrunk."""
 CELL_CHARS_MAX = 2_000
-"""More than a path has. Each row is as wide as the widest, and other members choose names."""
+"""The maximum width of a column, which is enough for a path. Without a limit, one huge name from
+another machine would make every row of the table huge.
+"""
 FULL, EMPTY = "█", "░"
 _WORDS = re.compile(r"( *)((?:^|(?<=[: ] ))grid .*|[^ ]+)")
 _ESCAPES = re.compile(r"\x1b(?:\[[0-?]*[ -/]*[@-~]|\][^\x07\x1b]*(?:\x07|\x1b\\)|[@-Z\\-_])")
@@ -38,19 +42,19 @@ def clean(text: str) -> str:
 
 
 def one_line(text: str) -> str:
-    """Return clean text with each run of white space as one space."""
+    """Return the cleaned text, with each run of white space replaced by one space."""
     return clean(" ".join(text.split()))
 
 
 def fit(text: str, width: int) -> str:
-    """Return the text, or its beginning and "…" where it is wider."""
+    """Return the text, truncated with "…" if it is wider than `width`."""
     if cell_len(text) <= width:
         return text
     return set_cell_size(text, width - 1).rstrip() + "…" if width > 0 else ""
 
 
 def fit_line(line: Line, width: int) -> Line:
-    """Return as much of a line as fits."""
+    """Return the line, truncated to `width`."""
     fitted: Line = []
     for text, style in line:
         if width <= 0:
@@ -61,8 +65,9 @@ def fit_line(line: Line, width: int) -> Line:
 
 
 def wrap_line(line: Line, width: int) -> list[Line]:
-    """Break a line at spaces where it is wider. A command at its end stays whole: it is there to be
-    copied.
+    """Wrap a line at spaces to `width`.
+
+    A `grid` command at the end of the line is not broken, so that the user can copy it.
     """
     text = "".join(part for part, _ in line)
     starts, room = [0], width
@@ -87,8 +92,10 @@ def _cut(line: Line, start: int, end: int) -> Line:
 def table(
     titles: Sequence[str], rows: Iterable[Sequence[str | Cell]], width: int = 0
 ) -> list[Line]:
-    """Lay rows out under their titles. Where the width (0: any) doesn't do, the first and the last
-    column give way.
+    """Return the lines of a table with these titles and rows.
+
+    If the table is wider than `width`, its first and last columns are shrunk. A `width` of 0 means
+    no limit.
     """
     cells = [
         [(clean(cell), "") if isinstance(cell, str) else (clean(cell[0]), cell[1]) for cell in row]
@@ -114,12 +121,14 @@ def table(
 
 
 def _width(text: str) -> int:
-    """Return the width of clean text. Most is ASCII, and a table may have 10,000 rows."""
+    """Return the display width of cleaned text. ASCII has a fast path, for tables of 10,000
+    rows.
+    """
     return len(text) if text.isascii() else cell_len(text)
 
 
 def _padded(text: str, room: int) -> str:
-    """Return clean text, cut to fit a column and filled up to the next one."""
+    """Return cleaned text, truncated to `room` and padded up to the start of the next column."""
     return (
         text.ljust(room + GAP)
         if text.isascii() and len(text) <= room
@@ -128,8 +137,9 @@ def _padded(text: str, room: int) -> str:
 
 
 def bar(part: float, whole: float, width: int) -> str:
-    """Return a bar that is filled as far as `part` of `whole`; it looks neither empty nor full
-    before it is.
+    """Return a progress bar for `part` out of `whole`.
+
+    Partial progress is never rounded to a completely empty or completely full bar.
     """
     filled = round(part / whole * width) if whole > 0 else 0
     if 0 < part < whole:
@@ -139,24 +149,27 @@ def bar(part: float, whole: float, width: int) -> str:
 
 
 def short(id_: str) -> str:
-    """Return an id as people see it."""
+    """Return the abbreviated form of an id that is shown to users."""
     return clean(id_[:SHORT_ID_CHARS])
 
 
 def listed(words: Sequence[str], most: int = 3) -> str:
-    """Return "desk", "desk and old", "desk, old and 7 more"."""
+    """Join words for a sentence, as in "a", "a and b" or "a, b and 7 more"."""
     if len(words) > most:
         return f"{', '.join(words[: most - 1])} and {len(words) - most + 1} more"
     return " and ".join([", ".join(words[:-1]), words[-1]] if len(words) > 1 else words)
 
 
 def plural(count: int, word: str) -> str:
-    """Return "1 task", "4,000 tasks"."""
+    """Format a count with its noun, as in "1 task" or "4,000 tasks"."""
     return f"{count:,} {word}{'s' * (count != 1)}"
 
 
 def format_duration(duration_s: float) -> str:
-    """Return "0.4s" (of whole seconds "4s"), "12s", "3m 05s", "2h 07m", "4d 3h"."""
+    """Format a duration, as in "0.4s", "12s", "3m 05s", "2h 07m" or "4d 3h".
+
+    A duration below ten seconds has one decimal, unless it is given as an int.
+    """
     if duration_s < 10 and not isinstance(duration_s, int):
         return f"{max(duration_s, 0):.1f}s"
     whole = int(duration_s)
@@ -170,8 +183,8 @@ def format_duration(duration_s: float) -> str:
 
 
 def format_age(unix_s: float | None) -> str:
-    """Return roughly how long ago a wall-clock time was: "8s ago", "5m ago", "3h ago", "2d ago"; ""
-    if there is none.
+    """Format the time since a Unix timestamp, as in "8s ago" or "3h ago". Return "" for None or
+    0.
     """
     if not unix_s:
         return ""
@@ -183,7 +196,7 @@ def format_age(unix_s: float | None) -> str:
 
 
 def format_size(size: float) -> str:
-    """Return "512 B", "4.0 KiB", "1.5 GiB"."""
+    """Format a number of bytes, as in "512 B", "4.0 KiB" or "1.5 GiB"."""
     for unit in ("B", "KiB", "MiB", "GiB"):
         if size < 1024:
             return f"{size:.0f} {unit}" if unit == "B" else f"{size:.1f} {unit}"
@@ -192,7 +205,7 @@ def format_size(size: float) -> str:
 
 
 def format_rate(per_s: float) -> str:
-    """Return "0.4", "12", "1,500"."""
+    """Format a rate without its unit, as in "0.4", "12" or "1,500"."""
     return f"{per_s:.1f}" if per_s < 10 else f"{per_s:,.0f}"
 
 

@@ -1,4 +1,7 @@
-"""`--verify`: the option's value, and the words for what was checked."""
+"""Validates the option `grid submit --verify`, and summarizes a job's verification for the user.
+
+With `--verify`, machines of other owners repeat some or all tasks to detect wrong results.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +21,7 @@ _COUNTS = {
 
 
 def checked_mode(text: str | None) -> str | None:
-    """Return the option's value. Raises UsageError."""
+    """Return `text` unchanged if it is a valid value of `--verify`, or raise UsageError."""
     try:
         parse_mode(text or "")
     except ValueError as error:
@@ -29,7 +32,10 @@ def checked_mode(text: str | None) -> str | None:
 
 
 def checks_of(job: Mapping[str, Any]) -> str:
-    """Return what was checked of a job as `show` describes it; "" for one without `--verify`."""
+    """Return a one-line summary of the verification, or "" if the job has none.
+
+    `job` is the daemon's reply to the `show` request.
+    """
     found, names = job.get("verify", {}), job.get("names") or {}
     if "checked" not in found:
         return str(found.get("mode", ""))

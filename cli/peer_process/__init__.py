@@ -1,1 +1,8 @@
-"""Starts this machine's peer and prepares its home folder."""
+"""Starts the peer, which is the grid's daemon on this machine, and prepares its home (data folder).
+
+- `spawn.py` starts a peer as a background process.
+- `service.py` installs a peer as a systemd service.
+- `local.py` runs a temporary grid of several peers on this machine.
+- `migrating.py` upgrades a home to the current format.
+- `unreadable.py` finds damaged data in a home, for `grid doctor`.
+"""

@@ -1,7 +1,11 @@
-"""A throwaway grid on this machine: N peers in temporary homes, gone when the command is.
+"""Runs a throwaway grid, which is a temporary grid on this machine that ends with the command.
 
-Each peer holds the read end of a pipe whose write end is ours: however this process ends, SIGKILL
-included, the kernel closes it and the peers stop and remove their homes.
+`grid submit` uses one with `--local N`, or if the machine has not joined a grid. The grid consists
+of N peers (daemon processes), each with its own temporary data folder, called its home.
+
+No peer may outlive the command. Each peer's stdin is therefore a pipe from this process. The kernel
+closes the pipe when this process ends, even by SIGKILL, and the peer then stops and removes its
+home.
 """
 
 from __future__ import annotations
@@ -23,13 +27,15 @@ from grid.storage import trees
 
 PEERS_MAX = 64
 STOP_TIMEOUT_S = 5.0
-"""Peers of a throwaway grid have nothing to hand over."""
+"""The time that the peers get to exit. It is short because they have no work to hand over."""
 INVITE_LIFETIME_S = 600.0
 
 
 class LocalGrid:
-    """A context: entering starts the first peer, `ready` waits for it and the others, leaving ends
-    them all.
+    """A context manager for a throwaway grid of `peers` peers.
+
+    Entering starts the first peer without waiting for it. `ready` starts the others and waits for
+    all of them. Exiting stops all peers and removes their files.
     """
 
     def __init__(self, peers: int) -> None:
@@ -64,11 +70,15 @@ class LocalGrid:
 
     @property
     def staging(self) -> Path:
-        """A folder on the same disk as the homes, which exists from the start."""
+        """A folder for the job's files, on the same disk as the homes. It is usable before
+        `ready`.
+        """
         return self._root
 
     def ready(self) -> None:
-        """Wait until all peers serve. Raises ControlError."""
+        """Start the remaining peers and wait until all are ready. Raises ControlError if one
+        fails.
+        """
         wait_ready(self._processes[0], self._log(0))
         if self._peers == 1:
             return
@@ -104,7 +114,7 @@ class LocalGrid:
             f"local-{index}",
             *(["-"] if invite else []),
         ]
-        # a peer that nobody has noted yet would be left
+        # An interrupt between starting the peer and recording it would keep `_stop` from ending it.
         with self._log(index).open("wb") as log, interrupted_later():
             process = start_peer(arguments, log)
             self._processes.append(process)
@@ -115,8 +125,9 @@ class LocalGrid:
                 process.stdin.flush()
 
     def _stop(self) -> None:
-        """End every peer and its children, and remove the homes. A Ctrl-C meanwhile changes
-        nothing: this is short.
+        """Stop every peer and its children, and remove the homes.
+
+        This takes little time, so Ctrl-C is ignored until it is done.
         """
         if self._stopped:
             return
@@ -130,11 +141,13 @@ class LocalGrid:
                 with contextlib.suppress(subprocess.TimeoutExpired):
                     process.wait(max(deadline - time.monotonic(), 0.01))
                 with contextlib.suppress(OSError):
-                    os.killpg(process.pid, signal.SIGKILL)  # what is left of its session
+                    # Kill any processes that remain in the peer's process group.
+                    os.killpg(process.pid, signal.SIGKILL)
                 process.wait()
                 for pipe in (process.stdin, process.stdout):
                     if pipe is not None:
                         with contextlib.suppress(OSError):
                             pipe.close()
-            trees.remove(self._root)  # it copes with whatever jobs have left
+            # `trees.remove` also handles deep or unwritable folders that jobs may have left.
+            trees.remove(self._root)
             self._temporary.remove()

@@ -1,7 +1,8 @@
-"""Upgrades a home in the command that the user typed, and shows how far that is.
+"""Upgrades the home (the daemon's data folder) to the current format, and shows the progress.
 
-`grid join -d` and `grid join --service` give the peer that they start a limited time to get ready.
-They migrate the home before they start it, so a migration may take as long as it needs.
+`grid join -d` and `grid join --service` give the daemon that they start only a limited time to
+become ready. A migration may take longer than that, so the command performs it before it starts the
+daemon.
 """
 
 from __future__ import annotations
@@ -18,20 +19,21 @@ PROGRESS_INTERVAL_S = 2.0
 
 
 def open_migrated(path: Path | None = None, clock: Callable[[], float] = time.monotonic) -> Home:
-    """Return the home, which is created or brought to the current format. Raises ConfigError."""
+    """Open the home at `path`, creating or upgrading it as needed. Raises ConfigError."""
     home = Home.open(path, create=True)
     if home.read_format() == FORMAT:
         return home
     from grid.peer.migration import migrate
 
-    told_s = clock()
+    reported_s = clock()
 
     def progress(done: int, total: int) -> None:
-        nonlocal told_s
-        if clock() - told_s >= PROGRESS_INTERVAL_S:
-            told_s = clock()
+        nonlocal reported_s
+        if clock() - reported_s >= PROGRESS_INTERVAL_S:
+            reported_s = clock()
             console.say(
-                f"Upgrading the data in {home.path}: {done:,} of {total:,}. It is safe to interrupt this."
+                f"Upgrading the data in {home.path}: {done:,} of {total:,}. "
+                "It is safe to interrupt this."
             )
 
     with home.lock():

@@ -1,7 +1,8 @@
-"""The systemd user unit that starts this machine's peer at boot: `grid join --service` installs it,
-`grid leave` removes it.
+"""Manages the systemd user unit that starts the peer (the grid's daemon) when the machine boots.
 
-The membership is settled before the unit starts, so no invite is in it, nor in the journal.
+`grid join --service` installs the unit, and `grid leave` removes it. An invite to a grid is a
+secret, so the command itself joins the grid before it starts the unit. The invite therefore appears
+neither in the unit file nor in systemd's journal.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ from grid.platform import loader
 from grid.platform.host import machine_id
 
 START_S_MAX = 60.0
-"""For the peer to serve; on a laden machine that takes many seconds."""
+"""The time to wait for the peer to become ready. A heavily loaded machine needs many seconds."""
 POLL_S = 0.1
 UNIT = """\
 [Unit]
@@ -41,7 +42,7 @@ WantedBy=default.target
 
 
 def unit_path(home: Home) -> Path:
-    """Return where the unit of this home is, or would be."""
+    """Return the path of the unit file for the peer whose data folder is `home`."""
     import platformdirs
 
     other = (
@@ -53,9 +54,12 @@ def unit_path(home: Home) -> Path:
 
 
 def unit_text(home: Home) -> str:
-    """Return the unit. What it starts takes its settings from the home."""
+    """Return the unit file's text. It has no options, as the peer reads its settings from
+    `home`.
+    """
     words = [sys.executable, "-P", "-m", "cli", "join", "--as-service", "--home", str(home.path)]
-    # This Python may not start without its library path. systemd expands no "$" in this setting.
+    # This Python may need its library path in order to start. systemd does not expand "$" in
+    # Environment=, so the escaping of "$" is undone.
     settings = [
         _quoted(f"{name}={value}").replace("$$", "$")
         for name, value in loader.variables(loader.library_path()).items()
@@ -65,22 +69,24 @@ def unit_text(home: Home) -> str:
 
 
 def _quoted(word: str) -> str:
-    """Return a word as systemd reads it back."""
+    """Quote and escape a word for a systemd unit file."""
     for special, written in (("\\", "\\\\"), ('"', '\\"'), ("%", "%%"), ("$", "$$")):
         word = word.replace(special, written)
     return f'"{word}"'
 
 
 def install(home: Home, options: JoinOptions) -> dict[str, Any]:
-    """Join, and have the peer started now and at each boot. Return what it says when it is
-    ready.
+    """Join the grid, install the unit, start it, and wait until the peer is ready.
+
+    Return a "ready" event like the one that a peer prints, with its address and an invite. Raises
+    ControlError if systemd is unavailable or the peer does not start.
     """
     import trio
 
     from dht.network import RealNetwork
     from grid.peer.members.membership import enrol, identity_of
 
-    # it fails where there are no user services, before anything is changed
+    # If the machine has no systemd user services, fail before anything is changed.
     _systemctl("show-environment")
     with home.lock():
         trio.run(
@@ -99,17 +105,19 @@ def install(home: Home, options: JoinOptions) -> dict[str, Any]:
     _systemctl("enable", "--now", unit.name)
     if not _run("loginctl", "enable-linger"):
         console.say(
-            f"It starts when you log in. To start it at boot: sudo loginctl enable-linger {getpass.getuser()}"
+            "It starts when you log in. To start it at boot: "
+            f"sudo loginctl enable-linger {getpass.getuser()}"
         )
     return _ready(home, unit, options.trust)
 
 
 def remove(home: Home) -> bool:
-    """Have the peer started no more; one that runs goes on. Return whether there was a unit."""
+    """Remove the unit, and return whether there was one. A running peer is not stopped."""
     unit = unit_path(home)
     if not unit.exists():
         return False
-    with contextlib.suppress(ControlError):  # without the file nothing starts it either
+    # A failure is harmless, because deleting the unit file also keeps the peer from starting.
+    with contextlib.suppress(ControlError):
         _systemctl("disable", unit.name)
     unit.unlink()
     return True
@@ -122,7 +130,8 @@ def _ready(home: Home, unit: Path, trust: tuple[str, ...]) -> dict[str, Any]:
             warning = client.call("trust", peers=trust)["warning"]
             own = client.call("status")["peers"][0]
             invite = ""
-            with contextlib.suppress(ControlError):  # not every member may invite
+            # This machine's role may not allow it to create invites.
+            with contextlib.suppress(ControlError):
                 invite = client.call("invite")["invite"]
             ready = {"schema": 1, "event": "ready", "peer": own["id"], "address": own["address"]}
             return ready | {"invite": invite, "warning": warning}
@@ -134,7 +143,10 @@ def _ready(home: Home, unit: Path, trust: tuple[str, ...]) -> dict[str, Any]:
 
 def _systemctl(*words: str) -> None:
     if not _run("systemctl", "--user", *words):
-        message = f"systemctl --user {' '.join(words)} failed: this machine may have no systemd, or you no session of it"
+        message = (
+            f"systemctl --user {' '.join(words)} failed: this machine may have no systemd, "
+            "or you no session of it"
+        )
         raise ControlError(
             "no-systemd", message, "start the peer by other means at boot, with: grid join -d"
         )

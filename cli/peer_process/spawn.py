@@ -1,4 +1,8 @@
-"""Starting peers as processes of their own: for `join --detach` and for throwaway grids."""
+"""Starts a peer (the grid's daemon) as a background process, and waits until it is ready.
+
+`grid join --detach` and the temporary grids of `local.py` use this module. The new process prints
+one line of JSON to stdout, which is either a "ready" event or an error.
+"""
 
 from __future__ import annotations
 
@@ -15,22 +19,22 @@ from typing import IO, Any
 from grid.ipc.control_client import ControlError
 
 READY_TIMEOUT_S = 60.0
-"""A peer is ready in under a second; on a laden machine that builds its first keys it may take
-many.
+"""The time to wait for a peer. It usually needs under a second, but a first start on a heavily
+loaded machine can take much longer.
 """
 LINE_BYTES_MAX = 64 << 10
-"""The ready line is under 3 KiB."""
+"""The most bytes that are read for the first line. A "ready" event is smaller than 3 KiB."""
 
 
 def start_peer(
     arguments: Sequence[str], log: IO[bytes], environment: dict[str, str] | None = None
 ) -> subprocess.Popen[bytes]:
-    """Start `grid join --json ARGUMENTS` in a session of its own; stdin and stdout are pipes, words
-    go to `log`.
+    """Start `grid join --json` with these arguments, in a new session.
 
-    The package is found where it is now, at the end of the path: a user's cli.py in the current
-    folder is not ours.
+    The process's stdin and stdout are pipes, and its stderr goes to `log`.
     """
+    # The child must import this `cli` package, and not a user's module of the same name. So -P
+    # keeps the working folder off sys.path, and our own location is appended.
     root = str(Path(__file__).resolve().parents[2])
     program = f"import sys; sys.path.append({root!r}); from cli.main import main; sys.exit(main())"
     return subprocess.Popen(
@@ -46,8 +50,10 @@ def start_peer(
 def wait_ready(
     process: subprocess.Popen[bytes], log: Path, timeout_s: float = READY_TIMEOUT_S
 ) -> dict[str, Any]:
-    """Return what the peer printed when it was ready. Raises ControlError: its own error, or what
-    its log ends with.
+    """Wait for the peer's "ready" event and return it.
+
+    Raises ControlError with the error that the peer printed. If the peer exits silently or times
+    out, the error quotes the last line of `log`.
     """
     line = _read_line(process, timeout_s)
     try:

@@ -1,6 +1,6 @@
-"""Finds the damaged data of a home for `grid doctor`, also if no peer can start in it.
+"""Finds damaged data in the home (the data folder of the grid's daemon), for `grid doctor`.
 
-Nothing here writes to the home.
+The checks only read files, and they work even if the damage prevents the daemon from starting.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from grid.replication.aside import Unreadable
 
 
 def obstacle(home: Home) -> ConfigError | None:
-    """Return the error with which a peer would refuse to start because its keys are damaged."""
+    """Return the error that damaged keys would cause when the daemon starts, or None."""
     from grid.peer.members import membership
 
     try:
@@ -31,7 +31,7 @@ def obstacle(home: Home) -> ConfigError | None:
 
 
 def findings(home: Home) -> Iterator[Unreadable]:
-    """Yield what a peer has found unreadable, then the damaged files that no peer has moved."""
+    """Yield the items that the daemon has recorded as unreadable, then other damaged files."""
     yield from aside.unreadable(home.path)
     for path in home.damaged_json():
         yield Unreadable(

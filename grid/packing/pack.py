@@ -45,7 +45,8 @@ GIVEN_VARIABLES = ("PATH", "HOME", "USER", "LOGNAME", "SHELL", "TMPDIR", "PWD")
 PREFIX_MIN = 3
 """The minimum length of a string such as "APP_" that is taken for a prefix of variable names."""
 PARSERS = re.compile(
-    r"\bparse_args|\b(?:import|from)\b.*\b(?:click|typer|fire|docopt|getopt|absl|hydra|tyro|cyclopts)\b"
+    r"\bparse_args"
+    r"|\b(?:import|from)\b.*\b(?:click|typer|fire|docopt|getopt|absl|hydra|tyro|cyclopts)\b"
 )
 """Matches source code that uses an argument parser, which rejects unknown options by itself."""
 LISTS_THAT_ADD_UP = ("files", "with")

@@ -25,7 +25,8 @@ NAMES_MAX = 5_000
 own names only.
 """
 ASKING = re.compile(
-    rb"\b(?:exists|is_?file|is_?dir|get[acm]time|getsize|stat|listdir|scandir|iterdir|f?walk|r?i?glob)\b"
+    rb"\b(?:exists|is_?file|is_?dir|get[acm]time|getsize|stat"
+    rb"|listdir|scandir|iterdir|f?walk|r?i?glob)\b"
 )
 """Matches the names of functions that check for files or list folders."""
 

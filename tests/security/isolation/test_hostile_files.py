@@ -144,7 +144,7 @@ def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 )
 def test_nothing_comes_home_that_would_run_unasked(home: Path, name: str) -> None:
     with pytest.raises(Failure, match="not written"):
-        download.bring_home(
+        download.fetch_in_place(
             *offered({name: (0o644, "evil"), "data.zarr/.zarray": (0o644, "")}),
             home.parent / "tmp/job.py",
             [],
@@ -163,7 +163,7 @@ def test_nothing_comes_home_into_programs_or_a_peers_home(home: Path, name: str)
         (home / mark).parent.mkdir()
         (home / mark).touch()
     with pytest.raises(Failure, match="would run or obey"):
-        download.bring_home(
+        download.fetch_in_place(
             *offered({name: (0o755, "evil"), "project/bin/tool": (0o755, "")}), home / "job.py", []
         )
     assert not (home / name).exists()
@@ -177,7 +177,7 @@ def test_link_in_a_named_folder_opens_no_neighbour(
     (home / "other").mkdir()
     links = {"../out/way": (stat.S_IFLNK, "../other"), "../out/latest": (stat.S_IFLNK, "run-1")}
     with pytest.raises(Failure, match="not written"):
-        download.bring_home(
+        download.fetch_in_place(
             *offered(links | {"../out/way/main.py": (0o644, "evil")}), Path("job.py"), ["../out"]
         )
     assert not list((home / "other").iterdir())
@@ -191,7 +191,7 @@ def test_folder_is_checked_again_after_a_link_has_taken_its_name(home: Path) -> 
     (home / "other/way/hooks").symlink_to("../../project/.git")
     first = {"later/way/hooks/harmless": (0o644, ""), "later": (stat.S_IFLNK, "other")}
     with pytest.raises(Failure, match="would run or obey"):
-        download.bring_home(
+        download.fetch_in_place(
             *offered(first | {"later/way/hooks/config": (0o644, "evil")}), home / "job.py", []
         )
     assert not list((home / "project/.git").iterdir())
@@ -204,6 +204,6 @@ def test_files_come_home_plain(home: Path) -> None:
         name: (stat.S_IFLNK, to) for name, to in links.items()
     }
     with pytest.raises(Failure, match="hooks and etc"):
-        download.bring_home(*offered(contents), home / "job.py", [])
+        download.fetch_in_place(*offered(contents), home / "job.py", [])
     assert all((home / name).lstat().st_mode & ~0o777 == stat.S_IFREG for name in modes)
     assert (home / "up").resolve() == home
