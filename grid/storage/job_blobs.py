@@ -206,7 +206,7 @@ class JobData:
 
     async def take(self, path: str) -> bytes:
         """Store a file that one of the job's processes has written, and return the blob's name.
-        Raises GridError or OSError.
+        Raises PeerError or OSError.
         """
         assert self.exchange is not None
         with self.exchange.taking(path) as taken, self._room_for(taken.lstat().st_size):

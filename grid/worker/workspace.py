@@ -187,7 +187,7 @@ async def open_workspace(
     inputs are then downloaded to their paths first. `key` decrypts the job's secret variables.
 
     Raises RefusedError if this peer refuses the job, EnvironmentFailed if its packages can't be
-    installed, WorkerStartError if its processes can't start, GridError if a file can't be
+    installed, WorkerStartError if its processes can't start, PeerError if a file can't be
     downloaded, and OSError if the disk fails.
     """
     if (refusal := services.refusal(spec)) and (caller is None or services.slots.total):

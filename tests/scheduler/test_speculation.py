@@ -16,7 +16,7 @@ import trio.testing
 from dht.core.identity import Identity, PeerId
 from grid.ipc import wire
 from grid.protocol import limits
-from grid.protocol.errors import GridError
+from grid.protocol.errors import PeerError
 from grid.protocol.messages import Claims, Drop, Give, Nothing, Steal
 from grid.protocol.ranges import Range, TaskRange
 from grid.scheduler.tasks.speculation import LATE_S, Arrival, Speculator
@@ -460,7 +460,7 @@ class World:
                     self.team.helpers.handle(by, item)
                 else:
                     self.peers[to].remote.handle(by, item)
-            except GridError:
+            except PeerError:
                 continue
         del self.wires[by, to]
 

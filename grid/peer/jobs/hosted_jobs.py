@@ -128,7 +128,7 @@ class HostedJobs:
         under the name `pins`, and the job takes those pins over. `key` decrypts the job's
         environment variables.
 
-        If this raises GridError or OSError, or is cancelled, nothing of the job is kept.
+        If this raises PeerError or OSError, or is cancelled, nothing of the job is kept.
         """
         job = job_id(signed.payload)
         candidates = [PeerId(peer) for peer in spec.replicas]

@@ -16,7 +16,7 @@ import trio
 from dht.core.identity import BadSignature, PeerId
 from grid.protocol import limits
 from grid.protocol.codec import CodecError
-from grid.protocol.errors import GridError
+from grid.protocol.errors import PeerError
 from grid.protocol.messages import Give, GrantTaken, Message, Steal
 from grid.protocol.ranges import TaskRange
 from grid.protocol.signed import check_grant
@@ -97,7 +97,7 @@ class Reclaimer:
                 return isinstance(answer, Give) and self._take(victim, answer)
             except (
                 TransportError,
-                GridError,
+                PeerError,
                 BadSignature,
                 CodecError,
                 trio.TooSlowError,

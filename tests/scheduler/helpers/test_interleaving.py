@@ -20,7 +20,7 @@ import trio.testing
 from dht.core.identity import PeerId
 from grid.ipc import wire
 from grid.protocol import limits
-from grid.protocol.errors import GridError
+from grid.protocol.errors import PeerError
 from grid.protocol.messages import Give
 from tests import seeds
 from tests.doubles.fakes import FakeChild, FakeProcesses, FakeQueue
@@ -159,7 +159,7 @@ class World:
                     self.team.helpers.handle(by, item)
                 elif to in self.peers:
                     self.peers[to].remote.handle(by, item)
-            except GridError:
+            except PeerError:
                 continue
         del self.wires[by, to]
 

@@ -20,7 +20,7 @@ import trio.testing
 from dht.core.identity import Identity, PeerId
 from grid.ipc import wire
 from grid.protocol import limits
-from grid.protocol.errors import GridError
+from grid.protocol.errors import PeerError
 from grid.protocol.messages import Give
 from grid.protocol.signed import StageOptions
 from grid.replication.state.job_state import JobState
@@ -264,7 +264,7 @@ class World:
                     self.lead.helpers.handle(by, item)
                 elif to in self.peers:
                     self.peers[to].remote.handle(by, item)
-            except GridError:
+            except PeerError:
                 continue
         del self.wires[by, to]
 
@@ -310,7 +310,7 @@ class World:
                     await helper.remote.take(
                         victim.id if victim is not None else lead.identity.id, answer
                     )  # type: ignore[union-attr]
-            except GridError:
+            except PeerError:
                 continue
 
     async def tell(self, helper: Helper, lead: Leadership) -> None:
