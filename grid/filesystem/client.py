@@ -1,8 +1,15 @@
-"""Reaching the catalogue from any peer.
+"""Sends requests to the catalogue, which lists the files in the grid:// file system.
 
-Rules: changes go to the leader, and again to the next one under the same id. Questions do, too; if
-too few replicas answer to elect one, the longest log answers and says that it may be stale. A
-catalogue that somebody has heard of is never taken for an empty one.
+The catalogue is replicated on a few peers (machines), one of which is its leader. Every peer's
+daemon has a `CatalogueClient`, which finds that leader by asking all reachable peers for their
+status. This is called a survey.
+
+- A change goes to the leader. If the leader fails, the change is sent to the next leader with the
+  same id, so that it is not applied twice.
+- A query also goes to the leader. If too few replicas are reachable to elect one, the replica with
+  the most up-to-date log answers, and marks its answer as possibly stale.
+- If no replica is reachable but some peer remembers that a catalogue exists, the request fails. The
+  file system must not appear empty merely because its machines are switched off.
 """
 
 from __future__ import annotations
@@ -25,39 +32,53 @@ from grid.filesystem.peers import NoAnswer, Peers
 from grid.protocol.signed import Signed
 
 WAIT_S: Final = 90.0
-"""For a leader: enough for a branch, several times over."""
+"""The maximum time to wait for a leader. It is several times what the surviving replicas need to
+form a new group after they have lost their majority.
+"""
 ELECTION_WAIT_S: Final = 10.0
-"""For a majority that answers to elect one, before a question does without; and for any replica to
-answer.
+"""The time that a query waits for an election before it accepts a stale answer. It is also the time
+after which a request fails if no replica is reachable at all.
 """
 RETRY_S: Final = 0.05
+"""The amount by which the pause between attempts grows. Each attempt surveys all peers, so attempts
+must not stay frequent.
+"""
 RETRY_S_MAX: Final = 0.5
-"""Pauses grow, for each try is a survey of all peers."""
+"""The longest pause between attempts."""
 STALE_S: Final = 1.0
-"""For so long a replica that answered without a leader is asked again, without a survey."""
-AWAY: Final = "the machines that keep the names in grid:// don't answer: start one (lost for good? grid fsck --accept-loss)"
+"""The time for which queries keep going to a replica without a leader, before the next survey."""
+UNREACHABLE: Final = (
+    "the machines that keep the names in grid:// don't answer: start one "
+    "(lost for good? grid fsck --accept-loss)"
+)
 
 
 class CatalogueClient:
-    """leader: the peer that was last heard to lead. grants: returns what shows that this peer works
-    for a job.
-    """
+    """This peer's access to the catalogue, wherever its leader is."""
 
     def __init__(self, peers: Peers, group: Group) -> None:
         self.leader: PeerId | None = None
+        """The peer that was last known to lead the catalogue."""
         self.grants: Callable[[bytes], tuple[Signed, ...]] = lambda job: ()
+        """A function that returns the signed proof that this peer runs tasks of a given job. A peer
+        without the submit role needs that proof to write files.
+        """
         self._peers = peers
         self._group = group
         self._stale: tuple[PeerId, float] | None = None
 
     async def commit(self, operation: Operation, job: bytes = b"") -> Outcome:
-        """Return what came of an operation. Raises OSError; then it may count all the same."""
+        """Apply `operation` to the catalogue on behalf of `job`, and return the outcome.
+
+        Raises OSError if no leader answers in time. The operation may have taken effect even so.
+        """
         outcome: Outcome | None = await self.ask(Commit(self._group.event(operation), job), Outcome)
         return outcome or Outcome(errno.ENOENT)
 
     async def holders(self, blob: bytes) -> list[PeerId]:
-        """Return the peers that hold a file's content, those connected first; none if that can't be
-        told.
+        """Return the peers that hold the content with the hash `blob`, connected peers first.
+
+        Returns an empty list if the content is unknown or the catalogue is unreachable.
         """
         with suppress(OSError):
             if (content := await self.ask(Locate(blob=blob), Content | None)) is not None:
@@ -67,7 +88,11 @@ class CatalogueClient:
         return []
 
     async def ensure(self, anyway: bool = False) -> None:
-        """Have the catalogue founded if there is none. Raises OSError."""
+        """Have the catalogue created if this grid has none. Raises OSError.
+
+        With `anyway`, a new catalogue is created even if there was one whose replicas are all
+        unreachable.
+        """
         with trio.move_on_after(WAIT_S):
             while anyway or await self.ask(List(), Any) is None:
                 with suppress(NoAnswer):
@@ -78,10 +103,15 @@ class CatalogueClient:
         raise OSError(errno.ETIMEDOUT, "no machine could begin grid://: see grid doctor")
 
     async def ask(self, request: Commit | List | Locate | Count, kind: Any) -> Any:
-        """Return the catalogue's answer; None if this grid never had one. Raises OSError."""
+        """Send `request`, retrying as necessary, and return the answer decoded as the type `kind`.
+
+        Returns None if this grid has never had a catalogue. Raises OSError if there is no answer in
+        time.
+        """
         began_s, pause_s = trio.current_time(), 0.0
         while (waited_s := trio.current_time() - began_s) < WAIT_S:
-            # what was written here is in the other history after a merge
+            # Wait for any merge of this peer's replica into another group. Until it has finished,
+            # that group lacks the files that were written here.
             async with self._group.lock:
                 replica = self._group.replica
             leader = (replica.standing.leader if replica is not None else None) or self.leader
@@ -97,7 +127,8 @@ class CatalogueClient:
             except NoAnswer:
                 self.leader = self._stale = None
                 if isinstance(request, Commit) and not self._peers.may_submit(self._peers.me):
-                    # they can be large, and are needed once
+                    # The proof can be large and the leader needs it only once, so it is sent only
+                    # after a failed attempt.
                     request = replace(request, grants=self.grants(request.job))
             await trio.sleep(pause_s)
             pause_s = min(pause_s + RETRY_S, RETRY_S_MAX)
@@ -109,27 +140,34 @@ class CatalogueClient:
         )
 
     async def is_leader(self, peer: PeerId) -> bool:
-        """Return whether a peer leads the catalogue, by more than its own word."""
+        """Return whether `peer` leads the catalogue, checking with other peers if that is not
+        known.
+        """
         if peer != self.leader:
             await self._search(patient=True)
         return peer == self.leader
 
     async def _search(self, patient: bool) -> bool:
-        """Find out whom to ask. Return False if nobody has heard of a catalogue. Raises OSError."""
+        """Survey the peers to find the leader, or else a replica that can give stale answers.
+
+        While `patient` is set, keep waiting for an election if one is possible. Returns False if no
+        peer has heard of a catalogue. Raises OSError if no replica is reachable and `patient` is
+        not set.
+        """
         statuses = await self._peers.survey()
-        told = [status.standing for status in statuses.values() if status.standing]
+        reported = [status.standing for status in statuses.values() if status.standing]
         standings = [
             each for each in witnesses.believed(statuses, self._peers.may_submit) if each.end[1]
         ]
         if best := witnesses.best_leader(standings):
             self.leader = best.leader
-        elif witnesses.best_leader(told):
-            # a doubtful one may have newer files: wait until the others have a leader, which merges
-            # them
+        elif witnesses.best_leader(reported):
+            # A peer claims to lead but lacks support. It may have newer files, so wait until the
+            # other replicas have a leader that can merge those files.
             pass
         elif standings:
             if not patient or not any(
-                2 * sum(each.node in one.members for each in told) > len(one.members)
+                2 * sum(each.node in one.members for each in reported) > len(one.members)
                 for one in standings
             ):
                 replicas = Counter(each.history for each in standings)
@@ -140,5 +178,5 @@ class CatalogueClient:
         elif not any(status.knows_files for status in statuses.values()):
             return False
         elif not patient:
-            raise OSError(errno.EHOSTUNREACH, AWAY)
+            raise OSError(errno.EHOSTUNREACH, UNREACHABLE)
         return True

@@ -1,14 +1,26 @@
-"""This peer's part in the catalogue's group: founding, joining, going on without a majority,
-merging.
+"""Manages this peer's replica of the catalogue, which lists the files in the grid:// file system.
 
-Rules:
-- a peer keeps at most one replica;
-- the catalogue is founded at the first write, by the lowest of the peers that answer, and only if
-  none of them has ever heard of one;
-- survivors of a lost majority begin a provisional branch: a history of its own, from the longest
-  log;
-- where two histories meet, each replica of the worse one stops, has its whole log merged into the
-  better one, and only then deletes its journal. So nothing that was acknowledged is lost.
+The catalogue is a replicated log. Up to five peers (machines) each hold one replica of it, and form
+a Raft group. Every peer's daemon has one `Group` object, which creates, loads and deletes the
+replica on that peer. On the leader, it also adds and removes the group's members. It bases its
+decisions on surveys, in which it asks all reachable peers for their status.
+
+Founding: the catalogue is created when the first file is written. To avoid two catalogues, only the
+reachable peer with the lowest id creates it, and only if no reachable peer has heard of one.
+
+Branching: Raft stops when most replicas are unreachable, but users still want their files. After
+ALONE_S without a leader, the survivor with the most up-to-date log therefore founds a new group
+from its copy. This is called a branch, and each group's log is called a history. A branch is
+provisional until most of the old voters answer again (see `keepers.py`).
+
+Merging: when two histories meet, `Standing.rank` decides which one continues. Each replica of the
+other history stops, has its files merged into the winner, and only then deletes its own log. The
+invariant is that no acknowledged change is lost.
+
+For example, a laptop leaves the office with one of three replicas. It opens a branch and writes a
+file. Back in the office, its survey finds the original history, which ranks higher. The laptop
+sends its catalogue to that leader and deletes its branch. The leader can then add it as a member
+again.
 """
 
 from __future__ import annotations
@@ -52,22 +64,22 @@ from grid.storage.blobs.blob import blob_id
 from grid.storage.blobs.disk import Disk
 
 CATALOGUE: Final = b"files"
-"""Stands in mail and in the journal where a job's id would."""
-LOOK_S: Final = 2.0
-"""Between a leader's surveys."""
+"""The name that identifies the catalogue in Raft messages and on disk, in place of a job's id."""
+SURVEY_INTERVAL_S: Final = 2.0
+"""The interval between the leader's surveys."""
 CHANGING_S: Final = 0.05
-"""The same while members change."""
+"""The shorter interval between the leader's surveys while it is changing the group's members."""
 ALONE_S: Final = 15.0
-"""Awake and without a leader, before a branch: elections, restarts and a laptop's network take
-less.
+"""The time without a leader before a branch is opened, not counting time when the machine is
+suspended. It is longer than an election, a peer's restart or a laptop's reconnection takes.
 """
 SILENT_S: Final = 10.0
-"""A peer that merely restarts is back by then."""
+"""The silence after which a member may be removed. A peer that only restarts is back sooner."""
 log = logging.getLogger(__name__)
 
 
 class Group:
-    """replica: the one here, if any. lock: held while it is replaced."""
+    """This peer's part in the Raft group that stores the catalogue."""
 
     def __init__(
         self,
@@ -80,7 +92,9 @@ class Group:
         overseer: Overseer,
     ) -> None:
         self.replica: CatalogueReplica | None = None
+        """The replica on this peer, if there is one."""
         self.lock = trio.Lock()
+        """The lock that is held while `replica` is being replaced or merged."""
         self.home = folder.parent.parent  # The folder is HOME/files/GRID.
         self._folder = folder
         self._peers = peers
@@ -91,19 +105,21 @@ class Group:
         self._overseer = overseer
         self._alone_s = 0.0
         self._unread = False
-        """There may be a journal that could not be opened yet. Nothing must replace it."""
+        """True if a log on disk could not be opened yet. No new replica may overwrite that log."""
         self._wake = trio.Event()
 
     def event(self, operation: Operation) -> Event:
-        """Return the operation with an id."""
+        """Wrap `operation` in an event with a random id, by which a retry is recognised."""
         return Event(self._rng.randbytes(12), operation)
 
     def wake(self) -> None:
-        """Look at the other peers now."""
+        """Trigger a survey without waiting for the regular interval."""
         self._wake.set()
 
     def hear(self, standing: Standing) -> None:
-        """A leader has told of its history."""
+        """Handle a leader's description of its history. Start a survey if it outranks the one
+        here.
+        """
         if (
             self.replica is not None
             and self.replica.history != standing.history
@@ -112,7 +128,7 @@ class Group:
             self.wake()
 
     def mail(self, peer: PeerId, mail: Mail) -> None:
-        """Take a consensus message. Raises CodecError."""
+        """Pass a Raft message to the replica, if it is addressed to it. Raises CodecError."""
         replica = self.replica
         if replica is not None and (mail.branch, mail.to) == (
             replica.history,
@@ -121,14 +137,16 @@ class Group:
             replica.loop.mail(NodeId(peer, mail.sender), mail.data)
 
     def up(self) -> None:
-        """A connection stands: the peer may be a new voter, or of another history."""
+        """Handle a new connection. The peer may be a candidate member, or may hold another
+        history.
+        """
         if self.replica is not None:
             self.replica.complete = False
             self.replica.united &= not self.replica.state.awaited
             self.wake()
 
     def down(self, peer: PeerId) -> None:
-        """The connection to a peer broke."""
+        """Handle a broken connection, which starts an early election if `peer` was the leader."""
         if (
             self.replica is not None
             and (leader := self.replica.raft.leader) is not None
@@ -139,8 +157,10 @@ class Group:
     # ---- the replica here ----
 
     async def load(self) -> None:
-        """Start the replica on the disk. Of two, the later one holds all of the earlier, unless it
-        is empty.
+        """Start the replica that is stored on disk, if there is one.
+
+        A crash can leave two logs behind. The newer one includes everything in the older one unless
+        it is empty, so the newest log that has entries is used and the others are deleted.
         """
         self.replica, self._unread = None, True
         for place in reversed(self._places()):
@@ -177,8 +197,10 @@ class Group:
         self._unread = False
 
     async def found(self, anyway: bool) -> bool:
-        """Begin an empty catalogue, unless there is one or a lower peer is to. Return whether there
-        is a replica here.
+        """Create an empty catalogue if this peer should, and return whether it has a replica now.
+
+        Nothing is created if a reachable peer has a replica or a lower id. Nothing is created
+        either if a peer remembers an earlier catalogue, unless `anyway` is set.
         """
         async with self.lock:
             statuses = await self._peers.survey()
@@ -191,15 +213,21 @@ class Group:
             return self.replica is not None
 
     async def enlist(self, history: bytes, term: int) -> NodeId | None:
-        """Return this peer's name in a history's group; None while it keeps another one."""
-        # perhaps to merge, which waits for the leader that asks
+        """Join `history` at the request of its leader, whose Raft term is `term`.
+
+        Returns this peer's member id in the group, or None if it cannot join at present, for
+        example because it holds another history.
+        """
+        # Do not wait for the lock. Its holder may be merging, and so waiting for the leader that is
+        # asking.
         if self._unread or self.lock.locked():
             return None
         async with self.lock:
             replica = self.replica or await self._create(None, history)
             if replica.history != history:
                 return None
-            # it would not follow. Until it begins anew, the group lacks a voter
+            # A replica with a higher term would ignore this leader. It can only join by starting
+            # again with an empty log, which is safe only if the group has already replaced it.
             if replica.raft.term > term:
                 if not await self._is_replaced(replica):
                     return None
@@ -209,8 +237,10 @@ class Group:
             return replica.raft.node
 
     async def _is_replaced(self, replica: CatalogueReplica) -> bool:
-        """Return whether its history has a leader that has removed it, and lacks nothing that it
-        may have promised.
+        """Return whether the replica can be deleted without the loss of an acknowledged entry.
+
+        That is the case if its history has a leader that has removed it, and whose log is at least
+        as up to date.
         """
         best = witnesses.best_leader(
             witnesses.believed(await self._peers.survey(), self._peers.may_submit)
@@ -221,13 +251,16 @@ class Group:
         return mine.node not in best.members and best.end >= mine.end
 
     async def _create(self, state: Catalogue | None, history: bytes = b"") -> CatalogueReplica:
-        """Start a replica in place of any other: an empty one, or the only voter of a new
-        history.
+        """Start a new replica, and delete any earlier one.
+
+        With a `state`, the replica is the only voter of a new history that begins with that state.
+        Without one, it is an empty member of `history`.
         """
         node, earlier = (
             NodeId(self._peers.me, int.from_bytes(self._entropy(8)) >> 2),
             self._places(),
         )
+        # The name starts with the time, so that older histories sort first and win a merge.
         history = history or int(time.time()).to_bytes(5) + self._rng.randbytes(5)
         place = self._folder / f"raft-{int(earlier[-1].name[5:]) + 1 if earlier else 0:09}"
         journal = await Journal.create(
@@ -265,13 +298,14 @@ class Group:
     # ---- upkeep ----
 
     async def run(self) -> None:
-        """Look after the replica here, until cancelled."""
+        """Survey the other peers whenever necessary and act on the answers, until cancelled."""
         while True:
             changing = (
                 self.replica is not None and self.replica.leads() and not self.replica.complete
             )
-            began_s = trio.current_time()  # stands still while the machine sleeps
-            with trio.move_on_after(CHANGING_S if changing else LOOK_S):
+            # Trio's clock stops during a suspend, so sleep does not count as time without a leader.
+            began_s = trio.current_time()
+            with trio.move_on_after(CHANGING_S if changing else SURVEY_INTERVAL_S):
                 await self._wake.wait()
             woken, self._wake = self._wake.is_set(), trio.Event()
             if (replica := self.replica) is None:
@@ -279,12 +313,16 @@ class Group:
                     await trio.sleep(ALONE_S)
                     await self.load()
                 continue
-            waited_s = min(LOOK_S, trio.current_time() - began_s)
+            waited_s = min(SURVEY_INTERVAL_S, trio.current_time() - began_s)
             self._alone_s = 0.0 if replica.loop.hears_leader() else self._alone_s + waited_s
             if woken or self._alone_s or replica.leads():
-                await self._look(replica)
+                await self._survey_and_act(replica)
 
-    async def _look(self, replica: CatalogueReplica) -> None:
+    async def _survey_and_act(self, replica: CatalogueReplica) -> None:
+        """Run one survey, and then reload, merge, delete or branch the replica if that is due.
+
+        A leader also repairs its group, and confirms its history if that is a provisional branch.
+        """
         statuses = await self._peers.survey(replica.standing if replica.leads() else None)
         mine = replica.standing
         standings = witnesses.believed(statuses, self._peers.may_submit)
@@ -317,7 +355,8 @@ class Group:
 
     async def _branch(self, replica: CatalogueReplica) -> None:
         log.warning(
-            "most of the machines that keep the names in grid:// are away: the others go on without them"
+            "most of the machines that keep the names in grid:// are away: "
+            "the others go on without them"
         )
         await replica.stop()
         state = replica.latest()
@@ -330,11 +369,14 @@ class Group:
         if replica.state.awaited and keepers.are_back(
             replica.state.awaited, replica.history, statuses
         ):
-            replica.complete = False  # so all peers hear of this group before a file is changed
+            # Writes wait until the group is complete. Clearing the flag forces another survey
+            # first, from which all peers learn the confirmed group's members.
+            replica.complete = False
             with suppress(NoAnswer):
                 await replica.commit(self.event(Confirmed()))
 
     async def _merge(self, replica: CatalogueReplica, leader: PeerId) -> None:
+        """Merge the replica into the history of `leader` and delete it. On failure, restart it."""
         await replica.stop()
         state = replica.latest()
         seen = Seen(dots=tuple(state.clock.items()))
@@ -345,14 +387,19 @@ class Group:
         await self.load()
 
     async def _send(self, state: Catalogue, leader: PeerId, seen: Seen) -> bool:
-        """Return whether another history has all files of this one in the end. Raises NoAnswer."""
+        """Send `state` to `leader` in chunks, and return whether the leader's history now includes
+        it.
+
+        Raises NoAnswer if the leader stops answering.
+        """
         data = Catalogue(state.files, state.contents, state.clock).encode()
         digest = blob_id(data)
         for at in range(0, len(data), SNAPSHOT_CHUNK_BYTES):
             piece = Merge(digest, at, len(data), data[at : at + SNAPSHOT_CHUNK_BYTES])
             outcome = await self._peers.ask(leader, Commit(self.event(piece)), Outcome)
             if outcome.errno:
-                await trio.sleep(self._rng.random() * ALONE_S)  # another one merges: let it finish
+                # Another replica is probably merging at the same time. Give it time to finish.
+                await trio.sleep(self._rng.random() * ALONE_S)
                 break
             if outcome.path == CONFLICTS:
                 return True
@@ -360,9 +407,7 @@ class Group:
 
 
 def _is_to_branch(replica: CatalogueReplica, standings: list[Standing]) -> bool:
-    """Return whether no leader can be elected, and this replica has the longest log of those that
-    answer.
-    """
+    """Return whether the group has lost its majority and `replica` should open the branch."""
     ours = [each for each in standings if each.history == replica.history]
     if not ours:
         return False

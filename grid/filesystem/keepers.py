@@ -1,9 +1,18 @@
-"""Who kept the confirmed catalogue when a peer last heard of it; and so, when a branch may take its
-place.
+"""Remembers which peers last held the catalogue, in order to decide when a branch can be confirmed.
 
-A branch may begin from an old log, whose voters have handed the catalogue on since. That they
-answer proves nothing. So each peer remembers the last group that it heard of, also without a
-replica, and a branch waits for a majority of each group that those whom it waits for remember.
+The catalogue is the replicated list of the files in grid://. When most of its replicas are
+unreachable, the survivors continue in a provisional copy called a branch (see `group.py`). A branch
+may be confirmed only when the original cannot still be in use elsewhere.
+
+It is not enough that most of the voters in the branch's old log answer again. That log may be
+outdated, and those voters may since have handed the catalogue to other peers. Every peer, even one
+without a replica, therefore stores the members of the last confirmed group that it heard from.
+These members are called the keepers. A branch waits for a majority of its old voters, and also for
+a majority of each group of keepers that those peers remember, and so on.
+
+For example, C is switched off while the voters are A, B and C. The catalogue later moves to D, E
+and F. If C returns while these three are unreachable, it opens a branch. A and B answer, but they
+remember D, E and F, so the branch stays provisional until two of those answer too.
 """
 
 from __future__ import annotations
@@ -22,23 +31,27 @@ from grid.storage.blobs.disk import Disk, replace_file
 
 
 class Keepers:
-    """last: the members of the confirmed history whose leader spoke to this peer last."""
+    """This peer's stored memory of the catalogue's group."""
 
     def __init__(self, home: Path, path: Path, disk: Disk) -> None:
         self.last: Members = aside.read(home, path, lambda data: codec.decode(data, Members)) or ()
+        """The members of the last confirmed group whose leader contacted this peer."""
         self._saved = self.last
         self._path = path
         self._disk = disk
         self._saving = trio.Lock()
 
     async def hear(self, leader: Standing) -> None:
-        """Remember a leader's group. What can't be saved now is saved when it speaks again."""
+        """Remember the members that a leader reports, unless its history is provisional.
+
+        If they cannot be saved to disk, that is tried again on the leader's next report.
+        """
         if leader.provisional:
             return
         members = self.last = tuple(
             PeerId(node.peer[:ID_BYTES]) for node in leader.members[:MEMBERS_MAX]
         )
-        # a slow disk holds up one survey only
+        # If a save is already running, do not wait for it. A slow disk then delays only one reply.
         if members != self._saved and not self._saving.locked():
             async with self._saving:
                 with suppress(OSError):
@@ -49,8 +62,10 @@ class Keepers:
 
 
 def are_back(awaited: Members, history: bytes, statuses: Mapping[PeerId, Status]) -> bool:
-    """Return whether most of a group, and of each that followed it, answer and keep no other
-    history than this.
+    """Return whether the branch `history` may be confirmed, given the `statuses` from a survey.
+
+    That requires a majority of the old voters `awaited`, and of every group of keepers that can be
+    traced from them. A peer counts only if it answered and does not hold a different history.
     """
     back = {
         peer
@@ -58,7 +73,8 @@ def are_back(awaited: Members, history: bytes, statuses: Mapping[PeerId, Status]
         if status.standing is None or status.standing.history == history
     }
     groups = [awaited]
-    for group in groups:  # grows by at most one for each peer
+    # The list grows during the loop, but by at most one group for each peer.
+    for group in groups:
         if 2 * len(back.intersection(group)) <= len(group):
             return False
         for peer in group:

@@ -1,7 +1,13 @@
-"""A peer's part of the file system: builds the other parts, and answers peers.
+"""Assembles the parts of the grid:// file system on one peer, and answers other peers' requests.
 
-It sleeps, with no task and no folder, until a leader speaks to it or it is to found the catalogue.
-From then on its folder says that this grid has files, also when nobody who knows them answers.
+The file system consists of the catalogue, which is a replicated list of the files, and of copies of
+the files' contents. Every peer (the daemon on one machine) has one `FileNode`, which checks each
+request's permission and passes it to the responsible part.
+
+A grid that never uses files should pay nothing for them. The node therefore starts asleep, with no
+background tasks and no folder. It wakes when the catalogue's leader contacts it, when it is asked
+to store a copy, or when it creates the catalogue. From then on, its folder is evidence that this
+grid has files, even while all replicas of the catalogue are unreachable.
 """
 
 from __future__ import annotations
@@ -36,8 +42,11 @@ from grid.storage.blobs.disk import Disk, sync_folder
 from grid.storage.blobs.fetch import Fetcher
 
 SETTLE_S: Final = 15.0
-"""For new voters to catch up before a change, which shall outlive the founder of a young group; and
-for another history to be merged, whose files shall not seem gone meanwhile."""
+"""The maximum time that the leader delays a request while its group is changing. A write waits for
+new voters to catch up, so that it survives the loss of the peer that has just founded the group.
+Reads and writes wait for a diverged copy of the catalogue to be merged, so that its files do not
+appear to be missing.
+"""
 log = logging.getLogger(__name__)
 
 
@@ -71,7 +80,7 @@ class FileNode:
         peers.answer = self._answer
 
     async def start(self) -> None:
-        """Take up what an earlier process left. Raises OSError."""
+        """Load the data that an earlier run left on disk, if there is any. Raises OSError."""
         if self.holdings.folder.exists():
             await self.group.load()
             self._wake()
@@ -90,11 +99,13 @@ class FileNode:
         self.overseer.keep(repair.run, self.group, self.peers)
 
     def _post(self, peer: PeerId, mail: messages.Mail) -> None:
-        self.peers.mesh.post(peer, messages.encode(mail))  # surveys see to the connections
+        # This needs an open connection. The regular status requests to all peers keep one open.
+        self.peers.mesh.post(peer, messages.encode(mail))
 
     async def request(self, peer: PeerId, message: messages.Files) -> messages.Files:
-        """Answer another peer. Raises NoAnswer, CodecError."""
-        # Plain UTF-8 only: no replica could apply an event with other text.
+        """Answer a request from another peer. Raises NoAnswer or CodecError."""
+        # This decoder accepts only valid UTF-8 in strings. The replicas could not decode a logged
+        # event that contained other text.
         request: asked.Request = decode(message.data, asked.Request)  # type: ignore[arg-type]
         return messages.Files(codec.encode(await self._answer(peer, request)))
 
@@ -136,13 +147,17 @@ class FileNode:
         return None
 
     async def _status(self, peer: PeerId, leader: asked.Standing | None) -> asked.Status:
+        """Return this peer's status. `leader` is the asker's own description, if it claims to
+        lead.
+        """
         if leader is not None:
             self._wake()
             self.group.hear(leader)
             if self.catalogue.leader != peer and (
                 self.catalogue.leader is None or not leader.provisional
             ):
-                # then a survey tells
+                # Only a peer with the submit role is taken at its word. For any other peer, None
+                # makes the client check with the other peers first.
                 self.catalogue.leader = peer if self.peers.may_submit(peer) else None
             await self._keepers.hear(leader)
         held, replica = self.holdings, self.group.replica
@@ -181,6 +196,7 @@ class FileNode:
         return outcome
 
     async def _settle(self, ready: Callable[[], bool]) -> None:
+        """Wait up to SETTLE_S until `ready` returns True, or until this peer stops leading."""
         replica = self.group.replica
         with trio.move_on_after(SETTLE_S):
             while replica is not None and replica.leads() and not ready():

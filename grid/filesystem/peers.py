@@ -1,4 +1,9 @@
-"""Asking peers about files. This peer is asked as any other, so nothing above has two cases."""
+"""Sends the requests of the grid:// file system to peers, and surveys their status.
+
+A peer is the daemon on one machine. The other parts of the file system use this module to talk to
+peers. A request to the local peer is handled by a direct call behind the same interface, so callers
+need no special case for it.
+"""
 
 from __future__ import annotations
 
@@ -21,28 +26,28 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 ANSWER_S: Final = 30.0
-"""For an answer that waits for disks. A peer that dies or falls silent is given up with its
-connection.
+"""The default timeout of a request, which is long because the answer may wait for a disk. A request
+to a dead peer fails sooner, when its connection is closed.
 """
 SURVEY_S: Final = 5.0
-"""For an answer from memory, on a machine that is very busy."""
+"""The timeout of a status request. The answer comes from memory, but the machine may be very
+busy.
+"""
 RECENT_S: Final = 1.0
-"""Many small writes share one survey for so long."""
+"""The time for which `Peers.recent` reuses a survey, so that many small writes can share one."""
 AT_ONCE: Final = 32
-"""Peers that are asked at a time."""
+"""The default number of requests that `each` runs concurrently."""
 
 
 class NoAnswer(PeerError):
-    """The peer can't be reached, or isn't the one to ask any more."""
+    """The peer is unreachable or cannot serve the request, for example because it is not leader."""
 
 
 class Peers:
-    """All peers that this one knows of. may_submit: whether this peer, or a connected one, has that
-    role.
-    """
+    """The peers that this peer can ask about files, including itself."""
 
     answer: Callable[[PeerId, Request], Awaitable[Any]]
-    """This peer's own handler of requests."""
+    """The handler for requests to the local peer. `FileNode` sets it."""
 
     def __init__(
         self,
@@ -53,6 +58,7 @@ class Peers:
         self.me = mesh.id
         self.mesh = mesh
         self.may_submit = may_submit
+        """A function that returns whether this peer or a connected peer has the submit role."""
         self._last: tuple[float, list[PeerId], dict[PeerId, Status]] = -RECENT_S, [], {}
         self._contacts = contacts
         self._silent: dict[PeerId, float] = {}
@@ -60,7 +66,10 @@ class Peers:
     async def ask(
         self, peer: PeerId, request: Request, kind: Any = None, timeout_s: float = ANSWER_S
     ) -> Any:
-        """Return a peer's answer, which is of this type. Raises NoAnswer."""
+        """Send `request` to `peer`, and return its answer decoded as the type `kind`.
+
+        Raises NoAnswer on a timeout, a connection error or a malformed answer.
+        """
         try:
             if peer == self.me:
                 await trio.lowlevel.checkpoint()
@@ -73,10 +82,16 @@ class Peers:
             raise NoAnswer(str(error) or "no answer in time") from error
 
     async def survey(self, standing: Standing | None = None) -> dict[PeerId, Status]:
-        """Return the status of each peer that answers, this one included, by id."""
+        """Ask all reachable peers for their status, and return the answers sorted by peer id.
+
+        The local peer is included. The leader of the catalogue (the replicated list of files)
+        passes its `standing`, so that all peers learn who leads.
+        """
         found: dict[PeerId, Status] = {}
         now_s, connected = boot_time_s(), self.mesh.connected()
-        # The DHT takes a while to forget a machine that is off: not every survey shall wait for it.
+        # A machine that is switched off stays among the known contacts for a while. A peer that
+        # failed to answer is therefore skipped for some time, so that it does not delay every
+        # survey.
         self._silent = {peer: until_s for peer, until_s in self._silent.items() if until_s > now_s}
 
         async def ask(peer: PeerId) -> None:
@@ -90,7 +105,9 @@ class Peers:
         return self._last[2]
 
     async def recent(self) -> dict[PeerId, Status]:
-        """Return the last survey if it is fresh and no connection has changed, else a new one."""
+        """Return the last survey if it is fresh and the connections are the same, or else a new
+        one.
+        """
         at_s, connected, found = self._last
         return (
             found
@@ -99,7 +116,7 @@ class Peers:
         )
 
     def reachable(self) -> set[PeerId]:
-        """Return the peers that probably answer, without asking them."""
+        """Return the peers that are likely to answer, without contacting them."""
         return {
             self.me,
             *self.mesh.connected(),
@@ -110,7 +127,7 @@ class Peers:
 async def each(
     items: Iterable[T], act: Callable[[T], Awaitable[object]], at_once: int = AT_ONCE
 ) -> None:
-    """Act on all items, several at a time. One that gets no answer is skipped."""
+    """Call `act` on all `items`, up to `at_once` at a time, and ignore NoAnswer errors."""
     listed = list(items)
     left = iter(listed)
 

@@ -1,10 +1,16 @@
-"""One replica of the catalogue: the consensus core, loop and journal of jobs' logs, over another
-state.
+"""One peer's replica of the catalogue, which lists the files in the grid:// file system.
 
-Rules:
-- a change is acknowledged when a majority has it on disk, and every other member that answers. So
-  whichever of them survives knows it;
-- without a leader nobody can tell what is committed, so `latest` counts the whole log.
+The catalogue is built from a log of changes that several peers (machines) replicate with Raft. This
+module applies that log to a `Catalogue`, and reuses the Raft implementation and log storage of
+`grid.replication`. `group.py` creates and stops replicas in the peer's daemon.
+
+The catalogue must survive even the loss of a majority, after which the survivors continue from
+their own logs. That leads to two differences from plain Raft:
+
+- Before the leader acknowledges a change, it waits not only for a majority but also, for a limited
+  time, for every other responsive member. Any survivor is then likely to have the change.
+- A replica without a leader cannot tell which of its entries are committed. `latest` therefore
+  includes all of them.
 """
 
 from __future__ import annotations
@@ -34,13 +40,16 @@ from grid.replication.replica import boot_time_s
 from grid.storage.blobs.disk import Disk
 
 STRAGGLER_S: Final = 5.0
-"""For members that answer, beyond the majority, to store a change."""
+"""The maximum time to wait for the remaining responsive members after a change is committed."""
 POLL_S: Final = 0.002
-"""Between looks at them: the core tells of nothing but the majority."""
+"""The interval at which those members are polled, since Raft only reports the commit itself."""
 
 
 async def open_journal(place: Path, disk: Disk) -> Journal:
-    """Return a journal whose snapshot and events all decode. Raises as `Journal.open` does."""
+    """Open a replica's log on disk, and check that its snapshot and all its events can be decoded.
+
+    Raises the same errors as `Journal.open`.
+    """
     journal = await Journal.open(place, disk)
     try:
         if journal.durable.snapshot.data:
@@ -55,16 +64,17 @@ async def open_journal(place: Path, disk: Disk) -> Journal:
 
 
 class CatalogueReplica:
-    """A member of one history's group. `run` it once."""
+    """One member of the catalogue's Raft group. `run` may be called only once."""
 
     def __init__(self, journal: Journal, post: Post, rng: random.Random) -> None:
         self.history = journal.info.branch.name
+        """The id of the group. Survivors that continue without a majority form a new history."""
         self.state = Catalogue()
         self.applied = 0
         self.complete = False
-        """Whether the leader has made voters of all that it can."""
+        """True if this replica leads and has added as many voters as it can."""
         self.united = False
-        """Whether the leader has found no other history that is about to be merged."""
+        """True if this replica leads and its last survey found no other history to be merged."""
         self.raft, first = Raft.restart(journal.info.node, journal.durable, rng, boot_time_s())
         self._batch = Batch()
         self.loop = RaftLoop(self.raft, first, journal, self._batch, post, boot_time_s)
@@ -77,12 +87,14 @@ class CatalogueReplica:
         self._running = trio.CancelScope()
 
     def leads(self) -> bool:
-        """Return whether it knows all that was committed, and a majority follows it."""
+        """Return whether this is the leader, has applied all earlier entries, and has a
+        majority.
+        """
         return self._own_term == self.raft.term and boot_time_s() < self.raft.quorum_until_s()
 
     @property
     def standing(self) -> Standing:
-        """What it tells others."""
+        """The description of this replica that is sent to other peers."""
         raft = self.raft
         led = self.loop.hears_leader() and not self.closed.is_set()
         leader = PeerId(raft.leader.peer) if raft.leader is not None and led else None
@@ -93,7 +105,7 @@ class CatalogueReplica:
         )
 
     def latest(self) -> Catalogue:
-        """Return the catalogue after the last entry here, committed or not."""
+        """Return the catalogue with all entries of this log applied, including uncommitted ones."""
         entries, end = self.raft.log, self.standing.end
         if self.applied == entries.last_index:
             return self.state
@@ -105,8 +117,10 @@ class CatalogueReplica:
         return self._latest[1]
 
     async def commit(self, event: Event) -> Outcome:
-        """Return what came of an event. Raises NoAnswer if it doesn't lead; it may count all the
-        same.
+        """Append `event` to the log, and return its outcome once it is applied and replicated.
+
+        Raises NoAnswer if this replica is not the leader or stops being the leader. In the second
+        case the event may still take effect. Raises ValueError if the event is too large.
         """
         if not self.leads():
             raise NoAnswer("this peer does not lead the catalogue")
@@ -124,6 +138,7 @@ class CatalogueReplica:
         return outcome
 
     def _awaits(self, index: int) -> bool:
+        """Return whether a responsive member has yet to store entry `index`."""
         since_s = boot_time_s() - ELECTION_S
         return any(
             member.match < index and member.contact_s > since_s
@@ -131,7 +146,7 @@ class CatalogueReplica:
         )
 
     async def run(self) -> None:
-        """Run until `stop`. Closes the journal."""
+        """Run the replica until `stop` is called, and then close its log."""
         try:
             with self._running:
                 await self.loop.run(self._take)
@@ -142,7 +157,7 @@ class CatalogueReplica:
             self.closed.set()
 
     async def stop(self) -> None:
-        """Return when it promises nothing more to anybody."""
+        """Stop the replica, and wait until it can no longer vote or acknowledge entries."""
         self._running.cancel()
         await self.closed.wait()
 
@@ -165,7 +180,8 @@ class CatalogueReplica:
                 self._compact = True
             case fx.SteppedDown():
                 self._step_down()
-        # One that is too large holds garbage or half a merge, and is smaller later.
+        # An oversized snapshot is postponed. The state then holds unused contents or an unfinished
+        # merge, and will shrink.
         if self._compact and len(snapshot := self.state.encode()) <= SNAPSHOT_BYTES_MAX:
             self._compact = False
             self.loop.push(fx.Compacted(self.applied, snapshot))

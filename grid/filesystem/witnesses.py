@@ -1,8 +1,16 @@
-"""Whose word about the catalogue counts. No I/O.
+"""Decides which peers' claims to lead the catalogue are credible.
 
-A member that may submit can change any file anyway, and is believed. A worker leads only if others
-say so: it can't invite, so it has one voice. Peers that get the same answers come to the same
-verdict, so two histories never wait for each other.
+The catalogue is the replicated list of the files in grid://. Peers find its leader by a survey, in
+which each peer reports its standing: which history (Raft group) of the catalogue it holds, and
+which leader it follows. Any peer could falsely report that it leads, and so attract other peers'
+requests and merges. `group.py` and `client.py` therefore filter each survey through this module.
+
+A peer with the submit role may change any file anyway, so its support is enough. A peer with only
+the worker role needs the support of other peers. It cannot fake that support, because it cannot
+invite new members to the grid.
+
+The verdict depends only on the answers. Peers with the same answers therefore agree, and two
+histories never each wait for the other to give way. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -17,39 +25,41 @@ from grid.filesystem.messages import VOTERS, Standing, Status
 def believed(
     statuses: Mapping[PeerId, Status], may_submit: Callable[[PeerId], bool]
 ) -> list[Standing]:
-    """Return the standings in a survey, without those of doubtful leaders and their followers.
+    """Return the standings in a survey, except those of doubtful leaders and their followers.
 
-    A leader needs the most followers in its history, itself included. One of them must be a
-    submitter, or they must be over half as many as the replicas that answer for any one history.
+    A leader counts as one of its own followers. Its claim is accepted only if no rival in its
+    history has more followers. In addition, either one follower must have the submit role, or the
+    followers must outnumber half of the largest group of replicas that answered. This stops a lone
+    worker from declaring itself the leader.
     """
-    told = {
+    reported = {
         peer: status.standing
         for peer, status in statuses.items()
         if status.standing and status.standing.node.peer == peer
     }
-    most = min(
+    largest_group = min(
         VOTERS,
-        max(Counter(each.history for each in told.values() if each.end[1]).values(), default=0),
+        max(Counter(each.history for each in reported.values() if each.end[1]).values(), default=0),
     )
     followers: defaultdict[bytes, defaultdict[PeerId, list[PeerId]]] = defaultdict(
         lambda: defaultdict(list)
     )
-    for peer, each in told.items():
+    for peer, each in reported.items():
         if each.leader is not None:
             followers[each.history][each.leader].append(peer)
     doubted: set[PeerId] = set()
-    for peer, each in told.items():
+    for peer, each in reported.items():
         if each.leader == peer:
             own, rivals = followers[each.history][peer], followers[each.history].values()
             if len(own) < max(map(len, rivals)) or not (
-                2 * len(own) > most or any(map(may_submit, own))
+                2 * len(own) > largest_group or any(map(may_submit, own))
             ):
                 doubted.update(own)
-    return [each for peer, each in told.items() if peer not in doubted]
+    return [each for peer, each in reported.items() if peer not in doubted]
 
 
 def best_leader(standings: Iterable[Standing]) -> Standing | None:
-    """Return the standing of the leader whose history is to go on."""
+    """Return the standing of the leader whose history ranks best, or None if no peer leads."""
     return min(
         (each for each in standings if each.leader == each.node.peer),
         key=lambda each: each.rank,

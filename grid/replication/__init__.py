@@ -1,6 +1,20 @@
-"""A job's log, kept on several peers, so that the job survives the loss of any one of them.
+"""Replication of each job's log on several peers, so that a job survives the loss of any one.
 
-Start with `replicas.py` (all logs that this peer keeps) and `replica.py` (one of them). `raft/` is
-the consensus and `state/` what the log's events add up to, both without I/O; `journal/` is the log
-on disk. `recovery.py` brings a job back when a majority of its replicas is gone.
+A job's log records its tasks, results and output as a sequence of events. The peers (machines) that
+hold a copy, called a replica, form a group and agree on the log with the Raft algorithm. The
+group's leader runs the job's script. The catalogue of file names in `grid.filesystem` is replicated
+with the same parts. Start with `replicas.py` and `replica.py`.
+
+- `replicas.py` manages all replicas on this peer, and `store.py` finds their folders on disk.
+- `replica.py` is one replica. It applies the log's events to the job's state.
+- `raft_loop.py` connects Raft to the disk and the network. It uses `batch.py` to pack events into
+  log entries, and `stickiness.py` to protect a working leader from disruption.
+- `client.py` sends requests to the replicas on other peers.
+- `placement.py` chooses the peers of a group, `membership.py` computes changes of members, and
+  `repair.py` decides when a job's group needs such a change.
+- `survey.py`, `recovery.py` and `branch_choice.py` let a job continue after most of its replicas
+  are lost. Read them in this order.
+- `aside.py` preserves stored data that cannot be read.
+- `raft/` is the consensus algorithm, `journal/` is the log's file on disk, and `state/` defines the
+  events and the state that they build.
 """

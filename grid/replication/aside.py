@@ -1,12 +1,13 @@
-"""Keeps the stored data that a peer cannot read, and lists it for `grid jobs` and `grid doctor`.
+"""Preserves stored data that a peer cannot read, and lists it for `grid jobs` and `grid doctor`.
 
-Unreadable data may be the only copy of somebody's work, and a person or a later release may be able
-to repair it. It is therefore never deleted or overwritten. It is moved to the home's folder
-`aside/`, under a name that nothing else has there, so that the peer can go on without it.
+A peer is the daemon on one machine, and its home is the folder in which it stores everything.
+Unreadable data may be the only copy of a user's work, and a person or a later release may be able
+to repair it. It is therefore never deleted or overwritten. It is moved to the folder `aside/` in
+the home, under a unique name, so that the peer can continue without it.
 
-A note in `notes/` records where each item came from and why it was moved. Data that stays in its
-place, because the peer will try it again, gets a note too. An item is reported for as long as it
-exists, so users end a report by deleting the item or by moving it back.
+A note in the folder `notes/` records where each item came from and why it was moved. Data that
+stays in its place, because the peer will try to read it again, gets a note too. An item is reported
+for as long as it exists, so a user ends the report by deleting the item or moving it back.
 """
 
 from __future__ import annotations
@@ -26,16 +27,16 @@ from grid.storage.disk import sync_folder, write_file
 FOLDER: Final = "aside"
 NOTES: Final = "notes"
 FAILED: Final = "failed"
-"""A file that marks the folder of a job that has made a peer fail once."""
+"""The name of a file that marks the folder of a job that has made this peer fail once."""
 BROKEN: Final = "broken"
-"""The fate of a replica whose log holds something that it cannot apply."""
+"""The value of `Replica.fate` when a job's log holds an entry that cannot be applied."""
 UNREADABLE: Final = "it can't be read"
 T = TypeVar("T")
 log = logging.getLogger(__name__)
 
 
 class Unreadable(NamedTuple):
-    """A file or folder that can't be read: where it is now, why, and what its user can do."""
+    """An unreadable file or folder, with the reason and a hint on what the user can do about it."""
 
     path: str
     reason: str
@@ -43,7 +44,10 @@ class Unreadable(NamedTuple):
 
 
 class _Note(NamedTuple):
-    """Paths are relative to the home. They are equal if the item has stayed in its place."""
+    """The record of one unreadable item.
+
+    Both paths are relative to the home. They are equal if the item has not been moved.
+    """
 
     path: str
     origin: str
@@ -54,10 +58,10 @@ class _Note(NamedTuple):
 
 
 def move(home: Path, path: Path, reason: str) -> Path:
-    """Move a file or folder of the home, which nobody has open, aside. Return its new path.
+    """Move a file or folder in the home to `aside/`, and return its new path.
 
-    An empty reason says that the data is sound and merely out of use, so it is not reported.
-    Raises OSError.
+    The item must not be open. An empty `reason` means that the data is intact and merely unused, so
+    it is not reported. Raises OSError.
     """
     origin = path.relative_to(home)
     name = "-".join(origin.parts).removeprefix("jobs-")
@@ -93,17 +97,17 @@ def read(home: Path, path: Path, decode: Callable[[bytes], T]) -> T | None:
 
 
 def set_aside(folder: Path, reason: str = UNREADABLE) -> Path:
-    """Move a job's folder, which nobody has open, to where no peer loads it. Raises OSError."""
+    """Move a job's folder, which must not be open, to `aside/`. Raises OSError."""
     return move(folder.parent.parent, folder, reason)
 
 
 def failed(
     folder: Path, reason: str = "the job's files are damaged or of an unknown version"
 ) -> None:
-    """Record that a job's folder, which nobody has open now, has made this peer fail.
+    """Record that loading or running the job in `folder` has failed. Its files must be closed.
 
-    The first failure may be chance (memory ran out, say), so the job is loaded again at the next
-    start. After the second one its folder is set aside.
+    The first failure may have a temporary cause, such as a lack of memory, so the job is loaded
+    again at the next start. After the second failure, the folder is moved to `aside/`.
     """
     mark = folder / FAILED
     try:
@@ -139,7 +143,10 @@ def withdraw(home: Path, path: Path) -> None:
 
 
 def reset_reports(home: Path) -> None:
-    """Keep only the notes of what is in `aside/`. A peer that starts tries all other data again."""
+    """Delete all notes except those of items in `aside/`.
+
+    A starting peer calls this, because it is about to try all other data again.
+    """
     for note in _notes(home):
         if note.path == note.origin or not os.path.lexists(home / note.path):
             withdraw(home, home / note.path)
@@ -147,7 +154,8 @@ def reset_reports(home: Path) -> None:
 
 def unreadable(home: Path) -> list[Unreadable]:
     """Return everything in the home that was found unreadable and still exists, sorted by path."""
-    # Earlier releases wrote no notes, and renamed a damaged catalogue within its folder.
+    # Older releases wrote no notes, and renamed a damaged catalogue of file names to `damaged-*`
+    # within its folder. Such items are listed too.
     moved = (*home.glob(f"{FOLDER}/*"), *home.glob("files/*/damaged-*"))
     notes = {
         path: _Note(path, "", "it was set aside")
@@ -168,7 +176,10 @@ def _hint(home: Path, note: _Note) -> str:
         )
     if not note.origin:
         return "copy what you need from it, then delete it"
-    return f"repair it and move it back to {home / note.origin} while the peer is stopped, or delete it if you don't need it"
+    return (
+        f"repair it and move it back to {home / note.origin} while the peer is stopped, "
+        "or delete it if you don't need it"
+    )
 
 
 def _note_file(home: Path, path: str) -> Path:
@@ -184,7 +195,7 @@ def _write_note(home: Path, note: _Note) -> None:
 def _notes(home: Path) -> list[_Note]:
     notes = []
     for file in home.glob(f"{NOTES}/*.json"):
-        # Its item is then listed without a reason.
+        # An unreadable note is skipped. If its item is in `aside/`, it gets a generic reason.
         with suppress(OSError, ValueError, TypeError, KeyError):
             fields = json.loads(file.read_bytes())
             notes.append(_Note(*(str(fields[name]) for name in _Note._fields)))

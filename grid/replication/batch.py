@@ -1,14 +1,17 @@
-"""Events on their way into a replicated log: numbered, batched into entries, and followed until
-they are committed.
+"""Packs the events that a leader proposes into log entries, and tracks them until they commit.
 
-Rules:
-- order is kept;
-- an event leaves at once if no other is on its way, else after BATCH_DELAY_S or with BATCH_BYTES;
-- events that nobody waits for (`patient`) leave with others or after PATIENCE_S;
-- a leadership that ends loses what was not committed, and those who wait for it are told that
-  nobody knows its fate.
+Each entry of a replicated log costs every member a message and an fsync, so several events share
+one entry. The leader adds events to a `Batch`, and `raft_loop.py` takes them out as entries when
+they are due. Events keep their order. This module does no I/O.
 
-No I/O.
+- An ordinary event is due at once if no earlier entry is waiting to be committed. Otherwise it is
+  due after BATCH_DELAY_S.
+- A patient event is one that no caller is waiting for. It is sent with the next ordinary event, or
+  after PATIENCE_S.
+- All queued events are due at once when they reach BATCH_BYTES.
+
+When the leadership ends, all uncommitted events are marked as lost. The next leader may or may not
+commit them.
 """
 
 from __future__ import annotations
@@ -23,46 +26,56 @@ from grid.protocol import codec
 from grid.replication.raft.limits import ENTRY_BYTES_MAX
 
 BATCH_DELAY_S: Final = 0.02
-"""How long events wait to be sent together while others are on their way: about as long as an fsync
-and a round trip take."""
+"""The time that events are collected while an earlier entry is uncommitted. It is about as long as
+an fsync plus a network round trip.
+"""
 PATIENCE_S: Final = 0.1
-"""How long results may wait for other events while nothing behind them is to be shown. If the
-leader dies, so much of its own workers' time is lost. In return there are fewer batches, each of
-which costs every replica a message, an fsync and an answer, at the expense of its tasks."""
+"""The maximum delay of a patient event, such as a task's result. If the leader dies, this much work
+of its own workers is lost. In return there are fewer entries, so the other members spend less time
+on messages and fsyncs and more on their tasks.
+"""
 BATCH_BYTES: Final = 256 << 10
-"""Per entry. A larger event goes alone."""
+"""The maximum size of the events in one entry. A larger event gets an entry of its own."""
 BATCH_EVENTS: Final = 64
-"""Per entry. A replica applies an entry's events without a pause, which holds up everything else in
-its process for some tenths of a millisecond."""
+"""The maximum number of events in one entry. A member applies an entry without yielding, which
+blocks its process for a few tenths of a millisecond.
+"""
 PENDING_BYTES_MAX: Final = 8 << 20
-"""Not committed. With more than this, callers of `room` wait."""
+"""The size of the uncommitted events above which `Replica.room` makes its callers wait."""
 
 
 class Batch:
-    """The events that one member proposes.
+    """The queue of events that one member has proposed.
 
-    Their numbers grow from 1 through all its leaderships.
+    Each event gets a sequence number. The numbers start at 1 and are not reset when the member
+    becomes leader again.
     """
 
     def __init__(self) -> None:
         self.issued = 0
         self.committed = 0
         self.pending_bytes = 0
-        # (after, up to): their fate is unknown; one for each leadership that ended early
         self._lost: list[tuple[int, int]] = []
-        self._waiting: deque[tuple[int, bytes]] = deque()  # (sequence, encoded event)
+        """The ranges (after, last] of sequence numbers that were uncommitted when a leadership
+        ended.
+        """
+        self._waiting: deque[tuple[int, bytes]] = deque()
+        """The sequence number and the bytes of each event that is not in the log yet."""
         self._waiting_bytes = 0
-        self._flying: deque[tuple[int, int, int]] = deque()  # (entry's index, last sequence, bytes)
+        self._in_flight: deque[tuple[int, int, int]] = deque()
+        """The log index, the last sequence number and the size of each uncommitted entry."""
         self._due_s = math.inf
-        self._urgent = False  # somebody waits for what is in _waiting
+        self._urgent = False
+        """True if a caller is waiting for one of the queued events."""
         self._quick_until_s = -math.inf
 
     def add(self, events: Sequence[object], now_s: float, patient: bool = False) -> int:
-        """Take events and return the number of the last one.
+        """Queue `events`, and return the sequence number of the last one.
 
-        Raises ValueError if one is too large; then none is taken.
+        If any event is too large, this raises ValueError and queues none of them.
         """
         encoded = list(map(codec.encode, events))
+        # The header of the array that holds an entry's events takes up to 5 bytes.
         if encoded and max(map(len, encoded)) + 5 > ENTRY_BYTES_MAX:
             raise ValueError(f"an event of more than {ENTRY_BYTES_MAX} bytes")
         for data in encoded:
@@ -77,34 +90,40 @@ class Batch:
         return self.issued
 
     def hurry(self, now_s: float) -> None:
-        """Somebody waits for the events that have not left yet."""
+        """Treat all queued events as ordinary ones, because a caller has started to wait for
+        them.
+        """
         if self._waiting:
             self._urgent = True
             self._due_s = min(self._due_s, now_s + BATCH_DELAY_S)
 
     def be_quick(self, now_s: float, for_s: float) -> None:
-        """For some time, treat every event as waited for."""
+        """Treat patient events as ordinary ones for the next `for_s` seconds."""
         self._quick_until_s = now_s + for_s
         self.hurry(now_s)
 
     def waits(self, sequence: int) -> bool:
-        """Return whether `entries` has not yet returned that event."""
+        """Return whether the event with this sequence number is still queued."""
         return bool(self._waiting) and sequence >= self._waiting[0][0]
 
     def due_s(self) -> float:
-        """Return when to call `entries` next."""
+        """Return the time at which the queued events should be proposed, or inf if there are
+        none.
+        """
         if not self._waiting:
             return math.inf
         return (
             -math.inf
-            if (self._urgent and not self._flying) or self._waiting_bytes >= BATCH_BYTES
+            if (self._urgent and not self._in_flight) or self._waiting_bytes >= BATCH_BYTES
             else self._due_s
         )
 
     def entries(self) -> list[tuple[bytes, int]]:
-        """Return (payload, last sequence) of all waiting events, as entries.
+        """Pack all queued events into entries, and return each one's payload and last sequence
+        number.
 
-        Propose them now, then call `proposed`.
+        The events stay queued until the caller has appended the entries to the log and called
+        `proposed`.
         """
         entries: list[tuple[bytes, int]] = []
         part: list[bytes] = []
@@ -120,24 +139,24 @@ class Batch:
         return entries
 
     def proposed(self, first_index: int, entries: Sequence[tuple[bytes, int]]) -> None:
-        """The entries are in the log from this index on."""
+        """Record that `entries` were appended to the log, starting at `first_index`."""
         for index, (payload, last) in enumerate(entries, first_index):
-            self._flying.append((index, last, len(payload)))
+            self._in_flight.append((index, last, len(payload)))
         self._forget_waiting()
-        self.pending_bytes = sum(size for _, _, size in self._flying)
+        self.pending_bytes = sum(size for _, _, size in self._in_flight)
 
     def applied(self, index: int) -> None:
-        """Entry `index` is committed and applied."""
-        while self._flying and self._flying[0][0] <= index:
-            _, self.committed, size = self._flying.popleft()
+        """Record that the log is committed and applied up to entry `index`."""
+        while self._in_flight and self._in_flight[0][0] <= index:
+            _, self.committed, size = self._in_flight.popleft()
             self.pending_bytes -= size
 
     def lose(self) -> None:
-        """The leadership ended."""
+        """Mark all uncommitted events as lost, because the leadership has ended."""
         if self.issued > self.committed:
             self._lost.append((self.committed, self.issued))
         self.committed = self.issued
-        self._flying.clear()
+        self._in_flight.clear()
         self._forget_waiting()
         self.pending_bytes = 0
 
@@ -148,13 +167,13 @@ class Batch:
         self._urgent = False
 
     def is_lost(self, sequence: int) -> bool:
-        """Return whether nobody will ever know what became of that event."""
+        """Return whether the event was still uncommitted when its leadership ended."""
         return any(after < sequence <= last for after, last in self._lost)
 
 
 def _join(encoded: list[bytes]) -> bytes:
-    """Return an array of these values, as `events.encode` does (msgpack: fixarray, array 16)."""
+    """Join encoded events into one msgpack array, with the same result as `events.encode`."""
     count = len(encoded)
-    assert 0 < count < 1 << 16
+    assert 0 < count < 1 << 16, f"{count} events do not fit one entry"
     head = bytes([0x90 | count]) if count < 16 else b"\xdc" + struct.pack(">H", count)
     return head + b"".join(encoded)

@@ -1,8 +1,30 @@
-"""Which of several branches of a job goes on at this peer, and who may end a replica here.
+"""Decides which history of a job survives on this peer when two of them meet.
 
-Rules: one that is led gives way to no other before an announcement says that it lost; the leader of
-the branch that won is asked first, because an announcement may outlive its author, and the replica
-here may be the last copy.
+The problem: a job's log is replicated by a Raft group. When the group loses its majority, the
+survivors open a branch, which is a new group that starts from a copy of the log (see
+`recovery.py`). After a network partition heals or old machines return, the job can therefore have
+several histories. Raft cannot choose between them, because each is a separate group. The wrong
+choice could delete the last copy of the job, or contradict output that a user has seen.
+
+The approach: each leader regularly sends announcements to the whole grid, and
+`grid.protocol.branches.wins` ranks two histories by their announcements in the same way on every
+peer. `ReplicaManager` consults this module before it stops or replaces a replica (this peer's copy
+of one history). The module adds these safeguards to the ranking:
+
+- A replica that hears its leader refuses to join another branch. It also does not yield to a branch
+  that was opened from its own history, because it evidently still has a majority.
+- A replica does not yield to a branch that was opened from its history but lacks some of its
+  committed entries. Their output may have been shown.
+- An announcement can outlive its sender. Before a replica yields, it therefore asks the winner's
+  leader whether the winner still exists.
+
+A history in which the job has ended is exempt from the first two safeguards when it is announced.
+
+The invariant: once two replicas of one job on this peer both have data, one of them is stopped.
+
+For example, C is cut off from A and B, and opens a branch. A and B still have a majority, and
+continue. When the network heals, C receives an announcement from A that is newer than the point at
+which it branched. C asks A whether it still leads, and then deletes its branch.
 """
 
 from __future__ import annotations
@@ -24,13 +46,14 @@ from grid.replication.replica import Replica
 from grid.replication.survey import RECOVERY_S
 
 ORPHANED_S: Final = RECOVERY_S - 1.0
-"""Without a leader. Who opens a branch has waited RECOVERY_S, but may have missed the last
+"""The time without a leader after which a replica accepts that another member opens a branch. It is
+a little shorter than the opener's own wait, because the opener may have missed the leader's last
 heartbeats.
 """
 
 
 class BranchChoice:
-    """One peer's."""
+    """The rules by which this peer keeps, replaces or stops its replicas of a job."""
 
     def __init__(
         self, me: PeerId, client: ReplicaClient, knowledge: Knowledge, clock: Callable[[], float]
@@ -40,10 +63,13 @@ class BranchChoice:
         self._knowledge = knowledge
         self._clock = clock
         self._in_doubt: set[Replica] = set()
+        """The replicas for which `give_way` is waiting for the winner's answer."""
 
     def may_end(self, peer: PeerId, replica: Replica) -> bool:
-        """Return whether a peer may end a living replica here: its leader may, and its other
-        members once no leader has been heard for long.
+        """Return whether `peer` may stop or replace `replica`.
+
+        The group's leader may. A current or former member may if it was the job's first leader, if
+        the replica is still empty, or if the replica has lost its leader.
         """
         if peer == replica.leader or self._is_announced(peer, replica.job, replica.branch):
             return True
@@ -52,8 +78,11 @@ class BranchChoice:
         )
 
     def may_write(self, peer: PeerId, replica: Replica) -> bool:
-        """Return whether a peer's mail is taken. Without a leader anybody's is who knows the
-        replica's incarnation: it may be a member of which this log has not heard yet.
+        """Return whether Raft messages from `peer` are delivered to `replica`.
+
+        A replica without a leader accepts them from any peer, because the sender may be a new
+        member that its log does not list yet. The sender must still know the replica's incarnation,
+        a random number that only the group is given.
         """
         return (
             peer in replica.members
@@ -69,16 +98,18 @@ class BranchChoice:
         return not replica.loop.was_led or self._clock() - replica.loop.heard_s >= ORPHANED_S
 
     def check_first_enlist(self, peer: PeerId, job: JobId) -> None:
-        """Raise RefusedError if a peer may not have this one hold a job of which it has nothing
-        yet.
+        """Check a request from `peer` to hold a job of which this peer has no data yet.
+
+        Raises RefusedError if another peer has recently announced that it leads the job.
         """
         known = self._knowledge.standing(job)
         if known is not None and known[1] != peer and known[2] < RECOVERY_S:
             raise RefusedError("another peer leads the job")
 
     def check_enlist(self, peer: PeerId, branch: Branch, replica: Replica) -> None:
-        """Raise RefusedError if a peer's request to hold a replica may not end the one that is
-        here.
+        """Check a request from `peer` to hold `branch`, which would displace `replica`.
+
+        Raises RefusedError if `replica` must stay.
         """
         if replica.empty:
             return
@@ -103,30 +134,33 @@ class BranchChoice:
             raise RefusedError("another branch of the job is here and may get a leader soon")
 
     def settle(self, replica: Replica, held: Iterable[Replica]) -> None:
-        """A replica has a state now: the other branches of its job that are held here end, or it
-        does.
-        """
+        """Stop either `replica`, which has just received its data, or its rivals in `held`."""
         for other in held:
             if other is replica or other.fate:
                 continue
             if other.empty and replica.branch.name in other.branch.ancestors:
-                continue  # a branch that may yet begin
-            (other if other.empty or _goes_on(replica, other) else replica).stop("superseded")
+                # `other` is a branch of this history that may be about to receive its data.
+                continue
+            (other if other.empty or _is_preferred(replica, other) else replica).stop("superseded")
 
-    def beats(self, news: Standing, replica: Replica) -> bool:
-        """Return whether the branch that `news` speaks of has won over this replica's."""
-        branch, _, _, final = news
+    def beats(self, announced: Standing, replica: Replica) -> bool:
+        """Return whether the `announced` history wins over the replica's history."""
+        branch, _, _, final = announced
         if branch.name == replica.branch.name or replica.empty:
             return False
         if replica.branch.name in branch.ancestors and not final and replica.loop.hears_leader():
-            return False  # it has its majority: the branch will hear so
+            # This history still has its majority. The branch will learn that from its
+            # announcements.
+            return False
         if branch.lacks(replica.branch.name, *replica.final_end) and not final:
-            return False  # what is missing there may have been shown
-        return wins(news, standing(replica, self._knowledge))
+            # Output from the entries that the branch lacks may have been shown.
+            return False
+        return wins(announced, standing(replica, self._knowledge))
 
     async def is_overtaken(self, replica: Replica) -> bool:
-        """Return whether others went on with the job while this history had no leader, and have
-        shown what came of it.
+        """Ask the other members whether a confirmed branch has replaced the replica's history.
+
+        The output of a confirmed branch is shown to users, so the old history must not resume.
         """
         found: list[Surveyed] = []
 
@@ -143,33 +177,36 @@ class BranchChoice:
                     nursery.start_soon(ask, peer)
         return bool(found)
 
-    async def give_way(self, replica: Replica, news: Standing) -> None:
-        """End the replica if the branch that won is alive."""
+    async def give_way(self, replica: Replica, announced: Standing) -> None:
+        """Stop `replica` if the announced winner still leads the job or has stored its outcome."""
         known = self._knowledge.standing(replica.job)
         if (
             replica in self._in_doubt
             or known is None
-            or known[0][0].name != news[0].name
+            or known[0][0].name != announced[0].name
             or known[1] == self._me
         ):
             return
         self._in_doubt.add(replica)
         try:
             answer = await self._client.survey(
-                known[1], Survey(replica.job, news[0].name), SURVEY_TIMEOUT_S
+                known[1], Survey(replica.job, announced[0].name), SURVEY_TIMEOUT_S
             )
             alive = answer is not None and (
-                answer.final if news[3] else answer.led and answer.incarnation != 0
+                answer.final if announced[3] else answer.led and answer.incarnation != 0
             )
-            if alive and self.beats(news, replica):
+            if alive and self.beats(announced, replica):
                 replica.stop("superseded")
         finally:
             self._in_doubt.discard(replica)
 
 
 def surveyed(held: Collection[Replica], asked: Survey, final: bool, steady: bool) -> Surveyed:
-    """Return what a peer answers about one history of a job. held: its replicas of that job. final:
-    it keeps the outcome. steady: see `QuorumRecovery.steady`.
+    """Return this peer's answer to a survey, which asks what it has of one history of a job.
+
+    `held` are this peer's replicas of the job, and `final` is true if it has stored the job's
+    outcome. `steady` is true if the replica has had a leader without a long break (see
+    `QuorumRecovery.steady`).
     """
     branch = asked.branch
     replica = next((each for each in held if each.branch.name == branch), None)
@@ -189,11 +226,14 @@ def surveyed(held: Collection[Replica], asked: Survey, final: bool, steady: bool
         final=final or any(each.job_state.outcome is not None for each in held),
         overtaken=bool(confirmed),
     )
-    if replica is None or replica.stuck:  # one whose disk takes nothing can neither vote nor store
+    # A replica that cannot write to its disk can neither vote nor store entries, so it counts as
+    # missing.
+    if replica is None or replica.stuck:
         return about
     raft = replica.raft
     return msgspec.structs.replace(
         about,
+        # The true incarnation is secret. 1 means that it differs from the one that was asked for.
         incarnation=asked.incarnation if asked.incarnation == replica.node.incarnation else 1,
         leader=replica.leader or b"",
         steady=steady,
@@ -203,11 +243,13 @@ def surveyed(held: Collection[Replica], asked: Survey, final: bool, steady: bool
     )
 
 
-def _goes_on(one: Replica, other: Replica) -> bool:
-    """Return whether `one` stays, of two branches that have a state here.
+def _is_preferred(one: Replica, other: Replica) -> bool:
+    """Return whether `one` is kept rather than `other`, when both have data on this peer.
 
-    It is the one that is led; else, of a branch and its ancestor, the ancestor if both are led and
-    the branch if neither is; of unrelated branches the one that precedes.
+    1. If only one of them hears a leader, that one is kept.
+    2. Otherwise, if one is a branch of the other, the older history is kept if both hear a leader,
+       and the branch is kept if neither does.
+    3. Otherwise `precedes` decides.
     """
     led = one.loop.hears_leader()
     if led != other.loop.hears_leader():

@@ -1,6 +1,11 @@
-"""What a peer asks and tells others about replicas.
+"""Sends messages and requests about a job's replicated log to other peers.
 
-Rules: every question has a time limit; no answer, a refusal and garbage are the same: None.
+A job's log is copied to several peers (machines). Each copy is called a replica, and the replicas
+form a Raft group. This module is the sending side of the protocol between them, and `replicas.py`
+is the receiving side. Both run in the peer's daemon.
+
+Every request has a timeout. A timeout, a refusal and a malformed reply all yield None, because
+callers react to all three in the same way.
 """
 
 from __future__ import annotations
@@ -40,24 +45,26 @@ if TYPE_CHECKING:
     from grid.replication.replica import Replica
 
 ENLIST_S: Final = 1.0
-"""For the candidates of a new group to answer. Later ones are taken in afterwards, as learners."""
+"""The time that candidates have to join a new group. Slower peers can be added afterwards."""
 ENLIST_FIRST_S: Final = 3.0
-"""More time, for at least one of them."""
+"""The additional time that a new group waits if no candidate has joined within ENLIST_S."""
 ENLIST_LATE_S: Final = 5.0
-"""For a single peer that is to join a running group."""
+"""The time that a peer has to answer a request to join a running group."""
 CONNECT_S: Final = 1.0
-"""Between two looks at whether all members are connected."""
+"""The interval between checks that all members of a group are connected."""
 DISMISS_AGAIN_S: Final = 1.0
-"""Between two dismissals of a member that goes on sending."""
+"""The minimum interval between dismissals of a removed member that keeps sending messages."""
 ENDORSE_S: Final = 1.0
-"""For one voter's answer."""
+"""The time that a voter has to answer a request to endorse a new leader."""
 ENDORSE_AGAIN_S: Final = 0.1
-"""Before voters that refused are asked again: they may not have heard of the leader yet."""
+"""The delay before voters that refused to endorse a leader are asked again. They may simply not
+have heard of the election yet.
+"""
 log = logging.getLogger(__name__)
 
 
 class Links(Protocol):
-    """The part of `grid.transport.mesh.Mesh` that is used here."""
+    """The methods of `grid.transport.mesh.Mesh`, the peer's connections, that replicas use."""
 
     def connected(self) -> list[PeerId]: ...
 
@@ -73,7 +80,7 @@ class Links(Protocol):
 
 
 class ReplicaClient:
-    """Asks and tells other peers. started_s: since when this peer runs (unix time)."""
+    """The connection between this peer's replicas and other peers."""
 
     def __init__(
         self,
@@ -84,10 +91,14 @@ class ReplicaClient:
         has_left: Callable[[PeerId], bool],
         runs: Callable[[PeerId, JobSpec], bool],
     ) -> None:
-        """clock: counts suspend. wall: unix time. has_left: whether a peer that is gone has said
-        goodbye. runs: whether a peer may run a job.
+        """Create a client that sends over `links`.
+
+        `clock` must keep running during a suspend, and `wall` returns the Unix time. `has_left`
+        returns whether a peer has announced that it is leaving, and `runs` returns whether a peer
+        may run a job.
         """
         self.started_s = wall()
+        """The Unix time at which this peer started."""
         self.runs = runs
         self._me = identity.id
         self._identity = identity
@@ -98,11 +109,11 @@ class ReplicaClient:
         self._dismissed_s: dict[NodeId, float] = {}
 
     def mail(self, peer: PeerId, mail: Mail) -> None:
-        """Send a consensus message. It may get lost."""
+        """Send a Raft message, without any guarantee of delivery."""
         self._links.post(peer, encode(mail))
 
     def dismiss(self, job: bytes, branch: bytes, node: NodeId) -> None:
-        """Tell a node that it is no member of a group, though not too often."""
+        """Tell `node` that it is not a member of the group, at most once per DISMISS_AGAIN_S."""
         now_s = self._clock()
         if now_s < self._dismissed_s.get(node, now_s):
             return
@@ -113,9 +124,9 @@ class ReplicaClient:
         self._links.post(PeerId(node.peer), encode(Dismissed(job, branch, node.incarnation)))
 
     async def keep_connected(self, replica: Replica) -> None:
-        """Keep connections to a replica's members, until cancelled.
+        """Keep connections to a replica's members open, until cancelled.
 
-        Mail is sent only over connections that stand.
+        This is necessary because `mail` only uses connections that already exist.
         """
         while True:
             connected = {self._me, *self._links.connected()}
@@ -125,14 +136,12 @@ class ReplicaClient:
             await trio.sleep(CONNECT_S)
 
     def release(self, peers: set[PeerId]) -> None:
-        """Stop keeping connections to these peers."""
+        """Stop trying to reconnect to those of `peers` that are disconnected."""
         for peer in sorted(peers - {self._me, *self._links.connected()}):
             self._links.unkeep(peer)
 
     def ages(self) -> dict[PeerId, float]:
-        """Return since when this peer and the connected ones that may hold replicas run (unix
-        time).
-        """
+        """Return the Unix time at which each connected peer, and this one, started."""
         ages = {self._me: self.started_s}
         for peer in self._links.connected():
             hello = self._links.hello(peer)
@@ -141,7 +150,10 @@ class ReplicaClient:
         return ages
 
     def candidates(self, spec: JobSpec) -> dict[PeerId, float]:
-        """Return the `ages` of the peers that may run a job: any replica may come to lead it."""
+        """Return the start times of the peers that may hold a replica of the job.
+
+        Any replica can become the leader, so only peers that may run the job qualify.
+        """
         return {peer: started_s for peer, started_s in self.ages().items() if self.runs(peer, spec)}
 
     def features_of(self, peer: PeerId) -> tuple[str, ...] | None:
@@ -150,11 +162,11 @@ class ReplicaClient:
         return hello.features if hello is not None else None
 
     def has_left(self, peer: PeerId) -> bool:
-        """Return whether a peer has said goodbye and is not connected."""
+        """Return whether `peer` has announced that it is leaving, and has disconnected."""
         return self._has_left(peer) and peer not in self._links.connected()
 
     async def request(self, peer: PeerId, message: Message, timeout_s: float) -> Message | None:
-        """Return the answer, or None."""
+        """Send a request and return the reply, or None if there is no valid reply in time."""
         try:
             with trio.move_on_after(timeout_s):
                 return decode(await self._links.request(peer, encode(message), timeout_s))
@@ -163,23 +175,29 @@ class ReplicaClient:
         return None
 
     async def survey(self, peer: PeerId, survey: Survey, timeout_s: float) -> Surveyed | None:
-        """Return what a peer has of a job, or None."""
+        """Ask `peer` about its replica of a job. Return None if it does not answer."""
         answer = await self.request(peer, survey, timeout_s)
         return answer if isinstance(answer, Surveyed) else None
 
     async def enlist(
         self, peer: PeerId, enlist: Enlist, timeout_s: float = ENLIST_LATE_S
     ) -> int | None:
-        """Return the incarnation under which a peer now holds a replica, or None. enlist: with this
-        peer's lineage.
+        """Ask `peer` to create an empty replica. Return the replica's incarnation, or None.
+
+        The incarnation is the random number that identifies the replica in its group. `enlist` must
+        carry this peer's lineage, the chain of signatures which proves that it holds a replica. The
+        chain is extended to `peer` here.
         """
         lineage = extend(enlist.lineage, job_id(enlist.spec.payload), peer, self._identity)
         answer = await self.request(peer, replace(enlist, lineage=lineage), timeout_s)
         return answer.incarnation if isinstance(answer, Enlisted) else None
 
     async def gather(self, candidates: Sequence[PeerId], enlist: Enlist) -> dict[PeerId, int]:
-        """Return the incarnations of those who enlist within ENLIST_S, or of the first one after
-        that.
+        """Enlist all `candidates` at once, and return the incarnations of those that joined in
+        time.
+
+        This waits up to ENLIST_S for all of them. If none has joined by then, it waits up to
+        ENLIST_FIRST_S more for the first one.
         """
         members: dict[PeerId, int] = {}
         waiting = set(candidates)
@@ -208,11 +226,11 @@ class ReplicaClient:
 async def collect_endorsements(
     identity: Identity, client: ReplicaClient, replica: Replica, term: int
 ) -> None:
-    """Have a majority of its voters endorse a new leader, then let it take over, or renew its
-    proof.
+    """Collect the voters' signatures for a new leader, and pass them to `replica.take_over`.
 
-    Peers without a replica believe a leader by these endorsements. They need none for the first
-    leader, whom the job itself names. Ends early with the leadership.
+    Peers without a replica do not see the election, so they accept a leader only if a majority of
+    the voters has signed for it. The job's first leader needs no signatures, because the job's
+    description names it. This returns early if the leadership ends or the voters change.
     """
     if term == 1 and not replica.branch.name:
         replica.take_over(term, LeaderProof())
@@ -221,15 +239,16 @@ async def collect_endorsements(
     found: dict[PeerId, Endorsement] = {}
     if identity.id in voters:
         found[identity.id] = endorse(replica.job, replica.branch.name, term, identity.id, identity)
-    told = 0
+    published = 0
 
-    def tell() -> None:
-        """Take over with a majority; renew the proof with more, because a peer may know only one
-        voter.
+    def publish() -> None:
+        """Take over once a majority has signed, and update the proof when more have signed.
+
+        Further signatures help, because an outside peer may know only one of the voters.
         """
-        nonlocal told
-        if 2 * len(found) > len(voters) and len(found) > told and replica.voters == voters:
-            told = len(found)
+        nonlocal published
+        if 2 * len(found) > len(voters) and len(found) > published and replica.voters == voters:
+            published = len(found)
             replica.take_over(
                 term,
                 LeaderProof(tuple(sorted(voters)), tuple(found[peer] for peer in sorted(found))),
@@ -239,29 +258,29 @@ async def collect_endorsements(
         answer = await client.request(
             peer, Endorse(replica.job, replica.branch.name, term), ENDORSE_S
         )
-        if isinstance(answer, Endorsed) and _holds(
+        if isinstance(answer, Endorsed) and _is_valid(
             replica, term, identity.id, peer, answer.endorsement
         ):
             found[peer] = answer.endorsement
-            if not told:
-                tell()
+            if not published:
+                publish()
 
-    tell()
+    publish()
     while replica.term == term and replica.voters == voters and replica.leads():
         async with trio.open_nursery() as nursery:
             for peer in voters:
                 if peer not in found:
                     nursery.start_soon(ask, peer)
-        tell()
-        if told:
+        publish()
+        if published:
             return
         await trio.sleep(ENDORSE_AGAIN_S)
 
 
-def _holds(
+def _is_valid(
     replica: Replica, term: int, leader: PeerId, voter: PeerId, endorsement: Endorsement
 ) -> bool:
-    """Return whether it is this voter's endorsement of this leader."""
+    """Return whether `endorsement` is a valid signature by `voter` for this leader and term."""
     try:
         return (
             check_endorsement(endorsement, replica.job, replica.branch.name, term, leader) == voter

@@ -1,10 +1,13 @@
-"""Who holds a job's replicas: the peers that have been up for longest, which is the best predictor
-of who stays.
+"""Chooses the peers (machines) that hold the copies of a replicated log.
 
-Rules: the submitter's peer is always first. Of the others, only those that may run the job
-are offered here; in small grids all of them are chosen. Ties are decided by
-id, so that all who know the same peers choose alike. A peer's age is its own claim: lying about it
-gains work, but no rights. No I/O.
+The peers with the longest uptime are preferred, because past uptime is the best predictor of which
+peers will stay. Ties are broken by peer id, so that all peers with the same information make the
+same choice. For a new job, the submitting peer is always chosen first. Callers pass in only the
+peers that are eligible, and in a small grid all of those are chosen.
+
+Each peer states its own start time in its hello, the first message on a connection. This module
+also encodes and decodes that part of the hello. The time is not verified, because a peer that lies
+about it gains only more work and no rights. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -21,19 +24,22 @@ from grid.protocol.policy import Policy
 
 
 class _Info(codec.Struct, frozen=True):
-    """The field `info` of a peer's hello. Fields are only added at the end, with a default."""
+    """The content of a hello's `info` field. New fields must go at the end and have a default."""
 
     started_s: Annotated[float, msgspec.Meta(ge=0)] = 0.0
     policy: Policy = Policy()
 
 
 def hello_info(started_s: float, policy: Policy | None = None) -> bytes:
-    """Return the `info` of a peer that has run since `started_s` (unix time)."""
+    """Return the `info` field for the hello of a peer that started at the Unix time `started_s`."""
     return codec.encode(_Info(started_s, policy or Policy()))
 
 
 def policy(info: bytes) -> Policy:
-    """Return the policy of the peer with this hello; one that can't be read allows nothing."""
+    """Return the policy in a hello's `info` field, which says whose jobs the peer runs.
+
+    If the field cannot be decoded, return a policy that allows nothing.
+    """
     try:
         return codec.decode(info, _Info).policy
     except CodecError:
@@ -41,7 +47,7 @@ def policy(info: bytes) -> Policy:
 
 
 def started_s(info: bytes, now_s: float) -> float:
-    """Return since when the peer with this hello runs; if it does not say, it has just started."""
+    """Return the start time in a hello's `info` field, or `now_s` if it is missing or later."""
     try:
         found = codec.decode(info, _Info)
     except CodecError:
@@ -50,12 +56,12 @@ def started_s(info: bytes, now_s: float) -> float:
 
 
 def by_age(started: Mapping[PeerId, float]) -> list[PeerId]:
-    """Return the peers, oldest first."""
+    """Return the peers in `started`, a map of start times, with the longest uptime first."""
     return sorted(started, key=lambda peer: (started[peer], peer))
 
 
 def choose(me: PeerId, started: Mapping[PeerId, float], count: int) -> list[PeerId]:
-    """Return at most `count` peers for a job that `me` submits: itself, then the oldest others."""
+    """Return up to `count` peers for a job that `me` submits: `me`, then the others by uptime."""
     others = [peer for peer in by_age(started) if peer != me]
     return [me, *others[: max(0, count - 1)]]
 
@@ -63,6 +69,6 @@ def choose(me: PeerId, started: Mapping[PeerId, float], count: int) -> list[Peer
 def newcomers(
     started: Mapping[PeerId, float], members: Iterable[PeerId], not_now: Iterable[PeerId] = ()
 ) -> list[PeerId]:
-    """Return who may join a group of these members, best first."""
+    """Return the peers that are neither in `members` nor in `not_now`, longest uptime first."""
     out = {*members, *not_now}
     return [peer for peer in by_age(started) if peer not in out]

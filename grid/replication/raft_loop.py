@@ -1,12 +1,20 @@
-"""Drives one member's consensus core: hands it mail and the time, and carries out the effects it
-returns.
+"""Connects one member's Raft state machine to the disk, the network and the clock.
 
-Rules:
-- everything that one round wants on the disk is written first, together; then the other effects
-  follow in order. Only effects that come before the first write may be carried out before it. While
-  the disk is busy the inbox waits, and nothing is promised;
-- each message has a name (`grid.replication.raft.effects.Point`). The journal's fault hook is told
-  of it with "before ", so that a simulation can kill the process there.
+The state machine in `raft/` does no I/O. It takes events and returns effects, such as disk writes
+and outgoing messages. `RaftLoop` is the task in the peer's daemon that feeds it and carries out the
+effects. Job logs and the catalogue of file names both use it.
+
+The loop works in rounds. A round passes the queued events to the state machine, and then:
+
+1. carries out the effects that precede the first write;
+2. performs all writes together, with one fsync;
+3. carries out the remaining effects in order.
+
+A member therefore never sends a vote or an acknowledgement before the matching record is on disk.
+While the disk is busy, new events wait in the inbox.
+
+Before each message is sent, the journal's fault hook is called with the name of that protocol step,
+so that a simulation can kill the process there.
 """
 
 from __future__ import annotations
@@ -30,23 +38,24 @@ from grid.replication.raft.raft import Raft
 from grid.replication.stickiness import Stickiness
 
 INBOX_EVENTS_MAX: Final = 8_192
-"""Events that wait for a slow disk. More mail is dropped, as the network would, and the sender
-repeats it."""
+"""The maximum number of events that wait for a slow disk. Further messages are dropped, which is
+safe because Raft resends them.
+"""
 INBOX_BYTES_MAX: Final = 32 << 20
 ROUND_EVENTS_MAX: Final = 512
-"""Handled before anything is written: what shares one fsync."""
+"""The maximum number of events in one round. All their writes share one fsync."""
 CLOCK_SLACK_S: Final = 1e-6
-"""A timer may fire this much too early, because times are sums of floats."""
+"""The amount by which a timer may fire early, because deadlines are sums of floats."""
 STEPPED_DOWN: Final = b""
-"""In place of a message: its sender leads no more, so nobody need stick to it."""
+"""A special message by which a leader reports that it has stepped down. Its followers then accept
+messages from a new leader at once (see `stickiness.py`).
+"""
 
 Post = Callable[[PeerId, Mail], object]
 
 
 class RaftLoop:
-    """heard_s: when a leader was last heard, or led here. led_term: the last term with one.
-    was_led: there was one since this member started.
-    """
+    """The task that drives one member of a Raft group."""
 
     def __init__(
         self,
@@ -57,13 +66,18 @@ class RaftLoop:
         post: Post,
         clock: Callable[[], float],
     ) -> None:
-        """first: the effects with which the core began. batch: the events that this member
-        proposes.
+        """Prepare to drive `raft`, starting with the effects `first` that its creation returned.
+
+        `journal` is the member's log on disk, `batch` holds the events that it proposes as leader,
+        and `post` sends a message to a peer.
         """
         self.raft = raft
         self.heard_s = clock()
+        """The last time at which this member heard from a leader or was the leader itself."""
         self.was_led = False
+        """True if the group has had a leader at any time since this loop started."""
         self.led_term = raft.log.last_term
+        """The latest term that is known to have had a leader."""
         self._first = first
         self._stickiness = Stickiness(raft)
         self._journal = journal
@@ -76,7 +90,9 @@ class RaftLoop:
         self._inbox_bytes = 0
 
     def hears_leader(self) -> bool:
-        """Return whether the group is led, as far as this member knows."""
+        """Return whether this member has heard from a leader recently, or leads with a valid
+        lease.
+        """
         raft = self.raft
         if raft.role is Role.LEADER:
             return self._clock() < raft.quorum_until_s()
@@ -86,9 +102,9 @@ class RaftLoop:
         )
 
     def mail(self, sender: NodeId, data: bytes) -> None:
-        """Take a message from another member. Raises CodecError.
+        """Queue a message from another member, or drop it if the inbox is full.
 
-        The message is dropped when too much waits, as the network would.
+        Raises CodecError if the message is malformed.
         """
         if data == STEPPED_DOWN:
             if waited := self._stickiness.release(sender):
@@ -99,17 +115,19 @@ class RaftLoop:
             self.push(fx.Receive(sender, self.raft.node, message), len(data))
 
     def push(self, event: fx.Event, size: int = 0) -> None:
-        """Queue an event for the core."""
+        """Queue an event for the state machine."""
         self._inbox.append((event, size))
         self._inbox_bytes += size
         self.wake()
 
     def wake(self) -> None:
-        """Look again at what is due."""
+        """Wake the loop, so that it checks its inbox and its deadlines again."""
         self._wake.unpark_all()
 
     async def run(self, take: Callable[[fx.Effect], Awaitable[None]]) -> None:
-        """Run until cancelled. take: gets each effect that is neither a write nor a message."""
+        """Run until cancelled, passing each effect to `take` unless it is a write, message or
+        timer.
+        """
         effects = self._first
         while True:
             first = next(
@@ -147,7 +165,7 @@ class RaftLoop:
         )
 
     async def _until_due(self) -> None:
-        """Return when something is to be done.
+        """Wait until an event is queued or a deadline has passed.
 
         The clock is read again after each sleep, because the machine may have been suspended.
         """
@@ -160,7 +178,9 @@ class RaftLoop:
                 await self._wake.park()
 
     def _round(self) -> list[fx.Effect]:
-        """Hand the core everything that waits or is due, and return its effects."""
+        """Pass the queued events and any that are due to the state machine, and return the
+        effects.
+        """
         now_s = self._clock()
         if now_s < self._wake_s <= now_s + CLOCK_SLACK_S:
             now_s = self._wake_s
@@ -184,9 +204,7 @@ class RaftLoop:
         return effects
 
     def _propose(self, now_s: float) -> list[fx.Effect]:
-        """Propose the waiting events. If this member leads no more, they are lost with its
-        leadership.
-        """
+        """Propose the events in the batch. Raft refuses them if this member has stopped leading."""
         entries = self._batch.entries()
         effects = self.raft.handle(fx.Propose(tuple(payload for payload, _ in entries)), now_s)
         for effect in effects:

@@ -1,8 +1,26 @@
-"""What a replica does when it hears no leader: it asks the others, and opens a branch if a majority
-is gone.
+"""Lets a job continue after most of the machines that hold its log are lost.
 
-Rules: `grid.replication.survey` decides. After the machine was suspended or the process stopped,
-waiting begins anew. A strict job waits for its majority, and `waiting` says for whom.
+The problem: each job's log is replicated by a Raft group, which cannot elect a leader without a
+majority. The survivors can continue in a branch, which is a new group that starts from a copy of
+the log. But the missing machines may merely be cut off, and may still be running the job. Two
+histories of one job would then exist, and the user should not be shown output from both.
+
+The approach: the peer's daemon runs one `QuorumRecovery` task for each replica (its copy of a job's
+log). When the replica has heard no leader for RECOVERY_S, the task asks the other members about
+their logs, and `survey.py` picks the survivor that opens the branch. The branch is provisional at
+first: it runs tasks, but its output is held back. It is confirmed once most of the old voters have
+joined it, or after the waiting time that the submitter chose (see `repair.py`). If two histories
+meet, `branch_choice.py` ends one of them.
+
+The invariant: a replica opens a branch only if it is awake, hears no leader, and cannot reach a
+majority. A machine that was suspended has heard nothing for that reason alone, so it starts
+counting again when it wakes. A job with the `strict` option never branches, and waits for its
+majority instead.
+
+For example, a job has replicas on A, B and C, and A and B lose power. After six seconds, C's survey
+gets no answer, so C opens a branch and restarts the script from its own log. When B returns, it
+joins the branch. Two of the three old voters are then in the branch, so the old group cannot have a
+majority, and the branch is confirmed.
 """
 
 from __future__ import annotations
@@ -22,50 +40,60 @@ from grid.protocol.job import JobId
 from grid.protocol.messages import Survey, Surveyed
 from grid.replication.raft.messages import NodeId
 from grid.replication.state.snapshot import encode_state
-from grid.replication.survey import NEWS_SLACK, RECOVERY_S, Step, Verdict, judge
+from grid.replication.survey import ANNOUNCEMENT_SLACK, RECOVERY_S, Step, Verdict, judge
 
 if TYPE_CHECKING:
     from grid.replication.replica import Replica
 
-LOOK_S: Final = 0.5
-"""Between two checks of how long the leader has been silent."""
+CHECK_S: Final = 0.5
+"""The interval between checks of how long the leader has been silent."""
 SLEPT_S: Final = 2.0
-"""A check that comes late by more than this means that the machine was suspended, and that its
-connections may be dead."""
+"""If a check is late by more than this, the machine was suspended or the process was stopped, and
+its connections may be dead.
+"""
 RESTART_S: Final = 15.0
-"""No branch is opened sooner after a start: after a power cut the other machines come back, too."""
+"""A replica that was loaded from disk opens no branch for this long. After a power cut, the other
+machines are probably restarting too.
+"""
 SURVEY_TIMEOUT_S: Final = 2.0
-"""For the answers of the others."""
+"""The time that another peer has to answer a survey."""
 SURVEY_S: Final = 1.0
-"""Between surveys."""
+"""The pause after a survey that changed nothing."""
 EMPTY_S: Final = 45.0
-"""A replica that nothing ever reached is forgotten: its group was never founded, or goes on without
-it."""
+"""A new replica that receives nothing for this long is deleted. Its group was either never founded
+or is continuing without it.
+"""
 STEADY_S: Final = 60.0
-"""After a gap, a replica denies no branch for so long: those who went on meanwhile are yet to be
-heard.
+"""After a period without a leader, a replica does not object to any branch for this long. A
+legitimate branch may have been opened in that period, and its announcement may be yet to arrive.
 """
 log = logging.getLogger(__name__)
 
 
 class Knowledge(Protocol):
-    """What the peer has heard of jobs from others."""
+    """The information about jobs that this peer has from outside its own replicas.
+
+    It comes mostly from announcements, which each job's leader regularly sends to the whole grid.
+    """
 
     def standing(self, job: JobId) -> tuple[Standing, PeerId, float] | None:
-        """Return a job's best announcement, its leader, and the announcement's age in seconds."""
+        """Return the job's state, its leader and the age in seconds of its best announcement.
+
+        Returns None if no announcement of the job is known.
+        """
 
     def is_final(self, job: JobId) -> bool:
-        """Return whether the job's outcome is kept here.
+        """Return whether this peer has stored the job's outcome, which says how the job ended.
 
-        Having heard that the job is over is not enough: the peer that said so may be gone.
+        An announcement that the job has ended is not enough, because its sender may be gone.
         """
 
     async def learn_outcome(self, replica: Replica, peers: Sequence[PeerId]) -> bool:
-        """Fetch the outcome from a peer that keeps it. Return False if none of these has it."""
+        """Fetch the job's outcome from one of `peers`. Return False if none of them has it."""
 
 
 class QuorumRecovery:
-    """Looks after one replica that hears no leader."""
+    """Watches one replica, and acts when that replica has heard no leader for too long."""
 
     def __init__(
         self,
@@ -78,48 +106,58 @@ class QuorumRecovery:
         knowledge: Knowledge,
         found: bool,
     ) -> None:
-        """open_branch: takes the replica, the new branch, its state, the payloads that follow the
-        state, and the survivors. found: the replica was on the disk already.
+        """Prepare to watch `replica`. `found` is true if the replica was loaded from disk.
+
+        `ask` sends a survey to a peer. `open_branch` founds a branch. It is called with the
+        replica, the new branch, the encoded state of the job, the log entries after that state, and
+        the surviving peers.
         """
         self.waiting = ""
-        """What a job without a leader waits for, for people."""
-        self.missed_news = found
-        """Others may have gone on without this replica's group: it had no leader for a while, or
-        this machine slept.
+        """A message for users that says why the job has no leader, or "" if there is none to
+        show.
+        """
+        self.may_be_superseded = found
+        """True if a branch may have been opened without this replica's knowledge, because the
+        replica was restarted, was suspended or had no leader for a while.
         """
         self._replica = replica
         self._clock = clock
         self._ask = ask
         self._open = open_branch
         self._knowledge = knowledge
-        self._awake_s = self._looked_s = clock()
+        self._awake_s = self._checked_s = clock()
         self._gap_s = clock() if found else -math.inf
         self._open_after_s = clock() + (RESTART_S if found else 0.0)
 
     @property
     def steady(self) -> bool:
-        """Whether the job goes on here, and has lately had no gap in which a branch was due."""
+        """True if the job is running and this replica has had a leader throughout the last
+        STEADY_S.
+
+        Breaks that were too short to justify a branch do not count. A steady replica objects when
+        another peer claims to have taken over the job.
+        """
         replica, now_s = self._replica, self._clock()
         goes_on = not replica.empty and replica.job_state.outcome is None
         return goes_on and not self._in_gap(now_s) and now_s - self._gap_s > STEADY_S
 
     def _in_gap(self, now_s: float) -> bool:
-        return now_s - min(self._replica.loop.heard_s, self._looked_s) >= RECOVERY_S
+        return now_s - min(self._replica.loop.heard_s, self._checked_s) >= RECOVERY_S
 
     async def run(self) -> None:
-        """Run until cancelled."""
+        """Check the replica regularly, until cancelled."""
         while True:
-            await trio.sleep(LOOK_S)
+            await trio.sleep(CHECK_S)
             now_s = self._clock()
-            if now_s - self._looked_s > LOOK_S + SLEPT_S:
+            if now_s - self._checked_s > CHECK_S + SLEPT_S:
                 self._awake_s = now_s
-                self.missed_news = True
+                self.may_be_superseded = True
             if self._in_gap(now_s):
                 self._gap_s = now_s
-            await self._look(now_s)
-            self._looked_s = self._clock()
+            await self._check(now_s)
+            self._checked_s = self._clock()
 
-    async def _look(self, now_s: float) -> None:
+    async def _check(self, now_s: float) -> None:
         replica = self._replica
         silent_s = now_s - max(replica.loop.heard_s, self._awake_s)
         if replica.empty:
@@ -132,16 +170,18 @@ class QuorumRecovery:
         ):
             self.waiting = ""
             if replica.leader != replica.node.peer and replica.loop.hears_leader():
-                self.missed_news = False
-        elif self._knowledge.is_final(replica.job) or await self._learn_from_news():
+                self.may_be_superseded = False
+        elif self._knowledge.is_final(replica.job) or await self._fetch_announced_outcome():
             replica.stop("final")
         else:
-            self.missed_news = True
+            self.may_be_superseded = True
             await self._survey()
 
-    async def _learn_from_news(self) -> bool:
-        """If the job is announced as over, get the outcome from its last leader, which may be no
-        member known here.
+    async def _fetch_announced_outcome(self) -> bool:
+        """Fetch the outcome if the job was announced as ended, and return whether that succeeded.
+
+        The peer that sent the announcement is asked, since this replica's log may be too old to
+        list it as a member.
         """
         known = self._knowledge.standing(self._replica.job)
         return (
@@ -151,6 +191,7 @@ class QuorumRecovery:
         )
 
     async def _survey(self) -> None:
+        """Ask the other members about their logs, and act on the answers."""
         replica = self._replica
         others = [node for node in replica.raft.log.config.members if node != replica.node]
         answers: dict[NodeId, Surveyed] = {}
@@ -172,7 +213,7 @@ class QuorumRecovery:
         raft_log = replica.raft.log
         end = raft_log.last_term, raft_log.last_index
         verdict = judge(replica.node, end, raft_log.config, answers, replica.spec.options.strict)
-        self.waiting = _what_for(replica, verdict)
+        self.waiting = _waiting_message(replica, verdict)
         log.debug(
             "job %s: no leader: %s; %s", replica.job.hex()[:8], verdict.step.value, self.waiting
         )
@@ -194,8 +235,9 @@ class QuorumRecovery:
             await trio.sleep(SURVEY_S)
 
     def _led_elsewhere(self) -> bool:
-        """Return whether somebody who leads the job was heard of lately: this member was replaced,
-        or is cut off.
+        """Return whether a leader with all entries committed here has announced itself recently.
+
+        In that case the job is alive, and this replica was merely replaced or is cut off.
         """
         replica = self._replica
         known = self._knowledge.standing(replica.job)
@@ -203,6 +245,7 @@ class QuorumRecovery:
         return known is not None and known[2] < RECOVERY_S and not lacks
 
     async def _branch(self, survivors: list[PeerId]) -> None:
+        """Open a branch that starts from this replica's log."""
         replica = self._replica
         raft_log = replica.raft.log
         provisional = replica.job_state.branched(
@@ -217,14 +260,15 @@ class QuorumRecovery:
                 codec.encode((state, payloads)),
                 replica.node.peer,
                 epoch,
-                version + NEWS_SLACK,
+                version + ANNOUNCEMENT_SLACK,
             )
         except RefusedError as error:
             self.waiting = str(error)
             await trio.sleep(SURVEY_S)
             return
         log.warning(
-            "job %s: a majority of its replicas is gone; it continues from this machine's (entry %d of epoch %d)",
+            "job %s: a majority of its replicas is gone; it continues from this machine's "
+            "(entry %d of epoch %d)",
             replica.job.hex()[:8],
             raft_log.last_index,
             raft_log.last_term,
@@ -233,7 +277,10 @@ class QuorumRecovery:
 
 
 def base(replica: Replica, knowledge: Knowledge) -> tuple[int, int]:
-    """Return the latest (epoch, version) of this replica's branch that is known here."""
+    """Return the Raft term and the number of the latest known announcement of the replica's branch.
+
+    If the replica knows of a leader in a later term, return that term and 0.
+    """
     known = knowledge.standing(replica.job)
     mine = replica.loop.led_term, 0
     if known is not None and known[0][0].name == replica.branch.name:
@@ -242,12 +289,12 @@ def base(replica: Replica, knowledge: Knowledge) -> tuple[int, int]:
 
 
 def standing(replica: Replica, knowledge: Knowledge) -> Standing:
-    """Return how the replica's branch stands, as far as is known here."""
+    """Return the state of the replica's branch, in the form in which branches are compared."""
     return replica.standing_branch, *base(replica, knowledge), replica.job_state.outcome is not None
 
 
-def _what_for(replica: Replica, verdict: Verdict) -> str:
-    """Return one line for people."""
+def _waiting_message(replica: Replica, verdict: Verdict) -> str:
+    """Return a line that tells users why the job is waiting."""
     voters = replica.raft.log.config.voters
     names = ", ".join(sorted(node.peer.hex()[:8] for node in verdict.missing))
     match verdict.step:

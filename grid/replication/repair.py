@@ -1,25 +1,36 @@
-"""What the leader of a job's group does for it: it replaces lost members, and dissolves the group
-in the end.
+"""Keeps the Raft group of a job at full strength, and dissolves the group when the job has ended.
 
-Rules:
-- repair starts as soon as a replica is lost: a voter that was silent for SILENT_S (LOST_S without a
-  connection). It is replaced by the oldest other peer, or by itself if only its replica is lost.
-  Without a replacement it is removed only where that makes the majority smaller (four voters need
-  three, three need two); else it may come back as it was;
-- a voter whose peer said goodbye is removed at once, while the leader's lease lasts: it isn't cut
-  off, so what is left of the group may go on as a whole one;
-- a voter begins as an empty learner under a new incarnation, and votes once it has caught up. The
-  core allows one change at a time (`grid.replication.raft.leader`);
-- a full group takes in one more peer when the job needs it (`Replica.recruit`), because none of
-  its voters can run the job. No voter is removed in exchange, since each may hold the only copy of
-  a blob. The group returns to its size as lost members are not replaced;
-- when the job comes to need a feature, each member that lacks it is replaced, or dropped if no
-  peer takes its place within REPLACE_S. Only then is the need logged. A lost member may lack it,
-  too, so it is dropped as well;
-- a branch of survivors is confirmed, which means that its output is shown, once most of the old
-  replicas have joined it, or when it has waited for them as long as the job's submitter wants;
-- an outcome is final when it is in the log. Once all members have it, or after FAREWELL_S, the
-  group is dissolved.
+A job's log is replicated on several peers (machines), which form its group. The peer's daemon runs
+one `GroupRepair` task for each replica that it holds, but only the leader's task changes the group.
+It makes one change at a time, using the steps in `membership.py`. A new member starts as a learner,
+which receives the log but has no vote, and becomes a voter once it has caught up.
+
+Replacing lost members:
+
+- A member is lost when it has been silent for SILENT_S, or for LOST_S if it is also disconnected.
+  The peer with the longest uptime replaces it. A peer that has only lost its replica may rejoin.
+- A lost voter may come back with its log intact. If no peer can replace it, it is therefore removed
+  only when that lowers the majority. For example, four voters need three votes, but three need only
+  two.
+- A member whose peer has announced that it is leaving is removed at once. It is known not to be
+  running the job elsewhere, so the remaining members can safely form the whole group.
+
+Meeting the job's requirements:
+
+- If no voter can run the job, the group adds a peer that can (`Replica.recruit`), even when it is
+  full. No voter is removed in exchange, because any of them may hold the only copy of a result. The
+  group shrinks back as lost members are not replaced.
+- A job can start to need a feature that older releases lack. Each member without the feature is
+  then replaced, or is removed if no replacement is found within REPLACE_S. Lost members are removed
+  too, because their features are unknown. Only then is the need written to the log.
+
+Confirming and ending:
+
+- A group that survivors formed after losing their majority, called a branch, holds back the job's
+  output at first. The leader confirms the branch, which releases the output, when most of the old
+  voters have joined or when the job's `alone_after_s` has passed.
+- When the job's outcome is in the log, the leader waits up to FAREWELL_S for all members to store
+  it, and then tells them to delete their replicas.
 """
 
 from __future__ import annotations
@@ -46,35 +57,38 @@ if TYPE_CHECKING:
     from grid.replication.state.job_state import Provisional
 
 SILENT_S: Final = ELECTION_S + 1.0
-"""More than an election timeout: a pause of a disk or an interpreter is over by then."""
+"""The silence after which a connected member counts as lost. It is longer than an election timeout,
+so that a brief stall of a disk or an interpreter does not cause a replacement.
+"""
 LOST_S: Final = ELECTION_S + 0.3
-"""The same for a peer without a connection that makes no new one: its process is dead. Longer than
-a lease, or a leader that is cut off would drop the others and go on as if it were a majority."""
+"""The silence after which a disconnected member counts as lost, since its process is probably dead.
+This must be longer than the leader's lease. Otherwise a leader that is cut off would remove all
+other members and continue as a majority of one.
+"""
 UPKEEP_S: Final = 0.25
-"""Between two looks at the group."""
-SHUN_S: Final = 10.0
-"""A peer that would not or could not join is not asked again before."""
+"""The interval between checks of the group."""
+BACKOFF_S: Final = 10.0
+"""The time before a peer that refused or failed to join is asked again."""
 REPLACE_S: Final = 15.0
-"""Members that lack a feature stay this long while peers are tried as their replacements. The
-script waits meanwhile, and three peers that never answer use up this time."""
+"""The time for which members that lack a feature stay while replacements are tried. The job's
+script waits meanwhile. The time is enough to try three peers that never answer.
+"""
 RETRY_S: Final = RECOVERY_S + 2.0
 """During the first RETRY_S seconds of a replacement, the leader asks peers again even if they have
 just refused. Such a refusal is often temporary: a peer refuses a new leader until it has verified
 that leader's announcement, or has heard nothing from the previous leader for RECOVERY_S."""
 FAREWELL_S: Final = 10.0
-"""For members to get the outcome. Those that were away for longer learn of it from announcements,
-or ask."""
-TOLD_S: Final = 0.5
-"""For the last commit index to reach everybody: two heartbeats."""
+"""The time that members have to store the job's outcome before the group is dissolved. A member
+that is unreachable for longer learns the outcome from the leader's announcements, or by asking.
+"""
+COMMIT_SPREAD_S: Final = 0.5
+"""The time, two heartbeats, that it takes all members to learn that the last entry is committed."""
 ORPHAN_S: Final = 60.0
-"""A member that has the outcome and was not dismissed ends by itself after this time."""
+"""A member that has the job's outcome but was never dismissed stops by itself after this time."""
 
 
 class GroupRepair:
-    """Looks after one replica's group.
-
-    It runs on every member, and acts while that member leads.
-    """
+    """The maintenance task of one replica. It changes the group only while the replica leads."""
 
     def __init__(
         self,
@@ -87,22 +101,27 @@ class GroupRepair:
         self._replica = replica
         self._clock = clock
         self._client = client
-        self._shunned: dict[PeerId, float] = {}
+        self._backoff_until_s: dict[PeerId, float] = {}
         self._replacing_since_s: float | None = None
         self._dropped: NodeId | None = None
-        """A living member whose removal was asked for. It is dismissed once that is final."""
+        """A reachable member that is being removed. It is dismissed once the removal is
+        committed.
+        """
         self._ended_s: float | None = None
         self._complete_s: float | None = None
         self._alone_s = 0.0
-        """How long the branch has waited for others while this machine was awake."""
+        """The time for which this replica has run, not counting time when the machine was
+        suspended.
+        """
 
     async def run(self) -> None:
-        """Run until cancelled."""
+        """Check the group regularly, until cancelled."""
         last_s = self._clock()
         while True:
             with trio.move_on_after(UPKEEP_S):
                 await self._replica.upkeep.park()
-            needs = self._replica.needs.of(self._replica.spec)  # Asking keeps them in the table.
+            # This lookup also keeps the job's entry in the table of needs from being evicted.
+            needs = self._replica.needs.of(self._replica.spec)
             now_s = self._clock()
             self._alone_s += min(now_s - last_s, 2 * UPKEEP_S)
             last_s = now_s
@@ -112,11 +131,14 @@ class GroupRepair:
                 self._dissolve()
             elif self._replica.leads() and membership.is_settled(self._replica.raft):
                 if not (needs and await self._meet(needs)):
-                    await self._mend()
+                    await self._repair_members()
             elif not self._replica.leads():
                 self._replacing_since_s = self._dropped = None
 
     def _confirm(self, provisional: Provisional) -> None:
+        """Confirm the branch if most of the old voters have joined, or if it has waited long
+        enough.
+        """
         replica = self._replica
         if replica.leads() and (
             provisional.met(replica.voters, self._revoked())
@@ -128,18 +150,21 @@ class GroupRepair:
     # ---- needs ----
 
     async def _meet(self, needs: tuple[str, ...]) -> bool:
-        """Take one step towards a group that has all needed features, and a log that says so.
+        """Take one step towards a group in which all members have the features in `needs`.
 
-        Returns False if there is nothing to do, so that the ordinary repair has its turn.
+        The last step writes the needs to the log. Returns False if there is nothing to do, so that
+        the ordinary repair can run.
         """
         replica = self._replica
         config = replica.raft.log.config
         if self._dropped is not None and self._dropped not in config.members:
-            # Left alone, it would open a branch of its own if this leader died in the next seconds.
+            # A removed member that is not dismissed would open a branch of its own if this leader
+            # died in the next few seconds.
             self._client.dismiss(replica.job, replica.branch.name, self._dropped)
         self._dropped = None
         if replica.needs.missing(replica.spec, replica.needs.own):
-            return False  # This leader only keeps the log until it has found a successor.
+            # This leader lacks a feature itself, and only holds the log until it finds a successor.
+            return False
         if unfit := [
             node for node in config.members if node != replica.node and self._may_lack(node, needs)
         ]:
@@ -155,16 +180,19 @@ class GroupRepair:
     def _may_lack(self, node: NodeId, needs: tuple[str, ...]) -> bool:
         """Return True unless a member is known to have these features."""
         offered = self._client.features_of(PeerId(node.peer))
-        if offered is None:  # It was found to have these when it was enlisted or they were logged.
+        # The member is disconnected. It is known to have the features that were checked when it
+        # joined, and those that are in the log.
+        if offered is None:
             offered = (*self._replica.spec.needs, *self._replica.job_state.needs)
         return any(name not in offered for name in needs)
 
     async def _replace(self, config: Config, unfit: list[NodeId]) -> None:
-        """Make one change that rids the group of these members.
+        """Make one change towards removing the `unfit` members, which may lack a needed feature.
 
-        Lost members go first. If a living one went first, the majority of the smaller group might
-        depend on a lost one, and no further change could be committed. For the same reason nothing
-        is changed while a member is disconnected but does not count as lost yet.
+        Lost members are removed first. If a reachable member went first, the majority of the
+        smaller group might depend on a lost one, and no further change could be committed. For the
+        same reason, nothing is changed while a member is disconnected but does not count as lost
+        yet.
         """
         replica, now_s = self._replica, self._clock()
         if self._replacing_since_s is None:
@@ -173,7 +201,7 @@ class GroupRepair:
         is_oversized = len(config.voters) > self._size
         is_late = now_s - self._replacing_since_s > REPLACE_S
         if now_s - self._replacing_since_s < RETRY_S and not self._newcomers():
-            self._shunned.clear()
+            self._backoff_until_s.clear()
         if lost := [node for node in others if self._is_lost(node)]:
             replica.change(membership.without(config, lost[0]))
         elif any(self._client.features_of(PeerId(node.peer)) is None for node in others):
@@ -191,11 +219,10 @@ class GroupRepair:
         self._dropped = node
         self._replica.change(membership.without(config, node))
 
-    # ---- members
-    # -----------------------------------------------------------------------------------------------------
+    # ---- members ----
 
-    async def _mend(self) -> None:
-        """Make the one change that is due, if any."""
+    async def _repair_members(self) -> None:
+        """Remove a lost member, promote a learner or add a learner, if one of these is due."""
         replica = self._replica
         config = replica.raft.log.config
         silent = [node for node in config.members if node != replica.node and self._is_lost(node)]
@@ -207,6 +234,7 @@ class GroupRepair:
 
     @property
     def _size(self) -> int:
+        """The number of voters that the job's options ask for."""
         return max(1, self._replica.spec.options.replicas)
 
     def _is_lost(self, node: NodeId) -> bool:
@@ -217,11 +245,11 @@ class GroupRepair:
         return silent_s > (SILENT_S if PeerId(node.peer) in self._client.ages() else LOST_S)
 
     def _to_remove(self, config: Config, silent: list[NodeId]) -> NodeId | None:
-        """Return the member to remove, if any.
+        """Return the member of `silent` that should be removed next, if any.
 
-        That is a learner, or a voter whose peer has left, or is there but has lost its replica. Any
-        other one only if a peer can take its place, or if the majority becomes smaller without the
-        silent ones.
+        A learner is always removed. So is a voter whose peer has left the grid, or whose peer is
+        connected although its replica is silent. Any other voter is removed only if a peer can
+        replace it, or if removing the silent members would lower the majority.
         """
         connected = self._client.ages()
         for node in silent:
@@ -236,9 +264,9 @@ class GroupRepair:
 
     def _newcomers(self) -> list[PeerId]:
         now_s = self._clock()
-        shunned = [peer for peer, until_s in self._shunned.items() if now_s < until_s]
+        backed_off = [peer for peer, until_s in self._backoff_until_s.items() if now_s < until_s]
         found = newcomers(
-            self._client.candidates(self._replica.spec), self._replica.members, shunned
+            self._client.candidates(self._replica.spec), self._replica.members, backed_off
         )
         return sorted(found, key=lambda peer: peer != self._replica.recruit)
 
@@ -247,12 +275,12 @@ class GroupRepair:
         return not learners and recruit is not None and recruit in self._newcomers()
 
     async def _grow(self) -> None:
-        """Ask the best peer that is no member to become a learner."""
+        """Ask the best peer outside the group to join as a learner."""
         replica, candidates = self._replica, self._newcomers()
         if not candidates:
             return
         peer, info = candidates[0], replica.info
-        self._shunned[peer] = self._clock() + SHUN_S
+        self._backoff_until_s[peer] = self._clock() + BACKOFF_S
         enlist = Enlist(info.signed, info.branch, info.blobs, replica.key, info.lineage)
         incarnation = await self._client.enlist(peer, enlist)
         if replica.needs.missing(replica.spec, self._client.features_of(peer) or ()):
@@ -263,13 +291,12 @@ class GroupRepair:
         if incarnation is not None and may_change and peer not in replica.members:
             learner = NodeId(peer, incarnation)
             replica.change(membership.with_learner(replica.raft.log.config, learner))
-            del self._shunned[peer]
+            del self._backoff_until_s[peer]
 
-    # ---- the end
-    # -----------------------------------------------------------------------------------------------------
+    # ---- the end ----
 
     def _dissolve(self) -> None:
-        """End the group: the outcome is applied here."""
+        """Take the next step in dissolving the group, after the job's outcome was applied here."""
         now_s, replica = self._clock(), self._replica
         self._ended_s = self._ended_s if self._ended_s is not None else now_s
         if not replica.leads():
@@ -282,7 +309,7 @@ class GroupRepair:
         elif self._complete_s is None:
             self._complete_s = now_s
         done = self._complete_s is not None and now_s - self._complete_s >= (
-            TOLD_S if raft.progress else 0
+            COMMIT_SPREAD_S if raft.progress else 0
         )
         if done or now_s - self._ended_s > FAREWELL_S:
             for node in raft.log.config.members:

@@ -1,14 +1,19 @@
-"""One replica of a job's log on this peer: the job's state, and the leadership while it leads.
+"""One replica of a job's log: this peer's copy of the log, and the job's state built from it.
 
-`grid.replication.raft_loop` drives its consensus core. Rules:
-- whether this member leads is asked of the clock at each act (`leads`), never of a timer. The clock
-  counts suspend, so the lease of a laptop that wakes has run out, whatever woke first;
-- events are applied in the log's order on every member. An event is applied again only after a
-  restart or a snapshot;
-- no event is ever skipped. A member stops before an entry that it can't read in full, and before
-  the need of a feature that it lacks;
-- a leadership begins (`took_over`) once all earlier events are known here and a majority has
-  endorsed it. It ends (`stepped_down`) with the lease, even while the disk holds up the core.
+A job's log is a sequence of events, such as "these tasks are done". Several peers (machines) hold a
+replica and agree on the log with Raft. The peer whose replica is the Raft leader runs the job's
+script and proposes new events. `replicas.py` creates and runs replicas in the peer's daemon, and
+`Hooks` reports to the rest of the daemon what happens to them.
+
+- Every member applies the events in log order. An event is applied a second time only after a
+  restart, or after a snapshot has replaced the state.
+- No event is ever skipped. A replica stops at an entry that it cannot decode, or that requires a
+  feature which this release lacks.
+- An elected leader starts to act (`Hooks.took_over`) only when it has applied all earlier events
+  and a majority has signed that it is the leader.
+- A leader may act only during its lease, which ends a fixed time after a majority last answered it.
+  A laptop that wakes from sleep may run any task before the timers fire. `leads` therefore reads a
+  clock on every call, and that clock keeps running during sleep.
 """
 
 from __future__ import annotations
@@ -46,65 +51,74 @@ from grid.replication.state.events import JobEvent
 from grid.replication.state.job_state import JobState
 from grid.replication.state.snapshot import decode_state, encode_state
 
-CALM_S: Final = 10.0
-"""After a member was lost, or another one had to take over, events are not held back for so long:
-one death is often followed by others."""
+NO_DELAY_S: Final = 10.0
+"""After a member was lost or a new leader took over, events are replicated without the usual
+batching delay for this long. One failure is often followed by others.
+"""
 log = logging.getLogger(__name__)
 
 
 def boot_time_s() -> float:
-    """Return the time by a clock that counts suspend.
+    """Return the time of a monotonic clock that keeps running while the machine is suspended.
 
-    Leases are checked with it: trio's clock stands still while a laptop sleeps, so a lease measured
-    by it would outlive the sleep.
+    Leases are measured with this clock. Trio's clock stops while a laptop sleeps, so a leader that
+    used it would wake up believing that its lease was still valid.
     """
     return time.clock_gettime(BOOT_CLOCK)
 
 
 @dataclass(frozen=True)
 class Founding:
-    """What a new group begins with. state: the job's, b"" if there is none yet. payloads: entries
-    that follow it.
-    """
+    """The initial content of a new group's log."""
 
     config: Config
     state: bytes = b""
+    """The encoded state of the job, or b"" for a new job."""
     payloads: tuple[bytes, ...] = ()
+    """The log entries that follow `state`."""
 
 
 class Hooks(Protocol):
-    """What a peer is told of its replicas, in the order in which it happened.
+    """The callbacks through which the rest of the peer observes its replicas, in order of events.
 
-    None of these methods may wait or raise; none is called after `gone`.
+    A callback must not await or raise. No callback is made for a replica after `gone`.
     """
 
     def enlisted(self, replica: Replica) -> None:
-        """A replica is here: founded here, asked for by another peer, or found on the disk."""
+        """Handle a new replica, which was founded here, requested by a peer or loaded from disk."""
 
     def applied(self, replica: Replica, event: JobEvent) -> None:
-        """An event is final. After a restart, those since the last snapshot are told again."""
+        """Handle a committed event. After a restart, the events since the last snapshot are
+        repeated.
+        """
 
     def restored(self, replica: Replica) -> None:
-        """A snapshot has replaced the object `job_state`."""
+        """Handle the replacement of `replica.job_state` by a new object that came from a
+        snapshot.
+        """
 
     def compacting(self, replica: Replica) -> None:
-        """A snapshot is about to replace events that were applied. This may block for the disk."""
+        """Prepare for a snapshot that discards the applied events. This may block on the disk."""
 
     def took_over(self, replica: Replica, term: int) -> None:
-        """The replica leads now: `leads()` is true and `proof` is set."""
+        """Start to lead the job. At this point `replica.leads()` is true and `replica.proof` is
+        set.
+        """
 
     def stepped_down(self, replica: Replica, why: str) -> None:
-        """The replica does not lead any more."""
+        """Stop leading the job."""
 
     def changed(self, replica: Replica) -> None:
-        """The voters or the proof of a leader changed, which the neighbours should hear."""
+        """Handle a change of the leader's voters or proof, which should be announced to other
+        peers.
+        """
 
     def gone(self, replica: Replica) -> None:
-        """The replica has ended; `replica.fate` says why."""
+        """Handle the end of the replica. `replica.fate` gives the reason."""
 
 
 class Replica:
-    """Made and run by `grid.replication.replicas`. Everything public may be read at any time."""
+    """This peer's member of one job's group. Its public attributes may be read at any time."""
 
     def __init__(
         self,
@@ -122,13 +136,17 @@ class Replica:
         key: bytes = b"",
         needs: NeedTable | None = None,
     ) -> None:
-        """collect: called once the first entry of a leadership is applied, and when members
-        changed. It gets endorsements and calls `take_over`. settled: called when there is a state
-        of the branch on the disk. found: given for a new group, which this member is to lead.
-        enlister: the peer that asked for this replica. key: the job's. needs: this peer's table,
-        to which the needs in the log are added.
+        """Build a replica from its `journal`, which is its log on disk.
 
-        Raises InvariantError if the journal contradicts itself.
+        `found` is given if this replica founds a new group and is to lead it. `enlister` is the
+        peer that asked for this replica, and `key` is the job's encryption key. Features that the
+        log requires are added to `needs`, which is this peer's table of such requirements.
+
+        `collect` is called when this replica has applied its first entry as leader, and whenever
+        the members change while it leads. It must gather the voters' signatures and then call
+        `take_over`. `settled` is called when a snapshot of the job's state has been loaded.
+
+        Raises InvariantError if the journal is inconsistent.
         """
         self.info = journal.info
         self.spec = spec
@@ -136,14 +154,18 @@ class Replica:
         self.needs = needs or NeedTable()
         self.job_state = JobState()
         self.proof = LeaderProof()
+        """The voters' signatures, which convince peers outside the group that this replica
+        leads.
+        """
         self.applied_index = 0
         self.fate = ""
-        """Why it ended, in one word; "" while it runs."""
+        """One word that says why the replica was stopped, or "" if it was not."""
         self.progress = trio.lowlevel.ParkingLot()
-        """Woken when events were applied, when the leadership or the members changed, and at the
-        end."""
+        """Tasks that park here are woken when events are applied, when the leader or the members
+        change, and when the replica ends.
+        """
         self.upkeep = trio.lowlevel.ParkingLot()
-        """Wake this to have the group's repair look at it without delay."""
+        """The group's repair task parks here between checks. Waking it triggers a check at once."""
         self.closed = trio.Event()
         self.recruit: PeerId | None = None
         """A peer that is to become a voter while this member leads, even if the group is full."""
@@ -153,8 +175,12 @@ class Replica:
         self._settled = settled
         self._clock = clock
         self._batch = Batch()
-        self._own_term = 0  # the term whose first entry is this leader's own, and applied
-        self._ruling = 0  # the term that `took_over` told of
+        self._own_term = 0
+        """The term that this member leads, once it has applied that term's first entry. Otherwise
+        0.
+        """
+        self._active_term = 0
+        """The term that was reported to `Hooks.took_over`, or 0 if that leadership has ended."""
         self._stopping = trio.CancelScope()
         if found is None:
             self.raft, first = Raft.restart(self.node, journal.durable, rng, clock())
@@ -174,22 +200,23 @@ class Replica:
     def __repr__(self) -> str:
         return f"<{self.job.hex()[:8]} {self.raft!r}>"
 
-    # ---- what it is
-    # --------------------------------------------------------------------------------------------------
+    # ---- properties ----
 
     @property
     def job(self) -> JobId:
-        """The job whose log it keeps."""
+        """The id of the job that this log belongs to."""
         return JobId(self.info.job)
 
     @property
     def branch(self) -> Branch:
-        """The branch of the job's history."""
+        """The history that this log belongs to. A job has several if it has ever lost its
+        majority.
+        """
         return self.info.branch
 
     @property
     def standing_branch(self) -> Branch:
-        """The branch, as others are to judge it: whether it was confirmed meanwhile."""
+        """`branch` as it is presented to other peers: marked as shown if it has been confirmed."""
         branch = self.info.branch
         if self.empty or self.job_state.provisional is not None:
             return branch
@@ -197,49 +224,49 @@ class Replica:
 
     @property
     def node(self) -> NodeId:
-        """This member's name in its group."""
+        """This member's id in its group."""
         return self.info.node
 
     @property
     def term(self) -> int:
-        """The job's epoch in this branch."""
+        """The current Raft term, which the rest of the peer calls the job's epoch."""
         return self.raft.term
 
     @property
     def leader(self) -> PeerId | None:
-        """The peer that leads the term, if known."""
+        """The peer that leads the current term, if known."""
         return PeerId(self.raft.leader.peer) if self.raft.leader is not None else None
 
     @property
     def voters(self) -> tuple[PeerId, ...]:
-        """The voters by the configuration in force."""
+        """The peers that currently have a vote in the group."""
         return tuple(PeerId(node.peer) for node in self.raft.log.config.voters)
 
     @property
     def members(self) -> tuple[PeerId, ...]:
-        """Voters and learners."""
+        """The voters, followed by the members that receive the log but have no vote yet."""
         return tuple(PeerId(node.peer) for node in self.raft.log.config.members)
 
     @property
     def empty(self) -> bool:
-        """Whether nothing of the group has reached it yet."""
+        """True if this replica has not received any of the log yet."""
         return self.raft.log.last_index == 0
 
     @property
     def stuck(self) -> bool:
-        """Whether its disk takes nothing now."""
+        """True while writes to this replica's disk are failing."""
         return self._journal.stuck
 
     @property
     def final_end(self) -> tuple[int, int]:
-        """Term and index of the last entry that is known here to be final."""
+        """The term and index of the last entry that this replica knows to be committed."""
         return self.raft.log.term_at(self.raft.commit) or 0, self.raft.commit
 
     def leads(self) -> bool:
-        """Return whether this member may act as the leader.
+        """Return whether this member may act as the leader at this moment.
 
-        It may if all earlier events are known here and a majority surely follows. Ask before each
-        act.
+        It may if it has applied all events of earlier leaders and its lease is still valid. Call
+        this before each action, since the lease can end at any time.
         """
         raft = self.raft
         return (
@@ -248,19 +275,18 @@ class Replica:
             and self._clock() < raft.quorum_until_s()
         )
 
-    # ---- what a leader does
-    # ------------------------------------------------------------------------------------------
+    # ---- actions of the leader ----
 
     @property
     def pending_bytes(self) -> int:
-        """Size of the events that are not committed."""
+        """The total size of the events that were proposed but are not committed yet."""
         return self._batch.pending_bytes
 
     def propose(self, proposed: Sequence[JobEvent], patient: bool = False) -> int:
-        """Propose events and return the number of the last one, for `committed`.
+        """Propose events for the log, and return the last one's sequence number for `committed`.
 
-        patient: nobody waits for them yet, so they may share an entry with later ones. Raises
-        NotLeadingError, and ValueError if one is too large.
+        Set `patient` if no caller is waiting for the events, so that they can be delayed and
+        batched with later ones. Raises NotLeadingError, or ValueError if an event is too large.
         """
         if not self.leads():
             raise NotLeadingError("this peer does not lead the job any more")
@@ -271,15 +297,15 @@ class Replica:
         return number
 
     async def room(self) -> None:
-        """Return when few enough bytes are not committed, or this peer does not lead any more."""
+        """Wait until the backlog of uncommitted events is small enough, or the leadership ends."""
         while self._batch.pending_bytes > PENDING_BYTES_MAX:
             await self.progress.park()
 
     async def committed(self, sequence: int, patient: bool = False) -> None:
-        """Return when that event is committed and applied.
+        """Wait until the event with the number `sequence` is committed and applied.
 
-        patient: do not hurry it. Raises NotLeadingError if nobody knows whether it ever will be
-        committed.
+        Unless `patient` is set, this shortens the event's batching delay. Raises NotLeadingError if
+        the leadership ends first. The next leader may or may not commit the event in that case.
         """
         if not patient and self._batch.waits(sequence):
             self._batch.hurry(self._clock())
@@ -292,53 +318,57 @@ class Replica:
             await self.progress.park()
 
     def resign(self, among: Sequence[PeerId] = ()) -> None:
-        """Stop leading, if it does, so that the job's script starts anew in another epoch,
-        elsewhere if there are other voters. among: those to choose from; by default all.
+        """Stop leading, so that the job's script restarts under a new leader in a new term.
+
+        The successor is chosen from the voters in `among`, or from all other voters if `among` is
+        empty. This does nothing if the replica is not the leader.
         """
         self.loop.push(fx.Resign(tuple(among)))
 
     def change(self, config: Config) -> None:
-        """Ask for another configuration. The core refuses what is not safe now."""
+        """Request a change of the group's members. Raft refuses a change that is unsafe at
+        present.
+        """
         self.loop.push(fx.Change(config))
 
     def take_over(self, term: int, proof: LeaderProof) -> None:
-        """Begin this leadership, or renew its proof."""
+        """Start to act as the leader of `term`, or update `proof` if this replica already does."""
         if self.raft.term != term or not self.leads():
             return
         self.proof = proof
-        if self._ruling == term:
+        if self._active_term == term:
             self._hooks.changed(self)
         else:
-            self._ruling = term
+            self._active_term = term
             if term > 1 or self.branch.name:
-                self._batch.be_quick(self._clock(), CALM_S)
+                self._batch.be_quick(self._clock(), NO_DELAY_S)
             self._hooks.took_over(self, term)
         self.progress.unpark_all()
         self.loop.wake()
 
-    # ---- what happens to it
-    # ------------------------------------------------------------------------------------------
+    # ---- running and stopping ----
 
     def disconnected(self, peer: PeerId) -> None:
-        """The connection to a peer broke.
+        """Handle a broken connection to `peer`.
 
-        Other members may be next, so events are not held back now.
+        If the peer is a voter, more failures may follow, so events are replicated without delay for
+        a while. If it is the leader, an election may start early.
         """
         if peer in self.voters:
-            self._batch.be_quick(self._clock(), CALM_S)
+            self._batch.be_quick(self._clock(), NO_DELAY_S)
             self.loop.wake()
         leader = self.raft.leader
         if leader is not None and leader.peer == peer:
             self.loop.push(fx.Disconnected(leader))
 
     def stop(self, fate: str) -> None:
-        """End now. Waiting events are dropped, and a write under way may be cut short."""
+        """Stop the replica at once. Queued events are dropped, and a write may be interrupted."""
         if not self.fate:
             self.fate = fate
             self._stopping.cancel()
 
     async def run(self) -> None:
-        """Run until `stop`, or until it can't go on; `fate` says why. Closes the journal."""
+        """Run the replica until `stop` is called or it fails, and then close its journal."""
         try:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._watch_lease)
@@ -375,13 +405,10 @@ class Replica:
             case _:
                 pass
 
-    # ---- the state machine
-    # -------------------------------------------------------------------------------------------
+    # ---- the state machine ----
 
     async def _apply(self, entries: tuple[Entry, ...]) -> None:
-        """Apply final entries. Other tasks get their turn between two of them, when the state is
-        whole.
-        """
+        """Apply committed entries. Other tasks may run between entries, but never within one."""
         for number, entry in enumerate(entries):
             if number:
                 await trio.lowlevel.checkpoint()
@@ -405,12 +432,13 @@ class Replica:
         self.progress.unpark_all()
 
     async def _take_needs(self, needs: tuple[str, ...]) -> None:
-        """Enter needs from the log in this peer's table, or stop for good if it lacks one.
+        """Record the features that the log requires, and stop the replica if this peer lacks one.
 
-        A leader logs a need only when all members have the feature, so a member lacks it only if
-        an earlier release was installed on its machine since. The journal is kept.
+        A leader logs a requirement only when all members have the feature. A member can therefore
+        lack it only if an older release was installed on its machine since. The journal is kept.
         """
-        # The table is full of other names, so the job is barred anyway.
+        # The table refuses if the job already has too many needs. This peer is then barred from the
+        # job anyway.
         with suppress(RefusedError):
             self.needs.add(self.spec, needs)
         if missing := [name for name in needs if name not in self.needs.own]:
@@ -427,7 +455,7 @@ class Replica:
             job_state = decode_state(snapshot.data) if snapshot.data else JobState()
         except CodecError as error:
             raise InvariantError(
-                f"{self!r}: a snapshot that no job's state made: {error}"
+                f"{self!r}: the snapshot at entry {snapshot.index} is invalid: {error}"
             ) from error
         await self._take_needs(job_state.needs)
         self.job_state, self.applied_index = job_state, snapshot.index
@@ -448,8 +476,8 @@ class Replica:
         self.loop.push(fx.Compacted(self.applied_index, data))
 
     def knows(self, peer: PeerId) -> bool:
-        """Return whether a peer is or was a member, as far back as the log goes, or asked for this
-        replica.
+        """Return whether `peer` enlisted this replica, or has been a member since the last
+        snapshot.
         """
         configs = self.raft.log.configs_from(self.raft.log.snapshot.index)
         return peer == self._enlister or any(
@@ -457,30 +485,30 @@ class Replica:
         )
 
     def uncommitted(self) -> tuple[bytes, ...]:
-        """Return the payloads in this member's log that are not applied, whether final or not.
+        """Return the payloads of the entries that are in the log but have not been applied yet.
 
-        A new branch goes on with them, but has to be confirmed itself before it ends.
+        A new branch inherits these entries. Confirmed and Ended events are left out, because the
+        branch must earn its own confirmation before it may show output or end the job.
         """
         raft_log = self.raft.log
         if raft_log.last_index <= self.applied_index:
             return ()
         entries = raft_log.slice(self.applied_index + 1, raft_log.last_index)
-        told = (events_of(entry) for entry in entries if entry.kind is Kind.DATA)
+        batches = (events_of(entry) for entry in entries if entry.kind is Kind.DATA)
         kept = (
             [event for event in each if not isinstance(event, events.Confirmed | events.Ended)]
-            for each in told
+            for each in batches
         )
         return tuple(events.encode(each) for each in kept if each)
 
-    # ---- leadership
-    # --------------------------------------------------------------------------------------------------
+    # ---- leadership ----
 
     async def _watch_lease(self) -> None:
-        """Announce the end of a leadership that the core can't announce while it waits for the
-        disk.
+        """End the leadership when the lease expires, even if Raft is blocked on a slow disk
+        write.
         """
         while True:
-            if not self._ruling:
+            if not self._active_term:
                 await self.progress.park()
                 continue
             left_s = self.raft.quorum_until_s() - self._clock()
@@ -492,18 +520,18 @@ class Replica:
                 await self.progress.park()
 
     def _lose(self, why: str) -> None:
-        """This member does not lead any more, if it did."""
+        """End this member's leadership, if it has one, and wake the tasks that wait for commits."""
         self._own_term = 0
         self.recruit = None
         self._batch.lose()
-        if self._ruling:
-            self._ruling = 0
+        if self._active_term:
+            self._active_term = 0
             self._hooks.stepped_down(self, why)
         self.progress.unpark_all()
 
 
 def events_of(entry: Entry) -> tuple[JobEvent, ...]:
-    """Return an entry's events. Raises InvariantError: no leader proposes anything else."""
+    """Return the events in a log entry. Raises InvariantError if the entry cannot be decoded."""
     try:
         return events.decode(entry.data)
     except CodecError as error:

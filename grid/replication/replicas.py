@@ -1,13 +1,19 @@
-"""The replicas of jobs' logs on this peer: how each is founded, joined, run, found again, and
-ended.
+"""Manages all replicas of job logs on this peer, from their creation to their deletion.
 
-Rules:
-- a replica is on the disk before anybody is told of it, and is found there when the peer starts;
-- at most one branch of a job goes on here (`grid.replication.branch_choice`);
-- a replica that ended for good (`Replica.fate` says why) comes back only under a new
-  incarnation. It leaves no files, unless they are unreadable (`grid.replication.aside`);
-- a peer is judged by the identity of its session. Only its leader may replace or dismiss a replica
-  whose group works.
+Each job has a log of its tasks, results and output. Several peers (machines) each hold a copy,
+called a replica, and form a Raft group. The peer's daemon has one `ReplicaManager`. The manager
+founds the group of a job that is submitted here, creates a replica when another peer enlists this
+one, reloads replicas after a restart, and routes messages to them.
+
+- A replica is written to disk before this peer acknowledges it, so that it is found again after a
+  restart. Its files are called its journal.
+- A job can have several histories, called branches, after its group has lost its majority. At most
+  one of them continues on this peer (see `branch_choice.py`).
+- A replica that has been removed never resumes. The peer can only rejoin with an empty replica and
+  a new incarnation, which is the random number that identifies a replica within its group.
+- A removed replica's files are deleted, unless they are unreadable (see `aside.py`).
+- The sender of a request is identified by its authenticated connection. While a group works, its
+  replicas obey a request to stop only from the peers that `BranchChoice.may_end` allows.
 """
 
 from __future__ import annotations
@@ -67,19 +73,28 @@ if TYPE_CHECKING:
     from grid.storage.blobs.disk import Disk
 
 FOUND_S: Final = 6.0
-"""For a majority to have the founding on disk. Then it is tried once more, and at last alone. No
-longer than RECOVERY_S, or a member would open a branch of a group that is about to be given up."""
+"""The time for a majority to store the first records of a new group. If that fails twice, this peer
+founds the group alone. The time must not exceed RECOVERY_S, or a member would open a branch of a
+group that is about to be abandoned.
+"""
 REPLICAS_HELD_MAX: Final = 512
-"""On one peer: each costs a file and some memory."""
+"""The maximum number of replicas on one peer, since each takes open files and some memory."""
 LOAD_RETRY_S: Final = 5.0
-"""Before a replica whose journal could not be read (a full disk) is looked at again."""
+"""The delay before a replica that could not be loaded, for example on a full disk, is tried
+again.
+"""
 KEPT_FATES: Final = frozenset({"", aside.FAILED})
-"""The journal stays where it is: this peer stops, or the replica failed by a fault of its own."""
-UNTOLD_FATES: Final = frozenset({"", "abandoned"})
-"""The peer is not told of these ends: it stops, or it founded the group and gave it up."""
+"""The values of `Replica.fate` after which the replica's files are kept: this peer is shutting down
+(""), or the replica failed and will be tried again at the next start.
+"""
+UNREPORTED_FATES: Final = frozenset({"", "abandoned"})
+"""The values of `Replica.fate` for which `Hooks.gone` is not called: this peer is shutting down
+(""), or it abandoned a group that it was founding.
+"""
 GIVEN_UP_MAX: Final = 64
-"""Foundings that are remembered because no majority took part. A member that could not be told soon
-writes to this peer."""
+"""The number of abandoned groups that this peer remembers. A member that missed its dismissal soon
+sends a message to this peer, and is then dismissed again.
+"""
 log = logging.getLogger(__name__)
 
 
@@ -90,33 +105,33 @@ class Environment:
     disk: Disk
     rng: random.Random
     entropy: Callable[[int], bytes]
-    """Returns the given number of unpredictable bytes."""
+    """A function that returns the given number of unpredictable bytes."""
     wall: Callable[[], float]
-    """Returns the Unix time."""
+    """A function that returns the Unix time."""
     clock: Callable[[], float] = boot_time_s
-    """Returns a monotonic time that keeps running while the machine is suspended."""
+    """A monotonic clock that keeps running while the machine is suspended."""
     at: FaultHook = no_fault
-    """Is called at each step of a journal's write, so that a simulation can crash there."""
+    """A hook that is called at each step of a disk write, so that a simulation can crash there."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Admission:
-    """The checks that decide which jobs this peer accepts and which peers may be in their groups."""
+    """The checks that decide which jobs this peer accepts, and which peers may hold them."""
 
     check: Callable[[SignedSpec], tuple[JobId, JobSpec]]
-    """Verifies a job's signed description, and returns the job's id and the description."""
+    """A function that verifies a job's signed description, and returns its id and its content."""
     has_left: Callable[[PeerId], bool]
-    """Returns whether a peer has announced that it is leaving the grid."""
+    """A function that returns whether a peer has announced that it is leaving the grid."""
     runs: Callable[[PeerId, JobSpec], bool] = lambda peer, spec: True
-    """Returns whether a peer is allowed to run a job."""
+    """A function that returns whether a peer is allowed to run a job."""
     revoked: Callable[[], Iterable[bytes]] = tuple
-    """Returns the peers whose membership of the grid was revoked."""
+    """A function that returns the peers whose membership of the grid was revoked."""
     needs: NeedTable | None = None
     """The table of the features that each job requires of its peers."""
 
 
 class ReplicaManager:
-    """One peer's replicas. Requests and mail wait until `run` has read what is on the disk."""
+    """All replicas on this peer. `found` and `request` wait until `run` has loaded them."""
 
     def __init__(
         self,
@@ -130,7 +145,7 @@ class ReplicaManager:
     ) -> None:
         self.me = identity.id
         self.changed = trio.lowlevel.ParkingLot()
-        """Woken when a replica comes or goes."""
+        """Tasks that park here are woken whenever a replica is added or removed."""
         self._store = ReplicaStore(folder, environment.disk, environment.at)
         self._identity = identity
         self._client = ReplicaClient(
@@ -146,16 +161,15 @@ class ReplicaManager:
         self._branches = BranchChoice(self.me, self._client, knowledge, self._clock)
         self._recoveries: dict[Replica, QuorumRecovery] = {}
         self._busy: dict[JobId, trio.Lock] = {}
-        # foundings: job, branch, own incarnation
+        # Each item is the job, the branch and this peer's incarnation in an abandoned group.
         self._given_up: deque[tuple[bytes, bytes, int]] = deque(maxlen=GIVEN_UP_MAX)
         self._loaded = trio.Event()
         self._nursery: Overseer | None = None
 
-    # ---- life
-    # --------------------------------------------------------------------------------------------------------
+    # ---- starting and stopping replicas ----
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Run the replicas found on the disk, and those that come, until cancelled."""
+        """Load the replicas on disk, and run them and all later ones until cancelled."""
         try:
             async with trio.open_nursery() as nursery:
                 self._nursery = Overseer(nursery)
@@ -168,7 +182,7 @@ class ReplicaManager:
             self._nursery = None
 
     async def _load(self, place: Path) -> None:
-        """Start a replica found on the disk. The group of a damaged one will replace it."""
+        """Start the replica in the folder `place`. If it is damaged, its group will replace it."""
         try:
             await self._start(await self._store.open(place), loaded=True)
             aside.withdraw(self._store.folder.parent, place)
@@ -223,9 +237,11 @@ class ReplicaManager:
         enlister: PeerId | None = None,
         loaded: bool = False,
     ) -> Replica:
-        """Run a replica. loaded: it was on the disk.
+        """Create a replica from an open journal (its log on disk), and start it in the background.
 
-        Raises JournalDamaged if its journal contradicts itself, and OSError.
+        `found` is given if the replica founds a new group. `enlister` is the peer that asked for
+        the replica, and `loaded` is true if it existed before this process started. Raises
+        JournalDamaged if the journal is inconsistent, and OSError if the disk fails.
         """
         try:
             replica = Replica(
@@ -258,7 +274,7 @@ class ReplicaManager:
         return replica
 
     async def _run(self, replica: Replica, loaded: bool) -> None:
-        """Run one replica, with what looks after it, to its end."""
+        """Run a replica and its maintenance tasks until it ends, and then clean up."""
         repair = GroupRepair(replica, self._clock, self._client, self._admission.revoked)
         recovery = QuorumRecovery(
             replica, self._clock, self._client.survey, self._open_branch, self._knowledge, loaded
@@ -279,16 +295,21 @@ class ReplicaManager:
             await self._leave(replica)
 
     async def _begin_leading(self, replica: Replica, term: int) -> None:
+        """Have the voters endorse a newly elected leader, unless a branch has replaced its
+        group.
+        """
         recovery = self._recoveries.get(replica)
-        if recovery is not None and recovery.missed_news:
+        if recovery is not None and recovery.may_be_superseded:
             if await self._branches.is_overtaken(replica):
                 self._end_group(replica, "superseded")
                 return
-            recovery.missed_news = False
+            recovery.may_be_superseded = False
         await collect_endorsements(self._identity, self._client, replica, term)
 
     async def _leave(self, replica: Replica) -> None:
-        """Clean up after a replica that has ended."""
+        """Clean up after a replica that has ended, deleting or keeping its files as its fate
+        requires.
+        """
         place = self._store.place(replica.job, replica.branch.name)
         unreadable = replica.fate == aside.BROKEN and self._store.holds_data(place)
         if replica.fate not in KEPT_FATES and not unreadable:
@@ -298,7 +319,7 @@ class ReplicaManager:
         self._client.release(
             {*replica.members} - {peer for other in self.all() for peer in other.members}
         )
-        if replica.fate not in UNTOLD_FATES:
+        if replica.fate not in UNREPORTED_FATES:
             self._hooks.gone(replica)
         if replica.fate == aside.FAILED:
             aside.failed(self._store.folder / replica.job.hex())
@@ -313,8 +334,7 @@ class ReplicaManager:
         if not held:
             self._held.pop(replica.job, None)
 
-    # ---- what is held
-    # ------------------------------------------------------------------------------------------------
+    # ---- looking up replicas ----
 
     def all(self) -> list[Replica]:
         """Return every replica here."""
@@ -325,7 +345,11 @@ class ReplicaManager:
         return list(self._held.get(job, {}).values())
 
     def get(self, job: JobId) -> Replica | None:
-        """Return the job's replica here: of several, the youngest of those that have a state."""
+        """Return this peer's replica of the job, or None.
+
+        If there are several branches, one with data is preferred, and then the one with the most
+        ancestors.
+        """
         held = self._held.get(job, {}).values()
         return max(
             held,
@@ -334,9 +358,7 @@ class ReplicaManager:
         )
 
     def waiting(self, job: JobId) -> str:
-        """Return what a job without a leader waits for, for people; "" if it has one or is not held
-        here.
-        """
+        """Return a message for users that says why the job's replica here is waiting, or ""."""
         replica = self.get(job)
         if replica is None:
             return ""
@@ -346,11 +368,12 @@ class ReplicaManager:
         return recovery.waiting if recovery is not None else ""
 
     def choose(self, spec: JobSpec) -> list[PeerId]:
-        """Return the peers that are to hold a job submitted here: this one, then the oldest."""
+        """Return the peers that should hold a new job: this one, then those with the longest
+        uptime.
+        """
         return placement.choose(self.me, self._client.candidates(spec), spec.options.replicas)
 
-    # ---- founding
-    # ----------------------------------------------------------------------------------------------------
+    # ---- founding ----
 
     async def found(
         self,
@@ -361,11 +384,14 @@ class ReplicaManager:
         blobs: Sequence[tuple[bytes, int]] = (),
         key: bytes = b"",
     ) -> Replica:
-        """Found a job's group with this peer as its first leader.
+        """Found a job's group, with this peer as its first leader, and return the replica here.
 
-        It is on a majority's disks when this returns; another peer may lead by then. candidates:
-        peers asked to be the other members. Those that do not answer are taken in later. Raises
-        GridError and OSError; then nothing is left of the group.
+        The peers in `candidates` are asked to be the other members. Those that do not answer can be
+        added later. `blobs` lists the hash and size of each file that the job's script needs, and
+        `key` is the job's encryption key.
+
+        When this returns, a majority of the group has the job on disk, although another peer may
+        already have become leader. If this raises PeerError or OSError, the group is abandoned.
         """
         await self._loaded.wait()
         job = job_id(signed.payload)
@@ -377,26 +403,26 @@ class ReplicaManager:
             replica = await self._found(
                 ReplicaInfo(job, Branch(), self._new_node(), signed, tuple(blobs), wrapped), asked
             )
-            if await self._stands(replica):
+            if await self._await_majority(replica):
                 return replica
         raise GridError(
             "the job's log can't be created", "see this peer's messages: its disk may be full"
         )
 
-    async def _stands(self, replica: Replica) -> bool:
-        """Return whether a majority has the founding on disk in time; if not, nothing is left of
-        it.
+    async def _await_majority(self, replica: Replica) -> bool:
+        """Return whether a majority stores the new group within FOUND_S. If not, abandon the
+        group.
         """
         begun = replica.raft.commit
 
-        def stands() -> bool:
+        def has_majority() -> bool:
             return replica.leads() or replica.raft.commit > begun
 
         try:
             with trio.move_on_after(FOUND_S):
-                while not stands() and not replica.closed.is_set():
+                while not has_majority() and not replica.closed.is_set():
                     await replica.progress.park()
-            if stands() and not replica.closed.is_set():
+            if has_majority() and not replica.closed.is_set():
                 return True
         except trio.Cancelled:
             self._abandon(replica)
@@ -424,7 +450,9 @@ class ReplicaManager:
         state: bytes = b"",
         payloads: tuple[bytes, ...] = (),
     ) -> Replica:
-        """Enlist members, which begin empty and get everything from the log; then begin to lead."""
+        """Enlist `candidates` as members with empty replicas, and start the leader's replica
+        here.
+        """
         enlist = Enlist(info.signed, info.branch, info.blobs, self._key(info), info.lineage)
         members = await self._client.gather(candidates, enlist)
         config = config_of(
@@ -437,7 +465,7 @@ class ReplicaManager:
         return sealing.unwrap(info.wrapped_key, info.job, self._identity)
 
     def _new_node(self) -> NodeId:
-        """Return this peer's name under an incarnation that no journal ever had."""
+        """Return a member id for this peer with a new random incarnation."""
         return NodeId(self.me, int.from_bytes(self._environment.entropy(8), "big") >> 2)
 
     async def _open_branch(
@@ -448,9 +476,12 @@ class ReplicaManager:
         payloads: tuple[bytes, ...],
         survivors: list[PeerId],
     ) -> None:
-        """Go on without the majority, with the peers that can be reached."""
+        """Found `branch` with the `survivors` and other reachable peers, to continue from
+        `parent`.
+        """
         wanted = max(1, parent.spec.options.replicas)
-        # The branch goes on with the entries that are not final here, and so with their needs.
+        # The branch inherits the parent's uncommitted entries, so its members must have the
+        # features that those entries require.
         pending = (
             event
             for payload in payloads
@@ -476,7 +507,7 @@ class ReplicaManager:
                 )
 
     def _lock(self, job: JobId) -> trio.Lock:
-        """Return the job's lock: its replicas are made one at a time."""
+        """Return the lock that ensures that only one replica of the job is created at a time."""
         for idle in [
             each
             for each, lock in self._busy.items()
@@ -486,6 +517,7 @@ class ReplicaManager:
         return self._busy.setdefault(job, trio.Lock())
 
     def _endorse(self, peer: PeerId, request: Endorse) -> Endorsed:
+        """Sign a statement that `peer` is the job's leader. Raises RefusedError if it is not."""
         replica = self._held.get(JobId(request.job), {}).get(request.branch)
         if (
             replica is None
@@ -496,11 +528,10 @@ class ReplicaManager:
             raise RefusedError("this peer does not know the asker as the job's leader")
         return Endorsed(endorse(request.job, request.branch, request.epoch, peer, self._identity))
 
-    # ---- messages
-    # ----------------------------------------------------------------------------------------------------
+    # ---- messages ----
 
     async def handle(self, peer: PeerId, message: Message) -> None:
-        """Take a Mail or a Dismissed. Raises CodecError, RefusedError."""
+        """Handle a Raft message (Mail) or a dismissal. Raises CodecError or RefusedError."""
         match message:
             case Mail():
                 self._deliver(peer, message)
@@ -509,13 +540,15 @@ class ReplicaManager:
                 if replica is not None and replica.node.incarnation == incarnation:
                     if self._branches.may_end(peer, replica):
                         replica.stop("dismissed")
-                    # a leader that isn't known here as such says it again
+                    # A known member's dismissal is ignored without an error. It may come from a new
+                    # leader that this replica has not heard of yet, which will repeat it.
                     elif not replica.knows(peer):
                         raise RefusedError("only members of its group may dismiss a replica")
             case _:
                 raise RefusedError(f"{type(message).__name__} is no message to replicas")
 
     def _deliver(self, peer: PeerId, mail: Mail) -> None:
+        """Pass a Raft message to its replica, or dismiss a sender that is not a member any more."""
         sender = NodeId(peer, mail.sender)
         replica = self._held.get(JobId(mail.job), {}).get(mail.branch)
         if replica is None or replica.node.incarnation != mail.to:
@@ -529,7 +562,7 @@ class ReplicaManager:
             replica.loop.mail(sender, mail.data)
 
     async def request(self, peer: PeerId, message: Message) -> Message:
-        """Answer an Enlist, Survey or Endorse. Raises GridError, BadSignature, CodecError."""
+        """Answer an Enlist, Survey or Endorse. Raises PeerError, BadSignature or CodecError."""
         await self._loaded.wait()
         match message:
             case Enlist():
@@ -542,7 +575,9 @@ class ReplicaManager:
                 raise RefusedError(f"{type(message).__name__} is no request to replicas")
 
     async def survey(self, peer: PeerId, survey: Survey) -> Surveyed | None:
-        """Return what a peer, which may be this one, has of a job; None if it doesn't say."""
+        """Ask a peer, which may be this one, what it has of a job. Return None if it does not
+        answer.
+        """
         return (
             self._surveyed(survey)
             if peer == self.me
@@ -556,7 +591,7 @@ class ReplicaManager:
         return surveyed(self._of(job), survey, self._knowledge.is_final(job), steady)
 
     async def _enlisted(self, peer: PeerId, enlist: Enlist) -> Enlisted:
-        """Hold an empty replica, which is on the disk when this answers."""
+        """Create an empty replica at the request of `peer`. It is on disk when this returns."""
         job, spec = self._admission.check(enlist.spec)
         if job not in self._held and not self._client.runs(self.me, spec):
             raise RefusedError("this peer may not run the job")
@@ -582,7 +617,7 @@ class ReplicaManager:
             info = ReplicaInfo(
                 job, enlist.branch, self._new_node(), enlist.spec, enlist.blobs, wrapped, lineage
             )
-            # the asker gets an answer, or there is nothing here
+            # Cancellation must not leave a half-created replica on disk.
             with trio.CancelScope(shield=True):
                 try:
                     await self._start(await self._store.create(info), enlister=peer)
@@ -592,21 +627,22 @@ class ReplicaManager:
                     ) from error
         return Enlisted(info.node.incarnation)
 
-    # ---- what is heard
-    # -----------------------------------------------------------------------------------------------
+    # ---- notifications from the rest of the peer ----
 
     def down(self, peer: PeerId) -> None:
-        """The connection to a peer broke: if it leads, an election may be due."""
+        """Notify all replicas that the connection to `peer` broke, which may start elections."""
         for replica in self.all():
             replica.disconnected(peer)
 
-    def heard(self, job: JobId, news: Standing) -> None:
-        """Take a checked announcement of a job: another branch may have won over the one here."""
+    def heard(self, job: JobId, announced: Standing) -> None:
+        """Handle a verified announcement from a job's leader, whose branch may win over the one
+        here.
+        """
         for replica in self._of(job):
-            if self._nursery is not None and self._branches.beats(news, replica):
-                self._nursery.start_soon(self._branches.give_way, replica, news)
+            if self._nursery is not None and self._branches.beats(announced, replica):
+                self._nursery.start_soon(self._branches.give_way, replica, announced)
 
     def hand_over(self) -> None:
-        """Let others lead what is led here."""
+        """Resign from leading all jobs, so that other peers take them over."""
         for replica in self.all():
             replica.resign()

@@ -1,13 +1,15 @@
-"""Leader stickiness: while a leader is heard, no other member's word replaces it.
+"""Protects a working Raft leader from being deposed by a single misbehaving member.
 
-Raft has that for requests for votes (section 4.2.3 of Ongaro's dissertation), but takes any other
-message of a higher term at its word. Those are dropped here, before the core. A network may drop
-them, too, so nothing that Raft proves changes. Rules:
+In Raft, a member that hears from its leader ignores requests for votes (section 4.2.3 of Diego
+Ongaro's dissertation). This is known as leader stickiness. But any other message with a higher term
+is still believed, so one faulty member could depose every leader. `raft_loop.py` therefore passes
+each incoming message through this filter, which drops such messages. The filter cannot break Raft's
+guarantees, because Raft already tolerates lost messages.
 
-- a follower sticks to its leader for as long as it would refuse a vote, or until that one steps
-  down;
-- a leader goes on until the voters that have named a higher term leave it no majority. To it they
-  are silent, and so they are replaced.
+- A follower drops them for as long as it would refuse a vote, or until its leader reports that it
+  has stepped down.
+- A leader drops them as long as the voters that have not challenged it still form a majority. The
+  challengers appear silent to the leader, so they are eventually replaced.
 """
 
 from __future__ import annotations
@@ -21,18 +23,22 @@ from grid.replication.raft.raft import Raft
 
 
 class Stickiness:
-    """One member's. No I/O."""
+    """The message filter of one member. It does no I/O."""
 
     def __init__(self, raft: Raft) -> None:
         self._raft = raft
         self._released_term = 0
-        self._ahead: dict[NodeId, int] = {}
-        """The voters that have challenged a leader, and that leader's term."""
+        self._challengers: dict[NodeId, int] = {}
+        """The voters that have challenged this member as leader, with the term that it was
+        leading.
+        """
         self._candidacy: Receive | None = None
-        """A successor's request for votes may overtake the word of the leader that chose it."""
+        """A request for votes from the leader's chosen successor. It is held back because it
+        arrived before the leader's own notice that it has stepped down.
+        """
 
     def admits(self, mail: Receive, now_s: float) -> bool:
-        """Return whether the core is to get a message."""
+        """Return whether the message should be passed on to Raft."""
         raft, message = self._raft, mail.message
         leads = message.term == raft.term and isinstance(message, AppendEntries | InstallSnapshot)
         if raft.leader in (None, mail.sender) or not (
@@ -41,13 +47,13 @@ class Stickiness:
             return True
         if raft.role is Role.LEADER:
             config = raft.log.config
-            named = self._ahead | {mail.sender: raft.term}
-            self._ahead = {
+            named = self._challengers | {mail.sender: raft.term}
+            self._challengers = {
                 node: raft.term for node in config.voters if named.get(node) == raft.term
             }
             over = (
                 now_s >= raft.quorum_until_s()
-                or len(config.voters) - len(self._ahead) < config.quorum
+                or len(config.voters) - len(self._challengers) < config.quorum
             )
         else:
             over = (
@@ -60,7 +66,9 @@ class Stickiness:
         return over
 
     def release(self, sender: NodeId) -> Receive | None:
-        """A member says that it has stepped down. Return the message that has waited for that, if
+        """Handle the notice that `sender` has stepped down.
+
+        If `sender` was this member's leader, return the request for votes that was held back, if
         any.
         """
         if sender != self._raft.leader:

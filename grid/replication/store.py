@@ -1,4 +1,9 @@
-"""Where a peer's replicas are on its disk: a folder for each job, and in it one for each branch."""
+"""Creates, finds and deletes the folders in which this peer stores its replicas of job logs.
+
+A replica is this peer's copy of a job's log, and its files are called its journal. Each job has a
+folder, with one subfolder for each branch (separate history) of the job. Most jobs have only the
+original history, whose subfolder is `raft-root`. `ReplicaManager` uses this module.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +28,7 @@ from grid.storage.blobs.disk import Disk
 
 @dataclass(frozen=True)
 class ReplicaStore:
-    """at: told of each named point in the work of replicas and journals."""
+    """The replicas below `folder`. Simulations use the hook `at` to crash during a write."""
 
     folder: Path
     disk: Disk
@@ -34,7 +39,7 @@ class ReplicaStore:
         return self.folder / job.hex() / f"raft-{branch.hex() or 'root'}"
 
     def places(self) -> list[Path]:
-        """Return the folders of all replicas, whole or not."""
+        """Return the folders of all replicas, including incomplete ones."""
         found: list[Path] = []
         with suppress(FileNotFoundError):
             # There may be 10,000 ended jobs, for which `glob` is slow.
@@ -48,9 +53,10 @@ class ReplicaStore:
         return sorted(found)
 
     async def create(self, info: ReplicaInfo) -> Journal:
-        """Make a new replica, which is on the disk when this returns. Raises OSError.
+        """Create the journal of a new replica. It is on disk when this returns. Raises OSError.
 
-        A journal that is in its place could not be opened, and is set aside.
+        If the folder already has a journal, that one could not be opened earlier. It is moved aside
+        rather than overwritten.
         """
         place = self.place(info.job, info.branch.name)
         if self.holds_data(place):
@@ -62,23 +68,24 @@ class ReplicaStore:
         return await Journal.create(place, info, self.disk, self.at)
 
     def holds_data(self, place: Path) -> bool:
-        """Return True if the folder has more than a crash leaves while a journal is made or
-        removed.
+        """Return whether the folder has more than the remains of an interrupted creation or
+        deletion.
         """
         return any(path.name not in (NEW_NAME, MARK_NAME) for path in place.glob("*"))
 
     def set_aside(self, place: Path, reason: str) -> Path:
-        """Keep an unreadable journal where no peer loads it, and return that path. Raises OSError.
+        """Move an unreadable journal to where it is not loaded, and return the new path.
 
-        The job's spec and output go with it, unless an outcome or another branch still needs them.
-        Without a journal they would be taken for leftovers and removed.
+        The job's description and output would be deleted as leftovers if they had no journal. They
+        are therefore moved too, unless the job has ended or another branch still needs them. Raises
+        OSError.
         """
         job = place.parent
         in_use = (job / "outcome").exists() or any(other != place for other in job.glob("raft-*"))
         return aside.move(self.folder.parent, place if in_use else job, reason)
 
     async def open(self, place: Path) -> Journal:
-        """Return the journal of the replica in this folder. Raises as `Journal.open`."""
+        """Open the journal in the folder `place`. Raises the same errors as `Journal.open`."""
         journal = await Journal.open(place, self.disk, self.at)
         if self.place(journal.info.job, journal.info.branch.name) != place:
             await journal.close()
@@ -86,5 +93,5 @@ class ReplicaStore:
         return journal
 
     async def destroy(self, place: Path) -> None:
-        """Forget what is in this folder, which nobody has open. Raises OSError."""
+        """Delete the journal in the folder `place`, which must not be open. Raises OSError."""
         await destroy(place, self.disk)

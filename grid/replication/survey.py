@@ -1,8 +1,28 @@
-"""When the survivors of a lost majority open a branch of the job's history.
+"""Decides what the survivors of a Raft group do when they cannot reach a majority.
 
-Rules: there is no branch if anybody hears a leader or knows an outcome, nor if a majority of the
-configuration can be reached: then an election is due, nothing else. Otherwise the most advanced of
-the members that can be reached opens it, and the others wait for it. No I/O.
+The problem: Raft stops when half or more of a group's voters are gone. That is common on a grid of
+a few laptops, and users expect their job to continue on the machines that remain. The survivors
+therefore open a branch, which is a new Raft group that starts from a copy of the old group's log.
+However, they cannot tell dead machines from a network partition, so the old group may still be
+running elsewhere. Branches should thus be rare, and should start from the best log available.
+
+The approach: a member that has heard no leader for a while asks the others where their logs end and
+whether they hear a leader. This is called a survey. The member then decides from the answers:
+
+1. If any survivor hears a leader, it waits, because the group is alive.
+2. If the survivors include a majority of the voters, it waits, because they can elect a leader.
+3. Otherwise the survivor with the most up-to-date log opens the branch, and the others wait to be
+   added to it. Logs are compared as in a Raft election: by last term, then by last index.
+
+The invariant: survivors that get the same answers choose the same opener, and the opener's log
+holds every committed entry that any of them has.
+
+For example, a group has the voters A to E, and A, B and C are switched off. D's log ends at entry
+40 and E's at entry 42 of the same term. Both count two of five voters, and both choose E. E opens a
+branch from its 42 entries, and D joins it.
+
+This module does no I/O. `recovery.py` runs the survey for jobs, and `grid.filesystem.group` runs it
+for the catalogue of file names.
 """
 
 from __future__ import annotations
@@ -16,33 +36,35 @@ from grid.protocol.messages import Surveyed
 from grid.replication.raft.messages import Config, NodeId
 
 RECOVERY_S: Final = 6.0
-"""Without a leader before a survey: two elections fail in that time only if there is no
-majority."""
-NEWS_SLACK: Final = 3
-"""Announcements of the parent that may be on their way when a branch is opened. Only one that is
-newer by more than this proves that the parent still has a majority. A parent that lives proves it
-within a few announcements."""
+"""The time without a leader after which a job's replica starts a survey. It allows for two failed
+elections, so a group that still has a majority will normally have a leader by then.
+"""
+ANNOUNCEMENT_SLACK: Final = 3
+"""The number of announcements from the old leader that may still be in transit when a branch is
+opened. A leader regularly sends numbered announcements to the whole grid. The old group counts as
+alive only if a later announcement than these arrives, which a working leader soon sends.
+"""
 
 
 class Step(enum.Enum):
-    """What a survey leads to."""
+    """The action that a member takes after a survey."""
 
-    WAIT = "wait"  # somebody hears a leader, or there is a majority
-    FINAL = "final"  # the job is over
-    OPEN = "open"  # this member opens a branch
-    FOLLOW = "follow"  # another member should
-    STRICT = "strict"  # a branch is due, but the job forbids it
+    WAIT = "wait"  # The group has a leader, or can elect one.
+    FINAL = "final"  # The job has already ended.
+    OPEN = "open"  # This member opens a branch.
+    FOLLOW = "follow"  # Another survivor should open the branch.
+    STRICT = "strict"  # The majority is gone, but the job's options forbid branches.
 
 
 @dataclass(frozen=True, slots=True)
 class Verdict:
-    """opener: the most advanced survivor. missing: voters that did not answer or have lost their
-    replica.
-    """
+    """The result of a survey."""
 
     step: Step
     opener: NodeId
+    """The survivor with the most up-to-date log."""
     missing: tuple[NodeId, ...] = ()
+    """The voters that did not answer or that have lost their log."""
 
 
 def decide(
@@ -75,10 +97,12 @@ def judge(
 ) -> Verdict:
     """Apply `decide` to a job's group, given the `answers` of the other members.
 
-    `log_end` is the term and index of this member's last entry. A job needs no branch if a member
-    knows its outcome, and gets none if it is `strict`.
+    `log_end` is the term and index of this member's last entry. No branch is opened if a member
+    knows that the job has ended, or if the job's submitter forbade branches with the `strict`
+    option.
     """
-    # A peer that answers under another incarnation has lost the replica that was a member.
+    # The incarnation identifies one stored log. A peer that answers with another incarnation has
+    # lost the log with which it was a member.
     log_ends = {
         node: (answer.last_term, answer.last_index)
         for node, answer in answers.items()

@@ -112,8 +112,7 @@ class RaftBase:
             f"{self.log.last_index}/{self.commit}>"
         )
 
-    # ---- effects
-    # -----------------------------------------------------------------------------------------------------
+    # ---- effects ----
 
     def _emit(self, effect: Effect) -> None:
         self._effects.append(effect)
@@ -149,8 +148,7 @@ class RaftBase:
     def _due_s(self) -> float:
         return self.election_due_s if self.may_stand() else math.inf
 
-    # ---- state
-    # -------------------------------------------------------------------------------------------------------
+    # ---- state ----
 
     def _require(self, holds: bool, what: str) -> None:
         if not holds:

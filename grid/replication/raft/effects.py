@@ -70,8 +70,7 @@ class _Value(msgspec.Struct, frozen=True, gc=False):
     """An immutable value."""
 
 
-# ---- events
-# ----------------------------------------------------------------------------------------------------------
+# ---- events ----
 
 
 class Tick(_Value, frozen=True):
@@ -124,8 +123,7 @@ class Disconnected(_Value, frozen=True):
 Event: TypeAlias = Tick | Receive | Propose | Change | Resign | Compacted | Disconnected
 
 
-# ---- effects
-# ---------------------------------------------------------------------------------------------------------
+# ---- effects ----
 
 
 class Persist(_Value, frozen=True):

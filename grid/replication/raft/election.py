@@ -130,6 +130,7 @@ class CandidateRole(LeaderRole):
     def _vote_reply(self, sender: NodeId, reply: VoteReply) -> None:
         """Count a reply if it belongs to the election or pre-vote that is in progress."""
         asked = (
+            # Only a granted pre-vote carries the next term. Other replies carry the current one.
             (Role.PRE_CANDIDATE, self.term + 1)
             if reply.pre and reply.granted
             else (Role.CANDIDATE, self.term)

@@ -83,8 +83,7 @@ class LeaderRole(RaftBase):
             if node != self.node
         }
 
-    # ---- quorum
-    # ------------------------------------------------------------------------------------------------------
+    # ---- quorum ----
 
     def quorum_until_s(self) -> float:
         """Return the time at which this leader's lease ends, or -inf if it is not the leader.
@@ -133,8 +132,7 @@ class LeaderRole(RaftBase):
     def _heard(self, progress: Progress, sent_us: int) -> None:
         progress.contact_s = max(progress.contact_s, min(sent_us / 1e6, self._now_s))
 
-    # ---- appending
-    # ---------------------------------------------------------------------------------------------------
+    # ---- appending ----
 
     def _propose(self, payloads: tuple[bytes, ...]) -> None:
         why = None
@@ -213,8 +211,7 @@ class LeaderRole(RaftBase):
             else:
                 self._send_entries(Point.SEND_HEARTBEAT, node, progress, ())
 
-    # ---- answers
-    # -----------------------------------------------------------------------------------------------------
+    # ---- answers ----
 
     def _append_reply(self, sender: NodeId, reply: AppendReply) -> None:
         progress = self.progress.get(sender)
@@ -277,8 +274,7 @@ class LeaderRole(RaftBase):
         """
         return self.log.term_at(index) == self.term
 
-    # ---- snapshots
-    # ---------------------------------------------------------------------------------------------------
+    # ---- snapshots ----
 
     def _begin_snapshot(self, node: NodeId, progress: Progress) -> None:
         progress.give_snapshot(self.log.snapshot)
@@ -320,8 +316,7 @@ class LeaderRole(RaftBase):
         if advanced:
             self._send_chunk(sender, progress)
 
-    # ---- members
-    # -----------------------------------------------------------------------------------------------------
+    # ---- members ----
 
     def _change(self, config: Config) -> None:
         why = self._change_refusal(config)

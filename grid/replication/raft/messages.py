@@ -129,8 +129,7 @@ class Entry(codec.Struct, array_like=True, frozen=True, gc=False):
         return codec.decode(self.data, Config)
 
 
-# ---- records on disk
-# --------------------------------------------------------------------------------------------
+# ---- records on disk ----
 
 
 class HardState(codec.Struct, array_like=True, frozen=True, gc=False, tag=1):
@@ -162,8 +161,7 @@ Record: TypeAlias = HardState | Appended | Snapshot
 """A unit that a member writes to disk. `log.Durable` rebuilds the member's state from these."""
 
 
-# ---- messages
-# --------------------------------------------------------------------------------------------------------
+# ---- messages ----
 
 
 class RequestVote(codec.Struct, array_like=True, frozen=True, gc=False, tag=1):

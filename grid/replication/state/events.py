@@ -1,9 +1,16 @@
-"""What a job's replicated log carries: events about ranges of tasks, the driver's output, and the
-outcome.
+"""The events in a job's replicated log, which record its tasks, results, output and outcome.
 
-One log entry holds a batch of events in their order (`encode`, `decode`). Rules: an event is small,
-speaks of ranges, and stays true once it is committed. Large data is named by its hash (`Stored`).
-The order of fields is the wire format: fields are only added at the end, with a default. No I/O.
+The leader is the machine that runs the job's script. It appends these events to the log, and every
+machine with a copy applies them to a `JobState`. If the leader dies, its successor runs the script
+again and answers the script's calls from the log. That is called a replay.
+
+A stage consists of the tasks of one `map` call, or of the submitted calls of one function. Its
+tasks are numbered from 0, and events refer to ranges of these numbers so that they stay small. A
+segment holds the pickled arguments or results of consecutive tasks. Large data is not in the log
+itself, but in a blob, which is a file that is named by its hash.
+
+Events are stored on disk and exchanged between releases. Their fields are encoded by position, so a
+new field must go at the end and have a default.
 """
 
 from __future__ import annotations
@@ -19,58 +26,63 @@ from grid.protocol.job import Stored
 from grid.protocol.signed import StageOptions
 
 DIGEST_BYTES: Final = 16
-"""Of a segment's BLAKE3: enough to tell the segments of one job apart, at half the size."""
+"""The length of a segment's hash. Half of a BLAKE3 hash is enough to tell the segments of one job
+apart.
+"""
 
 
 Where: TypeAlias = bytes | Stored | None
-"""Bytes in the log itself, bytes elsewhere, or bytes that nobody keeps."""
+"""The location of some data: inline bytes, a part of a blob, or None if the data is not kept."""
 
 
 class Event(msgspec.Struct, array_like=True, frozen=True):
-    """The base of all events."""
+    """The base class of all events."""
 
 
 class StageOpened(Event, tag=1, frozen=True):
-    """Stage `stage` exists. parent: the task (stage, index) that made it; None for the driver."""
+    """A new stage was created."""
 
     stage: int
-    function: bytes  # its name in any epoch, mostly its BLAKE3
+    function: bytes
+    """An identifier of the function that stays the same in a replay, usually its BLAKE3 hash."""
     function_size: int
     name: str
     ordered: bool
     options: StageOptions
     parent: tuple[int, int] | None = None
-    submitted: bool = False  # one call at a time: it is no map
+    """The stage and index of the task that created this stage, or None if the script did."""
+    submitted: bool = False
+    """True if the tasks were submitted one by one, and False if they come from a `map`."""
 
 
 class SegmentsCut(Event, tag=2, frozen=True):
-    """Tasks from `first` on are declared. pieces: (count, size in bytes, digest) of each segment.
+    """New tasks, numbered from `first` on, were added to a stage in one or more segments.
 
-    arguments: the segments' bytes, joined. Whatever was recorded of earlier segments that these
-    overlap is void, their results too: a replayed script declared something else.
+    A replayed script may create different tasks than it did before. If the new segments overlap
+    earlier ones, those earlier segments and their results are therefore invalidated.
     """
 
     stage: int
     first: int
     pieces: tuple[tuple[int, int, bytes], ...]
+    """The number of tasks, the size in bytes and the hash of each segment."""
     arguments: Where = None
+    """The bytes of all these segments, concatenated."""
 
 
 class StageClosed(Event, tag=3, frozen=True):
-    """No task follows in this stage."""
+    """The stage has `total` tasks, and no more will be added."""
 
     stage: int
     total: int
 
 
 class RangeDone(Event, tag=4, frozen=True):
-    """Tasks [lo, hi) are done on `peer`; their values are [lo - first, hi - first) of one result
-    segment.
+    """The tasks [lo, hi) were completed by `peer`.
 
-    turn: the place of task `lo` in the order of delivery when an earlier record is repeated; the
-    others follow it. -1: its turn is now. `first` is negative where a repeated range lies further
-    to the front than before. blobs: whole ones that tasks stored, and their values may name, by
-    `task - lo`.
+    `result` is a segment whose first value belongs to task `first`, so the values of these tasks
+    are at the positions [lo - first, hi - first). `first` can be negative if a replay has moved the
+    tasks to lower numbers.
     """
 
     stage: int
@@ -81,11 +93,18 @@ class RangeDone(Event, tag=4, frozen=True):
     peer: bytes
     elapsed_us: int = 0
     turn: int = -1
+    """The position of task `lo` in the order in which the script receives results. The other tasks
+    follow it directly. A replay sets this to repeat an earlier position, and -1 means the next free
+    position.
+    """
     blobs: tuple[tuple[int, tuple[Stored, ...]], ...] = ()
+    """The blobs that these tasks stored and that their results may refer to, listed by the task's
+    offset from `lo`.
+    """
 
 
 class TaskFailed(Event, tag=5, frozen=True):
-    """Task `index` failed for good. Its caller gets this error."""
+    """Task `index` has failed and will not be retried. Its caller receives this error."""
 
     stage: int
     index: int
@@ -99,7 +118,10 @@ class TaskFailed(Event, tag=5, frozen=True):
 
 
 class RangeCancelled(Event, tag=6, frozen=True):
-    """Tasks [lo, hi) are no longer wanted. hi = -1: all from lo on, and those declared later."""
+    """The tasks [lo, hi) were cancelled.
+
+    If `hi` is -1, all tasks from `lo` on are cancelled, including those that are added later.
+    """
 
     stage: int
     lo: int
@@ -107,7 +129,7 @@ class RangeCancelled(Event, tag=6, frozen=True):
 
 
 class Redo(Event, tag=7, frozen=True):
-    """No copy of these results is left: the tasks run again."""
+    """Every copy of the results of the tasks [lo, hi) was lost, so these tasks must run again."""
 
     stage: int
     lo: int
@@ -115,18 +137,19 @@ class Redo(Event, tag=7, frozen=True):
 
 
 class Discarded(Event, tag=25, frozen=True):
-    """The script has discarded what tasks stored: (stage, task, blob). Their results still count.
+    """The script has discarded blobs that tasks stored. Each item is (stage, task, blob hash).
 
-    The record keeps such a blob with a `size` of 0: none of its bytes are needed.
+    The tasks still count as done. The job's state keeps each such blob with a `size` of 0, which
+    means that none of its bytes are needed.
     """
 
     blobs: tuple[tuple[int, int, bytes], ...]
 
 
 class Output(Event, tag=8, frozen=True):
-    """The driver wrote `data` to its stdout (1) or stderr (2), from byte `at` of that stream on.
+    """The script wrote `data` at offset `at` of its stdout (`fd` 1) or stderr (`fd` 2).
 
-    It is shown once this event is committed.
+    Users see the output only after this event is committed.
     """
 
     fd: int
@@ -135,18 +158,19 @@ class Output(Event, tag=8, frozen=True):
 
 
 class Ended(Event, tag=9, frozen=True):
-    """The outcome, a packed `grid.protocol.job.Outcome`. The first one in the log counts.
-
-    shown: what its leader says of the job (stages, peers) for `grid show`, as JSON.
-    """
+    """The job has ended. If the log has several of these events, the first one counts."""
 
     outcome: bytes
+    """An encoded `grid.protocol.job.Outcome`."""
     shown: bytes = b""
+    """The leader's summary of the job's stages and peers for `grid show`, as JSON."""
 
 
 class Told(Event, tag=10, frozen=True):
-    """The grid wrote `data` into the driver's stderr, at byte `at`: once for each `key`, which may
-    mean that a replay differed.
+    """The grid inserted a notice of its own at offset `at` of the script's stderr.
+
+    `key` identifies the notice, so that later leaders do not repeat it. An example is the warning
+    that a replay differed from the first run.
     """
 
     key: str
@@ -155,49 +179,58 @@ class Told(Event, tag=10, frozen=True):
 
 
 class Confirmed(Event, tag=11, frozen=True):
-    """A branch has met the others, or they are gone: all of its output may be shown."""
+    """This history of the job is confirmed, so all of its output may be shown.
+
+    Machines that continue a job after losing the majority of the log's copies hold back its output.
+    Their leader logs this event when enough of the missing machines have joined, or when it has
+    waited for them long enough.
+    """
 
 
 class Checkpointed(Event, tag=20, frozen=True):
-    """The script's `loop`-th loop has this state, in place of all stages that it has made.
-
-    stages: ranges of those that stay, with their descendants. lengths: of stdout and stderr by now.
-    blobs: name and size of each that the state needs.
-    """
+    """The script has saved its `state`, so a replay can start here and skip the earlier stages."""
 
     loop: int
+    """The number of the `grid.resume` loop that saved the state."""
     stages: tuple[tuple[int, int], ...]
+    """The ranges of the stages that are kept, together with the stages that their tasks created.
+    All other stages are dropped.
+    """
     lengths: tuple[int, int]
+    """The lengths of stdout and stderr at the checkpoint."""
     state: bytes
     blobs: tuple[tuple[bytes, int], ...] = ()
+    """The hash and size of each blob that `state` needs."""
 
 
 class FilesAnswered(Event, tag=26, frozen=True):
-    """The script listed or changed these paths of grid://, after its `loop`-th resume (-1: before
-    any).
+    """The script listed or changed `paths` in the grid:// file system, and got `answer`.
 
-    request: its digest. answer: compressed with zlib.
+    The answer is logged so that a replay gets the same one.
     """
 
     loop: int
+    """The number of the script's latest `grid.resume` loop, or -1 before the first one."""
     request: bytes
+    """The hash of the request."""
     paths: tuple[str, ...]
     change: bool
     answer: bytes
+    """The answer, compressed with zlib."""
 
 
 class Noted(Event, tag=30, frozen=True):
-    """What a leader leaves for later ones under a key, in place of what was there."""
+    """The leader stored `data` under `key` for later leaders, replacing any earlier value."""
 
     key: str
     data: bytes
 
 
 class Needed(Event, tag=31, frozen=True):
-    """The job needs these features, and all members of its group have them.
+    """The job requires these features of peergrid, and all machines that hold its log have them.
 
-    This is an event of its own and not a note, so that a release which knows nothing of needs gives
-    up its replica here instead of reading on.
+    This is a separate event type, and not a `Noted`, on purpose. An older release that does not
+    know about required features cannot decode it, and so stops following the log.
     """
 
     needs: features.Names
@@ -226,12 +259,12 @@ _decoder: msgpack.Decoder[tuple[JobEvent, ...]] = msgpack.Decoder(tuple[JobEvent
 
 
 def encode(events: Sequence[JobEvent]) -> bytes:
-    """Return one entry's payload."""
+    """Encode `events` as the payload of one log entry."""
     return codec.encode(tuple(events))
 
 
 def decode(payload: bytes) -> tuple[JobEvent, ...]:
-    """Return an entry's events. Raises CodecError."""
+    """Return the events in the payload of a log entry. Raises CodecError."""
     try:
         return _decoder.decode(payload)
     except ValueError as error:

@@ -1,16 +1,20 @@
-"""What a job's replicas know: the sum of the events that its log has committed.
+"""The state of a job, which is built by applying the committed events of its log in order.
 
-Rules:
-- the same events give the same state and the same snapshot, also if a snapshot was taken and
-  restored midway;
-- a committed event never raises. One that makes no sense, or comes too late, is ignored;
-- a task is done, failed or cancelled once. The first event counts, until the task is declared anew
-  or `Redo` opens it again;
-- the results of a driver's unordered stages have *turns*: numbers that grow as they are recorded,
-  and that they keep when they are recorded again or made again. A replay repeats the order of
-  delivery by them.
+Every machine that holds a copy of the job's log keeps a `JobState`. If the machine that runs the
+job's script dies, its successor runs the script again and answers the script's calls from this
+state. That is called a replay. Tasks are grouped into stages, such as the tasks of one `map` call,
+and `records.py` holds the state of each stage. This module does no I/O.
 
-No I/O.
+- All copies must agree. The same events therefore always give the same state, even if the state was
+  saved to a snapshot and restored in between.
+- A committed event cannot be removed from the log, so applying it never raises. An event that is
+  invalid or outdated is ignored.
+- A task can be reported more than once, for example by two machines. The first event that marks it
+  as done, failed or cancelled counts. The task is reopened only by `Redo`, or when a replay
+  declares it again.
+- A script that takes results as they finish may depend on their order, so a replay must repeat that
+  order. Each such result therefore gets a turn, which is a number that grows as results are
+  recorded. A task keeps its turn when its result is recorded again or recomputed.
 """
 
 from __future__ import annotations
@@ -31,68 +35,81 @@ from grid.replication.state.records import NUMBER_MAX, Names, Results, Segments,
 
 FDS: Final = (1, 2)
 OUTPUT_KEPT_BYTES: Final = 4 << 20
-"""Of a driver's output in its record. Most jobs write less; longer output is fetched from another
-replica."""
+"""The amount of the script's output that is kept in the state. Most jobs write less. A machine that
+starts from a snapshot fetches any further output from another machine.
+"""
 TOLD_MAX: Final = 10_000
-"""Things said once: far more than any job has to say."""
+"""The maximum number of keys in `JobState.told` and in `JobState.notes`. No real job comes
+close.
+"""
 
 
 class Provisional(msgspec.Struct, array_like=True, frozen=True):
-    """The beginning of a branch that isn't confirmed yet: others may be going on with the job, too.
+    """The starting point of a branch that is not confirmed yet.
 
-    lengths: of stdout and stderr then. What came later is not shown. groups: the replicas of which
-    most were gone; several groups if the branch began with another one that wasn't confirmed.
+    A branch is a new history of the job, which survivors open after most copies of the log have
+    become unreachable. The other machines may still be running the job, so the branch's output is
+    held back until it is confirmed.
     """
 
     lengths: tuple[int, int]
+    """The lengths of stdout and stderr when the branch was opened. Later output is held back."""
     groups: tuple[tuple[bytes, ...], ...]
+    """The voters of the group that lost its majority. There are several groups if the branch was
+    opened from another unconfirmed branch.
+    """
 
     def met(self, voters: Iterable[bytes], revoked: Iterable[bytes] = ()) -> bool:
-        """Return whether most of each old group are among these: then nobody else has a majority.
+        """Return whether `voters` include a majority of each old group.
 
-        Revoked peers don't count, for no member follows them.
+        In that case no old group can still be running the job. Peers in `revoked` do not count
+        towards a group's size, because no member of the grid follows them.
         """
         now, out = {*voters}, {*revoked}
         return all(2 * len(now.intersection(group)) > len({*group} - out) for group in self.groups)
 
 
 class Dropped(msgspec.Struct, array_like=True):
-    """What is left of the stages that checkpoints have dropped: the index of the first (-1: there
-    is none), how many tasks failed, and how many each peer has done.
-    """
+    """Statistics about the stages that checkpoints have removed from the state."""
 
     first: int = -1
+    """The index of the first stage that was removed, or -1 if there is none."""
     failed: int = 0
+    """The number of failed tasks in the removed stages."""
     tallies: tuple[tuple[bytes, int], ...] = ()
+    """The number of tasks that each peer completed in the removed stages."""
 
     @property
     def done(self) -> int:
-        """How many tasks all peers have done."""
+        """The total number of completed tasks in the removed stages."""
         return sum(count for _, count in self.tallies)
 
 
 class JobState:
-    """inline_bytes: size of the results and arguments in the record itself. tallies: number of
-    tasks done by each peer.
-    """
+    """Everything that the committed part of a job's log says about the job."""
 
     def __init__(self) -> None:
         self.stages: dict[int, StageRecord] = {}
         self.next_stage = 0
         self.output_length: dict[int, int] = dict.fromkeys(FDS, 0)
         self.output: dict[int, bytearray] = {fd: bytearray() for fd in FDS}
-        """The first OUTPUT_KEPT_BYTES of both streams, for replicas that begin with a snapshot. Of
-        more output only the length is kept."""
+        """The start of stdout and stderr, up to OUTPUT_KEPT_BYTES in total. A machine that starts
+        from a snapshot gets the output from here.
+        """
         self.provisional: Provisional | None = None
         self.outcome: bytes | None = None
         self.told: dict[str, Range] = {}
-        """Where in stderr the grid's own lines are, by what they tell."""
+        """The byte range in stderr of each notice that the grid has inserted, by the notice's
+        key.
+        """
         self.tallies: dict[bytes, int] = {}
+        """The number of tasks that each peer has completed."""
         self.inline_bytes = 0
+        """The size of the arguments and results that are stored in this state itself."""
         self.next_turn = 0
         self.names = Names()
         self.checkpoints: dict[int, events.Checkpointed] = {}
-        """The last one of each loop."""
+        """The latest checkpoint of each `grid.resume` loop in the script."""
         self.dropped = Dropped()
         self.answers: list[events.FilesAnswered] = []
         self.notes: dict[str, bytes] = {}
@@ -117,12 +134,13 @@ class JobState:
         }
 
     def apply(self, event: JobEvent) -> None:
-        """Take the next committed event."""
+        """Apply the next committed event."""
         self._apply[type(event)](event)
 
     def blobs(self) -> Iterator[Stored]:
-        """Yield each blob that holds results, arguments or a checkpoint, or that tasks stored, as a
-        whole.
+        """Yield every blob (a file named by its hash) that the state refers to, in its full length.
+
+        These blobs hold arguments, results, checkpoints, and values that tasks have stored.
         """
         for checkpoint in self.checkpoints.values():
             yield from (Stored(blob, size, 0, size, ()) for blob, size in checkpoint.blobs)
@@ -194,9 +212,11 @@ class JobState:
         self.inline_bytes += stage.weight - before
 
     def _void(self, stage: StageRecord, lo: int, hi: int) -> None:
-        """[lo, hi) is declared anew: forget all segments that it overlaps.
+        """Invalidate all segments that overlap [lo, hi), because these tasks are declared again.
 
-        Their tasks outside of [lo, hi) move to `left_segments` and `left_results`.
+        A segment holds the arguments of consecutive tasks. The tasks of these segments that lie
+        outside [lo, hi) move to `left_segments` and `left_results`, where a replay can still find
+        them.
         """
         for table in (stage.left_segments, stage.left_results):
             if table is not None:
@@ -230,7 +250,7 @@ class JobState:
         stage.results.cut(first, last)
 
     def _forget(self, rows: list[Row], stage: StageRecord) -> None:
-        """The tasks of these rows are not done any more."""
+        """Subtract the tasks in `rows` from the tallies of the peers that completed them."""
         for row in rows:
             done = stage.results.read(row)
             self.tallies[done.peer] -= done.hi - done.lo
@@ -281,9 +301,10 @@ class JobState:
                 )
 
     def _open_parts(self, stage: StageRecord, lo: int, hi: int, turn: int) -> list[Range]:
-        """Return the parts of [lo, hi) that are declared and neither done, failed nor cancelled.
+        """Return the parts of [lo, hi) that are declared and not done, failed or cancelled.
 
-        A task that has its turn already was done before it was cancelled.
+        An event with a `turn` repeats a result that was delivered before its task was cancelled. In
+        that case cancelled tasks are returned too, and their cancellation is removed.
         """
         parts = [
             gap for a, b in stage.declared.intersect(lo, hi) for gap in stage.results.gaps(a, b)
@@ -301,7 +322,12 @@ class JobState:
     def _turns(
         self, stage: StageRecord, lo: int, a: int, b: int, turn: int
     ) -> list[tuple[int, int, int]]:
-        """Give the tasks [a, b) of [lo, …) their turns. Return (from, to, turn) in order."""
+        """Assign turns to the tasks [a, b), and return them as a list of (start, end, first turn).
+
+        The tasks belong to an event whose range starts at `lo`. If the event has a `turn`, that is
+        the turn of task `lo`. Otherwise, tasks whose results were lost get their old turns, and the
+        others get new ones.
+        """
         if stage.ordered or stage.parent is not None:
             return [(a, b, -1)]
         if stage.lost is None and turn < 0:
@@ -384,7 +410,9 @@ class JobState:
             return
         self.checkpoints[event.loop] = event
         kept, dropped, tallies = RangeSet(event.stages), self.dropped, dict(self.dropped.tallies)
-        for index, stage in sorted(self.stages.items()):  # a task's own stages follow its stage
+        # A stage that a task created is kept if the task's stage is kept. The parent has the lower
+        # index, so it has been decided already.
+        for index, stage in sorted(self.stages.items()):
             if index in kept if stage.parent is None else stage.parent[0] in self.stages:
                 continue
             del self.stages[index]
@@ -402,7 +430,7 @@ class JobState:
         self._write(event.fd, event.at, event.data)
 
     def _write(self, fd: int, at: int, data: bytes) -> bool:
-        """Take output from byte `at` on; return whether that is where the last ended."""
+        """Append output and return True, or return False if `at` is not the end of the stream."""
         if self.output_length.get(fd) != at:
             return False
         self.output_length[fd] += len(data)
@@ -412,7 +440,9 @@ class JobState:
         return True
 
     def branched(self, voters: tuple[bytes, ...]) -> Provisional:
-        """Return the beginning of a branch of this state. voters: this history's replicas."""
+        """Return the `Provisional` for a branch that starts here. `voters` are the old group's
+        voters.
+        """
         if self.provisional is not None:
             return Provisional(self.provisional.lengths, (*self.provisional.groups, voters))
         return Provisional((self.output_length[1], self.output_length[2]), (voters,))
@@ -437,7 +467,7 @@ class JobState:
 
 
 def _sane(where: Where) -> bool:
-    """Return whether a blob's numbers are possible."""
+    """Return whether `where`, if it refers to a part of a blob, lies within that blob."""
     if not isinstance(where, Stored):
         return True
     return (

@@ -1,13 +1,14 @@
-"""A table of ranges of task numbers, sorted and disjoint, with seven integers and one object for
-each range.
+"""A compact, sorted table of disjoint ranges of task numbers.
 
-Rules:
-- what is said of a range holds for each part of it, so cutting a range leaves its columns as they
-  are;
-- neighbours are never merged;
-- a range costs about 80 bytes, and a change takes O(log n + BLOCK_ROWS_MAX + ranges touched).
+`records.py` uses these tables to store the arguments and results of a job's tasks. Each row covers
+a range [lo, hi), and has seven integer columns and an optional payload of bytes.
 
-Rows live in blocks of arrays: a million small objects would cost ten times as much. No I/O.
+A row's values must be valid for every part of its range. Splitting a row therefore copies the
+values unchanged. Adjacent rows are never merged.
+
+A job can have a million rows, and one Python object per row would take ten times as much memory.
+The rows are therefore stored in blocks of integer arrays. A row takes about 80 bytes, and a change
+takes O(log n + BLOCK_ROWS_MAX + rows affected) time.
 """
 
 from __future__ import annotations
@@ -20,50 +21,54 @@ from typing import Final, NamedTuple, TypeAlias
 from grid.protocol.ranges import Range
 
 BLOCK_ROWS_MAX: Final = 512
-"""Rows that one insertion moves at most: a few KiB."""
+"""The maximum number of rows in a block. It limits the memory that one insertion has to move."""
 WIDTH: Final = 8
-"""Integers of a row besides its first task: its end and its seven columns."""
+"""The number of integers per row in `_Block.rest`: the row's `hi` and its seven columns."""
 
 Columns: TypeAlias = tuple[int, int, int, int, int, int, int]
 
 
 class Row(NamedTuple):
-    """A range [lo, hi), its columns and its object."""
+    """A range [lo, hi) with its integer columns and its payload."""
 
     lo: int
     hi: int
     columns: Columns
-    thing: bytes | None
+    payload: bytes | None
 
 
 class _Block:
-    __slots__ = ("lows", "rest", "things")
+    """Consecutive rows: their `lo` values, their other integers, and their payloads."""
 
-    def __init__(self, lows: array[int], rest: array[int], things: list[bytes | None]) -> None:
+    __slots__ = ("lows", "rest", "payloads")
+
+    def __init__(self, lows: array[int], rest: array[int], payloads: list[bytes | None]) -> None:
         self.lows = lows
         self.rest = rest
-        self.things = things
+        self.payloads = payloads
 
 
 class RangeTable:
-    """count: tasks in it. rows: ranges. weight: size of the rows' objects; one that two parts share
-    counts twice.
-    """
+    """A table of disjoint ranges, sorted by their start."""
 
     __slots__ = ("_blocks", "_starts", "count", "rows", "weight")
 
     def __init__(self) -> None:
         self._blocks: list[_Block] = []
         self._starts: list[int] = []
+        """The `lo` of each block's first row."""
         self.count = 0
+        """The number of tasks that the rows cover."""
         self.rows = 0
+        """The number of rows."""
         self.weight = 0
+        """The total size of the payloads. A payload that two rows share is counted twice."""
 
-    # ---- look ----
+    # ---- queries ----
 
     def is_free(self, lo: int, hi: int) -> bool:
-        """Return whether no row holds any of [lo, hi)."""
-        # behind all others, where most tasks come
+        """Return whether no row overlaps [lo, hi)."""
+        # In the most common case, the range lies after the last row.
         if not self._blocks or self._blocks[-1].rest[-WIDTH] <= lo:
             return True
         at = bisect_right(self._starts, lo) - 1
@@ -77,7 +82,7 @@ class RangeTable:
         return at + 1 == len(self._starts) or self._starts[at + 1] >= hi
 
     def overlapping(self, lo: int, hi: int) -> list[Row]:
-        """Return the whole rows that hold some of [lo, hi), in order."""
+        """Return the rows that overlap [lo, hi), in order and without trimming them."""
         found: list[Row] = []
         for at in range(max(0, bisect_right(self._starts, lo) - 1), bisect_left(self._starts, hi)):
             block = self._blocks[at]
@@ -86,14 +91,14 @@ class RangeTable:
         return found
 
     def between(self, lo: int, hi: int) -> list[Row]:
-        """Return what is said of [lo, hi): the parts of the rows that lie in it."""
+        """Return the rows that overlap [lo, hi), trimmed to that range."""
         return [
-            Row(max(lo, row.lo), min(hi, row.hi), row.columns, row.thing)
+            Row(max(lo, row.lo), min(hi, row.hi), row.columns, row.payload)
             for row in self.overlapping(lo, hi)
         ]
 
     def gaps(self, lo: int, hi: int) -> list[Range]:
-        """Return the parts of [lo, hi) that no row holds."""
+        """Return the parts of [lo, hi) that no row covers."""
         missing = []
         for row in self.overlapping(lo, hi):
             if lo < row.lo:
@@ -108,21 +113,21 @@ class RangeTable:
             for position in range(len(block.lows)):
                 yield _row(block, position)
 
-    # ---- change ----
+    # ---- changes ----
 
-    def put(self, lo: int, hi: int, columns: Columns, thing: bytes | None) -> None:
-        """Add a row that overlaps none. All its numbers have 64 bits."""
+    def put(self, lo: int, hi: int, columns: Columns, payload: bytes | None) -> None:
+        """Add a row. It must not overlap another row, and its numbers must fit into 64 bits."""
         starts = self._starts
         self.count += hi - lo
         self.rows += 1
-        if thing is not None:
-            self.weight += len(thing)
+        if payload is not None:
+            self.weight += len(payload)
         at = bisect_right(starts, lo) - 1
         if at < 0:
             if not starts or len(self._blocks[0].lows) >= BLOCK_ROWS_MAX:
                 starts.insert(0, lo)
                 self._blocks.insert(
-                    0, _Block(array("q", (lo,)), array("q", (hi, *columns)), [thing])
+                    0, _Block(array("q", (lo,)), array("q", (hi, *columns)), [payload])
                 )
                 return
             starts[0] = lo
@@ -133,22 +138,25 @@ class RangeTable:
             if len(lows) >= BLOCK_ROWS_MAX:
                 starts.insert(at + 1, lo)
                 self._blocks.insert(
-                    at + 1, _Block(array("q", (lo,)), array("q", (hi, *columns)), [thing])
+                    at + 1, _Block(array("q", (lo,)), array("q", (hi, *columns)), [payload])
                 )
                 return
             lows.append(lo)
             block.rest.extend((hi, *columns))
-            block.things.append(thing)
+            block.payloads.append(payload)
             return
         position = bisect_right(lows, lo)
         lows.insert(position, lo)
         block.rest[WIDTH * position : WIDTH * position] = array("q", (hi, *columns))
-        block.things.insert(position, thing)
+        block.payloads.insert(position, payload)
         if len(lows) > BLOCK_ROWS_MAX:
             self._split(at)
 
     def cut(self, lo: int, hi: int) -> list[Row]:
-        """Take [lo, hi) out and return what was said of it. The parts of its rows outside stay."""
+        """Remove [lo, hi) from the table, and return the removed rows, trimmed to that range.
+
+        If a row extends beyond the range, the part outside stays in the table.
+        """
         rows = self.overlapping(lo, hi)
         if not rows:
             return rows
@@ -163,27 +171,27 @@ class RangeTable:
                 del (
                     block.lows[first:last],
                     block.rest[WIDTH * first : WIDTH * last],
-                    block.things[first:last],
+                    block.payloads[first:last],
                 )
                 self._starts[at] = block.lows[0]
         self.rows -= len(rows)
         for row in rows:
             self.count -= row.hi - row.lo
-            if row.thing is not None:
-                self.weight -= len(row.thing)
+            if row.payload is not None:
+                self.weight -= len(row.payload)
         head, tail = rows[0], rows[-1]
         if head.lo < lo:
-            self.put(head.lo, lo, head.columns, head.thing)
+            self.put(head.lo, lo, head.columns, head.payload)
         if tail.hi > hi:
-            self.put(hi, tail.hi, tail.columns, tail.thing)
+            self.put(hi, tail.hi, tail.columns, tail.payload)
         rows[0] = Row(max(lo, head.lo), *rows[0][1:])
-        rows[-1] = Row(rows[-1].lo, min(hi, tail.hi), tail.columns, tail.thing)
+        rows[-1] = Row(rows[-1].lo, min(hi, tail.hi), tail.columns, tail.payload)
         return rows
 
     def copy_to(self, twin: RangeTable) -> None:
-        """Make `twin`, an empty table, equal to this one."""
+        """Copy all rows into the empty table `twin`."""
         twin._blocks = [
-            _Block(block.lows[:], block.rest[:], block.things.copy()) for block in self._blocks
+            _Block(block.lows[:], block.rest[:], block.payloads.copy()) for block in self._blocks
         ]
         twin._starts = self._starts.copy()
         twin.count, twin.rows, twin.weight = self.count, self.rows, self.weight
@@ -191,14 +199,14 @@ class RangeTable:
     def _split(self, at: int) -> None:
         block = self._blocks[at]
         half = len(block.lows) // 2
-        upper = _Block(block.lows[half:], block.rest[WIDTH * half :], block.things[half:])
-        del block.lows[half:], block.rest[WIDTH * half :], block.things[half:]
+        upper = _Block(block.lows[half:], block.rest[WIDTH * half :], block.payloads[half:])
+        del block.lows[half:], block.rest[WIDTH * half :], block.payloads[half:]
         self._blocks.insert(at + 1, upper)
         self._starts.insert(at + 1, upper.lows[0])
 
 
 def _span(block: _Block, lo: int, hi: int) -> tuple[int, int]:
-    """Return the positions [first, last) of a block's rows that hold some of [lo, hi)."""
+    """Return the positions [first, last) of the rows in `block` that overlap [lo, hi)."""
     first = bisect_right(block.lows, lo) - 1
     if first < 0 or block.rest[WIDTH * first] <= lo:
         first += 1
@@ -207,4 +215,4 @@ def _span(block: _Block, lo: int, hi: int) -> tuple[int, int]:
 
 def _row(block: _Block, position: int) -> Row:
     hi, a, b, c, d, e, f, g = block.rest[WIDTH * position : WIDTH * (position + 1)]
-    return Row(block.lows[position], hi, (a, b, c, d, e, f, g), block.things[position])
+    return Row(block.lows[position], hi, (a, b, c, d, e, f, g), block.payloads[position])

@@ -1,9 +1,19 @@
-"""What a job's log says of one stage: its segments and results, and which tasks failed or are not
-wanted.
+"""The state of one stage of a job, as recorded in the job's replicated log.
 
-Rules: everything is kept by ranges, in tables of integers; blobs and peers are named once per job
-(`Names`). What a later declaration voids is void for everyone. Only a replay may still take results
-from it (`left_segments`, `left_results`), until the tasks' places are declared anew. No I/O.
+A stage consists of the tasks of one `map` call, or of the submitted calls of one function. Its
+`StageRecord` says which tasks exist, and which are done, failed or cancelled. `job_state.py`
+updates the records, and the scheduler reads them. This module does no I/O.
+
+A stage can have millions of tasks, so it is stored as ranges of task numbers in tables of integers.
+`Segments` holds the arguments, where a segment is the pickled arguments of consecutive tasks.
+`Results` holds the results. Large data lives in blobs, which are files named by their hash. The
+tables refer to blobs and peers by small numbers, which the job's `Names` assigns.
+
+After a change of leader, the job's script runs again, which is called a replay. The replayed script
+may create other tasks under the same numbers, or cut them into other segments. Each old segment
+that a new one overlaps is then invalid as a whole. Its remaining tasks move to `left_segments` and
+`left_results`, where the replay can still reuse their results until those task numbers are used
+again too.
 """
 
 from __future__ import annotations
@@ -20,34 +30,39 @@ from grid.replication.state.events import DIGEST_BYTES, StageOpened, TaskFailed,
 from grid.replication.state.range_table import RangeTable, Row
 
 NO_TURN: Final = -(1 << 62)
-"""In place of a bias: these tasks have no place in the order of delivery."""
+"""The value in the last column of `Results` for tasks that have no turn (see `Done.turn`)."""
 NOWHERE: Final = -1
-"""In place of a blob: the row's object has the bytes, or nobody keeps them."""
+"""The value in a blob column if the data is in the row's payload, or is not kept at all."""
 PEER: Final = 4
-"""The column of results with the peer."""
+"""The index of the column of `Results` that holds the peer's number."""
 NUMBER_MAX: Final = 1 << 62
-"""The largest number in a column, with room to add and subtract."""
+"""The largest number in a column. It leaves room to add and subtract within 64 bits."""
 
 
 _HALVES: Final = struct.Struct(">qq")
-assert _HALVES.size == DIGEST_BYTES
+assert _HALVES.size == DIGEST_BYTES, f"{DIGEST_BYTES} bytes of digest do not fill two columns"
 
 
 class Done(NamedTuple):
-    """Tasks [lo, hi) are done. turn: the place of `lo` in the order of delivery, or -1."""
+    """The tasks [lo, hi), which `peer` has completed."""
 
     lo: int
     hi: int
     first: int
+    """The task to which the first value in `result` belongs."""
     result: Where
     peer: bytes
     elapsed_us: int
     turn: int
+    """The position of task `lo` in the order in which the script receives the results of unordered
+    stages, or -1 if the task has no such position.
+    """
 
 
 class Piece(msgspec.Struct, frozen=True, gc=False):
-    """The segment of tasks [first, first + count), of which [lo, hi) still stand. size: that of the
-    whole segment.
+    """The tasks [lo, hi) of a segment that originally held the tasks [first, first + count).
+
+    `size`, `digest` and `arguments` describe the whole segment.
     """
 
     lo: int
@@ -60,9 +75,11 @@ class Piece(msgspec.Struct, frozen=True, gc=False):
 
 
 class Names:
-    """Numbers for blobs (with their size, and who held them) and peers.
+    """The numbers by which the tables of one job refer to blobs and peers.
 
-    They only grow, so that copies of a record may share them, until a checkpoint ends the replay.
+    A blob is listed with its size and the peers that held it. Numbers are only added, so copies of
+    a record can share this object. The exception is a checkpoint, which removes unused blobs, but
+    which also ends the replay that uses such copies.
     """
 
     __slots__ = ("_blob_numbers", "_peer_numbers", "blobs", "peers")
@@ -74,6 +91,7 @@ class Names:
         self._peer_numbers: dict[bytes, int] = {}
 
     def blob(self, stored: Stored) -> int:
+        """Return the number of a blob, assigning one if necessary."""
         key = (stored.blob, stored.blob_size, stored.peers)
         number = self._blob_numbers.get(key)
         if number is None:
@@ -82,6 +100,7 @@ class Names:
         return number
 
     def peer(self, peer: bytes) -> int:
+        """Return the number of a peer, assigning one if necessary."""
         number = self._peer_numbers.get(peer)
         if number is None:
             number = self._peer_numbers[peer] = len(self.peers)
@@ -89,29 +108,30 @@ class Names:
         return number
 
     def index(self) -> None:
-        """Number what the lists were filled with."""
+        """Rebuild the lookup tables after `blobs` or `peers` was changed directly."""
         self._blob_numbers = {key: number for number, key in enumerate(self.blobs)}
         self._peer_numbers = {key: number for number, key in enumerate(self.peers)}
 
-    def where(self, blob: int, offset: int, size: int, thing: bytes | None) -> Where:
-        """Return what `place` was given."""
+    def where(self, blob: int, offset: int, size: int, payload: bytes | None) -> Where:
+        """Return the location that a row's values describe. This is the inverse of `place`."""
         if blob == NOWHERE:
-            return thing
+            return payload
         name, blob_size, peers = self.blobs[blob]
         return Stored(name, blob_size, offset, size, peers)
 
     def place(self, where: Where) -> tuple[int, int, int, bytes | None]:
-        """Return (blob, offset, size, object) for a row."""
+        """Return a location as a row's values: blob number, offset, size and inline payload."""
         if isinstance(where, Stored):
             return self.blob(where), where.offset, where.size, None
         return NOWHERE, 0, 0, where
 
 
 class _NamedTable(RangeTable):
-    """A table whose rows name blobs and peers by number. BLOB: the column with the blob."""
+    """A table whose rows refer to blobs and peers by their numbers in `names`."""
 
     __slots__ = ("names",)
     BLOB: int
+    """The index of the column that holds the blob's number."""
 
     def __init__(self, names: Names) -> None:
         super().__init__()
@@ -124,7 +144,11 @@ class _NamedTable(RangeTable):
 
 
 class Results(_NamedTable):
-    """Columns: first, blob, offset, size, peer, elapsed_us, turn - lo (true for each part)."""
+    """The completed tasks of a stage.
+
+    The columns are first, blob, offset, size, peer, elapsed_us and turn - lo. The turn is stored as
+    a difference so that the value stays correct when a row is split.
+    """
 
     __slots__ = ()
     BLOB = 1
@@ -132,9 +156,9 @@ class Results(_NamedTable):
     def record(
         self, lo: int, hi: int, first: int, result: Where, peer: bytes, elapsed_us: int, turn: int
     ) -> None:
-        """Add a range that overlaps none here; see `Done`."""
+        """Add a range that overlaps no existing row. The arguments are the fields of `Done`."""
         names = self.names
-        blob, offset, size, thing = names.place(result)
+        blob, offset, size, payload = names.place(result)
         self.put(
             lo,
             hi,
@@ -147,27 +171,30 @@ class Results(_NamedTable):
                 elapsed_us,
                 NO_TURN if turn < 0 else turn - lo,
             ),
-            thing,
+            payload,
         )
 
     def read(self, row: Row) -> Done:
         """Return a row of this table as a Done."""
         first, blob, offset, size, peer, elapsed_us, bias = row.columns
-        where = self.names.where(blob, offset, size, row.thing)
+        where = self.names.where(blob, offset, size, row.payload)
         turn = -1 if bias == NO_TURN else bias + row.lo
         return Done(row.lo, row.hi, first, where, self.names.peers[peer], elapsed_us, turn)
 
     def all(self) -> Iterator[Done]:
-        """Yield all, in the order of their tasks."""
+        """Yield all completed ranges, in task order."""
         return map(self.read, self)
 
     def of(self, lo: int, hi: int) -> list[Done]:
-        """Return what there is of [lo, hi), cut to it."""
+        """Return the completed ranges that overlap [lo, hi), trimmed to that range."""
         return [self.read(row) for row in self.between(lo, hi)]
 
 
 class Segments(_NamedTable):
-    """Columns: first, count, size, blob, offset, and the two halves of the digest."""
+    """The arguments of a stage's tasks.
+
+    The columns are first, count, size, blob, offset, and the two halves of the digest.
+    """
 
     __slots__ = ()
     BLOB = 3
@@ -175,12 +202,12 @@ class Segments(_NamedTable):
     def record(
         self, lo: int, hi: int, first: int, count: int, size: int, digest: bytes, arguments: Where
     ) -> None:
-        """Add a segment that overlaps none here; see `Piece`. The digest has DIGEST_BYTES."""
-        blob, offset, _, thing = (
+        """Add a segment that overlaps no existing row. The arguments are the fields of `Piece`."""
+        blob, offset, _, payload = (
             self.names.place(arguments) if arguments is not None else (NOWHERE, 0, 0, None)
         )
         high, low = _HALVES.unpack(digest)
-        self.put(lo, hi, (first, count, size, blob, offset, high, low), thing)
+        self.put(lo, hi, (first, count, size, blob, offset, high, low), payload)
 
     def read(self, row: Row) -> Piece:
         """Return a row of this table as a Piece."""
@@ -192,19 +219,19 @@ class Segments(_NamedTable):
             count,
             size,
             _HALVES.pack(high, low),
-            self.names.where(blob, offset, size, row.thing),
+            self.names.where(blob, offset, size, row.payload),
         )
 
     def all(self) -> Iterator[Piece]:
-        """Yield all, in the order of their tasks."""
+        """Yield all segments, in task order."""
         return map(self.read, self)
 
     def of(self, lo: int, hi: int) -> list[Piece]:
-        """Return the whole segments that hold some of [lo, hi)."""
+        """Return the segments that overlap [lo, hi), without trimming them."""
         return [self.read(row) for row in self.overlapping(lo, hi)]
 
     def starting(self, first: int) -> Piece | None:
-        """Return the segment that begins with that task, if it stands whole."""
+        """Return the segment that begins with task `first`, if it is still complete."""
         for piece in self.of(first, first + 1):
             if piece.first == piece.lo == first and piece.hi == first + piece.count:
                 return piece
@@ -212,17 +239,15 @@ class Segments(_NamedTable):
 
 
 def among(tasks: Mapping[int, object], lo: int, hi: int) -> list[int]:
-    """Return the keys of a table of tasks that lie in [lo, hi)."""
+    """Return the keys of `tasks` that lie in [lo, hi), scanning whichever of the two is smaller."""
     few, many = (range(lo, hi), tasks) if hi - lo < len(tasks) else (tasks, range(lo, hi))
     return [task for task in few if task in many]
 
 
 class StageRecord:
-    """One stage. Done, failed and cancelled tasks are disjoint, and all of them are declared.
+    """The state of one stage.
 
-    declared: what `segments` cover. cancelled: nothing of the stage is wanted any more, including
-    what is declared later. lost: tasks whose results nobody has any more, with their old turns.
-    blobs: whole ones that tasks stored which are done, by task.
+    The done, failed and cancelled tasks are disjoint subsets of `declared`.
     """
 
     __slots__ = (
@@ -254,36 +279,45 @@ class StageRecord:
         self.ordered = opened.ordered
         self.parent = opened.parent
         self.total: int | None = None
+        """The number of tasks, or None while more may be added."""
         self.cancelled = False
+        """True if tasks that are added to the stage later are cancelled at once."""
         self.cancelled_ranges = RangeSet()
         self.declared = RangeSet()
+        """The tasks that exist, which are exactly those that `segments` covers."""
         self.failed = RangeSet()
         self.failures: dict[int, TaskFailed] = {}
         self.segments = Segments(names)
         self.results = Results(names)
         self.blobs: dict[int, tuple[Stored, ...]] = {}
+        """The blobs that each completed task has stored, by task number."""
         self.lost: Results | None = None
+        """The tasks whose results were lost, kept so that they get their old turns when they
+        rerun.
+        """
         self.left_segments: Segments | None = None
         self.left_results: Results | None = None
 
     @property
     def done(self) -> int:
-        """Number of tasks whose results are known."""
+        """The number of completed tasks."""
         return self.results.count
 
     @property
     def queues(self) -> bool:
-        """Whether its results have turns, because the driver takes them as they come."""
+        """True if the script receives this stage's results as they finish, so that they have
+        turns.
+        """
         return self.parent is None and not self.ordered
 
     @property
     def weight(self) -> int:
-        """Size of the arguments and results in the record itself."""
+        """The size of the arguments and results that are stored inline rather than in blobs."""
         tables = (self.segments, self.results, self.left_segments, self.left_results)
         return sum(table.weight for table in tables if table is not None)
 
     def copy(self) -> StageRecord:
-        """Return a copy that changes alone."""
+        """Return a copy that can be changed without affecting this record."""
         twin = StageRecord(self.segments.names, self.opened)
         twin.total, twin.cancelled = self.total, self.cancelled
         twin.cancelled_ranges, twin.declared = self.cancelled_ranges.copy(), self.declared.copy()

@@ -1,7 +1,12 @@
-"""A job's state as bytes. A million tasks take a few MB.
+"""Encodes a job's state as a snapshot, and decodes it again.
 
-Rules: equal states give equal bytes, whatever their tables look like inside; bytes that no state
-gives raise CodecError. No I/O.
+A job's state is built from the events in its replicated log (see `job_state.py`). A snapshot
+replaces the older events, so that the log stays short and a new copy of the log can catch up
+quickly. The snapshot of a job with a million tasks takes a few MB.
+
+Equal states give equal bytes, whatever the layout of their tables in memory. A snapshot may come
+from another machine, so decoding checks it and raises CodecError if it describes an impossible
+state. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -30,8 +35,10 @@ from grid.replication.state.records import (
 
 VERSION: Final = 3
 VERSION_WITH_NEEDS: Final = 4
-"""Only the state of a job with needs has this version and the field `needs`. A release that would
-ignore the field refuses the version, and all other states keep the bytes that it reads."""
+"""The version of a snapshot that has the field `needs`, which lists the features that the job
+requires. An older release would ignore that field, so this version makes it refuse the snapshot
+instead. Jobs without such requirements still use VERSION, which older releases can read.
+"""
 
 _Row: TypeAlias = tuple[int, int, Columns, bytes | None]
 
@@ -70,8 +77,9 @@ class _Snapshot(msgspec.Struct, array_like=True, frozen=True):
 
 
 class _Renumbering:
-    """Numbers blobs and peers in the order in which they are met, so that those that nothing names
-    any more are left out.
+    """Assigns new numbers to blobs (data files) and peers, in the order of their first use.
+
+    This makes the snapshot independent of the old numbering, and omits the unused entries.
     """
 
     def __init__(self) -> None:
@@ -79,21 +87,25 @@ class _Renumbering:
         self.peers: dict[int, int] = {}
 
     def rows(self, table: Results | Segments | None) -> tuple[_Row, ...]:
-        """Return a table's rows with these numbers."""
+        """Return the rows of `table` with the new numbers for blobs and peers."""
         if table is None:
             return ()
         found = []
-        for lo, hi, columns, thing in table:
+        for lo, hi, columns, payload in table:
             numbers = list(columns)
             numbers[table.BLOB] = self.blobs.setdefault(numbers[table.BLOB], len(self.blobs) - 1)
             if isinstance(table, Results):
                 numbers[PEER] = self.peers.setdefault(numbers[PEER], len(self.peers))
-            found.append((lo, hi, tuple(numbers), thing))
+            found.append((lo, hi, tuple(numbers), payload))
         return tuple(found)  # type: ignore[arg-type]
 
 
 def encode_state(job_state: JobState, provisional: Provisional | None = None) -> bytes:
-    """Return the bytes of a whole state. provisional: of a branch that begins with it."""
+    """Return the snapshot of `job_state`.
+
+    Pass `provisional` if the snapshot is the start of a new, unconfirmed history of the job. It
+    then replaces `job_state.provisional`.
+    """
     renumbering = _Renumbering()
     stages = tuple(
         _stage(job_state.stages[index], renumbering) for index in sorted(job_state.stages)
@@ -139,12 +151,11 @@ def _stage(stage: StageRecord, renumbering: _Renumbering) -> _Stage:
     )
 
 
-# ---- back
-# ------------------------------------------------------------------------------------------------------------
+# ---- decoding ----
 
 
 def decode_state(data: bytes) -> JobState:
-    """Return the state that `encode_state` made these bytes of. Raises CodecError."""
+    """Return the state in a snapshot that `encode_state` produced. Raises CodecError."""
     snapshot = codec.decode(data, _Snapshot)
     try:
         return _restore(snapshot, JobState())
@@ -159,7 +170,10 @@ def _restore(snapshot: _Snapshot, job_state: JobState) -> JobState:
         or len(snapshot.lengths) != len(job_state.output_length)
         or min(snapshot.lengths) < 0
     ):
-        raise ValueError("of another version")
+        raise ValueError(
+            f"expected version {version} and two valid output lengths, "
+            f"found version {snapshot.version} and {snapshot.lengths[:3]}"
+        )
     names = job_state.names
     names.blobs += snapshot.blobs
     names.peers += snapshot.peers
@@ -174,7 +188,7 @@ def _restore(snapshot: _Snapshot, job_state: JobState) -> JobState:
         sorted(job_state.output), snapshot.lengths, snapshot.output, strict=False
     ):
         if len(kept) > length:
-            raise CodecError("more output than was written")
+            raise CodecError(f"stream {fd} holds {len(kept)} bytes, but only {length} were written")
         job_state.output[fd] = bytearray(kept)
     job_state.checkpoints = {checkpoint.loop: checkpoint for checkpoint in snapshot.checkpoints}
     job_state.dropped, job_state.tallies = snapshot.dropped, dict(snapshot.dropped.tallies)
@@ -183,7 +197,9 @@ def _restore(snapshot: _Snapshot, job_state: JobState) -> JobState:
     before = -1
     for packed in snapshot.stages:
         if not before < packed.opened.stage < snapshot.next_stage:
-            raise ValueError("stages out of order")
+            raise ValueError(
+                f"stage {packed.opened.stage} is not between {before} and {snapshot.next_stage}"
+            )
         before = packed.opened.stage
         _restore_stage(job_state, names, packed)
     return job_state
@@ -221,27 +237,37 @@ def _check(stage: StageRecord) -> None:
     if covered.count != sum(hi - lo for lo, hi in settled) or not all(
         stage.declared.covers(lo, hi) for lo, hi in covered
     ):
-        raise ValueError("tasks settled twice, or never declared")
+        raise ValueError(f"stage {stage.index} has tasks that ended twice or were never declared")
     if stage.total is not None and not 0 <= stage.total <= limits.TASKS_MAX:
-        raise ValueError("a total out of bounds")
+        raise ValueError(f"stage {stage.index} has an impossible total of {stage.total} tasks")
 
 
 def _fill(table: Results | Segments, rows: tuple[_Row, ...]) -> None:
     end = 0
-    for lo, hi, columns, thing in rows:
+    for lo, hi, columns, payload in rows:
         blob = columns[table.BLOB]
         if not end <= lo < hi <= limits.TASKS_MAX or not all(
             -NUMBER_MAX <= number <= NUMBER_MAX for number in columns[:5]
         ):
-            raise ValueError("rows out of order or of bounds")
-        if not NOWHERE <= blob < len(table.names.blobs) or (thing is not None and blob != NOWHERE):
-            raise ValueError("a row whose bytes are nowhere, or in two places")
+            raise ValueError(f"row [{lo}, {hi}) after task {end} is out of order or out of bounds")
+        if not NOWHERE <= blob < len(table.names.blobs) or (
+            payload is not None and blob != NOWHERE
+        ):
+            raise ValueError(
+                f"row [{lo}, {hi}) refers to blob index {blob}, but either has inline data too "
+                f"or exceeds the blob table of {len(table.names.blobs)} entries"
+            )
         if isinstance(table, Results):
             if not 0 <= columns[PEER] < len(table.names.peers):
-                raise ValueError("a peer that was not named")
+                raise ValueError(
+                    f"row [{lo}, {hi}) refers to peer index {columns[PEER]}, "
+                    f"but the peer table has {len(table.names.peers)} entries"
+                )
             if columns[-1] != NO_TURN and not 0 <= columns[-1] + lo <= NUMBER_MAX:
-                raise ValueError("a turn out of bounds")
+                raise ValueError(f"row [{lo}, {hi}) has the impossible turn {columns[-1] + lo}")
         elif not (columns[0] <= lo and hi <= columns[0] + columns[1] and columns[2] >= 0):
-            raise ValueError("a segment out of bounds")
-        table.put(lo, hi, columns, thing)
+            raise ValueError(
+                f"row [{lo}, {hi}) does not fit its segment (first, count, size) = {columns[:3]}"
+            )
+        table.put(lo, hi, columns, payload)
         end = hi
