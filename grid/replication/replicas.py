@@ -35,7 +35,7 @@ from dht.supervision import Overseer
 from grid.protocol import codec, sealing
 from grid.protocol.branches import Branch, Standing, endorse
 from grid.protocol.codec import CodecError
-from grid.protocol.errors import GridError, RefusedError
+from grid.protocol.errors import PeerError, RefusedError
 from grid.protocol.gossip.needs import NeedTable, in_words
 from grid.protocol.job import JobId, JobSpec, SignedSpec, job_id
 from grid.protocol.lineage import prove
@@ -405,7 +405,7 @@ class ReplicaManager:
             )
             if await self._await_majority(replica):
                 return replica
-        raise GridError(
+        raise PeerError(
             "the job's log can't be created", "see this peer's messages: its disk may be full"
         )
 
@@ -622,7 +622,7 @@ class ReplicaManager:
                 try:
                     await self._start(await self._store.create(info), enlister=peer)
                 except OSError as error:
-                    raise GridError(
+                    raise PeerError(
                         f"this machine's disk can't take a replica: {error.strerror or error}"
                     ) from error
         return Enlisted(info.node.incarnation)
