@@ -9,9 +9,6 @@ class PeerError(CodedError):
     code = "failed"
 
 
-GridError = PeerError
-
-
 class RefusedError(PeerError):
     """A message broke a rule, or names something its sender may not touch. Nothing changed."""
 
