@@ -1,13 +1,20 @@
-"""A script's checkpoints on the peer that leads it (`grid/api/checkpoints.py` is the script's end).
+"""Serves a script's calls of `grid.resume` and `grid.checkpoint` on the job's leader.
 
-`grid.resume` begins a *loop*. A checkpoint replaces all that was recorded since then; what came
-before stays, since a script that runs anew has to get there. Rules:
-- a checkpoint enters the log after the script's output, and once a majority of the replicas has its
-  blobs: nothing could make them again;
-- nothing is released before it is committed, and no blob while another branch may yet win;
-- a checkpoint that can't be made is left out. That costs room, never exactness.
+If the leader dies, its successor runs the script again, on the calls and results in the job's log.
+The log of a long-running script would therefore grow without limit. To prevent that, the script
+calls `grid.resume` before a loop, and saves its state with `grid.checkpoint` in the loop. Each call
+of `grid.resume` begins what we call a *loop*. A checkpoint replaces everything that was recorded
+since its loop began. Earlier events remain, because a restarted script needs them to reach
+`grid.resume` again. `grid.api.checkpoints` is the script's side.
 
-A job without a log has the base class, which saves nothing and only frees memory and blobs.
+- A checkpoint enters the log after all output that the script wrote before it. Its blobs could
+  never be computed again, so a majority of the log's replicas must have them first.
+- Nothing is deleted before the checkpoint is committed. No blob is deleted while this history of
+  the job is provisional, because a rival branch of the log may still win and need the blob.
+- A checkpoint that can't be stored is skipped. The log then keeps growing, but results stay
+  correct.
+
+A job without a log uses the base class, which saves nothing and only frees memory and blobs.
 """
 
 from __future__ import annotations
@@ -42,18 +49,24 @@ if TYPE_CHECKING:
 
 COPY_S: Final = 60.0
 COPY_BYTES_PER_S: Final = 1e6
-"""The replicas have so long to copy a checkpoint, and more for each byte: as on poor Wi-Fi."""
+"""The replicas have `COPY_S` plus size / `COPY_BYTES_PER_S` to copy a checkpoint. The rate is that
+of poor Wi-Fi.
+"""
 AGAIN_S: Final = 1.0
-"""Between two looks at who the replicas are, or at who has a checkpoint's blob."""
+"""The interval at which a wait checks again who the replicas are, or which peers have a blob."""
 QUIET_LOOKS_MAX: Final = 60
-"""Then the user hears that the job waits for a machine that has its checkpoint."""
+"""After this many failed attempts to fetch a checkpoint's blob, the user is notified of the
+wait.
+"""
 
 
 class Checkpoints:
-    """Those of one run of a job."""
+    """Serves the checkpoints of one run of a job that has no log."""
 
     files: RecordedFiles | None = None
-    """What the script has asked of grid://, which a checkpoint drops, too."""
+    """The script's recorded requests to grid://, which a checkpoint drops too. It is None without a
+    log.
+    """
 
     def __init__(
         self, scheduler: Scheduler, place: Workspace, copies: CopyManager | None = None
@@ -62,9 +75,12 @@ class Checkpoints:
         self._place = place
         self._copies = copies
         self._loop = -1
+        """The number of the current loop, or -1 before the first call of `grid.resume`."""
         self._stages = RangeSet()
         self._blobs: list[bytes] = []
-        """The stages and blobs that were there when the loop began."""
+        """`_stages` and `_blobs` existed when the current loop began, so its checkpoints keep
+        them.
+        """
 
     async def serve(
         self,
@@ -72,7 +88,9 @@ class Checkpoints:
         message: wire.Resume | wire.Checkpoint,
         body: bytes,
     ) -> None:
-        """Answer the script, unless another peer leads by then."""
+        """Answer a request through `post`. No answer is sent if this peer has lost the
+        leadership.
+        """
         with contextlib.suppress(NotLeadingError):
             try:
                 if isinstance(message, wire.Resume):
@@ -105,7 +123,9 @@ class Checkpoints:
         self._release([*message.blobs, *message.used])
 
     def _release(self, blobs: list[bytes]) -> None:
-        """Have all peers delete the job's blobs, but for these and those from before the loop."""
+        """Have all peers delete the job's blobs, except for `blobs` and those from before the
+        loop.
+        """
         needed = Needed([*self._blobs, *blobs])
         self._place.data.release(needed)
         if self._copies is not None:
@@ -113,7 +133,7 @@ class Checkpoints:
 
 
 class LoggedCheckpoints(Checkpoints):
-    """Those of a job that has a replicated log."""
+    """Serves the checkpoints of one run of a job that has a replicated log."""
 
     _copies: CopyManager
     files: RecordedFiles
@@ -134,6 +154,7 @@ class LoggedCheckpoints(Checkpoints):
         self.files = RecordedFiles(replica.job_state, recorder, place.data)
 
     async def _resume(self, request: int) -> wire.Reply:
+        """Begin a loop, and give the script the loop's latest checkpoint if the log has one."""
         await super()._resume(request)
         self.files.loop = self._loop
         saved = self._replica.job_state.checkpoints.get(self._loop)
@@ -149,8 +170,9 @@ class LoggedCheckpoints(Checkpoints):
         )
 
     async def _fetch(self, stored: Stored) -> None:
-        """Wait until the blob is here. The job can't go on without it, so only the user gives
-        up.
+        """Wait until the blob is on this machine.
+
+        The job can't continue without the blob, so there is no timeout. Only the user can give up.
         """
         for looks in itertools.count():
             if (body := await self._copies.fetch(stored)) is not None:
@@ -159,7 +181,8 @@ class LoggedCheckpoints(Checkpoints):
             if looks == QUIET_LOOKS_MAX:
                 self._recorder.tell(
                     "resume",
-                    "the job waits for a machine that has its checkpoint: switch the missing ones on",
+                    "the job waits for a machine that has its checkpoint: "
+                    "switch the missing ones on",
                 )
             await trio.sleep(AGAIN_S)
 
@@ -168,20 +191,23 @@ class LoggedCheckpoints(Checkpoints):
         next_stage = scheduler.ledger.next_stage
         await self._output.drain()
         if self._output.behind or max(self._replica.job_state.checkpoints, default=0) > self._loop:
-            return  # an earlier run has got further, and what it has shown follows from the record
+            # An earlier run got further than this. The output that it showed depends on the
+            # recorded results, so those must be kept.
+            return
         sizes, store = self._copies.watched(), self._place.data.store
         blobs = {
             blob: size
             for blob in message.blobs
             if (size := sizes.get(blob, store.size(BlobId(blob)))) is not None
         }
-        if why := await self._secure(blobs, len(message.blobs)):
+        if why := await self._replicate(blobs, len(message.blobs)):
             recorder.tell(
                 "checkpoint", f"a checkpoint was left out, so the job's record grows: {why}"
             )
             return
         if scheduler.ledger.next_stage != next_stage:
-            return  # another thread has made calls meanwhile
+            # Another thread of the script has made calls while the blobs were being copied.
+            return
         lengths = recorder.length[1], recorder.length[2]
         self._output.skip_to(lengths)
         scheduler.retire(self._stages)
@@ -193,15 +219,18 @@ class LoggedCheckpoints(Checkpoints):
         if state.provisional is None and scheduler.ledger.next_stage == next_stage:
             self._release([*message.used, *(stored.blob for stored in state.blobs())])
 
-    async def _secure(self, blobs: dict[bytes, int], count: int) -> str:
-        """Have a majority of the replicas keep a checkpoint's `count` blobs. Return why not, or
-        "".
+    async def _replicate(self, blobs: dict[bytes, int], count: int) -> str:
+        """Copy a checkpoint's blobs to a majority of the replicas. Return why that failed, or "".
+
+        The checkpoint refers to `count` blobs, and `blobs` has the sizes of those that this peer
+        knows.
         """
         if self._loop >= limits.LOOPS_MAX:
             return f"the script has called grid.resume more than {limits.LOOPS_MAX} times"
         if max(count, sum(1 for _ in self._stages)) > limits.CHECKPOINT_BLOBS_MAX:
             return f"it has more than {limits.CHECKPOINT_BLOBS_MAX} files and stored objects"
-        # else they were discarded, or aren't the job's
+        # Unknown blobs are a problem only if the table of blobs has overflowed. Otherwise the
+        # script has discarded them, or they don't belong to this job.
         if len(blobs) < count and len(self._copies.watched()) >= BLOBS_MAX:
             return f"the job has stored more than {BLOBS_MAX} objects"
         for blob, size in blobs.items():
@@ -214,7 +243,8 @@ class LoggedCheckpoints(Checkpoints):
                         await self._place.data.recover(None, blob)
         if patience.cancelled_caught:
             return "too few machines could keep a copy; grid doctor checks their disks"
-        # Any replica may be the only survivor, so the slower ones get as long again.
+        # Any replica may turn out to be the only survivor, so the slower replicas get as much time
+        # again as the majority took.
         with trio.move_on_after(AGAIN_S + trio.current_time() - began_s):
             for peer in filter(self._copies.is_up, self._replica.voters):
                 await self._copies.durable(blobs, [peer], math.inf)

@@ -1,8 +1,15 @@
-"""The results of one stage on their way to whoever reads them.
+"""Decides when the results of a stage are sent to the process that is waiting for them.
 
-An ordered stage delivers in the order of its tasks, without gaps, another one as results come. At
-most CREDIT_BYTES are delivered and not consumed, except that a single item may be larger. Each task
-is delivered once. No I/O; items are opaque.
+A *stage* is the set of tasks of one `map`, or the submitted calls of one function. The `Producer`
+on the job's leader keeps one `Delivery` for each stage. An ordered stage delivers its results in
+the order of its tasks, without gaps. An unordered stage delivers them as they arrive. Each task is
+delivered once.
+
+The reader may be slow, so there is flow control. Delivery pauses while `CREDIT_BYTES` or more have
+been sent and not yet consumed. The last item before the pause may exceed that credit, so an item of
+any size can pass.
+
+This module does no I/O, and never looks inside an item.
 """
 
 from __future__ import annotations
@@ -17,28 +24,32 @@ T = TypeVar("T")
 
 
 class Delivery(Generic[T]):
-    """One stage's outgoing results."""
+    """The results of one stage that have not been sent yet."""
 
     def __init__(self, ordered: bool, credit_bytes: int = limits.CREDIT_BYTES) -> None:
         self._ordered = ordered
         self._credit_bytes = credit_bytes
-        self._waiting: dict[int, tuple[int, int, T]] = {}  # lo -> (hi, size, item), ordered stages
-        self._queue: deque[tuple[int, int, int, T]] = deque()  # (lo, hi, size, item), the others
+        self._waiting: dict[int, tuple[int, int, T]] = {}
+        """The results of an ordered stage, as lo -> (hi, size, item)."""
+        self._queue: deque[tuple[int, int, int, T]] = deque()
+        """The results of an unordered stage, as (lo, hi, size, item)."""
         self.next = 0
+        """The next task that an ordered stage will deliver."""
         self.underway_bytes = 0
+        """The number of bytes that were sent and have not been consumed yet."""
 
     def add(self, lo: int, hi: int, size: int, item: T) -> None:
-        """Tasks [lo, hi) are settled. Their `size` bytes count against the credit."""
-        assert lo < hi
+        """Add the outcome of tasks [lo, hi). Its `size` in bytes will count against the credit."""
+        assert lo < hi, f"[{lo}, {hi}) is empty"
         if self._ordered:
-            assert lo >= self.next
-            assert lo not in self._waiting
+            assert lo >= self.next, f"task {lo} was delivered already; the next is {self.next}"
+            assert lo not in self._waiting, f"task {lo} was added twice"
             self._waiting[lo] = (hi, size, item)
         else:
             self._queue.append((lo, hi, size, item))
 
     def ready(self) -> Iterator[tuple[int, int, T]]:
-        """Take out and yield what may be sent now."""
+        """Remove and yield each (lo, hi, item) that the order and the credit allow to be sent."""
         while self.underway_bytes < self._credit_bytes:
             if self._ordered:
                 entry = self._waiting.pop(self.next, None)
@@ -54,11 +65,13 @@ class Delivery(Generic[T]):
             yield lo, hi, item
 
     def consumed(self, size: int) -> None:
-        """The reader took `size` bytes."""
+        """Note that the reader has consumed `size` bytes, which frees that much credit."""
         self.underway_bytes = max(0, self.underway_bytes - size)
 
     def waiting(self) -> Iterator[T]:
-        """Yield the items that still wait, those that are needed last first."""
+        """Yield the unsent items in reverse order, starting with the one that will be needed
+        last.
+        """
         if self._ordered:
             for lo in sorted(self._waiting, reverse=True):
                 yield self._waiting[lo][2]

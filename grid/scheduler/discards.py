@@ -1,4 +1,8 @@
-"""What the leader does with blobs that the script has freed with `grid.discard`."""
+"""Deletes, on all peers, the blobs that a script has freed with `grid.discard`.
+
+A *blob* is a file that is named by the hash of its content, such as an object that a task has
+stored. Several peers may have copies of it. This module runs on the peer that leads the job.
+"""
 
 from __future__ import annotations
 
@@ -20,9 +24,11 @@ def discard_everywhere(
     recorder: EventRecorder | None,
     freed: Mapping[bytes, Sequence[Task]],
 ) -> list[bytes]:
-    """Have all copies deleted, except of the job's inputs, and return of which blobs.
+    """Tell all peers to delete their copies of the `freed` blobs, and return the affected blobs.
 
-    The log is told, so that a replay doesn't take them for lost and run their tasks again.
+    `freed` maps each blob to the tasks that stored it. The job's input files are never deleted. The
+    deletion is written to the job's log. Otherwise a later leader would take the blobs for lost,
+    and would run their tasks again.
     """
     holders = copies.discard(freed) if copies is not None else {blob: [] for blob in freed}
     if helpers is not None:

@@ -1,4 +1,10 @@
-"""The channel between a job's script and its scheduler."""
+"""Starts a job's script and serves its requests, on the peer that leads the job.
+
+The *driver* is the process that runs the script. It talks to the peer over a local channel, in the
+frames that `grid.ipc.wire` defines. `serve_driver` reads these frames, and passes each one to the
+part of the peer that handles it: calls go to the scheduler, requests for blobs and files go to the
+job's storage, and checkpoints go to `Checkpoints`.
+"""
 
 from __future__ import annotations
 
@@ -30,13 +36,18 @@ if TYPE_CHECKING:
 
 
 async def start_driver(place: Workspace, stdin: BlobRef | None) -> tuple[Child, list[int]]:
-    """Start the script. Return its process, and the pipes of its stdout and stderr."""
+    """Start the script. Return its process, and the reading ends of its stdout and stderr pipes.
+
+    `stdin` is the blob that the script gets as its standard input, if any.
+    """
     theirs: list[int] = []
     source = None
     try:
         if stdin is not None:
             path, exchange = await place.data.path(stdin.id, stdin.size), place.spool.exchange
-            if exchange.hostile:  # a descriptor leads past read-only mounts
+            # An open descriptor would let a sandboxed script reach the stored blob despite the
+            # read-only mounts, so the script gets a copy.
+            if exchange.hostile:
                 path = await trio.to_thread.run_sync(shutil.copyfile, path, exchange.private_path())
             source = os.open(path, os.O_RDONLY)
             theirs.append(source)
@@ -59,13 +70,18 @@ async def serve_driver(
     nursery: trio.Nursery,
     checkpoints: Checkpoints | None = None,
 ) -> str:
-    """Serve the script's process until it closes its channel. Return what went wrong, or ""."""
+    """Serve the script's process until it closes its channel.
+
+    Returns an error message if the process broke the protocol or its data could not be stored, and
+    "" otherwise. The script's unfinished calls are cancelled in any case.
+    """
 
     def post(message: wire.ToChild, body: bytes = b"") -> None:
         try:
             driver.post(message, body)
         except Exception:
-            return  # a driver that is gone is told by its frames' end
+            # If the driver is gone, the loop below notices that when its frames end.
+            return
 
     def release(path: str, reusable: bool) -> None:
         post(wire.Released(path, reusable))
@@ -133,24 +149,28 @@ async def serve_driver(
 
 
 def killed(driver: Child, machine: str) -> str:
-    """Return where the script's process was killed, and how much memory it had; "" if it ended by
-    itself, or as the peer wanted it to.
+    """Describe where the script's process was killed and how much memory it was using.
 
-    When memory is short, the kernel kills it or the fork server, which takes it along, or the pool
-    does so before the kernel.
+    Returns "" if the process exited by itself, or if the peer ended it for a reason other than
+    memory. When memory runs short, the kernel kills either the process or its fork server, which
+    takes the process with it. The peer's process pool may also kill it before the kernel does.
     """
     if driver.status not in (None, -signal.SIGKILL) or driver.why not in ("", "memory"):
         return ""
     total, _ = resources.machine_bytes()
     why = " (more than was free)" if driver.why else ""
-    return f"on {machine}, where it used {driver.used_bytes / 1e9:.1f} of {total / 1e9:.1f} GB of memory{why}"
+    used = f"{driver.used_bytes / 1e9:.1f} of {total / 1e9:.1f} GB"
+    return f"on {machine}, where it used {used} of memory{why}"
 
 
 async def start_again(
     replica: Replica, recorder: EventRecorder | None, what: str, why: str, times_max: int
 ) -> None:
-    """Have the script start anew from the log, elsewhere if there is another machine. Return only
-    if that would be the last time of `times_max`. why: for the user, who needn't know if it is "".
+    """Resign as the job's leader, so that the script is restarted from the log.
+
+    Another machine takes over if there is one. The log counts the restarts for each cause `what`.
+    If this cause has occurred `times_max` times, this function returns without restarting.
+    Otherwise it waits until it is cancelled. `why` is shown to the user, unless it is empty.
     """
     times = 1 + sum(key.startswith(what) for key in replica.job_state.told)
     if recorder is not None and times < times_max:
@@ -158,12 +178,17 @@ async def start_again(
         with contextlib.suppress(NotLeadingError):
             await recorder.flushed()
         replica.resign()
-        await trio.sleep_forever()  # until the run is abandoned
+        # Losing the leadership abandons the run, which cancels this call.
+        await trio.sleep_forever()
 
 
 def shared_bytes() -> int:
-    """Return how much memory a driver may share with this peer. Pages beyond that go to disk."""
-    # a process that calls `grid.connect` may have memfds although this peer can't open them
+    """Return how much memory a driver may share with this peer to pass it arguments.
+
+    Arguments beyond that amount are passed in files.
+    """
+    # The peer's own support matters here. A process that calls `grid.connect` may be able to create
+    # memfds that this peer can't open.
     if not has_memfd():
         return 0
     _, available = resources.machine_bytes()

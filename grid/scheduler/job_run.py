@@ -1,9 +1,17 @@
-"""One job on the peer that leads it, from its spec to its outcome.
+"""Runs one job on its leader, from the job's specification to its outcome.
 
-A run prepares the workspace, starts the script, serves its calls, keeps its output and the files it
-leaves, and writes the outcome once. Rules:
-- whatever goes wrong, the job gets an outcome, and it is on disk before anybody is told;
-- the script writes its output to pipes of this peer, so that what is shown is what is kept.
+The *leader* is the peer that runs the job's script. A `JobRun` opens the job's workspace, builds
+its scheduler, starts the script in a process called the *driver*, and serves the script's calls.
+When the script ends, the run stores the files that the script has left, and writes the outcome.
+
+A submitted job has a replicated log, and the run writes the job's events to this peer's replica of
+that log. If the log already has events, an earlier leader has died, and the script is *replayed* on
+the recorded results. A job from `grid.connect` has no log, and exists only on this peer.
+
+- Whatever goes wrong, the job gets exactly one outcome, and that outcome is on disk before it is
+  reported. Only a run that has lost the leadership writes none, because its successor will.
+- The script writes its output to pipes of this peer, so the user sees exactly the output that is
+  stored.
 """
 
 from __future__ import annotations
@@ -63,21 +71,27 @@ if TYPE_CHECKING:
     from grid.worker.processes.pool import Child
 
 OUTCOME_COPIES_S = 120.0
-"""The replicas have this long to copy the files that the script left."""
+"""The replicas have this long to copy the files that the script has left."""
 EARLY_MESSAGES_MAX = 10_000
-"""Messages held until the workspace is ready. What is lost is sent again."""
+"""This many messages from other peers are held until the workspace is ready. Further ones are
+dropped, and their senders repeat them.
+"""
 LEFT_S = 600.0
-"""At most this long is spent on keeping the files of a job that is ended early. A million files
-take about a minute.
+"""The time limit for storing the files of a job that is ended early. A million files take about a
+minute.
 """
 LOST_MAX = 10
-"""Then a task fails that needs what other tasks have stored and nobody has any more."""
+"""The script runs at most this many times on account of lost blobs. After that, a task fails if it
+needs a blob that no peer has any more.
+"""
 KILLED_MAX = 3
-"""Then a job fails whose script is killed each time, mostly because it needs too much memory."""
+"""A job fails when its script has been killed this many times. Usually it needs too much memory."""
 OUTPUT_LINGER_S = 2.0
-"""Output is read so long after the script's end: a process that it left may keep the pipes."""
+"""Output is read for at most this long after the script's end, because a process that the script
+left behind may keep the pipes open.
+"""
 EXIT_TIMEOUT = 124
-"""As with timeout(1)."""
+"""The exit status of a job that exceeds its time limit. It is the same as that of timeout(1)."""
 
 log = logging.getLogger(__name__)
 
@@ -115,46 +129,59 @@ class Execution:
 
 
 class JobRun:
-    """A job that this peer leads."""
+    """A job that this peer leads. Subclasses in `grid.peer` adapt it to each kind of job."""
 
     def __init__(
         self,
         job: JobId,
         spec: JobSpec,
         services: Services,
-        reach: Callable[
+        connect: Callable[
             [JobRun, Workspace, trio.Nursery], Helpers | None
         ] = lambda lead, place, nursery: None,
         epoch: int = 1,
         replica: Replica | None = None,
         output: JobOutput | None = None,
     ) -> None:
-        """replica: this peer's, which leads the job's log in `epoch`. None: the job is only
-        here."""
+        """Prepare the run and create the job's folder.
+
+        `connect` is called once the workspace is open, and returns the object that serves the other
+        peers. `replica` is this peer's copy of the job's log, or None if the job has no log.
+        `epoch` is the number of this leadership.
+        """
         self.job = job
         self.spec = spec
         self.epoch = epoch
         self.replica = replica
         self.needs = spec.needs
-        """The features that the job needs. If it has a log, the log knows of later ones."""
+        """The features that the job needs. If the job has a log, needs that arise later are only
+        there.
+        """
         self.copies: CopyManager | None = None
+        """Keeps copies of the job's blobs on other peers. The peer sets it before it calls
+        `run`.
+        """
         self.abandoned = False
+        """True once another peer leads the job."""
         self.ended = trio.Event()
-        """Set by whoever applies the log, when the outcome is final."""
+        """The code that applies the log's events sets this when the outcome is final."""
         self.early: deque[tuple[PeerId, Message]] = deque()
-        """Messages that came before the workspace was ready."""
+        """The messages that arrived before the workspace was ready."""
         self.caller: Caller | None = None
-        """The process that runs the script, if this peer has not started it."""
+        """The user's own process if it acts as the driver, as with `grid.connect`."""
         self._services = services
         self.folder.mkdir(parents=True, exist_ok=True)
         self.output = output or JobOutput(self.folder, clear=True)
         self._execution = Execution()
-        self._reach = reach
+        self._connect = connect
         self._scope = trio.CancelScope()
         self._ending: _Ending | None = None
-        # around keeping files and the outcome, which only `abandon` ends
-        self._last = trio.CancelScope()
+        self._final_scope = trio.CancelScope()
+        """The shielded scope in which the files and the outcome are stored. Only `abandon` cancels
+        it.
+        """
         self.announce: Callable[[], None] = lambda: None
+        """Announces the job's current state to the grid. The peer sets it before it calls `run`."""
 
     @property
     def scheduler(self) -> Scheduler | None:
@@ -178,7 +205,7 @@ class JobRun:
 
     @property
     def folder(self) -> Path:
-        """Where this peer keeps the job's files."""
+        """The folder in which this peer keeps the job's files."""
         return self._services.jobs / self.job.hex()
 
     @property
@@ -189,12 +216,17 @@ class JobRun:
     # ---- life ----
 
     async def run(self) -> None:
-        """Lead the job to its outcome, or until another peer leads it: then nothing is told."""
+        """Run the job and write its outcome. If the run is abandoned, return without an outcome.
+
+        Errors become a failed outcome. If this call is cancelled, a job without a log fails, and a
+        job with a log is left to its next leader.
+        """
         outcome = Outcome(FAILED, None, "the peer that led the job stopped")
         try:
             with self._scope:
                 outcome = await self._run()
-        except Exception as error:  # it ends the job, not the peer
+        # An error must end only this job, and not the whole peer.
+        except Exception as error:
             outcome = Outcome(FAILED, None, reason_for(self.job, error))
         except BaseException:
             if self.replica is None:
@@ -204,41 +236,52 @@ class JobRun:
             await self._settle(outcome)
 
     def abandon(self) -> None:
-        """Another peer leads the job's log: stop at once and say nothing."""
+        """Stop at once without writing an outcome, because another peer leads the job."""
         self.abandoned = True
         if self._recorder is not None:
             self._recorder.lose()
         self._scope.cancel()
-        self._last.cancel()
+        self._final_scope.cancel()
 
     def end(self, state: str, exit_code: int | None, why: str, code: str = "failed") -> None:
-        """End the job now, because it was cancelled, has run out of time, or can't go on."""
+        """End the job early, because it was cancelled, has run out of time, or can't continue.
+
+        Only the first call has an effect. `why` and `code` become the outcome's error.
+        """
         if self._ending is None and self.output.outcome is None:
             self._ending = _Ending(state, exit_code, why, code)
             self._scope.cancel()
 
     @property
     def is_ending(self) -> bool:
-        """Whether it was ended: its script runs no more, whatever the log says yet."""
+        """True once the job has been ended early, even if its log has no outcome yet."""
         return self._ending is not None
 
     async def _conclude(
         self, place: Workspace, scheduler: Scheduler, nursery: trio.Nursery
     ) -> Outcome:
-        """Run the script. Tell the outcome before folders are removed, unless the disk is full."""
+        """Run the script, and write the outcome while the workspace is still open.
+
+        The user thus need not wait for the workspace's removal. If the disk is full, the outcome is
+        left to `run`, because removing the workspace frees the room that it needs.
+        """
         outcome = Outcome(FAILED, None, "the peer that led the job stopped", code="leader-stopped")
         try:
             outcome = await self._drive(place, scheduler, nursery)
-        except BaseException:  # Cancelled, as a rule in a group
+        # This is usually `trio.Cancelled` inside an exception group.
+        except BaseException:
             ending = self._ending if self._scope.cancel_called and not self.abandoned else None
-            # which the place's end gives room again
+            # A job that ran out of disk or hit a limit keeps no files. Its outcome is written after
+            # the workspace has been removed.
             if ending is None or ending.code in ("disk", "limit"):
                 raise
             files: tuple[OutputFile, ...] = ()
             lost = (
                 f"the files that the script left are lost: keeping them took more than {LEFT_S:g} s"
             )
-            with trio.CancelScope(deadline=trio.current_time() + LEFT_S, shield=True) as self._last:
+            with trio.CancelScope(
+                deadline=trio.current_time() + LEFT_S, shield=True
+            ) as self._final_scope:
                 files, lost = await self._keep_files(place)
             if lost and self._recorder is not None:
                 self._recorder.tell("output-lost", lost)
@@ -253,22 +296,24 @@ class JobRun:
         return outcome
 
     async def _settle(self, outcome: Outcome) -> None:
-        """Make this the job's outcome. Only the first call counts."""
+        """Make this the job's outcome, or a failure if it can't be written. Later calls do
+        nothing.
+        """
         try:
-            await self._say_outcome(outcome)
+            await self._write_outcome(outcome)
         except Exception as error:
             log.exception("job %s: its outcome can't be told", self.job.hex()[:8])
             why = f"the job's outcome can't be kept: {in_one_line(error)}"
-            await self._say_outcome(Outcome(FAILED, outcome.exit_code, why, code="failed"))
+            await self._write_outcome(Outcome(FAILED, outcome.exit_code, why, code="failed"))
 
-    async def _say_outcome(self, outcome: Outcome) -> None:
-        """Write the outcome to this disk, or to those of a majority of the replicas."""
+    async def _write_outcome(self, outcome: Outcome) -> None:
+        """Write the outcome to this disk, or to a majority of the replicas if the job has a log."""
         recorder = self._recorder
         if self.replica is None:
             self._finish(outcome)
         elif self.output.outcome is None and not self.abandoned:
-            with trio.CancelScope(shield=True) as self._last:
-                if recorder is None:  # it ended before its place was open
+            with trio.CancelScope(shield=True) as self._final_scope:
+                if recorder is None:  # The job ended before its workspace was open.
                     recorder = EventRecorder(
                         self.job,
                         self._services.me,
@@ -285,14 +330,15 @@ class JobRun:
                     await self.ended.wait()
 
     def _finish(self, outcome: Outcome) -> None:
-        """Write the outcome of a job without replicas, and tell it. Only the first call counts."""
+        """Write and announce the outcome of a job without a log. Later calls do nothing."""
         output = self.output
         if output.outcome is not None:
             return
         outcome = self._final(outcome, {1: output.stdout.length, 2: output.stderr.length})
         try:
             write_file(self.folder / "outcome", codec.encode(outcome))
-        except OSError as error:  # it would be another after a restart
+        # Reporting an outcome that is not on disk would let it change when the peer restarts.
+        except OSError as error:
             why = f"the job's outcome can't be written: {in_one_line(error)}"
             outcome = Outcome(
                 FAILED,
@@ -308,14 +354,19 @@ class JobRun:
         self.announce()
 
     def disk_failed(self, error: OSError) -> None:
-        """This machine's disk has no room for the job's output."""
+        """End the job, because its output can't be stored on this machine."""
         self.end(FAILED, None, f"the job's output can't be kept: {error.strerror or error}", "disk")
 
     def _final(self, outcome: Outcome, length: Mapping[int, int]) -> Outcome:
+        """Return the outcome to store, with the end time and the lengths of stdout and stderr.
+
+        If the job was ended early, the reason for that replaces the script's own outcome.
+        """
         if self._ending is not None:
             state, exit_code, why, code = self._ending
             files = outcome.files
-            if code == "disk":  # what the script left would only keep it full
+            # Keeping the script's files would only keep the disk full.
+            if code == "disk":
                 self._services.store.unpin(f"outcome:{self.job.hex()}")
                 for file in files:
                     self._services.store.discard(file.blob.id)  # type: ignore[arg-type]
@@ -331,6 +382,7 @@ class JobRun:
         )
 
     async def _run(self) -> Outcome:
+        """Build the scheduler and the workspace, run the script, and return its outcome."""
         spec, options = self.spec, self.spec.options
         defaults = StageOptions(
             options.retries,
@@ -342,8 +394,9 @@ class JobRun:
         job_state = self.replica.job_state if self.replica is not None else None
         recorded = None
         if job_state is not None and (job_state.stages or job_state.checkpoints):
-            # Only this leader's own calls change the stages, and it has made none yet. If it loses
-            # the log meanwhile, the run is cancelled before another leader's events are applied.
+            # Another thread may safely read the stages. Only this leader's calls change them, and
+            # it has made none yet. If it loses the leadership meanwhile, this run is cancelled
+            # before the next leader's events are applied.
             recorded = await trio.to_thread.run_sync(Recorded, job_state, abandon_on_cancel=True)
         scheduler = self._execution.scheduler = Scheduler(
             self.job,
@@ -375,7 +428,7 @@ class JobRun:
                     place.processes.on_exceeded = self._exceeded
                     if self.replica is not None:
                         self._record(self.replica, recorded, scheduler, place, nursery)
-                    self._execution.helpers = self._reach(self, place, nursery)
+                    self._execution.helpers = self._connect(self, place, nursery)
                     data.discarded = partial(
                         discard_everywhere, self.copies, self.helpers, self._recorder
                     )
@@ -384,7 +437,7 @@ class JobRun:
                         nursery.start_soon(self._take_early, self.helpers)
                     else:
                         nursery.start_soon(scheduler.watch)
-                    nursery.start_soon(self._tell_progress)
+                    nursery.start_soon(self._report_progress)
                     self.output.state = RUNNING
                     self.output.changed()
                     self.announce()
@@ -393,7 +446,7 @@ class JobRun:
                 nursery.cancel_scope.cancel()
 
     def _exceeded(self, error: PeerError) -> None:
-        """End the job, whose processes were killed for taking more than this machine allows."""
+        """End the job, whose processes were killed for exceeding this machine's limits."""
         self.end(FAILED, None, str(error), error.code)
 
     def _record(
@@ -404,7 +457,9 @@ class JobRun:
         place: Workspace,
         nursery: trio.Nursery,
     ) -> None:
-        """Write what happens to the log, and replay what it says already."""
+        """Start writing events to the log, and start a replay if there is an earlier leader's
+        record.
+        """
         copies = self.copies
         recorder = EventRecorder(
             self.job,
@@ -439,7 +494,7 @@ class JobRun:
             place.data.recover = lost_blobs.recover
 
     def hold(self, peer: PeerId, message: Message) -> None:
-        """Keep a message until the workspace is ready."""
+        """Keep a message from another peer until the workspace is ready."""
         if len(self.early) < EARLY_MESSAGES_MAX:
             self.early.append((peer, message))
 
@@ -452,7 +507,7 @@ class JobRun:
                 log.debug("job %s: an early message is of no use: %s", self.job.hex()[:8], error)
 
     async def find(self, blob: bytes) -> list[PeerId]:
-        """Return the peers that may have a blob of the job, likely ones first."""
+        """Return the other peers that may have a blob of the job, the most likely ones first."""
         found = self.helpers.holders(blob) if self.helpers is not None else []
         if self.copies is not None:
             found = [*found, *self.copies.holders(blob)]
@@ -461,14 +516,16 @@ class JobRun:
         return [peer for peer in dict.fromkeys(found) if peer != self._services.me]
 
     def runs_again(self, task: tuple[int, int], blob: bytes) -> bool:
-        """A task on another peer wants a blob that nobody has. Return whether it is to run
-        again.
+        """Return True if a task that misses a blob on another peer should be retried instead of
+        failing.
         """
         if self.replica is None or self.abandoned or self._execution.lost_blobs is None:
-            return self.replica is not None  # then whoever leads next gives it out
+            # If the job has a log, its next run will hand the task out again.
+            return self.replica is not None
         return self._execution.lost_blobs.runs_again(task, blob)
 
-    async def _tell_progress(self) -> None:
+    async def _report_progress(self) -> None:
+        """Wake the job's followers when tasks make progress, at most 20 times a second."""
         assert self.scheduler is not None
         while True:
             await self.scheduler.progress.park()
@@ -488,6 +545,7 @@ class JobRun:
     async def _drive(
         self, place: Workspace, scheduler: Scheduler, nursery: trio.Nursery
     ) -> Outcome:
+        """Start the script, serve it until it exits, store its files, and return its outcome."""
         spec = self.spec
         if spec.options.timeout_s:
             gone_s = max(0.0, time.time() - spec.created_s) if self.epoch > 1 else 0.0
@@ -536,8 +594,9 @@ class JobRun:
         )
 
     async def _killed(self, how: str) -> Outcome:
-        """Have the script start anew on another machine, if there is one. Return an outcome only if
-        that has not helped.
+        """Restart a script that was killed, on another machine if there is one.
+
+        This returns, with a failed outcome, only when the script has been killed too often.
         """
         why = f"the script's process was ended by SIGKILL {how}"
         assert self.replica is not None
@@ -550,7 +609,9 @@ class JobRun:
         )
 
     async def _keep_files(self, place: Workspace) -> tuple[tuple[OutputFile, ...], str]:
-        """Keep the files that the script has left. Return them, and why some are missing."""
+        """Stop the script and store the files that it has left. Return them and an error text, or
+        "".
+        """
         driver = self._execution.driver
         if driver is None:
             return (), ""
@@ -560,7 +621,10 @@ class JobRun:
         return await keep_output(place, root, self._services, f"outcome:{self.job.hex()}")
 
     def report_blocked(self, peer: PeerId, reason: str) -> None:
-        if self._recorder is not None:  # each reason is told once, however many peers have it
+        """Notify the user that a peer can't run the job's tasks. Each reason is reported only
+        once.
+        """
+        if self._recorder is not None:
             self._recorder.tell(
                 f"idle:{reason[:64]}", f"peer {peer.hex()[:8]} can't help: {reason}"
             )
@@ -574,16 +638,17 @@ class JobRun:
             "timeout",
         )
 
-    # ---- what it tells ----
+    # ---- status ----
 
     @property
     def installing(self) -> bool:
-        """The job's packages are being installed on this machine."""
+        """True while the job's packages are being installed on this machine."""
         return self.job in self._services.installing
 
     def describe(self, stages_max: int | None = None) -> dict[str, Any]:
-        """Return the object of `grid show --json`, without the schema. It may omit all but the last
-        `stages_max` stages.
+        """Return the object of `grid show --json`, without its schema key.
+
+        If `stages_max` is given, only that many of the latest stages are listed.
         """
         known: dict[str, Any] = {
             "epoch": self.epoch,

@@ -1,11 +1,14 @@
-"""What a job's leader knows of its tasks: which exist, which are done, which may run again.
+"""Tracks which tasks of a job exist, which are finished, and which may be retried.
 
-Rules:
-- a task is settled once: done, failed for good, or cancelled;
-- a completion counts only if it names the function that the stage declares;
-- everything is kept by ranges: a million tasks that finish in order take one interval.
+The job's leader keeps this ledger in memory. Tasks are numbered within a *stage*, which is the set
+of tasks of one `map`, or the submitted calls of one function. A task is *declared* when the leader
+has received its arguments. It is *settled* when it is done, has failed for good, or is cancelled.
 
-No I/O, no clock.
+- Each task is settled only once. Later results for it are ignored.
+- A result counts only if it names the function that the stage calls.
+- Tasks are stored as ranges, so a million tasks that finish in order take a single entry.
+
+This module does no I/O and reads no clock.
 """
 
 from __future__ import annotations
@@ -22,33 +25,38 @@ from grid.protocol.signed import StageOptions
 
 @dataclass(slots=True)
 class StageState:
-    """One stage. Only declared tasks are settled. `total` is None until the stage is closed."""
+    """The state of one stage."""
 
     index: int
     name: str
     ordered: bool
     options: StageOptions
     function: bytes
-    """Its name in every epoch (`grid.scheduler.tasks.dispatcher.Function.same`)."""
+    """The function's identifier, which is the same in every run of the script."""
     function_size: int
     parent: tuple[int, int] | None = None
+    """The stage and number of the task that opened this stage, or None if the script opened it."""
     declared: int = 0
+    """The number of tasks that have been declared so far. Only these can be settled."""
     total: int | None = None
+    """The final number of tasks, or None until the stage is closed."""
     settled: RangeSet = field(default_factory=RangeSet)
     done: int = 0
     failed: int = 0
     cancelled: bool = False
     attempts: dict[int, int] = field(default_factory=dict)
+    """The number of failures of each unsettled task, apart from those in `lost`."""
     lost: dict[int, int] = field(default_factory=dict)
+    """The number of times that each unsettled task's worker has died. This has its own limit."""
 
     @property
     def unsettled(self) -> int:
-        """How many declared tasks are not settled."""
+        """The number of declared tasks that are not settled."""
         return self.declared - self.settled.count
 
     @property
     def complete(self) -> bool:
-        """Whether no task of it can come or run any more."""
+        """True if the stage is closed and all of its tasks are settled."""
         return self.total is not None and self.settled.count >= self.declared
 
 
@@ -56,23 +64,26 @@ class Ledger:
     """The stages of one job."""
 
     def __init__(self, next_stage: int = 0) -> None:
-        """next_stage: the index of the first stage that no earlier leader opened."""
+        """`next_stage` is the first stage index that no earlier leader of the job has used."""
         self.next_stage = next_stage
         self.dropped = (-1, 0, 0)
-        """Of the stages before checkpoints: the first one's index, tasks done, tasks failed."""
+        """A summary of the stages that checkpoints have removed: the index of the first one (or
+        -1), and their numbers of done and of failed tasks.
+        """
         self._stages: dict[int, StageState] = {}
-        self._live: dict[int, StageState] = {}  # `live` removes complete ones
+        # This may still contain complete stages. The property `live` removes them when it is read.
+        self._live: dict[int, StageState] = {}
 
     @property
     def live(self) -> Collection[StageState]:
-        """Stages that are not complete."""
+        """The stages that are not complete."""
         for index in [index for index, stage in self._live.items() if stage.complete]:
             del self._live[index]
         return self._live.values()
 
     @property
     def unsettled(self) -> int:
-        """How many declared tasks are not settled."""
+        """The number of declared tasks in all stages that are not settled."""
         count = 0
         for stage in self.live if len(self._live) > 1 else self._live.values():
             count += stage.unsettled
@@ -80,11 +91,11 @@ class Ledger:
 
     @property
     def stages(self) -> Reversible[StageState]:
-        """All stages, in the order of opening."""
+        """All stages, in the order in which they were opened."""
         return self._stages.values()
 
     def stage(self, index: int) -> StageState:
-        """Return a stage. Raises RefusedError if it was never opened."""
+        """Return a stage. Raises RefusedError if it was never opened or has been removed."""
         stage = self._stages.get(index)
         if stage is None:
             raise RefusedError(f"the job has no stage {index}")
@@ -94,7 +105,7 @@ class Ledger:
         return index in self._stages
 
     def remove(self, index: int) -> None:
-        """Forget a complete stage, but for its counts."""
+        """Remove a complete stage, and add its counts to `dropped`."""
         stage, (first, done, failed) = self._stages.pop(index), self.dropped
         self._live.pop(index, None)
         self.dropped = index if first < 0 else first, done + stage.done, failed + stage.failed
@@ -109,7 +120,10 @@ class Ledger:
         parent: tuple[int, int] | None = None,
         index: int | None = None,
     ) -> StageState:
-        """Return a new stage. index: if an earlier leader opened it. Raises RefusedError."""
+        """Add a stage and return it. Raises RefusedError if the job has too many stages.
+
+        `index` is given if the stage continues one that an earlier leader opened.
+        """
         if len(self._stages) >= limits.STAGES_MAX:
             raise RefusedError(
                 f"a job can have {limits.STAGES_MAX} stages between two calls of grid.checkpoint"
@@ -117,8 +131,8 @@ class Ledger:
         if index is None:
             index = self.next_stage
             self.next_stage += 1
-        assert index < self.next_stage
-        assert index not in self._stages
+        assert index < self.next_stage, f"stage {index} is not below {self.next_stage}"
+        assert index not in self._stages, f"stage {index} is open already"
         stage = StageState(index, name, ordered, options, function, function_size, parent)
         self._stages[index] = self._live[index] = stage
         return stage
@@ -126,8 +140,11 @@ class Ledger:
     def add_segments(
         self, index: int, first: int, pieces: list[tuple[int, int, tuple[bytes, ...]]]
     ) -> tuple[int, int]:
-        """Declare segments (count, size, refs) from task `first` on. Return their range [lo,
-        hi)."""
+        """Declare tasks from number `first` on, and return their range [lo, hi).
+
+        `pieces` describes consecutive blocks of arguments, each by its number of tasks, its size
+        and the blobs that it refers to. Raises RefusedError if they don't continue the stage.
+        """
         stage = self.stage(index)
         if stage.total is not None and not stage.cancelled:
             raise RefusedError(f"stage {index} is closed")
@@ -136,17 +153,22 @@ class Ledger:
         end = first
         for count, size, _ in pieces:
             if count <= 0 or size < 0:
-                raise RefusedError("a segment without tasks")
+                raise RefusedError(
+                    f"a segment without tasks: it has {count} tasks and {size} bytes"
+                )
             end += count
         if end > limits.TASKS_MAX:
-            raise RefusedError("too many tasks in one stage")
+            raise RefusedError(f"too many tasks in one stage: {end}, of at most {limits.TASKS_MAX}")
         stage.declared = end
         if stage.cancelled:
             stage.settled.add(first, stage.declared)
         return first, stage.declared
 
     def close_stage(self, index: int, total: int) -> None:
-        """No task follows. Closing twice with the same total is allowed. Raises RefusedError."""
+        """Note that the stage has `total` tasks and gets no more.
+
+        Closing it again with the same total is allowed. Raises RefusedError if the total is wrong.
+        """
         stage = self.stage(index)
         if total != stage.declared or (
             stage.total is not None and stage.total != total and not stage.cancelled
@@ -157,7 +179,10 @@ class Ledger:
         stage.total = total
 
     def complete(self, index: int, function: bytes, lo: int, hi: int) -> list[tuple[int, int]]:
-        """Tasks [lo, hi) are done. Return the newly settled parts. Raises RefusedError."""
+        """Mark tasks [lo, hi) as done, and return the ranges that were not settled before.
+
+        Raises RefusedError if the stage has another function or no such tasks.
+        """
         stage = self.stage(index)
         if function != stage.function:
             raise RefusedError(f"a completion of another function than stage {index} declares")
@@ -169,8 +194,11 @@ class Ledger:
         return new
 
     def fail(self, index: int, function: bytes, task: int, kind: str) -> bool | None:
-        """Return whether a failed task is to run again, None if it was settled. Raises
-        RefusedError."""
+        """Count a failure of a task, and decide whether it is retried.
+
+        Returns True if the task should run again, False if it has failed for good, and None if it
+        was already settled. Raises RefusedError if the stage has another function or no such task.
+        """
         stage = self.stage(index)
         if function != stage.function:
             raise RefusedError(f"a failure of another function than stage {index} declares")
@@ -190,12 +218,16 @@ class Ledger:
         return False
 
     def attempt(self, index: int, task: int) -> int:
-        """Return how often the task has failed; 0 once it is settled."""
+        """Return how often an unsettled task has failed. For a settled task, return 0."""
         stage = self.stage(index)
         return stage.attempts.get(task, 0) + stage.lost.get(task, 0)
 
     def cancel(self, index: int, lo: int, hi: int) -> list[tuple[int, int]]:
-        """Settle [lo, hi) (hi = -1: all, with what comes later). Return the newly settled parts."""
+        """Cancel tasks [lo, hi), and return the ranges that were not settled before.
+
+        If `hi` is -1, the whole rest of the stage is cancelled, including tasks that are declared
+        later.
+        """
         stage = self.stage(index)
         if hi < 0:
             stage.cancelled = True

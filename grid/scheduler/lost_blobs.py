@@ -1,10 +1,14 @@
-"""Blobs that tasks stored and no peer has any more, although the job's leader lives.
+"""Recovers from the loss of a blob that a task has stored, while the job's leader is still alive.
 
-The script starts anew, and its replay has those tasks run again (`replay/replayer.py`). A task that
-misses such a blob does not fail: it runs again, too.
+A *blob* is a file that is named by the hash of its content. If all peers that had a blob are gone,
+the only way to get it back is to run the task that stored it again. The leader has dropped that
+task's arguments by then, so it restarts the script. The restarted script gets all recorded results,
+except that the tasks whose blobs are lost run again (`grid.scheduler.replay`). A task that misses
+such a blob does not fail, but is retried too.
 
-A replay doesn't make again what the script had discarded. If such a blob is missed after all, since
-what was made from it is lost, the script starts anew once more, and from then on replays do.
+A restart normally does not recompute blobs that the script has discarded. Such a blob may be needed
+after all, if a result that was computed from it is lost. The script is then restarted once more,
+and from then on every restart recomputes the discarded blobs too.
 """
 
 from __future__ import annotations
@@ -29,11 +33,11 @@ if TYPE_CHECKING:
 
 LOST = "lost"
 DISCARDED_NEEDED = "discarded"
-"""The reasons for starting anew: how their keys in `JobState.told` begin."""
+"""The two reasons for a restart. They are the prefixes of its keys in `JobState.told`."""
 
 
 class LostBlobs:
-    """Those of one run of a job."""
+    """Handles the lost blobs of one run of a job."""
 
     def __init__(
         self,
@@ -44,8 +48,8 @@ class LostBlobs:
         counts: StoredBlobs,
         flushed: Callable[[], Awaitable[None]],
     ) -> None:
-        """restart: has the script start anew, for a reason that the log keeps. Returns only if it
-        did so too often. flushed: waits until `job_state` has all that has happened.
+        """`restart` restarts the script for the given reason, and returns only if that has happened
+        too often. `flushed` waits until `job_state` reflects all events so far.
         """
         self._counts = counts
         self._flushed = flushed
@@ -54,21 +58,26 @@ class LostBlobs:
         self._copies = copies
         self._restart = restart
         self._lock = trio.Lock()
-        self._hopeless = False
+        self._gave_up = False
+        """True once the script has been restarted too often. Tasks that miss a blob then fail."""
         self._wanted: dict[bytes, None] = {}
-        """By tasks on other peers."""
+        """The blobs that tasks on other peers are missing."""
         self._wake = trio.lowlevel.ParkingLot()
 
     def _stored(self, blob: bytes) -> Stored | None:
-        # in this run: a second copy of a finished task wants it, or the script is wrong
+        """Return the log's record of a blob that should be recovered, or None."""
+        # A blob that this run has discarded is not recovered. Either a duplicate run of a finished
+        # task is asking for it, or the script has a bug.
         if blob in self._counts.freed:
             return None
         found = (stored for stored in self._job_state.blobs() if stored.blob == blob)
         return min(found, key=lambda stored: stored.size, default=None)
 
     async def recover(self, task: Task | None, blob: bytes) -> None:
-        """The script or a task here wants a blob, and nobody who was asked has it. Return if there
-        is some use in asking again, or none in waiting.
+        """Try to fetch a missing blob from any of its copies, and restart the script if that fails.
+
+        This returns if the blob has arrived, or if a restart would not help. In both cases the
+        caller should look for the blob once more.
         """
         async with self._lock:
             with contextlib.suppress(NotLeadingError):
@@ -80,17 +89,21 @@ class LostBlobs:
             body = await self._copies.fetch(msgspec.structs.replace(stored, size=stored.blob_size))
             if body is not None:
                 payloads.release(body)
-            elif blob not in self._counts.freed and not self._hopeless:
+            elif blob not in self._counts.freed and not self._gave_up:
                 await self._restart(LOST if stored.size else DISCARDED_NEEDED)
-                self._hopeless = True
+                self._gave_up = True
 
     def runs_again(self, task: Task, blob: bytes) -> bool:
-        """A task on another peer wants such a blob. Return whether it is to run again."""
+        """Return True if a task that misses a blob on another peer should be retried.
+
+        If the blob can be recovered, this also starts the recovery.
+        """
         stage = next((stage for stage in self._ledger.stages if stage.index == task[0]), None)
         if stage is None or stage.declared <= task[1]:
-            return True  # an earlier leader gave it out
+            # The task is from an earlier leader, and this run has not declared it yet.
+            return True
         if (
-            self._hopeless
+            self._gave_up
             or task[1] in stage.settled
             or not (self._counts.from_task(blob) or self._stored(blob))
         ):
@@ -100,11 +113,12 @@ class LostBlobs:
         return True
 
     async def run(self) -> None:
-        """Recover what tasks on other peers want, until cancelled."""
+        """Recover the blobs that tasks on other peers are missing, until cancelled."""
         while True:
             while not self._wanted:
                 await self._wake.park()
             blob = next(iter(self._wanted))
-            with contextlib.suppress(OSError, StoreFull):  # there is no room for it here
+            # These errors mean that this machine has no room for the blob.
+            with contextlib.suppress(OSError, StoreFull):
                 await self.recover(None, blob)
             del self._wanted[blob]

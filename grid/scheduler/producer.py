@@ -1,9 +1,18 @@
-"""A process that makes stages: the script's driver, or a task that calls `map` itself.
+"""Serves a process that makes calls, which is either the script or a task that calls `map` itself.
 
-A producer translates between the process's own stage numbers and the job's, declares its pages, and
-sends results back, never more than its credit. A frame that breaks the channel's contract raises
-RefusedError, and whoever owns the process ends it. Results over the memory bound are written to the
-spool folder, those that are needed last first.
+We call such a process a *producer*, because it produces tasks. The job's leader keeps one
+`Producer` object for each. The process sends frames (`grid.ipc.wire`) that define functions, open
+*stages* and send *pages*. A stage is the set of tasks of one `map`, or the submitted calls of one
+function. A page consists of *segments*, each of which holds the pickled arguments of consecutive
+tasks.
+
+The `Producer` translates the process's own stage numbers into the job's, passes the pages to the
+scheduler, and sends the results back.
+
+- Results are sent only as fast as the process consumes them (`delivery.py`). Waiting results that
+  exceed the limit on memory are written to disk, starting with those that are needed last.
+- The process is asked to pause while too many of its tasks are unfinished.
+- A frame that breaks the protocol raises RefusedError, and the caller then ends the process.
 """
 
 from __future__ import annotations
@@ -27,27 +36,36 @@ if TYPE_CHECKING:
     from grid.scheduler.replay.replayer import Replayer
 
 Post = Callable[[wire.ToChild, Payload], None]
+"""Sends a frame and its body to the process, without waiting."""
 DIGEST_THREADS_BYTES = 1 << 20
-"""A segment from this size on is hashed on all cores."""
+"""A segment of at least this size is hashed on all cores."""
 
 
 class Producer:
-    """One process's stages. `post` sends to the process without waiting."""
+    """The stages of one process. It implements `StageOwner`."""
 
     def __init__(
         self, scheduler: Dispatcher, post: Post, nested: bool, replayer: Replayer | None = None
     ) -> None:
-        """replayer: finds the stages in the record of an earlier leader."""
+        """`nested` is True if the process is a task, and False if it is the script. `replayer` is
+        given if the script is running again after a change of leader, and supplies the recorded
+        results.
+        """
         self._scheduler = scheduler
         self._post = post
         self._replayer = replayer
         self._nested = nested
         self._functions: dict[int, Function] = {}
-        self._stale: list[int] = []  # functions that were defined before the last checkpoint
-        self._removed = -1  # the highest number of a stage that was removed
+        self._stale: list[int] = []
+        """The functions that were defined before the last checkpoint."""
+        self._removed = -1
+        """The highest of the process's numbers for a stage that has been removed."""
         self._unopened: dict[int, wire.Stage] = {}
+        """The stages that wait for their first page during a replay, by the process's number."""
         self._stages: dict[int, StageState] = {}
+        """The open stages, by the process's number."""
         self._numbers: dict[int, int] = {}
+        """The process's number for each stage, by the job's index."""
         self._deliveries: dict[int, Delivery[Item]] = {}
         self._throttled: set[int] = set()
         self._result_bytes = 0
@@ -56,7 +74,7 @@ class Producer:
     # ---- from the child ----
 
     def handle(self, message: wire.Message, body: Payload) -> None:
-        """Take a frame. Raises RefusedError."""
+        """Handle a frame from the process. Raises RefusedError if it breaks the protocol."""
         if self._replayer is not None and self._replayer.stopped:
             self._replayer = None
         if self._replayer is not None and not self._nested:
@@ -71,7 +89,8 @@ class Producer:
             case wire.Define(fn, name, same):
                 if payloads.size_of(body) > limits.FUNCTION_BYTES_MAX:
                     raise RefusedError(
-                        f"the function {name} is over {limits.FUNCTION_BYTES_MAX >> 20} MiB with what it captured"
+                        f"the function {name} is over {limits.FUNCTION_BYTES_MAX >> 20} MiB "
+                        "with what it captured"
                     )
                 digest = payloads.hash_of(body)
                 self._functions[fn] = Function(same or digest, digest, body, name)
@@ -103,19 +122,21 @@ class Producer:
         return self._numbers[index]
 
     def owes(self, index: int) -> bool:
-        """Return whether results of the stage wait to be delivered."""
+        """Return True if results of the stage are still waiting for delivery."""
         return index in self._deliveries and any(True for _ in self._deliveries[index].waiting())
 
     def remove(self, index: int) -> None:
-        """Forget a stage that is over. What the process still says about it is ignored."""
+        """Remove a stage that has ended. Later frames about it are ignored."""
         self._abandon(index)
         number = self._numbers.pop(index)
         del self._stages[number]
         self._removed = max(self._removed, number)
 
     def checkpointed(self) -> None:
-        """The driver defines its functions anew. Its other threads may still name the latest
-        ones.
+        """Drop old functions, because the script defines its functions again after each checkpoint.
+
+        Other threads of the script may still use the most recent definitions, so those are kept
+        until the next checkpoint.
         """
         for fn in self._stale:
             del self._functions[fn]
@@ -125,6 +146,7 @@ class Producer:
         return number not in self._stages and number not in self._unopened
 
     def _stage(self, number: int, first: tuple[int, bytes] | None = None) -> StageState:
+        """Return the stage with the process's number `number`, and open it if that was deferred."""
         stage = self._stages.get(number)
         if stage is None:
             message = self._unopened.pop(number, None)
@@ -139,8 +161,11 @@ class Producer:
             or message.stage in self._stages
             or message.stage in self._unopened
         ):
-            raise RefusedError("a stage without its function, or opened twice")
-        if self._replayer is not None:  # its first segment tells which recorded stage it is
+            raise RefusedError(
+                f"stage {message.stage} lacks function {message.fn}, or was opened twice"
+            )
+        # Opening is deferred, because only the first segment shows which recorded stage this is.
+        if self._replayer is not None:
             self._unopened[message.stage] = message
         else:
             self._begin(message, None)
@@ -192,7 +217,11 @@ class Producer:
         self._throttle(stage)
 
     def _digests(self, lengths: Sequence[int], body: Payload) -> list[bytes]:
-        """Return the BLAKE3 of each segment of a page, or nothing if nobody needs it now."""
+        """Return the BLAKE3 hash of each segment of a page, or an empty list if none is needed yet.
+
+        A job without a log needs no hashes. Outside a replay, a single large segment is hashed
+        later, in the background.
+        """
         one = len(lengths) == 1
         if not self._scheduler.recorder.keeps or (
             self._replayer is None and one and isinstance(body, FileSlice)
@@ -210,6 +239,7 @@ class Producer:
         return found
 
     def _throttle(self, stage: StageState) -> None:
+        """Pause the stage's pages above the limits on pending work, and resume them below half."""
         tasks, size = stage.unsettled, self._scheduler.argument_bytes
         over = tasks > limits.TASKS_AHEAD_MAX or size > limits.ARGUMENT_BYTES_AHEAD_MAX
         low = tasks < limits.TASKS_AHEAD_MAX // 2 and size < limits.ARGUMENT_BYTES_AHEAD_MAX // 2
@@ -222,7 +252,7 @@ class Producer:
             self._post(wire.Throttle(self._numbers[stage.index], False), b"")
 
     def relax(self) -> None:
-        """Tasks of the job were settled: let pages come again if that is enough."""
+        """Resume the paused stages if enough of the job's tasks have finished."""
         for index in list(self._throttled):
             self._throttle(self._scheduler.ledger.stage(index))
         if not self._throttled:
@@ -231,7 +261,7 @@ class Producer:
     # ---- to the child ----
 
     def settle(self, stage: StageState, lo: int, hi: int, item: Item) -> None:
-        """Tasks [lo, hi) are settled. The process is told when order and credit allow."""
+        """Take the outcome of tasks [lo, hi), and send it when order and flow control allow."""
         replayer = self._replayer
         if replayer is not None and not self._nested and not stage.ordered:
             for index, a, b, each in replayer.in_order(stage.index, lo, hi, item):
@@ -242,14 +272,16 @@ class Producer:
     def compare(
         self, number: int, index: int, first: int, count: int, old: bytes, new: bytes
     ) -> bool:
-        """Ask the driver which items of two segments are equal. Return whether it can be asked."""
+        """Ask the script which items of two segments are equal. Return False if it can't be
+        asked.
+        """
         if self.closed or self._nested:
             return False
         self._post(wire.Compare(number, self._numbers[index], first, count, len(old)), old + new)
         return True
 
     def deliver(self, index: int, lo: int, hi: int, item: Item) -> None:
-        """Queue a settled range for the process."""
+        """Queue the outcome of tasks [lo, hi) for the process, and send whatever is ready."""
         delivery = self._deliveries.get(index)
         if self.closed or delivery is None:
             if item.body is not None:
@@ -285,11 +317,14 @@ class Producer:
                 )
             else:
                 self._post(wire.Cancelled(number, lo, hi), b"")
-            if self.closed:  # by the post: its peer can't be reached
+            # Posting closes this producer if the process is on a peer that has become unreachable.
+            if self.closed:
                 return
 
     def _spill(self) -> None:
-        """Write waiting results into one file, enough to bring memory under half the bound."""
+        """Move waiting results into one file, until those in memory take less than half the
+        limit.
+        """
         data: list[bytes] = []
         items: list[Item] = []
         total = 0
@@ -313,7 +348,7 @@ class Producer:
         self._result_bytes -= total
 
     def close(self) -> None:
-        """The process is gone: what it waited for is no longer wanted."""
+        """Cancel the unfinished tasks of the process, which is gone."""
         self.closed = True
         for stage in self._stages.values():
             self._abandon(stage.index)
@@ -322,7 +357,7 @@ class Producer:
         self._scheduler.throttled.pop(self, None)
 
     def _abandon(self, index: int) -> None:
-        """The process wants nothing more of this stage."""
+        """Free the stage's waiting results, and deliver no further ones."""
         delivery = self._deliveries.pop(index, None)
         for item in delivery.waiting() if delivery is not None else ():
             if item.body is not None:
@@ -332,7 +367,7 @@ class Producer:
 
 
 def merged(defaults: StageOptions, options: wire.Options) -> StageOptions:
-    """Return a stage's options, with the job's where it has none."""
+    """Return a stage's options, with the job's defaults for those that the stage does not set."""
     return StageOptions(
         retries=defaults.retries if options.retries is None else max(0, options.retries),
         task_timeout_s=defaults.task_timeout_s
@@ -353,7 +388,10 @@ def post_body(
     message: wire.ToChild,
     body: Payload,
 ) -> None:
-    """Send a frame to a process on this machine, a long body as a file that it owns then."""
+    """Send a frame to a process on this machine, and release `body`.
+
+    A large body is passed as a file, which then belongs to the process.
+    """
     if payloads.size_of(body) <= wire.INLINE_BYTES_MAX and not (
         isinstance(body, FileSlice) and body.whole
     ):
@@ -362,7 +400,9 @@ def post_body(
         return
     assert isinstance(message, wire.Result)
     if isinstance(body, FileSlice) and body.whole:
-        mine = body.file.owned and body.file.owners <= 1  # else others need it
+        # The file can be handed over only if nothing else uses it. Otherwise the process gets a
+        # link.
+        mine = body.file.owned and body.file.owners <= 1
         path = body.file.path if mine else spool.link(body.file.path)
         if not mine:
             payloads.release(body)

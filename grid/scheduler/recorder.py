@@ -1,14 +1,22 @@
-"""Writing what happens in a job to its replicated log, in the order in which it happens.
+"""Writes the events of a job to its replicated log, in the order in which they happen.
 
-Rules:
-- an event whose bytes must be stored first holds back all later ones. So the script's output never
-  enters the log before the results that the script had seen;
-- small results go into the log itself, up to a budget per job, others into blobs, several in one.
-  Results of pure tasks that are cheaper to make again than to copy are not kept;
-- recording neither waits nor fails: a result that can't be kept (the disk is full) is recorded
-  without its bytes, and a replay makes it again.
+The recorder runs on the job's leader. If the leader dies, its successor *replays* the log: it runs
+the script again, and answers the script's calls with the recorded results. The events are therefore
+the script's calls, their results, the script's output, its checkpoints and its end. Calls are
+recorded as *stages* (the tasks of one `map` or one function) and *segments* (the pickled arguments
+of consecutive tasks).
 
-A job without replicas (the embedded grid, `grid.connect`) has the base class, which keeps nothing.
+- Small results go into the log itself, up to a budget for each job. Other results are stored in
+  blobs, often several in one. A pure task's result is not stored if computing it again is cheaper
+  than copying it.
+- An event whose bytes must first be stored in a blob holds back all later events. The script's
+  output thus never enters the log before the results from which it was computed.
+- Recording a result never blocks and never fails. If the result can't be stored, for example
+  because the disk is full, the event is recorded without the bytes, and a replay runs the task
+  again.
+
+A job without a log, as with the embedded grid or `grid.connect`, uses the base class `Recorder`,
+which records nothing.
 """
 
 from __future__ import annotations
@@ -59,27 +67,43 @@ if TYPE_CHECKING:
     from grid.worker.segment_store import HeldSegment
 
 INLINE_RANGE_BYTES: Final = 4 << 10
-"""Up to this size, a range's results or arguments go into the log itself, not into a blob."""
+"""The results or arguments of a range of tasks go into the log itself if they are at most this
+large.
+"""
 INLINE_JOB_BYTES: Final = 4 << 20
-"""At most so many of them per job: the log's snapshots are as large."""
+"""The budget for such inline bytes in one job. Every snapshot of the log contains all of them."""
 PACK_BYTES: Final = 4 << 20
 """Small results are gathered into blobs of this size."""
 ALONE_BYTES: Final = 1 << 20
-"""A result from this size on is a blob of its own: another blob costs as much as copying it."""
+"""A result of at least this size gets its own blob. Copying it into a shared blob would cost as
+much as the extra blob does.
+"""
 GATHER_S: Final = 0.1
-"""Results wait so long for others to share a blob with, unless somebody waits for a later event."""
+"""A result waits this long for others that can share its blob, unless an urgent event follows
+it.
+"""
 ARGUMENTS_KEPT_BYTES_MAX: Final = 64 << 20
-"""Arguments kept per job, for a replay to compare. Beyond that, segments that differ run again."""
+"""This many bytes of arguments are stored for each job, so that a replay can compare them. Beyond
+that only hashes are stored, and a replay runs all tasks of a segment whose hash differs.
+"""
 COPY_BYTES_PER_S: Final = 100e6
-"""A gigabit network. Results of pure tasks that are made faster than that are not kept."""
+"""The assumed speed of copying a result, which is that of a gigabit network. A pure task's result
+is not stored if the task took less than `COPY_S` plus the time to copy the result.
+"""
 COPY_S: Final = 0.002
-"""Processor time of three peers to keep a range's results, measured with 5,000 integers."""
+"""The processor time that three peers spend on storing one range's results. It was measured with
+5,000 integers.
+"""
 OUTPUT_BYTES_MAX: Final = 64 << 10
-"""Output in one event."""
+"""One event holds at most this much of the script's output."""
 OUTPUT_CHECK_BYTES: Final = 1 << 20
-"""Output between two looks at the disk: it must still have room for the job's outcome."""
+"""The disk's free space is checked each time that the output has grown by this much, because there
+must still be room for the job's outcome.
+"""
 BLOBS_NAMED_MAX: Final = 1 << 16
-"""Blobs that tasks stored, named in one epoch's events. Later ones can't be made again."""
+"""The events name at most this many blobs that tasks have stored. The count restarts with each
+leader and each checkpoint. Further blobs can't be recomputed if they are lost.
+"""
 PATIENT: Final = (
     StageOpened,
     SegmentsCut,
@@ -89,33 +113,48 @@ PATIENT: Final = (
     RangeCancelled,
     Noted,
 )
-"""Events that nobody waits for: the next event that is urgent takes them along."""
+"""The events that are not urgent. They may wait, and are written together with the next urgent
+one.
+"""
 Kept = Callable[[bytes, int, float, list[PeerId]], None]
+"""A callback for each stored blob. It gets the blob's hash, its size, the seconds that computing it
+took, and the other peers that have it.
+"""
 log = logging.getLogger(__name__)
 
 
 class Recorder:
-    """Keeps nothing."""
+    """The interface for recording events. This base class records nothing."""
 
     keeps = False
-    """Whether it needs the digests of segments."""
+    """True if events are really recorded, in which case the caller must compute the hashes of
+    segments.
+    """
 
     async def flushed(self) -> None:
-        """Return when all events so far are on a majority's disks. Raises NotLeadingError."""
+        """Wait until all events so far are on the disks of a majority of the replicas.
+
+        Raises NotLeadingError if this peer has lost the leadership.
+        """
 
     def stage(self, stage: StageState, submitted: bool) -> None:
-        """A stage was opened."""
+        """Record a new stage. `submitted` is True for submitted calls, and False for a `map`."""
 
     def segments(
         self, stage: int, first: int, pieces: Sequence[tuple[int, int, bytes]], data: bytes | None
     ) -> None:
-        """Segments (count, size, BLAKE3) from task `first` on. data: their bytes, if at hand."""
+        """Record segments from task `first` on, each as its number of tasks, its size and its hash.
+
+        `data` holds their bytes if those are in memory.
+        """
 
     def large_segment(self, stage: int, held: HeldSegment) -> None:
-        """A segment was declared that is not hashed yet. It gets its digest before the log does."""
+        """Record a segment that has not been hashed yet. This sets `held.digest` in the
+        background.
+        """
 
     def closed(self, stage: int, total: int) -> None:
-        """No task follows."""
+        """Record that the stage has `total` tasks and gets no more."""
 
     def done(
         self,
@@ -128,20 +167,26 @@ class Recorder:
         elapsed_us: int,
         stored: Stored | None = None,
     ) -> None:
-        """Tasks [lo, hi) are done. The caller keeps `body`. stored: where it is a blob already."""
+        """Record the results of tasks [lo, hi).
+
+        `body` holds the results from task `first` on, and the caller still owns it afterwards.
+        `stored` names a blob that already holds these bytes, if there is one.
+        """
 
     def stored(self, peer: PeerId, task: tuple[int, int], blob: bytes, size: int) -> None:
-        """A task (stage, number) that is not done yet stored a blob on its peer."""
+        """Note a blob that a running task has stored on `peer`. It is recorded with the task's
+        result.
+        """
 
     def failed(self, stage: int, failure: wire.Failed, exception: bytes, peer: PeerId) -> None:
-        """A task failed for good."""
+        """Record that a task has failed and will not be retried."""
 
     def cancelled(self, stage: int, lo: int, hi: int) -> None:
-        """Tasks are not wanted any more. hi = -1: the rest of the stage."""
+        """Record the cancellation of tasks [lo, hi), or of the rest of the stage if `hi` is -1."""
 
 
 class EventRecorder(Recorder):
-    """Writes to a replicated job's log. `run` stores what does not go into the log itself."""
+    """Records events in a job's replicated log. `run` must be running, to store the blobs."""
 
     keeps = True
 
@@ -154,35 +199,46 @@ class EventRecorder(Recorder):
         spool: payloads.Spool,
         kept: Kept | None = None,
     ) -> None:
-        """kept: told each stored blob's name, size, seconds to make, and other holders."""
+        """`kept` is called for each blob that the log refers to, so that the blob can be
+        replicated.
+        """
         self.owner = owner_of(job)
         self.length = dict(replica.job_state.output_length)
+        """The number of bytes recorded for stdout (key 1) and stderr (key 2)."""
         self.lost = False
+        """True once this peer has lost the leadership."""
         self._me = me
         self._replica = replica
         self._store = store
         self._spool = spool
         self._kept = kept or (lambda blob, size, made_s, holders: None)
-        self._queue: deque[JobEvent | _Unstored | _Unnamed] = deque()
+        self._queue: deque[JobEvent | _Unstored | _Unhashed] = deque()
+        """The events that wait for their bytes to be stored or hashed, and all events behind
+        them.
+        """
         self._blobs: dict[int, dict[int, list[Stored]]] = {}
-        """Stored by tasks that are not done yet, by stage and task."""
+        """The blobs that unfinished tasks have stored, by stage and task."""
         self._blob_count = 0
         self._inline_bytes = replica.job_state.inline_bytes
         self._argument_bytes = 0
         self._unstored_bytes = 0
-        self._hurried = 0  # events in the queue for which somebody waits
+        self._urgent = 0
+        """The number of urgent events in the queue."""
         self._wake = trio.lowlevel.ParkingLot()
         self._storing = trio.Lock()
         self._sequence = 0
-        self._said = 0
+        self._appended = 0
         self._proposed = 0
         self._told: set[str] = set()
         self._passed_on = trio.lowlevel.ParkingLot()
 
-    # ---- saying ----
+    # ---- recording ----
 
-    def _say(self, event: JobEvent | _Unstored | _Unnamed) -> None:
-        self._said += 1
+    def _append(self, event: JobEvent | _Unstored | _Unhashed) -> None:
+        """Propose the event to the log at once, or queue it if it or an earlier event has to
+        wait.
+        """
+        self._appended += 1
         if not self._queue and not isinstance(event, _WAITING):
             self._propose([event], patient=isinstance(event, PATIENT))
             return
@@ -190,8 +246,8 @@ class EventRecorder(Recorder):
         self._queue.append(event)
         if isinstance(event, _Unstored):
             self._unstored_bytes += event.size
-        elif not isinstance(event, (*PATIENT, _Unnamed)):
-            self._hurried += 1
+        elif not isinstance(event, (*PATIENT, _Unhashed)):
+            self._urgent += 1
         if first or not self._gathering:
             self._wake.unpark_all()
 
@@ -203,19 +259,22 @@ class EventRecorder(Recorder):
             self._proposed += len(events)
         except NotLeadingError:
             self.lost = True
-        if self._passed_on:  # waking nobody costs two microseconds
+        # `unpark_all` takes two microseconds even without waiters, and this runs for every event.
+        if self._passed_on:
             self._passed_on.unpark_all()
 
     async def flushed(self) -> None:
-        said = self._said
-        while self._proposed < said and not self.lost:
+        appended = self._appended
+        while self._proposed < appended and not self.lost:
             await self._passed_on.park()
         if self.lost:
             raise NotLeadingError("another peer leads the job")
         await self._replica.committed(self._sequence, patient=True)
 
-    def _where(self, data: bytes) -> Where:
-        """Return the bytes if they may go into the log itself, else None."""
+    def _inline(self, data: bytes) -> Where:
+        """Return `data` and charge it to the budget if it may go into the log itself, or return
+        None.
+        """
         if len(data) > INLINE_RANGE_BYTES or self._inline_bytes + len(data) > INLINE_JOB_BYTES:
             return None
         self._inline_bytes += len(data)
@@ -223,7 +282,7 @@ class EventRecorder(Recorder):
 
     def stage(self, stage: StageState, submitted: bool) -> None:
         function = stage.function, stage.function_size
-        self._say(
+        self._append(
             StageOpened(
                 stage.index,
                 *function,
@@ -239,16 +298,17 @@ class EventRecorder(Recorder):
         self, stage: int, first: int, pieces: Sequence[tuple[int, int, bytes]], data: bytes | None
     ) -> None:
         short = tuple((count, size, digest[:DIGEST_BYTES]) for count, size, digest in pieces)
-        alone = all(count == 1 for count, _, _ in pieces)  # whose digests tell them apart
+        # A replay can match a segment with a single task by its hash alone, without the bytes.
+        alone = all(count == 1 for count, _, _ in pieces)
         if data is None or alone or self._argument_bytes + len(data) > ARGUMENTS_KEPT_BYTES_MAX:
-            self._say(SegmentsCut(stage, first, short))
+            self._append(SegmentsCut(stage, first, short))
             return
         self._argument_bytes += len(data)
-        where = self._where(data)
+        where = self._inline(data)
         if where is not None:
-            self._say(SegmentsCut(stage, first, short, where))
+            self._append(SegmentsCut(stage, first, short, where))
         else:
-            self._say(
+            self._append(
                 _Unstored(
                     data, len(data), 0.0, lambda stored: SegmentsCut(stage, first, short, stored)
                 )
@@ -257,10 +317,10 @@ class EventRecorder(Recorder):
     def large_segment(self, stage: int, held: HeldSegment) -> None:
         assert isinstance(held.body, FileSlice)
         held.body.file.owners += 1
-        self._say(_Unnamed(stage, held, held.body))
+        self._append(_Unhashed(stage, held, held.body))
 
     def closed(self, stage: int, total: int) -> None:
-        self._say(StageClosed(stage, total))
+        self._append(StageClosed(stage, total))
 
     def done(
         self,
@@ -283,11 +343,11 @@ class EventRecorder(Recorder):
         def event(where: Where) -> RangeDone:
             return RangeDone(index, lo, hi, first, where, peer, elapsed_us, blobs=blobs)
 
-        where = self._where(payloads.read(body)) if size <= INLINE_RANGE_BYTES else None
+        where = self._inline(payloads.read(body)) if size <= INLINE_RANGE_BYTES else None
         if where is not None:
-            self._say(event(where))
+            self._append(event(where))
         elif stage.options.pure and made_s < COPY_S + size / COPY_BYTES_PER_S:
-            self._say(event(None))
+            self._append(event(None))
         elif stored is not None:
             self._store.pin(self.owner, stored.blob)  # type: ignore[arg-type]
             self._kept(
@@ -296,11 +356,11 @@ class EventRecorder(Recorder):
                 made_s,
                 [PeerId(holder) for holder in stored.peers if holder != self._me],
             )
-            self._say(event(stored))
+            self._append(event(stored))
         else:
             if isinstance(body, FileSlice):
                 body.file.owners += 1
-            self._say(_Unstored(body, size, made_s, event))
+            self._append(_Unstored(body, size, made_s, event))
 
     def stored(self, peer: PeerId, task: tuple[int, int], blob: bytes, size: int) -> None:
         if peer == self._me:
@@ -312,15 +372,22 @@ class EventRecorder(Recorder):
             )
 
     def succeed(self, first: PeerId, epoch: int) -> list[Leadership]:
-        """Note that this peer leads `epoch`, and return who has led. first: who led epoch 1."""
+        """Record that this peer leads `epoch`, and return the leaders that the log had before.
+
+        `first` is the peer that led epoch 1.
+        """
         leaders = recorded_leaders(self._replica, first)
         if (self._me, epoch) not in leaders:
-            self._say(Noted("leaders", codec.encode([*leaders, (self._me, epoch)][-LEADERS_MAX:])))
+            self._append(
+                Noted("leaders", codec.encode([*leaders, (self._me, epoch)][-LEADERS_MAX:]))
+            )
         return leaders
 
     def again(self, event: JobEvent) -> None:
-        """Record an event as it is, such as one of an earlier epoch in another place."""
-        self._say(event)
+        """Record an event that the caller has built, such as an earlier result at its new
+        position.
+        """
+        self._append(event)
 
     def failed(self, stage: int, failure: wire.Failed, exception: bytes, peer: PeerId) -> None:
         message, traceback = (
@@ -328,7 +395,7 @@ class EventRecorder(Recorder):
             failure.traceback[-limits.TEXT_MAX :],
         )
         exception = exception if len(exception) <= limits.EXCEPTION_BYTES_MAX else b""
-        self._say(
+        self._append(
             TaskFailed(
                 stage,
                 failure.index,
@@ -342,19 +409,24 @@ class EventRecorder(Recorder):
         )
 
     def cancelled(self, stage: int, lo: int, hi: int) -> None:
-        self._say(RangeCancelled(stage, lo, hi))
+        self._append(RangeCancelled(stage, lo, hi))
 
     def tell(self, key: str, text: str) -> None:
-        """Write a line for the user to the script's stderr, once per job and key, whoever leads
-        it."""
+        """Add a notice for the user to the script's stderr.
+
+        Each `key` is reported only once per job, even across changes of leader.
+        """
         if key not in self._told and key not in self._replica.job_state.told:
             self._told.add(key)
             line = f"grid: {text}\n".encode(errors="backslashreplace") if text else b""
-            self._say(Told(key, self.length[2], line))
+            self._append(Told(key, self.length[2], line))
             self.length[2] += len(line)
 
     async def output(self, fd: int, data: bytes) -> None:
-        """The script wrote this. Waits while too much is on its way. Raises OSError: no room."""
+        """Record output of the script, and wait while the log has too much that is uncommitted.
+
+        Raises OSError if the output exceeds its limit or the disk is nearly full.
+        """
         if self.length[fd] + len(data) > limits.LOG_BYTES_MAX:
             raise OSError(errno.EFBIG, f"it is more than {limits.LOG_BYTES_MAX >> 20} MiB")
         is_due = (
@@ -365,34 +437,38 @@ class EventRecorder(Recorder):
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
         for at in range(0, len(data), OUTPUT_BYTES_MAX):
             part = data[at : at + OUTPUT_BYTES_MAX]
-            self._say(Output(fd, self.length[fd], part))
+            self._append(Output(fd, self.length[fd], part))
             self.length[fd] += len(part)
         if not self.lost:
             await self._replica.room()
 
     async def checkpoint(self, event: Checkpointed) -> None:
-        """Return once the checkpoint is committed; the budgets begin anew. Raises
-        NotLeadingError.
+        """Record a checkpoint, wait until it is committed, and reset the budgets.
+
+        Raises NotLeadingError if this peer has lost the leadership.
         """
-        self._say(event)
+        self._append(event)
         self._blobs, self._blob_count, self._argument_bytes = {}, 0, 0
         await self.flushed()
         self._inline_bytes = self._replica.job_state.inline_bytes
 
     def lose(self) -> None:
-        """The log is not led here any more: nothing is written from now on."""
+        """Stop recording, because this peer has lost the leadership."""
         self.lost = True
         self._passed_on.unpark_all()
 
     async def end(self, outcome: bytes, shown: bytes = b"") -> None:
-        """Return once the outcome is final. Raises NotLeadingError if that is not known.
+        """Record the job's outcome, and wait until it is committed.
 
-        A branch waits until it is confirmed, as others may come to another end.
+        If this history of the job is a provisional branch, this first waits until the branch is
+        confirmed, because a rival branch could reach another outcome. Raises NotLeadingError if the
+        leadership is lost, in which case the outcome may or may not have been committed.
         """
         while self._replica.job_state.provisional is not None and not self.lost:
             await self._replica.progress.park()
-        self._say(Ended(outcome, shown))
-        while self._queue and not self.lost:  # `run` may have ended
+        self._append(Ended(outcome, shown))
+        # `run` may already have been cancelled, so the queue is drained here.
+        while self._queue and not self.lost:
             await self._store_some()
             self._flush()
         if self.lost:
@@ -402,7 +478,7 @@ class EventRecorder(Recorder):
     # ---- storing ----
 
     async def run(self) -> None:
-        """Store what has to be stored, until cancelled."""
+        """Store the bytes of queued events and pass the events to the log, until cancelled."""
         while True:
             while not self._queue:
                 await self._wake.park()
@@ -412,8 +488,8 @@ class EventRecorder(Recorder):
 
     @property
     def _gathering(self) -> bool:
-        """Whether small results may wait for others to share a blob with."""
-        return not self._hurried and self._unstored_bytes < PACK_BYTES
+        """True if small results may keep waiting for others that can share their blob."""
+        return not self._urgent and self._unstored_bytes < PACK_BYTES
 
     async def _gather(self) -> None:
         first = self._queue[0]
@@ -423,23 +499,27 @@ class EventRecorder(Recorder):
                     await self._wake.park()
 
     def _flush(self) -> None:
+        """Propose the events at the head of the queue, up to the first one that still has to
+        wait.
+        """
         events: list[JobEvent] = []
         while self._queue and not isinstance(self._queue[0], _WAITING):
             events.append(self._queue.popleft())  # type: ignore[arg-type]
         if events:
-            hurried = sum(not isinstance(event, PATIENT) for event in events)
-            self._hurried -= hurried
-            self._propose(events, patient=not hurried)
+            urgent_count = sum(not isinstance(event, PATIENT) for event in events)
+            self._urgent -= urgent_count
+            self._propose(events, patient=not urgent_count)
 
     async def _store_some(self) -> None:
-        """Hash the segment, or store the results, that wait first."""
+        """Do the hashing or storing for which the first event in the queue is waiting."""
         async with self._storing:
-            if self._queue and isinstance(first := self._queue[0], _Unnamed):
-                self._queue[0] = await self._name(first)
+            if self._queue and isinstance(first := self._queue[0], _Unhashed):
+                self._queue[0] = await self._hash(first)
             elif self._queue and isinstance(self._queue[0], _Unstored):
                 await self._store_first()
 
     async def _store_first(self) -> None:
+        """Store the bytes of as many queued events as fit into one blob, starting at the head."""
         chosen: list[int] = []
         total = 0
         for at, item in enumerate(self._queue):
@@ -458,19 +538,24 @@ class EventRecorder(Recorder):
             self._queue[at] = item.event(where)
             self._unstored_bytes -= item.size
 
-    async def _name(self, unnamed: _Unnamed) -> SegmentsCut:
-        """Hash a segment while workers already read it."""
+    async def _hash(self, unhashed: _Unhashed) -> SegmentsCut:
+        """Hash a large segment and return its event. Workers may be reading the segment
+        meanwhile.
+        """
         try:
-            digest = await self._store.disk.run(payloads.hash_of, unnamed.body)
+            digest = await self._store.disk.run(payloads.hash_of, unhashed.body)
         finally:
-            payloads.release(unnamed.body)
-        unnamed.held.digest = digest
-        segment = unnamed.held.segment
+            payloads.release(unhashed.body)
+        unhashed.held.digest = digest
+        segment = unhashed.held.segment
         return SegmentsCut(
-            unnamed.stage, segment.first, ((segment.count, segment.size, digest[:DIGEST_BYTES]),)
+            unhashed.stage, segment.first, ((segment.count, segment.size, digest[:DIGEST_BYTES]),)
         )
 
     async def _store_items(self, items: list[_Unstored]) -> list[Stored | None]:
+        """Store the items in one blob and return their locations, which are all None if that
+        fails.
+        """
         total = sum(item.size for item in items)
         try:
             if total > self._store.pins.room_bytes(self.owner, self._store.quota_bytes):
@@ -500,8 +585,8 @@ class EventRecorder(Recorder):
         return found
 
 
-class _Unnamed(NamedTuple):
-    """A large segment that is not hashed yet."""
+class _Unhashed(NamedTuple):
+    """A large segment whose event waits for its hash."""
 
     stage: int
     held: HeldSegment
@@ -509,7 +594,7 @@ class _Unnamed(NamedTuple):
 
 
 class _Unstored:
-    """An event whose bytes are not stored yet."""
+    """An event that waits for its bytes to be stored. `event` builds it from their location."""
 
     __slots__ = ("body", "event", "made_s", "since_s", "size")
 
@@ -523,14 +608,14 @@ class _Unstored:
         self.since_s = trio.current_time()
 
 
-_WAITING: Final = (_Unstored, _Unnamed)
+_WAITING: Final = (_Unstored, _Unhashed)
 
 
 def recorded_leaders(replica: Replica, first: PeerId) -> list[Leadership]:
-    """Return who has led a job, by its log. first: who led epoch 1."""
+    """Return the job's leaders according to its log. `first` is the peer that led epoch 1."""
     noted = replica.job_state.notes.get("leaders")
     try:
         return codec.decode(noted, list[Leadership])[-LEADERS_MAX:] if noted else [(first, 1)]
-    # an earlier leader's nonsense must not keep this one from announcing the job
+    # A malformed note from an earlier leader must not keep this peer from announcing the job.
     except codec.CodecError:
         return []

@@ -1,7 +1,13 @@
-"""The scheduler of one job: its tasks, and whoever makes them.
+"""Connects a job's dispatcher to the processes that run tasks and to the tasks that make calls.
 
-It is the `SchedulerLink` of the task runner on its own peer. What other peers send reaches the same
-methods through `grid.scheduler.helpers.helpers`.
+A `Scheduler` exists on the job's leader, which is the peer that runs the script. It inherits the
+tracking of tasks from `Dispatcher`, and adds three things:
+
+- It implements `SchedulerLink`, through which this machine's workers report results, failures and
+  prints. Reports from other peers arrive through `grid.scheduler.helpers.helpers`.
+- It serves tasks that make calls themselves, and creates a `Producer` for each of their processes.
+- It removes the stages (the tasks of one `map` or one function) that a checkpoint has made
+  obsolete.
 """
 
 from __future__ import annotations
@@ -32,7 +38,7 @@ if TYPE_CHECKING:
 
 
 class Scheduler(Dispatcher):
-    """One job's scheduler."""
+    """The scheduler of one job."""
 
     def __init__(
         self,
@@ -44,7 +50,12 @@ class Scheduler(Dispatcher):
         worked: Callable[[], None] = lambda: None,
         next_stage: int = 0,
     ) -> None:
-        """printed: told what a task wrote: (peer, stage, task, 1 or 2, bytes)."""
+        """Create the scheduler on the peer `me`.
+
+        `printed` is called with a task's output, as (peer, stage, task, file descriptor, bytes).
+        `worked` is called when there are queued tasks that other peers could take. `next_stage` is
+        the first stage index that no earlier leader has used.
+        """
         super().__init__(job, me, defaults, spool, worked, next_stage)
         self.gate: ResultGate = OpenGate(self)
         """Receives all results and failures, and passes on those that count."""
@@ -53,8 +64,11 @@ class Scheduler(Dispatcher):
         """Returns the tasks that the replay holds back. It may hold some after it has stopped."""
         self._printed = printed
         self._children: dict[WorkerHandle | tuple[PeerId, int], Producer] = {}
+        """The producer of each task that makes calls. See `relay_from` for the keys."""
         self._retired: dict[int, None] = {}
-        """Stages before a checkpoint. Each is removed once nothing here refers to it."""
+        """The stages that a checkpoint has made obsolete. Each is removed once nothing refers to
+        it.
+        """
 
     def connect(self, hooks: HelperHooks, gate: ResultGate) -> None:
         """Connect the job's helpers and its gate. Call this before any task is declared."""
@@ -82,7 +96,7 @@ class Scheduler(Dispatcher):
         return [*self._replay_holds(), *super().in_transit(), *self.gate.held()]
 
     def sweep(self, now_s: float) -> list[TaskRange]:
-        """See `Dispatcher.sweep`."""
+        """Do one heartbeat's housekeeping, and return the lost tasks that were queued again."""
         if self.replayer is not None:
             self.replayer.sweep()
         if self._retired:
@@ -90,7 +104,9 @@ class Scheduler(Dispatcher):
         return super().sweep(now_s)
 
     def retire(self, kept: RangeSet) -> None:
-        """The script makes a checkpoint: a replay is over, and so are all stages but these."""
+        """End any replay and retire all stages except `kept`, because the script makes a
+        checkpoint.
+        """
         if self.replayer is not None:
             self.replayer.stop()
             self.replayer = None
@@ -101,7 +117,7 @@ class Scheduler(Dispatcher):
         self.granted.forget(self.is_dropped)
 
     def is_dropped(self, stage: int) -> bool:
-        """Return whether the stage is from before a checkpoint, and nobody wants its tasks."""
+        """Return True if a checkpoint has removed the stage, so that its tasks are not needed."""
         recorded = self.replayer is not None and self.replayer.knows(stage)
         return stage < self.ledger.next_stage and stage not in self.ledger and not recorded
 
@@ -121,7 +137,9 @@ class Scheduler(Dispatcher):
             del self._retired[index]
 
     async def watch(self) -> None:
-        """Sweep once per heartbeat, until cancelled."""
+        """Call `sweep` once per heartbeat until cancelled. A job with `Helpers` does not need
+        this.
+        """
         while True:
             await trio.sleep(limits.HEARTBEAT_S)
             self.sweep(trio.current_time())
@@ -129,24 +147,24 @@ class Scheduler(Dispatcher):
     # ---- tasks on this peer ----
 
     def result(self, stage: int, lo: int, hi: int, body: Payload, elapsed_us: int) -> None:
-        """See `SchedulerLink.result`."""
+        """Take the results of tasks [lo, hi) from a worker on this machine."""
         self.gate.own_result(stage, lo, hi, body, elapsed_us)
 
     def failure(self, stage: int, failure: wire.Failed, exception: bytes) -> None:
-        """See `SchedulerLink.failure`."""
+        """Take a task's failure from a worker on this machine."""
         self.gate.failure(self.me, stage, self.ledger.stage(stage).function, failure, exception)
 
     def printed(self, message: wire.Print, data: bytes) -> None:
-        """See `SchedulerLink.printed`."""
+        """Take a task's output from a worker on this machine."""
         self.print_from(self.me, message.stage, message.index, message.fd, data)
 
     def print_from(self, peer: PeerId, stage: int, index: int, fd: int, data: bytes) -> None:
-        """A task on that peer wrote this."""
+        """Take the output that task `index` of `stage` wrote on `peer`."""
         if not self.gate.intercepts_print(data):
             self._printed(peer, stage, index, fd, data)
 
     def relay(self, worker: WorkerHandle, message: wire.Message, body: Payload) -> None:
-        """See `SchedulerLink.relay`."""
+        """Serve a frame from a local task that makes calls. An invalid frame ends its worker."""
 
         def post(answer: wire.ToChild, data: Payload) -> None:
             post_body(self.spool, worker.post, answer, data)
@@ -159,7 +177,7 @@ class Scheduler(Dispatcher):
             worker.end(str(error))
 
     def relay_closed(self, worker: WorkerHandle) -> None:
-        """See `SchedulerLink.relay_closed`."""
+        """Cancel the calls of a local worker that is gone."""
         self.close_child(worker)
 
     # ---- tasks that make stages, on any peer ----
@@ -171,9 +189,10 @@ class Scheduler(Dispatcher):
         message: wire.Message,
         body: Payload,
     ) -> None:
-        """A task has sent a frame about stages of its own. Raises RefusedError.
+        """Serve a frame from a task that makes calls. Raises RefusedError if the frame is invalid.
 
-        key: its worker on this peer, or another peer and the worker's token there.
+        `key` identifies the task's process. It is either a local worker, or another peer together
+        with that peer's token for the worker. `post` sends answers to the process.
         """
         producer = self._children.get(key)
         if producer is None:
@@ -183,13 +202,15 @@ class Scheduler(Dispatcher):
         producer.handle(message, body)
 
     def close_child(self, key: WorkerHandle | tuple[PeerId, int]) -> None:
-        """The task's process is gone."""
+        """Cancel the calls of a task whose process is gone."""
         producer = self._children.pop(key, None)
         if producer is not None:
             producer.close()
 
     def close_children(self, peer: PeerId) -> list[int]:
-        """A peer is gone, and its tasks with it. Return their tokens."""
+        """Cancel the calls of all tasks on a peer that is gone, and return the tokens of their
+        workers.
+        """
         tokens = [key[1] for key in self._children if isinstance(key, tuple) and key[0] == peer]
         for token in tokens:
             self.close_child((peer, token))

@@ -1,6 +1,11 @@
-"""Descriptions of a job for programs: the objects of `grid show` and `grid jobs`, and outcomes.
+"""Builds the JSON objects that describe a job, for `grid show`, `grid jobs` and similar commands.
 
-Keys are only ever added. Ids are written in full, in hex. No I/O.
+The facts come from the scheduler on the peer that leads the job, or from the job's replicated log
+on any other peer. This module also compresses a job's outcome and its final description for that
+log.
+
+Users' programs read these objects, so keys may be added but never removed or renamed. Ids are
+written in full, in hexadecimal. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -22,23 +27,25 @@ if TYPE_CHECKING:
     from grid.scheduler.tasks.dispatcher import Dispatcher
 
 ROW_PEERS_MAX: Final = 8
-"""In a list of jobs, each names the machines that did most of its tasks."""
+"""A job's row in `grid jobs` names at most this many machines, those that ran the most tasks."""
 SHOWN_BYTES_MAX: Final = 16 << 20
-"""`unpack_shown` unpacks no more than this."""
+"""`unpack_shown` decompresses at most this many bytes, because the data comes from another peer."""
 OUTCOME_BYTES_MAX: Final = 4 << 20
-"""The same for an outcome. A longer list of files could not be handed to a command."""
+"""An outcome is at most this large. A longer list of files could not be passed to a command."""
 STAGES_TOLD_MAX: Final = 200
-"""Stages in an answer to a follower: a script that maps in a loop has tens of thousands."""
+"""A command that follows a job gets at most this many stages in each answer. A script that calls
+`map` in a loop may have tens of thousands.
+"""
 
 
 def describe(
     job: JobId, spec: JobSpec, state: str, outcome: Outcome | None, known: Mapping[str, Any]
 ) -> dict[str, Any]:
-    """Return the object of `grid show --json`, without the schema.
+    """Return the object of `grid show --json`, without its schema key.
 
-    known: what the job's leader or its log says, under the keys of the result: epoch, leader ("":
-    none at the moment), replicas, stages, peers, branch, and the size of what has no second copy
-    yet.
+    `known` holds the facts from the job's leader or its log, under the same keys as in the result.
+    All keys are optional. An empty "leader" means that the job has no leader at the moment, and
+    "uncopied_bytes" is the size of the data that has no second copy yet.
     """
     leader, branch = known.get("leader", ""), known.get("branch", "")
     return {
@@ -74,7 +81,7 @@ def describe(
 
 
 def pack_shown(shown: dict[str, Any]) -> bytes:
-    """Pack what `describe` returned, for the log of a job that is over."""
+    """Compress an object from `describe`, for the last event in the log of a job that has ended."""
     left_out = ("uncopied_bytes",) if shown.get("needs") else ("uncopied_bytes", "needs")
     return zlib.compress(
         json.dumps({name: value for name, value in shown.items() if name not in left_out}).encode()
@@ -82,7 +89,7 @@ def pack_shown(shown: dict[str, Any]) -> bytes:
 
 
 def unpack_shown(data: bytes) -> dict[str, Any] | None:
-    """Return what `pack_shown` was given, or None if it can't be read."""
+    """Return the object that `pack_shown` has compressed, or None if the data is invalid."""
     try:
         found: dict[str, Any] = answers.read(
             "show", zlib.decompressobj().decompress(data, SHOWN_BYTES_MAX)
@@ -93,7 +100,10 @@ def unpack_shown(data: bytes) -> dict[str, Any] | None:
 
 
 def pack_outcome(outcome: Outcome) -> bytes:
-    """Pack an outcome for the job's log: it may name thousands of files. Raises ValueError."""
+    """Compress an outcome, which may list thousands of files, for the job's log.
+
+    Raises ValueError if the outcome is too large.
+    """
     data = codec.encode(outcome)
     if len(data) > OUTCOME_BYTES_MAX:
         raise ValueError("the names of its files are too long: pack them into an archive")
@@ -101,7 +111,7 @@ def pack_outcome(outcome: Outcome) -> bytes:
 
 
 def unpack_outcome(data: bytes) -> Outcome:
-    """Return what `pack_outcome` was given. Raises CodecError."""
+    """Return the outcome that `pack_outcome` has compressed. Raises CodecError if it is invalid."""
     try:
         return codec.decode(zlib.decompressobj().decompress(data, OUTCOME_BYTES_MAX), Outcome)
     except zlib.error as error:
@@ -109,7 +119,9 @@ def unpack_outcome(data: bytes) -> Outcome:
 
 
 def _dropped(first: int, done: int, failed: int) -> list[dict[str, Any]]:
-    """Return one stage for all that checkpoints have dropped, if there are any."""
+    """Return one entry that sums up all stages which checkpoints have removed, or none if none
+    were.
+    """
     stage = {
         "index": first,
         "name": "(checkpointed)",
@@ -122,7 +134,7 @@ def _dropped(first: int, done: int, failed: int) -> list[dict[str, Any]]:
 
 
 def stages_of(job_state: JobState) -> list[dict[str, Any]]:
-    """Return a job's stages as its log has them."""
+    """Return the "stages" of a job's description, computed from its log."""
     dropped = job_state.dropped
     return _dropped(dropped.first, dropped.done, dropped.failed) + [
         {
@@ -140,7 +152,7 @@ def stages_of(job_state: JobState) -> list[dict[str, Any]]:
 
 
 def peers_of(job_state: JobState) -> dict[str, Any]:
-    """Return how many tasks each peer did, as the log has it."""
+    """Return the "peers" of a job's description, computed from its log."""
     return {
         PeerId(peer).hex(): {"done": done, "executed": done, "stolen": 0}
         for peer, done in job_state.tallies.items()
@@ -148,7 +160,10 @@ def peers_of(job_state: JobState) -> dict[str, Any]:
 
 
 def progress_of(scheduler: Dispatcher, stages_max: int | None = None) -> dict[str, Any]:
-    """Return a job's stages, or the last `stages_max` of them, and who did how many tasks."""
+    """Return the "stages" and "peers" of a job's description, computed from its scheduler.
+
+    If `stages_max` is given, only that many of the latest stages are listed.
+    """
     latest = [*islice(reversed(scheduler.ledger.stages), stages_max)]
     stages = _dropped(*scheduler.ledger.dropped) + [
         {
@@ -169,7 +184,7 @@ def progress_of(scheduler: Dispatcher, stages_max: int | None = None) -> dict[st
 
 
 def summary(shown: Mapping[str, Any]) -> dict[str, Any]:
-    """Return a job's line in `grid jobs`, from what `describe` says of it."""
+    """Return a job's row in `grid jobs`, computed from the object that `describe` has returned."""
     stages, peers = (
         shown["stages"],
         sorted(shown["peers"].items(), key=lambda item: -item[1]["done"]),
@@ -189,19 +204,22 @@ def summary(shown: Mapping[str, Any]) -> dict[str, Any]:
     return {
         **{key: shown[key] for key in same},
         "replicas": len(shown["replicas"]),
-        "conflict": False,  # True: branches of the job ended twice
+        # The caller sets this if two branches of the job's log have both ended.
+        "conflict": False,
         "done": sum(stage["done"] for stage in stages),
         "total": sum(stage["total"] for stage in stages),
         "failed": sum(stage["failed"] for stage in stages),
-        "open": any(stage.get("open") for stage in stages),  # the total may still grow
+        # The total may still grow while a stage is open.
+        "open": any(stage.get("open") for stage in stages),
         "peers": {peer: tally["done"] for peer, tally in peers[:ROW_PEERS_MAX]},
         **({"verify": shown["verify"]} if "verify" in shown else {}),
-        "reachable": True,  # False: nothing was heard of its leader for a while
+        # The caller clears this if the job's leader has been silent for a while.
+        "reachable": True,
     }
 
 
 def outcome_of(outcome: Outcome | None) -> dict[str, Any]:
-    """Return an outcome as programs see it."""
+    """Return the JSON object for a job's outcome. `outcome` is None while the job is running."""
     if outcome is None:
         return {"state": "running", "exit_code": None, "signal": None, "error": None}
     error = (

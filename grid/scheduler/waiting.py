@@ -1,4 +1,9 @@
-"""Why a job's tasks wait, for `grid explain`."""
+"""Explains why a job's tasks are waiting, for the command `grid explain`.
+
+The peer that leads the job calls `explain`, which inspects the job's scheduler. Each reason is a
+JSON object with a "code" for programs, a "text" for the user, and the number of "tasks" that it
+affects.
+"""
 
 from __future__ import annotations
 
@@ -13,13 +18,16 @@ if TYPE_CHECKING:
     from grid.scheduler.job_run import JobRun
 
 PEERS_MAX: Final = 64
-"""Machines that can't help, each with its reason."""
+"""The maximum number of machines that are listed as unable to run the job, each with its reason."""
 NAMED_MAX: Final = 3
-"""Machines named in a sentence; more are counted."""
+"""A sentence names at most this many machines. If there are more, it does not list them."""
 
 
 def leaderless(why: str, job_state: JobState | None) -> list[dict[str, Any]]:
-    """Return why nothing of a job without a leader runs."""
+    """Return the reason for a job whose script is not running on any machine.
+
+    `why` replaces the default text unless it is empty. `job_state` supplies the number of tasks.
+    """
     tasks = 0
     if job_state is not None:
         tasks = sum(
@@ -33,7 +41,12 @@ def leaderless(why: str, job_state: JobState | None) -> list[dict[str, Any]]:
 def why_held(
     lead: JobRun, names: Callable[[Iterable[PeerId]], str], what: str = "its output is shown"
 ) -> str:
-    """Return why the output of a job led here, or `what`, has to wait; "" if it needn't."""
+    """Return why the output of a job is being held back, or "" if it is not.
+
+    After losing most of a job's replicas, the survivors continue on a provisional branch of its
+    log. The missing machines may be running the job too, so the output waits. `what` names the
+    delayed event in the sentence.
+    """
     provisional = lead.replica.job_state.provisional if lead.replica is not None else None
     if lead.replica is None or provisional is None:
         return ""
@@ -45,18 +58,24 @@ def why_held(
         else "most machines that keep the job"
     )
     wait = f"{lead.spec.options.alone_after_s:g} s"
-    return f"{who} can't be reached and may be running the job, too: {what} once they are back, or after {wait}"
+    return (
+        f"{who} can't be reached and may be running the job, too: "
+        f"{what} once they are back, or after {wait}"
+    )
 
 
 def some(peers: list[PeerId], names: Callable[[Iterable[PeerId]], str]) -> str:
-    """Return the names of a few machines, or the number of many."""
+    """Return the names of the machines, or only their number if there are many."""
     return names(peers) if len(peers) <= NAMED_MAX else f"{len(peers)} other machines"
 
 
 def explain(
     lead: JobRun, here: str, names: Callable[[Iterable[PeerId]], str]
 ) -> list[dict[str, Any]]:
-    """Return why tasks of a job led here wait. here, names: what people call the machines."""
+    """Return the reasons why tasks are waiting in a job that this peer leads.
+
+    `here` is this machine's name, and `names` returns the names of other machines.
+    """
     if lead.is_ending:
         text = (
             why_held(lead, names, "its end counts")
@@ -117,7 +136,8 @@ def explain(
         if peers:
             where = f"running or queued on {some(peers, names)}"
             add("elsewhere", elsewhere, f"is {where}", f"are {where}")
-        else:  # nobody has said yet that it has them, or what they read is being fetched here
+        else:
+            # No peer has claimed the tasks yet, or this machine is still fetching their inputs.
             add("moving", elsewhere, "is on its way to a machine", "are on their way to a machine")
     for stage in runner.queue.stages():
         options, slots = runner.store.stages[stage].options, runner.slots
@@ -132,7 +152,8 @@ def explain(
         )
         queued -= runner.queue.count(stage)
     if queued > 0:
-        if runner.slots.total:  # a task that wants more than there are takes them all
+        # A task that asks for more cores than this machine has takes all of them, so it still fits.
+        if runner.slots.total:
             add("no-free-slot", queued, "is waiting for a free core", "are waiting for a free core")
         else:
             where = f"waiting for another machine: {here} runs none"

@@ -1,8 +1,9 @@
-"""The leader's own idle slots take queued tasks back from the helpers that hold most.
+"""Lets a job's leader take queued tasks back from other peers when its own slots are idle.
 
-Otherwise the leader would idle at a stage's end while helpers work off their queues. What it gets
-is signed, checked and acknowledged like any grant. It still has every segment, so only ranges are
-sent.
+Without this, the leader would sit idle near the end of a `map` while its helpers work through their
+queues. The leader asks a busy helper for tasks just as any idle peer would, and the helper's grant
+is signed, checked and acknowledged as usual. The leader still has the arguments of every task, so
+the grant contains only task numbers.
 """
 
 from __future__ import annotations
@@ -27,11 +28,12 @@ if TYPE_CHECKING:
     from grid.transport.outgoing import OutgoingQueue
 
 Request = Callable[[PeerId, Message, float], Awaitable[Message]]
+"""Sends a message to a peer and returns the answer. The last argument is a timeout in seconds."""
 log = logging.getLogger(__name__)
 
 
 class Reclaimer:
-    """One job's."""
+    """Takes back the tasks of one job."""
 
     def __init__(
         self,
@@ -41,7 +43,7 @@ class Reclaimer:
         outgoing: OutgoingQueue,
         request: Request,
     ) -> None:
-        """busiest: who holds more than it runs, for the peer that asks; most first."""
+        """`busiest` returns the helpers that a given peer should ask for tasks, best first."""
         self._scheduler = scheduler
         self._busiest = busiest
         self._epoch = epoch
@@ -50,19 +52,22 @@ class Reclaimer:
         self._wake = trio.lowlevel.ParkingLot()
 
     def look(self) -> None:
-        """Slots may have become free."""
+        """Wake `run` if the leader has idle slots. Call this whenever a slot may have become
+        free.
+        """
         if self._wanting():
             self._wake.unpark_all()
 
     def _wanting(self) -> bool:
         runner = self._scheduler.runner
         slots = runner.slots
-        if self._scheduler.unsettled <= runner.assigned_tasks:  # all that is left runs here already
+        # All remaining tasks are already with the local workers.
+        if self._scheduler.unsettled <= runner.assigned_tasks:
             return False
         return not slots.draining and runner.has_no_backlog and slots.free > 0
 
     async def run(self) -> None:
-        """Ask while there is room, until cancelled."""
+        """Ask helpers for tasks whenever the leader has idle slots, until cancelled."""
         backoff_s = limits.STEAL_BACKOFF_S
         while True:
             if not self._wanting():
@@ -77,7 +82,7 @@ class Reclaimer:
             backoff_s = min(2 * backoff_s, limits.STEAL_BACKOFF_S_MAX)
 
     async def _ask_one(self) -> bool:
-        """Ask whoever claims most. Return whether that brought tasks."""
+        """Ask one busy helper for tasks. Return True if that yielded any."""
         me = self._scheduler.me
         for victim in self._busiest(me)[:1]:
             stages = ((0, self._scheduler.ledger.next_stage),)
@@ -106,6 +111,9 @@ class Reclaimer:
         return False
 
     def _take(self, victim: PeerId, give: Give) -> bool:
+        """Check and acknowledge a helper's grant, and queue its tasks. Return True if any were
+        queued.
+        """
         scheduler = self._scheduler
         grant, works = check_grant(give.grant, victim, scheduler.me, scheduler.job, self._epoch)
         taken = 0

@@ -47,7 +47,7 @@ if TYPE_CHECKING:
 GRACE_S: Final = 0.4
 """Helpers need about this long to learn of the new leader and to claim the tasks that they hold."""
 RECALLS_MAX: Final = 8
-"""At most this many recorded results or arguments are fetched from other peers at once."""
+"""The maximum number of recorded results or arguments that are fetched from other peers at once."""
 COMPARE_S: Final = 5.0
 """The script's process has this long to compare two segments. It may be busy running the script."""
 QUIET_SWEEPS_MAX: Final = 2

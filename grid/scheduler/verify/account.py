@@ -30,8 +30,8 @@ COUNTS, TRUST, RELIED = "verify counts", "verify trust", "verify relied "
 number.
 """
 GROUPS_MAX: Final = 4096
-"""At most this many groups of vouching peers are recorded in full. A further group is recorded as
-its first peer alone, which can only make the job fail sooner.
+"""The maximum number of groups of vouching peers that are recorded in full. A further group is
+recorded as its first peer alone, which can only make the job fail sooner.
 """
 TOLD_MAX: Final = 20
 """One leader writes at most this many notices about functions, of which a script may have

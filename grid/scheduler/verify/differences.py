@@ -30,8 +30,8 @@ LARGE: Final = "they are too large to tell why"
 BYTES_MAX: Final = 16 << 20
 OPCODES_MAX: Final = 20_000
 SAMPLES_MAX: Final = 256
-"""At most this many numbers of an array or a text are compared. Together with `BYTES_MAX` and
-`OPCODES_MAX`, this keeps a comparison within some tens of milliseconds.
+"""The maximum number of values that are compared in an array or a text. Together with `BYTES_MAX`
+and `OPCODES_MAX`, it keeps a comparison within some tens of milliseconds.
 """
 RELATIVE, ABSOLUTE = 1e-4, 1e-9
 """The tolerances for rounding. Long sums in single precision differ by about `RELATIVE`. Doubles
