@@ -18,7 +18,7 @@ from tests.upgrade import pickle_names, snapshot, tour
 from tests.upgrade.releases import FIRST, SECOND, probe, python_of
 
 NOT_KEPT_FROM_FIRST = (
-    # The second release gave these another meaning, which stays: see docs/upgrading.md.
+    # The second release gave these another meaning, which stays: see docs/start/install.md.
     "grid.File(",
     "grid.File requires",
     "trust: trusted[]",
