@@ -40,7 +40,7 @@ class Row(NamedTuple):
 class _Block:
     """Consecutive rows: their `lo` values, their other integers, and their payloads."""
 
-    __slots__ = ("lows", "rest", "payloads")
+    __slots__ = ("lows", "payloads", "rest")
 
     def __init__(self, lows: array[int], rest: array[int], payloads: list[bytes | None]) -> None:
         self.lows = lows
