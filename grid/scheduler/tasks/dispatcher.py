@@ -28,7 +28,7 @@ from grid.ipc import wire
 from grid.protocol import limits
 from grid.protocol.errors import RefusedError
 from grid.protocol.job import JobId
-from grid.protocol.ranges import RangeSet, TaskRange, size_of
+from grid.protocol.ranges import RangeSet, TaskRange
 from grid.protocol.signed import StageOptions, segment_name
 from grid.scheduler.ledger import Ledger, StageState
 from grid.scheduler.recorder import Recorder
@@ -373,9 +373,10 @@ class Dispatcher:
             self.recorder.done(stage, a, b, first, body, peer, share_us, stored)
         if not deliver_first:
             self._deliver(stage, new, first, body)
+        count = 0
         for a, b in new:
             self._settled(stage, a, b, peer)
-        count = size_of(new)
+            count += b - a
         tally.done += count
         self.changed()
         return count
