@@ -1,5 +1,15 @@
-"""Starting, feeding and watching a job's processes: environments with its packages, the fork
-server, the pool, memory limits.
+"""Installs a job's packages, and starts, monitors and kills the job's processes.
 
-The code inside those processes is `grid.worker.child`. Start with `pool.py`.
+This code runs in the daemon. A job's processes are its workers, which run tasks, and its driver,
+which runs the script. The code inside them is in `grid.worker.child`. Start reading at `pool.py`.
+
+- `pool.py` owns all of these processes.
+- `fork_server.py` controls the process that forks a job's workers and driver. `spares.py` starts
+  such processes in advance.
+- `process.py` represents one process, and `channel.py` exchanges messages with it.
+- `enclosure.py` describes one job's sandbox, and `watch.py` enforces its resource limits.
+- `environment.py` builds and caches Python environments. `installer.py` installs untrusted packages
+  into them, and `tools.py` runs uv for both.
+- `bytecode.py` precompiles the modules that every job imports.
+- `installation.py` detects that peergrid was reinstalled while the daemon was running.
 """

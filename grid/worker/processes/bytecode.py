@@ -1,7 +1,9 @@
-"""Compiles the modules that all jobs import, since a sandbox can't save what it compiles.
+"""Compiles the modules that every job imports, so that sandboxed processes start quickly.
 
-uv installs packages and interpreters without bytecode. Each process of each job would then take a
-second to start. Only the peer's own installation is compiled here, never anything of a job's.
+uv installs packages and interpreters without bytecode. A sandbox sees them read-only and can't
+cache what it compiles, so every process of every job would take a second to start. The daemon
+therefore compiles them in the background when it starts its first sandbox. It compiles only its own
+installation, never a job's files.
 """
 
 from __future__ import annotations
@@ -40,7 +42,7 @@ UNUSED: Final = (
 
 
 async def compile_missing() -> None:
-    """Compile what has no bytecode, or an older one, with processor time that nobody else wants."""
+    """Compile the modules whose bytecode is missing or outdated, at the lowest priority."""
     if sources := await trio.to_thread.run_sync(_stale):
         command = [sys.executable, "-I", "-S", "-c", COMPILE]
         with contextlib.suppress(OSError):
@@ -58,7 +60,9 @@ def _stale() -> list[str]:
     own, *others = libraries().values()
     roots = [own / "api", own / "worker" / "child", *others, own / "data"]
     standard = Path(sysconfig.get_path("stdlib"))
-    last = str(standard / "this.py")  # nobody imports it, so it tells whether all were compiled
+    # No program imports `this`, and we compile it last. Its bytecode therefore shows that the whole
+    # standard library has been compiled.
+    last = str(standard / "this.py")
     found = []
     for root in [*roots, standard] if _is_stale(last) else roots:
         for parent, folders, files in os.walk(root):

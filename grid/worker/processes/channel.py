@@ -1,9 +1,13 @@
-"""The channel between a peer and one of its child processes: frames both ways, what the child
-prints, which task it runs.
+"""The daemon's end of the connection to one worker or driver process, called the child.
 
-- At most one task iterates `frames`. Nothing is read that was not asked for, so a child that nobody
-  listens to blocks.
-- A child that breaks the frame format is killed.
+The connection has up to three parts. A Unix socket carries frames, each a message with a body, in
+both directions. A worker also has a pipe for its stderr, and a progress cell. The cell is a few
+bytes of shared memory in which the worker notes the task that it is running. The daemon can read
+the cell even after the worker has crashed.
+
+- Only one trio task may iterate over `frames`. The socket is read only on demand, so a child blocks
+  if its frames are not consumed.
+- A child that sends a malformed frame is killed.
 """
 
 from __future__ import annotations
@@ -21,21 +25,25 @@ from grid.ipc import frames, wire
 from grid.platform.memory import anonymous_file
 
 RECEIVE_BYTES = 256 << 10
-"""One read of a channel."""
+"""The most bytes that one read takes from the socket."""
 _INPUT = bytearray(RECEIVE_BYTES)
-"""All reads go here, one after the other: a new buffer for each costs more than a small frame."""
+"""The read buffer that all channels share. Allocating a new one would cost more than handling a
+small frame.
+"""
 TURN_FRAMES = 256
-"""Handled before others have a turn: one read can hold twenty thousand."""
+"""The number of frames after which other trio tasks get a turn. One read can hold 20,000 frames."""
 LINGER_S = 0.2
-"""For the last prints after a child's end: a process that it left behind may hold the pipe open."""
+"""The longest wait for a dead child's last output. One of its subprocesses may keep the pipe
+open.
+"""
 
 
 class ChildGone(Exception):
-    """The child does not take frames any more: it ended or closed its channel."""
+    """A frame can't be sent, because the child has exited or closed its socket."""
 
 
 class ChildChannel:
-    """What a child says and is told. `frames` ends when the child does."""
+    """The connection to one child process."""
 
     def __init__(self, channel: socket.socket, cell: mmap.mmap | None) -> None:
         channel.setblocking(False)
@@ -45,30 +53,37 @@ class ChildChannel:
         self._reader = frames.FrameReader(wire.from_child_decoder)
         self._frames: deque[tuple[Any, bytes]] = deque()
         self._drained = False
-        """The last read took all there was."""
+        """True if the last read emptied the socket."""
         self._ended = False
-        self._silent = trio.Event()
-        """Set when nothing more can come through the pipe of its stderr, which only workers
-        have.
+        self._stderr_closed = trio.Event()
+        """An event that is set when the stderr pipe has ended, or at once if there is no such
+        pipe.
         """
         if cell is None:
-            self._silent.set()
+            self._stderr_closed.set()
         self.printed: Callable[[wire.Print, bytes], None] = lambda message, data: None
-        """Told what C code and subprocesses write to its stderr."""
+        """A callback for the output that C code and subprocesses write to the child's stderr."""
         self._out: deque[memoryview] = deque()
         self._out_waiting = trio.Event()
         self._cell = cell
         self._stages: dict[int, int] = {}
-        """The stage of each bundle that was sent and is not finished."""
+        """The stage of each bundle (batch of tasks) that was sent and is not finished, by its
+        number.
+        """
         self._finished = (-1, -1)
-        """The bundle finished last and its stage: what it printed may come later."""
+        """The (number, stage) of the last finished bundle, whose output may still be in the
+        pipe.
+        """
 
     def kill(self, reason: str = "killed") -> None:
-        """End the child."""
+        """Kill the child. The subclass `Child` implements this method."""
         raise NotImplementedError
 
     def post(self, message: wire.ToChild, *bodies: wire.Buffer) -> None:
-        """Send a frame without waiting; the caller bounds what is under way. Raises ChildGone."""
+        """Send a frame without waiting. Raises ChildGone if the child can't receive it.
+
+        The send buffer has no limit, so the caller must limit how much it sends.
+        """
         head = frames.encode(message, frames.size_of(bodies))
         if type(message) is wire.Run:
             self._stages[message.bundle] = message.stage
@@ -87,7 +102,7 @@ class ChildChannel:
             self._out_waiting.set()
 
     async def write(self) -> None:
-        """Background task: send what the socket would not take at once."""
+        """Send buffered data whenever the socket has room. Run this as a background task."""
         while self._socket.fileno() >= 0:
             await self._out_waiting.wait()
             while self._out:
@@ -105,14 +120,14 @@ class ChildChannel:
                     self._out.popleft()
                 else:
                     self._out[0] = self._out[0][sent:]
-            # if it is broken: the end of the child is told by `frames` and `exited`
+            # After an error, discard the rest. `frames` and `exited` will report the child's end.
             self._out.clear()
             if self._socket.fileno() >= 0:
                 self._out_waiting = trio.Event()
 
     @property
     def frames(self) -> ChildChannel:
-        """An async iterator of (message, body). It ends with the child."""
+        """An async iterator of (message, body), which ends when the child closes its socket."""
         return self
 
     def __aiter__(self) -> ChildChannel:
@@ -124,7 +139,7 @@ class ChildChannel:
         while not self._frames:
             if self._ended:
                 with trio.move_on_after(LINGER_S):
-                    await self._silent.wait()
+                    await self._stderr_closed.wait()
                 self.close()
                 raise StopAsyncIteration
             await self._read()
@@ -134,7 +149,9 @@ class ChildChannel:
         return message, body
 
     async def _read(self) -> None:
-        """Take in what the socket has, waiting for it if it was empty. One checkpoint, always."""
+        """Read from the socket, first waiting for data if it was empty. Always yields to trio
+        once.
+        """
         try:
             if self._drained:
                 await trio.lowlevel.wait_readable(self._socket)
@@ -165,26 +182,26 @@ class ChildChannel:
             self._ended = True
 
     async def drain(self, pipe: int) -> None:
-        """Background task: pass on what comes through the pipe of its stderr."""
+        """Pass the stderr pipe's output to `printed`. Run this as a background task."""
         try:
             async with trio.lowlevel.FdStream(pipe) as stream:
                 with contextlib.suppress(OSError, trio.BrokenResourceError):
                     while data := await stream.receive_some(16 << 10):
                         self.printed(wire.Print(*self.running(), 2), bytes(data))
         finally:
-            self._silent.set()
+            self._stderr_closed.set()
 
     # ---- which task it runs ------------------------------------------------------------------
 
     def progress(self) -> tuple[int, int]:
-        """Index of the running task, or -1, and its start in CLOCK_MONOTONIC nanoseconds."""
+        """Return the running task's index, or -1, and its start in CLOCK_MONOTONIC nanoseconds."""
         if self._cell is None:
             return -1, 0
         index, started_ns, _, _ = wire.PROGRESS.unpack_from(self._cell)
         return index, started_ns
 
     def running(self) -> tuple[int, int]:
-        """(stage, index) of the task that runs or ran last; (-1, -1) before the first."""
+        """Return the (stage, index) of the current or last task, or (-1, -1) before the first."""
         if self._cell is None:
             return -1, -1
         index, _, bundle, last = wire.PROGRESS.unpack_from(self._cell)
@@ -193,11 +210,11 @@ class ChildChannel:
 
     @property
     def closed(self) -> bool:
-        """Whether the channel was given up: by `close`, or because `frames` has ended."""
+        """True once `close` has been called or `frames` has ended."""
         return self._socket.fileno() < 0
 
     def close(self) -> None:
-        """Give the channel up; a waiting iterator ends."""
+        """Close the socket, which ends any iteration over `frames`."""
         if self._socket.fileno() >= 0:
             trio.lowlevel.notify_closing(self._socket)
             self._socket.close()
@@ -208,7 +225,7 @@ _ENDS = frozenset({wire.Done, wire.Failed})
 
 
 def shared_cell() -> tuple[int, mmap.mmap]:
-    """Return a progress cell that says that nothing runs: its descriptor, and our view."""
+    """Create a progress cell that shows no running task, and return its descriptor and mapping."""
     fd = anonymous_file("progress", fixed_size=wire.PROGRESS.size)
     cell = mmap.mmap(fd, wire.PROGRESS.size)
     wire.PROGRESS.pack_into(cell, 0, -1, 0, -1, -1)

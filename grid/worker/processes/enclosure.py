@@ -1,4 +1,9 @@
-"""What one job's sandbox holds: its workspace, its Python and packages, and our own code."""
+"""Describes the sandbox of one job: the folders that it contains, and its permissions and limits.
+
+`Sandbox` holds the settings that all sandboxes on this machine share. An `Enclosure` adds the parts
+that are specific to a job, namely its working folder, its Python interpreter and packages, and
+peergrid's own code. The daemon uses it to build the command that starts the job's processes.
+"""
 
 from __future__ import annotations
 
@@ -17,32 +22,38 @@ from grid.worker.sandbox import visible
 from grid.worker.sandbox.sandbox import Command, Sandbox
 
 WRITABLE: Final = "spool", "work"
-"""Folders of a workspace. The peer trusts nothing in them, nor in `private`."""
+"""The subfolders of a job's folder to which the job can write. The daemon must not trust their
+contents, nor those of `private`, which holds the job's /tmp and home folder.
+"""
 
 
 @functools.cache
 def libraries() -> dict[str, Path]:
-    """Return the folders of our own package, and of the libraries that a job's processes fall back
-    on.
+    """Return the folders of `grid` and of the libraries that it needs in a job's processes.
+
+    A job uses these copies of the libraries only if its own environment lacks them.
     """
     found = {"grid": Path(__file__).parents[2]}
     for name in ("cloudpickle", "msgspec", "fsspec"):
         spec = importlib.util.find_spec(name)
-        assert spec is not None
-        assert spec.origin is not None
+        assert spec is not None, f"{name} is not installed"
+        assert spec.origin is not None, f"{name} has no file"
         found[name] = Path(spec.origin).parent
     return found
 
 
 def _linked_libraries() -> list[Path]:
-    """Return where their files really are: some installers link each one to a cache."""
+    """Return the libraries' real folders. Some installers only link their files to a cache."""
     return [(folder / "__init__.py").resolve().parent for folder in libraries().values()]
 
 
 @dataclass(frozen=True)
 class Enclosure:
-    """folder: the workspace's. readable: what else the job may see. Equal ones can stand in for
-    each other.
+    """The settings of one job's sandbox.
+
+    `folder` is the job's working folder, and `readable` lists further paths that the job may read.
+    Comparisons ignore `folder`, so that a sandbox that was started in advance can serve any job
+    with equal settings.
     """
 
     sandbox: Sandbox
@@ -52,28 +63,35 @@ class Enclosure:
     gpu: bool = False
     limits: Limits | None = None
     inodes: tuple[tuple[int, int], ...] = ()
-    """See `Sandbox.inodes`."""
+    """The identities of the mounted files (see `Sandbox.inodes`). If one of them is replaced, older
+    sandboxes stop comparing equal to new ones.
+    """
 
     def command(
         self, argv: Sequence[str], environment: Environment
     ) -> contextlib.AbstractContextManager[Command]:
-        """See `Sandbox.command`."""
+        """Return a context manager for the command that runs `argv` in this sandbox.
+
+        The packages of `environment` are visible there. See `Sandbox.command` for how to start it.
+        """
         writable = [self.folder / name for name in WRITABLE]
         for folder in writable:
             folder.mkdir(parents=True, exist_ok=True)
-        # scripts rename temporary files into place, which works within one mount
+        # Scripts rename temporary files into their working folder, so both must be on one mount.
         temporary = self.folder / "work" / ".tmp"
         with contextlib.suppress(FileExistsError):
             os.mkdir(temporary)
-        if environment.path:  # of this user's own process
+        # An explicit path comes from a process of this machine's own user, so it is trusted.
+        if environment.path:
             programs = [environment.python]
             imported = [
                 *environment.path,
                 *visible.editable(environment.sites),
                 *visible.libraries(environment.library_path),
             ]
-        # the job's packages have filled it, so no link in it is followed but the interpreter's
         else:
+            # Untrusted packages have filled this environment. The interpreter's link is the only
+            # link in it that is safe to follow.
             python = environment.python
             programs = [
                 os.path.join(os.path.dirname(python), os.readlink(python))

@@ -1,10 +1,14 @@
-"""A job's Python environment: built once by uv from the job's lock, and shared by jobs with the
-same.
+"""Builds and caches the Python environments in which jobs run.
 
-It is built under a temporary name and renamed when it is whole. One build runs at a time for each
-cache folder, across processes. A build that has begun goes on when its job is over, for the next
-job with the same packages. Whoever uses an environment holds a lock on its marker, so that it is
-not removed under a job.
+A job lists its packages in a lock, a requirements file with pinned versions and hashes. The daemon
+calls `ensure`, which has uv build a virtual environment from the lock. Jobs with the same lock
+share one read-only environment.
+
+- An environment is built under a temporary name, and renamed when it is complete.
+- A file lock allows only one build at a time in each cache folder, even across processes.
+- A build can continue after its job has ended, so that the next job with those packages benefits.
+- Each environment has a marker file. Its users hold a shared file lock on the marker, which
+  prevents the environment from being evicted while a job runs in it.
 """
 
 from __future__ import annotations
@@ -37,30 +41,39 @@ if TYPE_CHECKING:
     from grid.worker.processes.installer import Installer
 
 ENVIRONMENTS_MAX: Final = 16
-"""Kept in one folder; the longest unused go first. uv's cache makes building one again cheap."""
+"""The number of environments that a cache folder keeps. The least recently used are evicted first,
+and uv's own cache makes rebuilding them cheap.
+"""
 OWN_PACKAGES: Final = ("cloudpickle", "msgspec")
-"""What a job's processes need of ours; our own copies don't load under another Python."""
+"""The packages that peergrid needs in a job's processes. They are installed for a job with another
+Python version, because the daemon's copies would not load there.
+"""
 BUILD_S_MAX: Final = 900.0
-"""Large wheels over a slow line; a hang beyond that is an error."""
+"""The time limit for a build. It allows for large wheels over a slow connection."""
 INSTALL_S_MAX: Final = 300.0
-"""An interpreter is some 30 MB; where there is no way to it, uv notices in seconds."""
+"""The time limit for downloading an interpreter, which is about 30 MB. If there is no connection,
+uv fails within seconds.
+"""
 LOCK_POLL_S: Final = 0.1
-"""Between two looks at a lock that another process holds for the time of a build."""
+"""The interval between attempts to take the build lock while another build holds it."""
 NOT_FOR_WORKERS: Final = ("PYTHONPATH", "PYTHONWARNINGS", "PYTHONINSPECT")
-"""Variables of a script that its workers don't start with. The path and the warning filters reach
-them as the script has them by then, and a worker has no terminal for a prompt."""
+"""The script's environment variables that its workers are started without. Workers receive the
+script's current import path and warning filters instead, and have no terminal for a prompt.
+"""
 REFUSED: Final = "# refused: "
-"""What a lock begins with that nobody can install; the rest of the line says why."""
+"""The prefix of a lock that can't be installed anywhere. The rest of the line gives the reason."""
 
 
 class _Lease:
-    """A shared lock on an environment's marker, for as long as this object lives."""
+    """A shared lock on an environment's marker file, held until this object is garbage
+    collected.
+    """
 
     def __init__(self, fd: int) -> None:
         self._fd = fd
 
     def keep(self) -> None:
-        """Let the program hold it that this process becomes."""
+        """Keep the lock across an `exec` of this process."""
         os.set_inheritable(self._fd, True)
 
     def __del__(self) -> None:
@@ -69,32 +82,36 @@ class _Lease:
 
 @dataclass(frozen=True)
 class Environment:
-    """An interpreter and what it may import: `path`, or the standard library and `sites`."""
+    """A Python interpreter and the packages that it may import.
+
+    If `path` is given, it replaces `sys.path`. Otherwise the interpreter has the standard library
+    and the folders in `sites`.
+    """
 
     python: str
     path: tuple[str, ...] = ()
     sites: tuple[str, ...] = ()
-    """site-packages folders; their .pth files count."""
+    """The site-packages folders, whose .pth files are processed too."""
     prefix: str = ""
-    """sys.prefix; "": the base interpreter's."""
+    """The value for `sys.prefix`, or "" to keep that of the base interpreter."""
     lease: object = field(default=None, compare=False, repr=False)
     flags: tuple[str, ...] = ()
-    """Options of the interpreter, such as -O."""
+    """The interpreter's command-line options, such as -O."""
     library_path: tuple[str, ...] = field(default_factory=loader.library_path)
-    """The folders in which the loader looks first. The interpreter itself may need them to
+    """The folders that the dynamic loader searches first. The interpreter may need them to
     start.
     """
     script_variables: Mapping[str, str] | None = field(default=None, compare=False, repr=False)
     """Under `python job.py`, the environment variables that the script was started with."""
 
     def keep(self) -> None:
-        """Keep it also while the program runs that this process becomes (`os.exec*`)."""
+        """Protect the environment from eviction even after this process calls `os.exec*`."""
         if isinstance(self.lease, _Lease):
             self.lease.keep()
 
     @classmethod
     def bare(cls) -> Environment:
-        """The standard library of the interpreter that runs this peer."""
+        """Return an environment with this daemon's interpreter and only the standard library."""
         return cls(base_python())
 
     @classmethod
@@ -106,7 +123,7 @@ class Environment:
         flags: Iterable[str] = (),
         script_variables: Mapping[str, str] | None = None,
     ) -> Environment:
-        """The environment of the program that asks, such as `python job.py`."""
+        """Return the environment of a user's own process, such as `python job.py`."""
         entries = tuple(entry or os.getcwd() for entry in path)
         sites = tuple(
             entry for entry in entries if Path(entry).name in ("site-packages", "dist-packages")
@@ -118,9 +135,9 @@ class Environment:
     def start_variables(self) -> dict[str, str]:
         """Return the environment variables with which the interpreter is started.
 
-        On a peer these are as few as possible, since a job can read them. Under `python job.py`
-        they are all of the script's, because a preloaded library may read any variable as it
-        starts.
+        A daemon passes as few as possible, because a job can read them. Under `python job.py`,
+        workers get the script's own variables, because a preloaded library may read any of them at
+        startup.
         """
         if self.script_variables is None:
             found = loader.variables(self.library_path)
@@ -130,14 +147,15 @@ class Environment:
                 for name, value in self.script_variables.items()
                 if name not in NOT_FOR_WORKERS
             }
-        if not found.get("PYTHONHASHSEED", "").isdigit():  # sets must have one order in all workers
+        # A fixed hash seed gives sets the same order in all workers.
+        if not found.get("PYTHONHASHSEED", "").isdigit():
             found["PYTHONHASHSEED"] = "0"
         return found | features.variables()
 
     def variables(self) -> dict[str, str]:
-        """Return what programs need to know of this machine, as environment variables."""
+        """Return the machine-specific environment variables for a job, such as HOME and PATH."""
         found = {"HOME": os.path.expanduser("~"), "PATH": os.environ.get("PATH") or os.defpath}
-        # a user without a name, as containers have them
+        # In a container, the user may have no name.
         with contextlib.suppress(KeyError, OSError):
             found["USER"] = found["LOGNAME"] = getpass.getuser()
         if self.prefix:
@@ -148,17 +166,17 @@ class Environment:
 
 
 def base_python() -> str:
-    """The interpreter behind this process's virtual environment."""
+    """Return the path of the interpreter on which this process's virtual environment is based."""
     return getattr(sys, "_base_executable", None) or sys.executable
 
 
 def python_minor() -> str:
-    """Such as 3.11."""
+    """Return this interpreter's version without the patch level, such as "3.11"."""
     return f"{sys.version_info.major}.{sys.version_info.minor}"
 
 
 def environment_key(lock_text: str, python: str = "") -> str:
-    """Name the environment. python: the minor version, if it isn't ours."""
+    """Return an environment's cache key. `python` is its version, or "" for this interpreter's."""
     system = (sysconfig.get_platform(), *platform.libc_ver())
     parts = (
         lock_text,
@@ -177,14 +195,17 @@ async def ensure(
     nursery: Nursery | None = None,
     installer: Installer | None = None,
 ) -> Environment:
-    """Return the environment of a lock (pip's requirements format, pinned, with hashes), built if
-    it is not there.
+    """Return the environment for a lock, building it first if it is not in `cache_dir`.
 
-    `python` is the job's minor version, such as "3.11"; where it is not this peer's, uv finds or
-    installs it. Raises EnvironmentFailed. Cancelling kills the build, unless it has begun in a
-    `nursery`, which lasts longer than the caller. Without an `installer` the lock is trusted.
+    `python` is the job's version, such as "3.11". If this daemon runs another version, uv finds or
+    installs the right one. Without an `installer`, the lock is trusted and installed without a
+    sandbox.
+
+    If a `nursery` is given, a build that has started runs there and survives the caller's
+    cancellation. Otherwise cancellation kills the build. Raises EnvironmentFailed if it fails.
     """
-    if not re.fullmatch(r"3\.[0-9]{1,2}", python):  # uv would run a path
+    # The version is untrusted, and uv would execute it if it were a path.
+    if not re.fullmatch(r"3\.[0-9]{1,2}", python):
         raise EnvironmentFailed(f"{python[:40]!r} is no version of Python")
     if lock_text.startswith(REFUSED):
         raise EnvironmentFailed(lock_text.removeprefix(REFUSED).strip())
@@ -201,7 +222,9 @@ async def ensure(
         with held:
             try:
                 found.append(await _install(lock_text, python, cache_dir, key, installer))
-            except Exception as error:  # it is the caller's, who may have gone
+            # The error belongs to the caller, which may have been cancelled. It must not reach the
+            # nursery.
+            except Exception as error:
                 found.append(error)
             done.set()
 
@@ -218,18 +241,18 @@ async def ensure(
 async def _install(
     lock_text: str, python: str, cache_dir: Path, key: str, installer: Installer | None
 ) -> Environment:
-    """Return the environment, built if it is not there by now. Called with the build lock held."""
+    """Build the environment unless another build just did, and return it. Needs the build lock."""
     environment = _open(cache_dir, key, python)
     if environment is None:
         await _build(lock_text, python, cache_dir, key, installer)
         environment = _open(cache_dir, key, python)
     await trio.to_thread.run_sync(_evict, cache_dir, key)
-    assert environment is not None
+    assert environment is not None, f"environment {key} is missing after its build"
     return environment
 
 
 def _folder(path: Path) -> Path:
-    """The absolute path of a folder, made if need be."""
+    """Create a folder if necessary, and return its absolute path."""
     try:
         path.mkdir(parents=True, exist_ok=True)
     except OSError as error:
@@ -240,14 +263,17 @@ def _folder(path: Path) -> Path:
 
 
 def _open(cache_dir: Path, key: str, python: str) -> Environment | None:
-    """The environment if it is there, leased."""
+    """Return a cached environment with a lease that prevents its eviction, or None if it is
+    absent.
+    """
     folder = cache_dir / key
     fd = os.open(cache_dir / f"{key}.used", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
     lease = _Lease(fd)
     try:
         fcntl.flock(fd, fcntl.LOCK_SH | fcntl.LOCK_NB)
     except BlockingIOError:
-        return None  # being evicted: the build lock is held, and after it we look again
+        # The environment is being evicted. The caller checks again once it has the build lock.
+        return None
     if not (folder / "bin" / "python").exists():
         return None
     os.utime(fd)
@@ -256,7 +282,9 @@ def _open(cache_dir: Path, key: str, python: str) -> Environment | None:
 
 
 async def _locked(path: Path) -> IO[bytes]:
-    """Return the file, locked among processes and tasks until it is closed."""
+    """Wait for an exclusive lock on a file, and return the open file. Closing it releases the
+    lock.
+    """
     file = path.open("ab")
     try:
         while True:
@@ -264,7 +292,8 @@ async def _locked(path: Path) -> IO[bytes]:
                 fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
                 return file
             await trio.sleep(LOCK_POLL_S)
-    except BaseException:  # Cancelled, as a rule
+    # This is usually trio.Cancelled.
+    except BaseException:
         file.close()
         raise
 
@@ -272,7 +301,9 @@ async def _locked(path: Path) -> IO[bytes]:
 async def _build(
     lock_text: str, python: str, cache_dir: Path, key: str, installer: Installer | None
 ) -> None:
-    """Build under a temporary name and publish. Called with the build lock held."""
+    """Build an environment under a temporary name, and rename it into place. Needs the build
+    lock.
+    """
     await trio.to_thread.run_sync(_remove_stale, cache_dir)
     work = cache_dir / f"{key}-{secrets.token_hex(4)}.tmp"
     work.mkdir()
@@ -288,9 +319,10 @@ async def _build(
                 work, "venv", "--relocatable", "--no-project", "--python", interpreter, str(venv)
             )
             install = ("pip", "install", "--no-deps", "--python", str(venv / "bin" / "python"))
-            # first: uv starts that Python, which will run what the lock's packages say
+            # Install our own packages first. uv starts the environment's Python, which could run
+            # untrusted code once the lock's packages are installed.
             if python != python_minor():
-                # it would take each start of a peer ten milliseconds
+                # This import is late because it would add 10 ms to every start of the daemon.
                 from importlib import metadata
 
                 own = [f"{name}=={metadata.version(name)}" for name in OWN_PACKAGES]
@@ -298,9 +330,8 @@ async def _build(
             if lock_text.strip() and installer is not None:
                 await installer.install(lock_text, venv)
             elif lock_text.strip():
-                # Everything is in the lock: nothing is resolved, and nothing comes whose hash is
-                # not there. Compiled now, since nobody can write to it later: each process would
-                # compile all that it imports.
+                # The lock is complete, so uv resolves nothing and checks every hash. Compile now,
+                # because the environment will be read-only and can't cache bytecode later.
                 await run_uv(
                     work, *install, "--require-hashes", "--compile-bytecode", "-r", str(lock)
                 )
@@ -309,8 +340,9 @@ async def _build(
                 f"building the job's environment took longer than {BUILD_S_MAX:.0f} s"
             )
         await trio.to_thread.run_sync(_freeze, venv)
-        venv.chmod(0o755)  # a folder can be renamed into another only if it can be written to
-        # one that broke, since its interpreter went, say
+        # A folder must be writable to be moved to another parent.
+        venv.chmod(0o755)
+        # A broken environment may be in the way, for example one whose interpreter was removed.
         await trio.to_thread.run_sync(trees.remove, cache_dir / key)
         os.rename(venv, cache_dir / key)
         (cache_dir / key).chmod(0o555)
@@ -324,13 +356,16 @@ async def _build(
 
 
 async def _interpreter(folder: Path, python: str) -> str:
-    """Return another Python of this machine, installed if need be. Raises EnvironmentFailed."""
+    """Find or install another version of Python, and return its path. Raises EnvironmentFailed."""
     find = ("python", "find", "--no-project", "--system", python)
     try:
         return (await run_uv(folder, *find)).strip()
     except EnvironmentFailed:
         pass
-    advice = f"the job needs Python {python}, this peer runs {python_minor()}: install it there with: uv python install {python}"
+    advice = (
+        f"the job needs Python {python}, this peer runs {python_minor()}: "
+        f"install it there with: uv python install {python}"
+    )
     if os.environ.get("UV_PYTHON_DOWNLOADS") == "never":
         raise EnvironmentFailed(advice)
     with trio.move_on_after(INSTALL_S_MAX):
@@ -343,7 +378,7 @@ async def _interpreter(folder: Path, python: str) -> str:
 
 
 def _freeze(folder: Path) -> None:
-    """Take everybody's right to write away, from the leaves up."""
+    """Remove all write permissions from a folder and its contents."""
     for path in _walk_up(folder):
         mode = path.lstat().st_mode
         if not stat.S_ISLNK(mode):
@@ -358,19 +393,20 @@ def _walk_up(folder: Path) -> Iterator[Path]:
 
 
 def _remove_stale(cache_dir: Path) -> None:
-    """Remove what processes that were killed left. Called with the build lock held."""
+    """Remove the temporary folders of interrupted builds and evictions. Needs the build lock."""
     for folder in cache_dir.glob("*.tmp"):
         trees.remove(folder)
 
 
 def _evict(cache_dir: Path, keep: str) -> None:
-    """Remove the longest unused environments over the bound. Needs the build lock."""
+    """Remove the least recently used environments above the limit. Needs the build lock."""
     found = []
     for marker in cache_dir.glob("*.used"):
         if (cache_dir / marker.stem).is_dir():
             found.append((marker.stat().st_mtime, marker))
         elif marker.stem != keep:
-            marker.unlink(missing_ok=True)  # of a build that failed
+            # A marker without an environment is left over from a failed build.
+            marker.unlink(missing_ok=True)
     found.sort()
     excess = len(found) - ENVIRONMENTS_MAX
     for _, marker in found:
@@ -381,14 +417,15 @@ def _evict(cache_dir: Path, keep: str) -> None:
 
 
 def _evict_one(cache_dir: Path, marker: Path) -> bool:
+    """Remove an environment and return True, unless it is in use."""
     with open(marker, "rb") as file:
         try:
             fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
             return False
-        grave = cache_dir / f"{marker.stem}.tmp"
+        doomed = cache_dir / f"{marker.stem}.tmp"
         (cache_dir / marker.stem).chmod(0o755)
-        os.rename(cache_dir / marker.stem, grave)
-        trees.remove(grave)
+        os.rename(cache_dir / marker.stem, doomed)
+        trees.remove(doomed)
         marker.unlink(missing_ok=True)
         return True

@@ -1,7 +1,11 @@
-"""The peer's side of a zygote: it starts it, orders forks and kills, and hears of exits.
+"""Starts and controls a job's zygote, the process that forks the job's workers and its driver.
 
-When the control socket ends, the zygote and all it has forked are gone. Processes are started in
-trio's own thread: a sandbox dies with the thread that started it.
+The zygote, or fork server, imports the common modules once, so that each new process starts
+quickly. Its own code is in `child/zygote.py`. This module is the daemon's side. It sends orders to
+fork and to kill over a control socket, and receives reports of exits.
+
+When the control socket closes, the zygote and all its children are killed. A sandbox dies with the
+thread that started it, so the zygote is always started from trio's main thread.
 """
 
 from __future__ import annotations
@@ -27,26 +31,30 @@ from grid.worker.processes.environment import Environment
 from grid.worker.processes.installation import replaced_note
 
 START_S_MAX = 60.0
-"""A cold start imports from a cold disk; anything slower is broken."""
+"""The time limit for starting the zygote or forking a child. It allows for a slow, uncached
+disk.
+"""
 END_S_MAX = 2.0
-"""For a zygote that was told to end, before it is killed."""
+"""The time that a zygote gets to exit after its socket is closed, before it is killed."""
 KILL_S_MAX = 30.0
-"""From the order to kill a child to the report of its end. Then the whole sandbox is ended: a job
-can stop its zygote. The kernel takes seconds to free a large process.
+"""The time limit between an order to kill a child and the report of its exit.
+
+A job can suspend its zygote to block such orders, so the whole sandbox is killed after this time.
+The limit is long because the kernel takes seconds to free a large process.
 """
 STDERR_BYTES_MAX = 1 << 20
-"""Of what a zygote wrote: far more than the reason why it could not start."""
+"""The most bytes that are read from a zygote's stderr to find out why it failed."""
 CHANNEL_BUFFER_BYTES = 1 << 20
-"""Of the sockets to children: large enough that a page goes out in a few system calls."""
+"""The buffer size of a child's socket. A batch of arguments then takes only a few system calls."""
 BOOTSTRAP = Path(__file__).parents[1] / "child" / "bootstrap.py"
 
 
 class WorkerStartError(PeerError):
-    """A job's process could not be started; one line that says why."""
+    """A job's process could not be started. The message gives the reason in one line."""
 
 
 def command(environment: Environment, control_fd: int) -> list[str]:
-    """The command line of a zygote."""
+    """Return the command line that starts a zygote (see `child/bootstrap.py`)."""
     return [
         environment.python,
         *environment.flags,
@@ -64,7 +72,11 @@ def command(environment: Environment, control_fd: int) -> list[str]:
 
 
 class ForkServer:
-    """One running zygote: `start`, then `run` in a nursery. `close` ends it and its children."""
+    """The daemon's handle on one zygote.
+
+    Create it with `start`, and then call `run` in a nursery. `close` kills the zygote and its
+    children.
+    """
 
     def __init__(
         self, process: subprocess.Popen[bytes], connection: socket.socket, stderr: int
@@ -73,22 +85,22 @@ class ForkServer:
         self._process = process
         self._socket = connection
         self._stderr = stderr
-        self._said = b""
+        self._stderr_output = b""
         self._last = 0
         self._forks: dict[int, tuple[trio.Event, list[orders.Forked]]] = {}
         self._on_exit: dict[int, Callable[[int | None], None]] = {}
         self._groups: dict[int, int] = {}
-        """The process group of each living child by its number, where there is no sandbox."""
+        """The process group of each running child, by child number. It is unused with a sandbox."""
         self._kills_due_s: dict[int, float] = {}
         self._waiting = trio.CancelScope()
         self._closed = False
         self.ready = trio.Event()
-        """Set when it takes orders, and when it is gone."""
+        """An event that is set when the zygote accepts orders, or when it has died."""
         self.gone = trio.Event()
-        """Set when the zygote and all its children are gone."""
+        """An event that is set when the zygote and all its children have exited."""
         self.pid = process.pid
-        """Of the outermost process. In a sandbox, bubblewrap starts process 1, and that the
-        zygote.
+        """The id of the outermost process. With a sandbox, that is bubblewrap, whose child is the
+        sandbox's process 1, and whose grandchild is the zygote.
         """
         self.enclosure: Enclosure | None = None
         self.walls: wire.Walls | None = None
@@ -106,7 +118,8 @@ class ForkServer:
             process = subprocess.Popen(
                 argv,
                 env=environment.start_variables(),
-                # the script's LD_PRELOAD may be relative
+                # Under `python job.py`, keep the directory, since LD_PRELOAD may be a relative
+                # path.
                 cwd="/" if environment.script_variables is None else None,
                 pass_fds=[theirs.fileno(), *fds],
                 stdin=subprocess.DEVNULL,
@@ -128,22 +141,23 @@ class ForkServer:
         return server
 
     async def run(self) -> None:
-        """Hear the zygote until it is gone."""
+        """Handle the zygote's reports until it exits. On cancellation, kill it and wait for it."""
         try:
-            await self._hear()
+            await self._read_reports()
         finally:
             self.close()
             with trio.CancelScope(shield=True):
                 await self._end()
             self._forget_children()
-            self.last_words()
+            # Save the zygote's output before its file is closed.
+            self.last_error_line()
             os.close(self._stderr)
             self.gone.set()
             self.ready.set()
             self._socket.close()
 
     async def wait_ready(self) -> None:
-        """Wait until it takes orders. Raises WorkerStartError."""
+        """Wait until the zygote accepts orders. Raises WorkerStartError if it dies or times out."""
         with trio.move_on_after(START_S_MAX):
             await self.ready.wait()
         if not self.ready.is_set():
@@ -151,14 +165,14 @@ class ForkServer:
             raise WorkerStartError(f"the job's Python did not start within {START_S_MAX:.0f} s")
         if self.gone.is_set() or self._closed:
             raise WorkerStartError(
-                f"the job's Python could not start: {self.last_words()}{replaced_note()}"
+                f"the job's Python could not start: {self.last_error_line()}{replaced_note()}"
             )
 
-    def last_words(self) -> str:
-        """The last line that the zygote wrote to its stderr."""
+    def last_error_line(self) -> str:
+        """Return the last line that the zygote wrote, or its exit status if it wrote nothing."""
         if not self.gone.is_set():
-            self._said = os.pread(self._stderr, STDERR_BYTES_MAX, 0)
-        lines = self._said.decode(errors="replace").strip().splitlines()
+            self._stderr_output = os.pread(self._stderr, STDERR_BYTES_MAX, 0)
+        lines = self._stderr_output.decode(errors="replace").strip().splitlines()
         return lines[-1] if lines else f"it ended with status {self._process.poll()}"
 
     async def fork(
@@ -168,10 +182,10 @@ class ForkServer:
         memory_bytes_max: int,
         on_exit: Callable[[int | None], None],
     ) -> tuple[int, int]:
-        """Fork a child and return (its number, its pid); `fds` stay the caller's.
+        """Fork a child, and return its number for `kill` and its process id.
 
-        `on_exit` is called once with its status (None: unknown) when it has ended. Raises
-        WorkerStartError.
+        The child gets copies of `fds`, which the caller must still close. When it exits, `on_exit`
+        is called once with its status, or with None if that is unknown. Raises WorkerStartError.
         """
         self._last += 1
         number = self._last
@@ -187,7 +201,9 @@ class ForkServer:
         except OSError as error:
             self._on_exit.pop(number, None)
             self._forks.pop(number, None)
-            raise WorkerStartError(f"the job's fork server is gone: {self.last_words()}") from error
+            raise WorkerStartError(
+                f"the job's fork server is gone: {self.last_error_line()}"
+            ) from error
         try:
             with trio.move_on_after(START_S_MAX):
                 await forked.wait()
@@ -198,13 +214,15 @@ class ForkServer:
         if not answer or answer[0].error:
             self._on_exit.pop(number, None)
             raise WorkerStartError(
-                answer[0].error if answer else f"the job's fork server ended: {self.last_words()}"
+                answer[0].error
+                if answer
+                else f"the job's fork server ended: {self.last_error_line()}"
             )
         return number, answer[0].pid if self.enclosure is None else self._outer_pid(answer[0].pid)
 
     def _outer_pid(self, inner: int) -> int:
-        """Return our number for a child of the zygote in a sandbox; 0 if it has ended, or never
-        was.
+        """Translate a child's process id inside the sandbox to its id outside, or 0 if not
+        found.
         """
         for init in processes.children(self.pid):
             for zygote in processes.children(init)[:1]:
@@ -214,30 +232,32 @@ class ForkServer:
         return 0
 
     def kill(self, number: int) -> None:
-        """SIGKILL a child and its process group."""
+        """Order the zygote to send SIGKILL to a child and its process group."""
         if self.enclosure is not None and number in self._on_exit:
             self._kills_due_s.setdefault(number, trio.current_time() + KILL_S_MAX)
             self._waiting.cancel()
         try:
             orders.send_order(self._socket, orders.Kill(number), [])
         except BlockingIOError:
-            self._kill_zygote()  # it does not read its orders, and its children end with it
+            # The zygote has stopped reading orders. Killing it kills its children too.
+            self._kill_zygote()
         except OSError:
-            pass  # gone already, and its children with it
+            # The zygote has already exited, and so have its children.
+            pass
 
     def close(self) -> None:
-        """End the zygote and everything it forked; `gone` says when. Idempotent."""
+        """Start to shut down the zygote and its children. `gone` is set when done. Idempotent."""
         if not self._closed:
             self._closed = True
             if self.enclosure is not None and self._process.poll() is None:
-                # bubblewrap then ends only after all that is inside
+                # Kill the sandbox's process 1. bubblewrap then exits after all processes inside.
                 for init in processes.children(self.pid):
                     with contextlib.suppress(OSError):
                         os.kill(init, signal.SIGKILL)
             with contextlib.suppress(OSError):
                 self._socket.shutdown(socket.SHUT_RDWR)
 
-    async def _hear(self) -> None:
+    async def _read_reports(self) -> None:
         reader = frames.FrameReader(orders.report_decoder)
         while True:
             try:
@@ -259,10 +279,11 @@ class ForkServer:
                 return
             if trio.current_time() >= self._due_s():
                 return
-            await trio.lowlevel.checkpoint()  # it may never stop talking
+            # A compromised zygote could send data endlessly, so let other trio tasks run.
+            await trio.lowlevel.checkpoint()
 
     def _due_s(self) -> float:
-        """Return by when the zygote must have reported the next end of a child."""
+        """Return the earliest deadline for the report of a killed child's exit."""
         self._kills_due_s = {
             number: due_s for number, due_s in self._kills_due_s.items() if number in self._on_exit
         }
@@ -285,8 +306,8 @@ class ForkServer:
                 on_exit(report.status if -signal.NSIG < report.status <= 0xFF else None)
 
     def _forget_children(self) -> None:
-        # A zygote that exits has killed its children. One that was killed could not, and only Linux
-        # ends them with it, without the programs that they have started.
+        # A zygote that exits normally kills its children first, but a killed zygote can't. Linux
+        # kills those children but not their subprocesses, and other systems kill neither.
         for group in self._groups.values() if self._process.returncode < 0 else ():
             with contextlib.suppress(OSError):
                 os.killpg(group, signal.SIGKILL)
@@ -297,7 +318,7 @@ class ForkServer:
         self._on_exit.clear()
 
     async def _end(self) -> None:
-        """Wait for the process to end, kill it if it does not."""
+        """Wait for the zygote to exit, and kill it if it takes longer than `END_S_MAX`."""
         self.close()
         with trio.move_on_after(END_S_MAX):
             await _wait(self._process)
@@ -311,6 +332,6 @@ class ForkServer:
 
 
 async def _wait(process: subprocess.Popen[bytes]) -> None:
-    """Wait until a process that is about to end has ended."""
-    while process.poll() is None:  # noqa: ASYNC110 - nobody tells: it is a look at a process
+    """Poll until a process has exited. Use this only for a process that is about to exit."""
+    while process.poll() is None:  # noqa: ASYNC110 - there is no event to wait for
         await trio.sleep(0.001)

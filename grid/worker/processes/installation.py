@@ -1,8 +1,9 @@
-"""Notices that peergrid was installed again while this peer runs.
+"""Detects that peergrid was reinstalled or upgraded while this daemon was running.
 
-A job's processes import our package from disk, some modules only when a worker starts. After an
-upgrade they may mix two releases, or find a sandbox's mount of the package empty. The ImportError
-that results doesn't name its cause, so errors about starting a process add `replaced_note()`.
+A job's processes import peergrid from disk, and import some modules only when a worker starts.
+After an upgrade, they may mix modules from two releases, or find the package's folder empty inside
+their sandbox. The resulting ImportError does not reveal its cause, so errors about starting a
+process append `replaced_note()`.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from grid.ipc.release import RESTART_HINT
 
 
 def _stamp() -> tuple[int, int] | None:
-    """Return what changes when an installer writes the package, or None while it is missing."""
+    """Return the inode and modification time of the package's `__init__.py`, or None if missing."""
     try:
         status = os.stat(grid.__file__)
     except OSError:
@@ -30,4 +31,7 @@ def replaced_note() -> str:
     """Return a sentence to append to an error if the package was replaced, else ""."""
     if _stamp() == _AT_START:
         return ""
-    return f". peergrid was installed again while that machine's peer was running. There, {RESTART_HINT}"
+    return (
+        ". peergrid was installed again while that machine's peer was running. "
+        f"There, {RESTART_HINT}"
+    )

@@ -1,12 +1,17 @@
-"""Installs the packages of a lock that may be hostile.
+"""Installs a job's packages into a new environment, without trusting the job or the packages.
 
-Rules:
-- a lock names pinned packages with hashes and nothing else: no options, paths or variables;
-- wheels come from this machine's own index. uv then has the user's settings, but runs none of their
-  code, and can write only to the new environment and its cache;
-- what must be built, or comes from a URL, is installed in a sandbox with network and a cache of its
-  own, if this machine allows that;
-- an environment shares no file with a cache, and has no link but those that uv gave it.
+A job lists its packages in a lock, a requirements file with pinned versions and hashes.
+`environment.py` uses an `Installer` when this machine has a sandbox.
+
+- A lock may contain only pinned packages with hashes. Options, paths and variables are refused.
+- Wheels come from the package index that this machine is configured to use. For these, uv has the
+  user's settings, but it runs no code from the packages and can write only to the new environment
+  and its cache.
+- Building a package runs its code. Packages without a wheel, and those given by URL, are therefore
+  installed in a sandbox that has the network and a separate cache. The machine's owner must allow
+  this.
+- Files are copied, never linked, from a cache. The finished environment may contain no symbolic
+  links except those that uv created with it.
 """
 
 from __future__ import annotations
@@ -29,7 +34,7 @@ from grid.worker.processes.watch import Limits
 from grid.worker.sandbox.sandbox import TMPDIR, Sandbox
 
 SOURCES_MAX: Final = 32
-"""Packages without a wheel; uv names one at each attempt."""
+"""The most packages that may lack a wheel. uv names only one per attempt, so each costs a retry."""
 _LINE: Final = re.compile(
     r"([a-z0-9][\w.-]*)(\[[\w.,-]+\])?(==[\w.+!]+| @ https?://[\w.:/%+~=?&#@-]+)"
     r"""( ;( [\w'"(<>=!~][\w'"().<>=!~*,-]*)+)?( --hash=\w+:[0-9a-f]+)+""",
@@ -38,14 +43,17 @@ _LINE: Final = re.compile(
 _NO_WHEEL: Final = re.compile(r"([\w.-]+)==\S+\s+has\s+no\s+(?:usable\s+)?wheels")
 _FOR_BUILDS: Final = re.compile(
     r"(?i)PATH|NO_COLOR|\w+_PROXY|SSL_CERT_(FILE|DIR)"
-    r"|UV_((DEFAULT_|EXTRA_)?INDEX(_URL)?|FIND_LINKS|OFFLINE|NATIVE_TLS|SYSTEM_CERTS|NO_PROGRESS|PYTHON_DOWNLOADS)"
+    r"|UV_((DEFAULT_|EXTRA_)?INDEX(_URL)?|FIND_LINKS|OFFLINE|NATIVE_TLS|SYSTEM_CERTS"
+    r"|NO_PROGRESS|PYTHON_DOWNLOADS)"
 )
-"""Variables that a package's own code gets, unless they hold a password."""
+"""The environment variables that a package's build may see. A value that contains "@" is withheld,
+because it may be a URL with a password.
+"""
 
 
 def requirements(lock_text: str) -> list[str]:
-    """Return a lock's requirements, each in one line. Raises EnvironmentFailed if it says anything
-    else.
+    """Return a lock's requirements, one per string. Raises EnvironmentFailed for any other
+    content.
     """
     lines = [" ".join(line.split()) for line in lock_text.replace("\\\n", " ").splitlines()]
     lines = [line for line in lines if line and not line.startswith("#")]
@@ -59,8 +67,10 @@ def requirements(lock_text: str) -> list[str]:
 
 @dataclass(frozen=True)
 class Installer:
-    """builds: the code of this job's packages may run here with the network, which building
-    takes.
+    """Installs packages under a sandbox and resource limits.
+
+    `builds` is True if this job's packages may be built here, which runs their code with network
+    access.
     """
 
     sandbox: Sandbox
@@ -68,28 +78,31 @@ class Installer:
     builds: bool
 
     async def install(self, lock_text: str, venv: Path) -> None:
-        """Fill a new environment, whose parent folder is for this alone. Raises EnvironmentFailed,
-        OSError.
+        """Install the lock's packages into `venv`, whose parent folder is used for temporary files.
+
+        Raises EnvironmentFailed if the installation fails or is unsafe, and OSError if the disk
+        fails.
         """
         lines, python = requirements(lock_text), os.readlink(venv / "bin/python")
-        frame = await trio.to_thread.run_sync(_frame, venv)
+        sensitive = await trio.to_thread.run_sync(_sensitive_entries, venv)
         sources = await self._install_wheels(lines, venv)
         if sources:
             await self._in_sandbox(_install(sources, venv), venv, python, network=True)
-        # Nobody can write to it later, so each process would compile all that it imports.
-        with suppress(EnvironmentFailed):  # packages bring files that aren't meant to be compiled
+        # Compile now, because the environment will be read-only and can't cache bytecode later.
+        # Errors are ignored, since packages contain files that are not meant to be compiled.
+        with suppress(EnvironmentFailed):
             await self._in_sandbox(
                 [python, "-I", "-S", "-m", "compileall", "-qq", "-j0", str(venv / "lib")],
                 venv,
                 python,
             )
-        if await trio.to_thread.run_sync(_frame, venv) != frame:
+        if await trio.to_thread.run_sync(_sensitive_entries, venv) != sensitive:
             raise EnvironmentFailed(
                 f"{CANT_BUILD}a package has replaced its Python, or left links or special files"
             )
 
     async def _install_wheels(self, lines: list[str], venv: Path) -> list[str]:
-        """Return the requirements that are left."""
+        """Install the requirements that have wheels, and return the others, which must be built."""
         work, sources = venv.parent, [line for line in lines if " @ " in line]
         cache = await trio.Path(work / (await tools.run_uv(work, "cache", "dir")).strip()).resolve()
         temporary = await trio.Path(work / "tmp").resolve()
@@ -100,8 +113,14 @@ class Installer:
         empty = await trio.to_thread.run_sync(_listing, venv)
         while True:
             if sources and not self.builds:
-                how = "type there: grid leave; grid join -d --allow-network. Or trust the submitter there: grid trust PEER"
-                why = f"{_name(sources[0])} has no wheel on the index, and building it on {self.limits.name} takes the network"
+                how = (
+                    "type there: grid leave; grid join -d --allow-network. "
+                    "Or trust the submitter there: grid trust PEER"
+                )
+                why = (
+                    f"{_name(sources[0])} has no wheel on the index, "
+                    f"and building it on {self.limits.name} takes the network"
+                )
                 raise EnvironmentFailed(f"{CANT_BUILD}{why}: {how}")
             wheels = [line for line in lines if line not in sources]
             try:
@@ -115,8 +134,8 @@ class Installer:
             except EnvironmentFailed as error:
                 names = _NO_WHEEL.findall(str(error))
                 more = [line for line in wheels if _name(line) in names]
-                # A wheel can make uv say anything, and what it has left would run in the next
-                # attempt.
+                # A malicious wheel could fake this error message, and leave files that would run
+                # during the next attempt. Retry only if the environment is still untouched.
                 if (
                     not more
                     or len(sources) >= SOURCES_MAX
@@ -142,7 +161,8 @@ class Installer:
             *env.get("UV_FIND_LINKS", "").split(","),
         ]
         readable = [tools.uv_program(), *filter(os.path.isabs, paths)]
-        # bubblewrap waits for the sandbox's first process, which is gone only when all others are.
+        # Make a shell the sandbox's process 1. bubblewrap waits for process 1, whose exit completes
+        # only when all other processes are gone, so no build can outlive this call.
         first = ["/bin/sh", "-c", '"$@"; exit $?', "sh", *argv]
         with self.sandbox.command(
             first,
@@ -158,11 +178,12 @@ class Installer:
 
     @property
     def _limits(self) -> Limits:
-        return replace(self.limits, scratch_bytes=None)  # packages are no scratch files
+        # Installed packages don't count against the limit for a job's scratch files.
+        return replace(self.limits, scratch_bytes=None)
 
 
 def _install(lines: list[str], venv: Path) -> list[str]:
-    """Return the command that installs these requirements, and nothing whose hash is not there."""
+    """Write the requirements to a file, and return the uv command that installs exactly those."""
     lock = venv.with_name("requirements.txt")
     lock.write_text("\n".join(lines), encoding="utf-8")
     options = [
@@ -182,7 +203,7 @@ def _name(line: str) -> str:
 
 
 def _listing(venv: Path) -> dict[str, tuple[int, int]]:
-    """Return the mode of all that is in an environment, and when it was changed last."""
+    """Return the mode and the change time of every entry in an environment, by path."""
     try:
         with trees.opened(venv, "") as top:
             return {
@@ -194,8 +215,12 @@ def _listing(venv: Path) -> dict[str, tuple[int, int]]:
         raise EnvironmentFailed(f"{CANT_BUILD}its {error}") from None
 
 
-def _frame(venv: Path) -> dict[str, object]:
-    """Return what decides which of the machine's files a sandbox with this environment sees."""
+def _sensitive_entries(venv: Path) -> dict[str, object]:
+    """Return the state of an environment's links, special files and `pyvenv.cfg`.
+
+    These entries decide which of the machine's files a sandbox with this environment can see, so
+    packages must not change them.
+    """
     plain = stat.S_IFREG, stat.S_IFDIR
     return {
         name: os.readlink(venv / name) if stat.S_ISLNK(mode) else changed_ns

@@ -1,9 +1,13 @@
-"""All child processes of a peer: zygotes kept warm, the processes of each job, a watch over memory.
+"""Starts and owns all worker and driver processes on this machine, and limits their memory.
 
-`WorkerPool.run` holds the nursery in which everything here runs; leaving it kills every child. The
-processes of a job are forked by a zygote of its own. A sandbox's devices are fixed when it starts,
-so a job whose calls ask for a GPU later gets a second zygote, in a second sandbox on the same
-workspace. Both count against one set of limits.
+A worker runs a job's tasks, and the driver runs its script. Both are called children here. The
+daemon has one `WorkerPool`, which has a `JobProcesses` for each job. A job's children are forked by
+its fork server (or zygote), a process that has already imported what they need. Cancelling
+`WorkerPool.run` kills them all.
+
+A sandbox's devices can't change after it starts. If a job's tasks ask for a GPU later, the job
+therefore gets a second fork server, in a second sandbox with the same folder. The two sandboxes
+share one set of resource limits.
 """
 
 from __future__ import annotations
@@ -38,19 +42,21 @@ from grid.worker.processes.watch import LimitError, Watch, shrink
 __all__ = ["Child", "ChildGone", "JobProcesses", "WorkerPool", "WorkerStartError"]
 
 READY_S_MAX: Final = 60.0
-"""From fork to Ready; a swapping machine takes seconds."""
+"""The time limit for a new child to report that it is ready. A swapping machine takes seconds."""
 MEMORY_POLL_S: Final = 0.2
-"""A greedy task gets at most some 1 GB more than its limit in this time."""
+"""The interval between measurements of memory. A task can allocate about 1 GB in this time."""
 RECOUNT_S_MAX: Final = 5.0
-"""Between two counts of the pages that a worker shares with its subprocesses."""
+"""The longest pause between two exact measurements of a worker (see `WorkerPool._recount`)."""
 AVAILABLE_SHARE_MIN: Final = 0.04
-"""Of the machine's memory. Below it we end the largest child, before the kernel ends the peer."""
+"""The fraction of the machine's memory that must stay available. Below it, the pool kills the
+largest child, before the kernel might kill the daemon.
+"""
 RELIEF_S: Final = 1.0
-"""Between two such kills, so that the memory of the first is back before a second is chosen."""
+"""The pause between two kills for lack of memory, which lets the first one take effect."""
 
 
 class WorkerPool:
-    """Owns all child processes of this peer."""
+    """The owner of all jobs' processes on this machine."""
 
     def __init__(self, *, keeps_spares: bool = True) -> None:
         self.spares = Spares(self.start_server)
@@ -63,7 +69,7 @@ class WorkerPool:
         self._parts: Overseer
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Serve until cancelled; then every child is killed."""
+        """Run the pool until cancelled, and then kill all of its processes."""
         async with trio.open_nursery() as self._nursery:
             try:
                 self._parts = Overseer(self._nursery)
@@ -84,12 +90,13 @@ class WorkerPool:
         enclosure: Enclosure | None = None,
         spare: ForkServer | None = None,
     ) -> JobProcesses:
-        """Return a place for one job's processes, with its fork server started. Raises
-        WorkerStartError.
+        """Start a job's fork server, and return the object that starts the job's processes.
 
-        `setup` is what its workers get. No `environment`: the bare standard library.
-        `memory_bytes_max`: a worker's. `enclosure`: their sandbox.
-        `spare`: from `spares`, in that sandbox.
+        `setup` is the first message to each worker. Without an `environment`, the job has only the
+        standard library. `memory_bytes_max` is the default limit of each worker. `enclosure`
+        describes the sandbox, and `spare` is a fork server that is already running in it.
+
+        Raises WorkerStartError if the fork server can't start.
         """
         if self._nursery is None:
             raise WorkerStartError("the pool does not run")
@@ -106,7 +113,8 @@ class WorkerPool:
             spare = None
         job = JobProcesses(self, setup, environment, memory_bytes_max or 0, enclosure, spare)
         self._jobs.add(job)
-        # at once: the job's packages run while its fork server starts
+        # Enforce the limits from the start, because a job's packages can run code while its fork
+        # server is starting.
         self._parts.start_soon(job.watch)
         try:
             await self._nursery.start(job.run)
@@ -116,7 +124,7 @@ class WorkerPool:
         return job
 
     def children(self) -> list[Child]:
-        """All that live."""
+        """Return the running children of all jobs."""
         return [child for job in self._jobs for child in job.children]
 
     def start_server(
@@ -131,22 +139,25 @@ class WorkerPool:
         return server
 
     def forget(self, job: JobProcesses) -> None:
-        """The job has closed."""
+        """Remove a job whose processes have all exited."""
         self._jobs.discard(job)
         self.spares.job_ended.set()
 
     async def _watch_memory(self) -> None:
+        """Kill children that exceed their memory limit, or the largest if the machine runs
+        short.
+        """
         total, _ = resources.machine_bytes()
-        relieved_at = -RELIEF_S
+        killed_at_s = -RELIEF_S
         spent_s = 0.0
         while True:
-            # a twentieth of a core is enough, however many there are
+            # Spend at most a twentieth of a core on measuring, however many children there are.
             await trio.sleep(max(MEMORY_POLL_S, 20 * spent_s))
             began_s = trio.current_time()
             children = self.children()
             sizes = {child: child.rss_bytes() for child in children}
             for child, size in sizes.items():
-                # of one that is being killed, the user is told what it had before
+                # For a child that is being killed, keep the last figure to show to the user.
                 if not child.why:
                     child.used_bytes = size
                 if not child.exceeds(size):
@@ -159,17 +170,21 @@ class WorkerPool:
             _, available = resources.machine_bytes()
             now = trio.current_time()
             spent_s = now - began_s
-            if sizes and available < AVAILABLE_SHARE_MIN * total and now - relieved_at > RELIEF_S:
-                relieved_at = now
-                # Drivers last: a worker's tasks run again elsewhere, a driver is the job.
+            if sizes and available < AVAILABLE_SHARE_MIN * total and now - killed_at_s > RELIEF_S:
+                killed_at_s = now
+                # Prefer to kill a worker. Its tasks can run again, but the job depends on its
+                # driver.
                 max(sizes, key=lambda child: (child.role == "worker", sizes[child])).kill("memory")
 
     async def _recount(self, child: Child) -> None:
-        """Kill a worker if it is over its limit even when the pages that its subprocesses share
-        count once.
+        """Measure a worker exactly, and kill it if it is still over its limit.
+
+        The quick measurement counts a page once for each subprocess that shares it. This slow one
+        counts it only once.
         """
 
-        # twice: for a moment, a program that is being started has all of its parent's pages
+        # Measure twice, because a starting subprocess briefly appears to have all its parent's
+        # pages.
         def exceeds() -> bool:
             return all(
                 child.exceeds(sum(resources.proportional_bytes(list(resources.tree(child.pid)))))
@@ -188,7 +203,7 @@ class WorkerPool:
 
 
 class JobProcesses:
-    """The processes of one job on this peer. Made by `WorkerPool.open_job`."""
+    """The processes of one job on this machine. Create it with `WorkerPool.open_job`."""
 
     def __init__(
         self,
@@ -204,12 +219,14 @@ class JobProcesses:
         self._spare = spare
         self.environment = environment
         self.children: list[Child] = []
-        """Those that live."""
+        """The job's running workers and driver."""
         self._opened: list[Child] = []
         self._pool = pool
         self._setup = setup
         self.on_exceeded: Callable[[LimitError], None] = lambda error: None
-        """Told when they have been killed for taking too much. None starts after that."""
+        """A callback for when the job is killed for exceeding a limit. No process starts after
+        that.
+        """
         self._exceeded = ""
         self._watch = (
             Watch(enclosure.limits, self, enclosure.folder)
@@ -221,8 +238,8 @@ class JobProcesses:
         self._removals = trio.CapacityLimiter(1)
         self._memory_bytes_max = memory_bytes_max
         self._servers: dict[bool, ForkServer] = {}
-        """The usual fork server (False), and the one in the GPU sandbox (True) once a task needs
-        it.
+        """The job's normal fork server (key False), and its GPU server (key True) if it needs
+        one.
         """
         self._server_lock = trio.Lock()
         self._closing = trio.Event()
@@ -230,18 +247,18 @@ class JobProcesses:
         self._nursery: trio.Nursery | None = None
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Started by the pool: lives until `aclose`."""
+        """Start the fork server, and clean up after `aclose`. The pool runs this method."""
         try:
             await self._ready_server()
-            # they end, and the job hears that they did
+            # An unexpected error here ends only this job's processes, and the job sees them exit.
             with contained("what connects a job's processes"):
                 async with trio.open_nursery() as self._nursery:
                     task_status.started()
                     try:
                         await self._closing.wait()
                     finally:
-                        # before the nursery closes: a child's end may start something in it until
-                        # then
+                        # Set this before the nursery closes. Until it is set, `_on_exit` may start
+                        # a task in the nursery.
                         self._closing.set()
                     self._nursery.cancel_scope.cancel()
         finally:
@@ -253,14 +270,16 @@ class JobProcesses:
             for child in self._opened:
                 child.close()
                 child.printed = lambda message, data: None
-            # these two would keep all of the job's tables alive
+            # The `printed` and `on_exceeded` callbacks would keep all of the job's data in memory.
             self.on_exceeded = lambda error: None
             self._watching.cancel()
             self._pool.forget(self)
             self._closed.set()
 
     async def watch(self) -> None:
-        """Started by the pool: holds them to their limits until they are gone."""
+        """Enforce the sandbox's limits until the job's processes are gone. The pool runs this
+        method.
+        """
 
         def exceeded(error: LimitError) -> None:
             self._exceeded = str(error)
@@ -281,19 +300,20 @@ class JobProcesses:
         return [server.pid for server in self._servers.values() if not server.gone.is_set()]
 
     async def start_worker(self) -> Child:
-        """Fork a worker and return it when it is ready for frames. Raises WorkerStartError."""
+        """Fork a worker, and return it once it is ready. Raises WorkerStartError."""
         return await self._start("worker", self._setup, {}, self._memory_bytes_max)
 
     async def start_gpu_worker(self) -> Child:
-        """Like `start_worker`, in a sandbox that has the GPUs. The first call starts that
-        sandbox.
-        """
+        """Fork a worker that can use the GPUs. The first call starts the GPU sandbox."""
         return await self._start("worker", self._setup, {}, self._memory_bytes_max, gpu=True)
 
     async def start_driver(
         self, setup: wire.Setup, *, stdin: int | None, stdout: int, stderr: int
     ) -> Child:
-        """Fork the driver. The descriptors stay the caller's. Raises WorkerStartError."""
+        """Fork the driver with these standard streams, which the caller must still close.
+
+        Raises WorkerStartError if the driver can't start.
+        """
         fds = {"stdout": stdout, "stderr": stderr} | ({} if stdin is None else {"stdin": stdin})
         return await self._start("driver", setup, fds, 0)
 
@@ -303,7 +323,7 @@ class JobProcesses:
         await self._closed.wait()
 
     async def _ready_server(self, gpu: bool = False) -> ForkServer:
-        """The job's fork server, started anew if it was lost."""
+        """Return the job's fork server, starting a new one if there is none or it has died."""
         async with self._server_lock:
             if self._exceeded:
                 raise WorkerStartError(self._exceeded)
@@ -311,10 +331,11 @@ class JobProcesses:
                 return self._servers[gpu]
             if self._closing.is_set():
                 raise WorkerStartError("the job's processes are closed")
-            # only the first call finds one, and that is not for the GPUs
+            # Only the first call can find a spare, and the first call never asks for the GPU
+            # sandbox.
             if self._spare is not None:
                 self._servers[gpu], self._spare = self._spare, None
-                # a spare that died unseen: start another
+                # If the spare has died in the meantime, fall through and start a new server.
                 with contextlib.suppress(WorkerStartError):
                     return await self._confined(self._servers[gpu])
             enclosure = (
@@ -324,6 +345,7 @@ class JobProcesses:
             return await self._confined(self._servers[gpu])
 
     async def _confined(self, server: ForkServer) -> ForkServer:
+        """Wait until the server is ready, and apply the kernel's resource limits to it."""
         await server.wait_ready()
         if self._watch is not None:
             await self._watch.confine()
@@ -338,14 +360,15 @@ class JobProcesses:
         gpu: bool = False,
     ) -> Child:
         server = await self._ready_server(gpu)
-        assert self._nursery is not None
+        assert self._nursery is not None, f"a {role} was started before its job was opened"
         self._roots += 1
         setup = with_root(setup, f"{role}-{self._roots}")
         async with _open_child(role, fds) as (child, handed, pipes):
             number, pid = await server.fork(
                 role, handed, memory_bytes_max, functools.partial(self._on_exit, child)
             )
-            if self._closing.is_set():  # meanwhile; the fork server takes the child along
+            # The job was closed during the fork. The new child is killed with its fork server.
+            if self._closing.is_set():
                 raise WorkerStartError("the job's processes are closed")
             child.root = setup.code
             child.memory_bytes_max = child.memory_bytes_default = memory_bytes_max
@@ -358,17 +381,19 @@ class JobProcesses:
             pipes.clear()
             self._nursery.start_soon(child.write)
         try:
-            await self._greet(child, msgspec.structs.replace(setup, role=role, walls=server.walls))
+            await self._handshake(
+                child, msgspec.structs.replace(setup, role=role, walls=server.walls)
+            )
         except BaseException:
             child.kill("start")
             child.close()
             raise
         return child
 
-    async def _greet(self, child: Child, setup: wire.Setup) -> None:
-        """Send the setup and wait for the child's first frame."""
-        said = bytearray()
-        child.printed = lambda message, data: said.extend(data)
+    async def _handshake(self, child: Child, setup: wire.Setup) -> None:
+        """Send the setup, and wait for the child's `Ready` message. Raises WorkerStartError."""
+        output = bytearray()
+        child.printed = lambda message, data: output.extend(data)
         with trio.move_on_after(READY_S_MAX) as scope, contextlib.suppress(ChildGone):
             child.post(setup)
             async for message, _ in child.frames:
@@ -379,7 +404,7 @@ class JobProcesses:
             raise WorkerStartError(
                 f"a {child.role} of the job was not ready within {READY_S_MAX:.0f} s"
             )
-        lines = said.decode(errors="replace").strip().splitlines()
+        lines = output.decode(errors="replace").strip().splitlines()
         last = f": {lines[-1]}" if lines else ""
         raise WorkerStartError(
             f"a {child.role} of the job ended as it started{last}{replaced_note()}"
@@ -398,7 +423,8 @@ class JobProcesses:
             and self._nursery is not None
             and not self._closing.is_set()
         ):
-            # The job may add to it for as long as it runs, so its end doesn't wait for this.
+            # Delete the worker's folder. The job's other processes could keep adding files to it,
+            # so closing the job does not wait for this thread.
             in_thread = functools.partial(
                 trio.to_thread.run_sync, abandon_on_cancel=True, limiter=self._removals
             )
@@ -406,7 +432,10 @@ class JobProcesses:
 
 
 def with_root(setup: wire.Setup, name: str) -> wire.Setup:
-    """Have a child of this name work in a copy of its own of the job's folders."""
+    """Return a setup that makes a child work in its own copy of the job's files, in `work/<name>`.
+
+    The child creates that copy from the original folder, which `Setup.picture` names.
+    """
     picture = setup.code
     if not picture:
         return setup
@@ -424,7 +453,11 @@ def with_root(setup: wire.Setup, name: str) -> wire.Setup:
 async def _open_child(
     role: str, fds: Mapping[str, int]
 ) -> AsyncIterator[tuple[Child, dict[str, int], list[int]]]:
-    """Make a channel, cell and pipe. Yield (child, its descriptors, our end of the pipe if any)."""
+    """Create a child's socket and, for a worker, its progress cell and its stderr pipe.
+
+    Yield the `Child`, the descriptors to pass to the process, and a list with the pipe's read end.
+    On exit, the new descriptors for the process are closed here, as is any pipe left in the list.
+    """
     ours, theirs = socket.socketpair()
     for end in (ours, theirs):
         end.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, CHANNEL_BUFFER_BYTES)

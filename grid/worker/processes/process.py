@@ -1,4 +1,9 @@
-"""One child process of a job: who it is, what it may use, how it ends."""
+"""The daemon's handle on one process of a job: its identity, its memory limit and its exit status.
+
+The process is either a worker, which runs tasks, or the driver, which runs the job's script.
+`pool.py` creates these handles and keeps them up to date. The base class in `channel.py` exchanges
+messages with the process.
+"""
 
 from __future__ import annotations
 
@@ -13,39 +18,47 @@ from grid.worker.processes.channel import ChildChannel, ChildGone
 
 
 class Child(ChildChannel):
-    """A worker or driver process. `exited`, `status` and `why` tell of its end."""
+    """A worker or driver process. Once `exited` is set, `status` and `why` say how it ended."""
 
     def __init__(self, role: str, channel: socket.socket, cell: mmap.mmap | None) -> None:
         super().__init__(channel, cell)
         self.role = role
         self.pid = 0
         self.python = ""
-        """Its version, such as 3.11.7."""
+        """The process's Python version, such as "3.11.7"."""
         self.status: int | None = None
-        """Exit code, or minus the signal that ended it; None: not known, or still running."""
+        """The exit code, or the negated signal number. It is None while running, or if unknown."""
         self.why = ""
-        """Why we killed it: "memory", "timeout", "protocol" or what `kill` was given, else ""."""
+        """The reason that was passed to `kill`, such as "memory", or "" if we did not kill it."""
         self.root = ""
-        """Its own copy of the job's folders; "": it has none."""
+        """The path of the process's private copy of the job's files, or "" if it has none."""
         self.memory_bytes_max = self.memory_bytes_default = 0
-        """What it may use now, and where its tasks don't say; 0: no limit."""
+        """The current memory limit, and the limit for tasks that declare none. Zero means no
+        limit.
+        """
         self.used_bytes = 0
-        """Memory that it had when the pool last looked."""
+        """The process's memory at the last measurement."""
         self.reused = False
-        """It was given more than one task, so some of its memory may be left from earlier ones."""
+        """True if the process has received several tasks, so earlier ones may have leaked
+        memory.
+        """
         self.shared_bytes = 0
-        """Memory of another process that it was given to map, and need not answer for."""
+        """The size of the driver's shared memory that it maps, which doesn't count against its
+        limit.
+        """
         self._kill: Callable[[], None] = lambda: None
 
     def rss_bytes(self) -> int:
-        """Memory that it and its subprocesses took (without mapped files), in bytes."""
+        """Measure the resident memory of the process and its descendants, without mapped files."""
         return 0 if self.exited.is_set() else resources.tree_bytes(self.pid)
 
     def limit_memory(self, size: int) -> None:
-        """Hold its next tasks to so much memory, in bytes; 0: to what it was started with.
+        """Limit the process's next tasks to `size` bytes, or restore the default limit if `size` is
+        0.
 
-        The pool's watch counts what it and its subprocesses use. The kernel also refuses
-        allocations beyond a size that the tasks have named themselves.
+        The pool enforces the limit by measuring the process and its descendants. The process also
+        asks the kernel to refuse allocations above `size`, or above the default limit plus a
+        margin.
         """
         self.memory_bytes_max = size or self.memory_bytes_default
         default = self.memory_bytes_default + RESERVED_BYTES if self.memory_bytes_default else 0
@@ -53,21 +66,23 @@ class Child(ChildChannel):
             self.post(LimitMemory(size or default))
 
     def exceeds(self, size: int) -> bool:
-        """Return whether so many bytes are more than it may use."""
+        """Return True if a measured memory use of `size` bytes is over the process's limit."""
         return 0 < self.memory_bytes_max < size - self.shared_bytes
 
     def kill(self, reason: str = "killed") -> None:
-        """SIGKILL it and its process group, and return at once. The first reason counts."""
+        """Send SIGKILL to the process and its group, without waiting. `why` keeps the first
+        reason.
+        """
         if not self.exited.is_set():
             self.why = self.why or reason
             self._kill()
 
     def on_fork(self, pid: int, kill: Callable[[], None]) -> None:
-        """The pool tells who it became."""
+        """Record the new process's id, and the function that kills it. Called by the pool."""
         self.pid = pid
         self._kill = kill
 
     def on_exit(self, status: int | None) -> None:
-        """The pool tells that it ended."""
+        """Record that the process has exited. Called by the pool."""
         self.status = status
         self.exited.set()

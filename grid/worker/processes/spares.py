@@ -1,8 +1,11 @@
-"""Fork servers that are started before the jobs that need no packages, one for each kind of
-sandbox.
+"""Starts fork servers in advance, so that a job without extra packages can begin at once.
 
-A sandbox's mounts are fixed when it starts. So a spare has the folder of a future workspace, and a
-job gets only one whose sandbox equals the one that would be made for it now.
+A fork server is the process from which a job's workers are forked. Starting one means creating a
+sandbox and importing modules, so the daemon keeps one spare server for each kind of sandbox.
+
+A sandbox's mounts can't change after it starts. Each spare therefore comes with the folder that its
+future job will use, and a job gets a spare only if the spare's sandbox is the same as a new one
+would be.
 """
 
 from __future__ import annotations
@@ -20,9 +23,12 @@ from grid.worker.processes.environment import Environment
 from grid.worker.processes.fork_server import ForkServer, WorkerStartError
 
 PAUSE_S: Final = 2.0, 10.0
-"""From a job's start here to that of the next spare server, unless a job ends before: its imports
-take a tenth of a second of a core, which the job's first workers need more. Drawn from this range:
-peers that share a machine start together."""
+"""The range of the random delay between a job's start and the start of a replacement spare.
+
+A spare's imports take 0.1 s of processor time, which the job's first workers need more urgently.
+The delay is random so that daemons on one machine don't all start their spares together. It ends
+early if a job ends.
+"""
 
 
 async def _without_sandbox() -> list[Enclosure | None]:
@@ -30,18 +36,22 @@ async def _without_sandbox() -> list[Enclosure | None]:
 
 
 class Spares:
-    """One peer's. There are none until `run` is started."""
+    """The spare fork servers of this daemon. There are none until `run` is started."""
 
     def __init__(self, start: Callable[[Environment, Enclosure | None], ForkServer]) -> None:
         self.kinds: Callable[[], Awaitable[list[Enclosure | None]]] = _without_sandbox
+        """A function that returns the kinds of sandbox to keep a spare for. None means no
+        sandbox.
+        """
         self.job_ended = trio.Event()
         self._start = start
         self._servers: dict[Enclosure | None, ForkServer] = {}
         self._asked = trio.Event()
 
     def take(self, enclosure: Enclosure | None) -> ForkServer | None:
-        """Return the spare in such a sandbox, if there is one. It may not be ready yet, or have
-        died.
+        """Remove and return the spare for this kind of sandbox, or None if there is none.
+
+        The server may still be starting, or may have died.
         """
         self.job_ended = trio.Event()
         self._asked.set()
@@ -56,7 +66,7 @@ class Spares:
                 await _discard(self._servers.pop(outdated[0]))
             for kind in wanted:
                 if kind not in self._servers and not self._asked.is_set():
-                    # the next job tries for itself, and is told why not
+                    # If this fails, the next job starts its own server and reports the error.
                     with contextlib.suppress(WorkerStartError):
                         self._servers[kind] = self._start(Environment.bare(), kind)
                         await self._servers[kind].wait_ready()

@@ -1,4 +1,8 @@
-"""Running uv and the other programs that build an environment, and telling why they failed."""
+"""Runs uv and the other programs that build a job's Python environment.
+
+`environment.py` and `installer.py` call these functions. If a program fails, its output is reduced
+to a short explanation for the job's author.
+"""
 
 from __future__ import annotations
 
@@ -20,13 +24,13 @@ from grid.protocol.errors import PeerError
 from grid.worker.processes.watch import LimitError, Limits, Watch
 
 MESSAGE_LINES_MAX: Final = 6
-"""Of uv's explanation, shown to the job's author."""
+"""The most lines of uv's error message that are shown to the job's author."""
 OUTPUT_BYTES_KEPT: Final = 64 << 10
 CANT_BUILD: Final = "the job's environment can't be built: "
 
 
 class EnvironmentFailed(PeerError):
-    """The environment can't be had; the text is for the job's author."""
+    """A job's environment can't be built. The message is meant for the job's author."""
 
 
 def uv_program() -> str:
@@ -42,13 +46,13 @@ def uv_program() -> str:
 
 
 def uv_variables(downloads: bool = False) -> dict[str, str]:
-    """Return the environment variables for uv. downloads: it may fetch a Python."""
+    """Return the environment variables for uv. `downloads` allows it to download an interpreter."""
     env = {
         name: value
         for name, value in os.environ.items()
         if name not in ("VIRTUAL_ENV", "CONDA_PREFIX")
     }
-    # else it obeys a uv.toml in any folder above its own, such as another user's in /tmp
+    # Without this, uv would obey a uv.toml in any parent folder, such as another user's in /tmp.
     env["UV_PROJECT"] = "/"
     return env | {
         "UV_PYTHON_DOWNLOADS": "manual" if downloads else "never",
@@ -58,9 +62,7 @@ def uv_variables(downloads: bool = False) -> dict[str, str]:
 
 
 async def run_uv(folder: Path, *arguments: str, downloads: bool = False) -> str:
-    """Run uv with all of the user's rights and return its stdout. Raises EnvironmentFailed,
-    OSError.
-    """
+    """Run uv without a sandbox, and return its stdout. Raises EnvironmentFailed or OSError."""
     return await run([uv_program(), *arguments], folder, uv_variables(downloads))
 
 
@@ -71,12 +73,16 @@ async def run(
     fds: Sequence[int] = (),
     limits: Limits | None = None,
 ) -> str:
-    """Run a program in a folder and return its stdout. Raises EnvironmentFailed with what it said,
-    OSError.
+    """Run a program in `folder`, and return the last `OUTPUT_BYTES_KEPT` bytes of its stdout.
+
+    The program inherits `fds`, and is killed if it exceeds `limits` or the call is cancelled.
+    Raises EnvironmentFailed with the program's error message if it fails, and OSError if it can't
+    start.
     """
     exceeded: list[LimitError] = []
     with FileIO(anonymous_file("stdout")) as out, FileIO(anonymous_file("stderr")) as err:
-        # Not trio's, which starts it in a thread: a sandbox dies with the thread that started it.
+        # trio would start the process from a temporary thread, and a sandbox dies with the thread
+        # that started it.
         start = partial(subprocess.Popen, cwd=folder, env=env, pass_fds=fds, start_new_session=True)
         process = start(argv, stdin=subprocess.DEVNULL, stdout=out, stderr=err)
         try:
@@ -88,7 +94,7 @@ async def run(
                 nursery.cancel_scope.cancel()
         finally:
             if process.returncode is None:
-                # macOS refuses a group that has just ended
+                # macOS raises PermissionError for a process group that has just exited.
                 with contextlib.suppress(ProcessLookupError, PermissionError):
                     os.killpg(process.pid, signal.SIGKILL)
                 process.wait()
@@ -113,7 +119,7 @@ def _tail(fd: int) -> str:
 
 
 def telling_lines(text: str) -> str:
-    """Reduce uv's stderr to what it complains of."""
+    """Extract the error message from uv's stderr, without progress lines and decoration."""
     raw = text.splitlines()
     start = next(
         (i for i, line in enumerate(raw) if line.lstrip().startswith(("error", _CROSS))), 0
@@ -128,7 +134,7 @@ def telling_lines(text: str) -> str:
 
 _CROSS: Final = "\u00d7"
 _ORNAMENT: Final = f" \t\u2502\u2570\u2500\u25b6\u251c{_CROSS}"
-"""The frame that uv draws around its explanations."""
+"""The box-drawing characters and spaces that uv puts around its error messages."""
 _NOISE = (
     "Using ",
     "Resolved ",

@@ -1,10 +1,16 @@
-"""The watch over one sandbox: memory, processes, cores and disk of all that runs in it.
+"""Enforces a sandboxed job's limits on memory, processes, cores and disk space.
 
-Rules:
-- it looks from outside, in threads, and needs no help from the sandbox, not even to end it;
-- a job is over its limit for as long as one look takes, except where the kernel holds it;
-- what costs much to measure is measured only when the machine's own totals say that it may matter;
-- no count finds everything, so sandboxes end when the machine runs out. No job is blamed for that.
+The daemon runs a `Watch` for each job, and for each sandboxed installation of packages. The watch
+polls the processes' use of resources, and kills them all if they exceed a limit.
+
+- The job is untrusted. The watch measures it from outside, in threads, and can kill it without its
+  cooperation.
+- A job can exceed a limit until the next measurement, unless the kernel enforces that limit too
+  (see `sandbox/kernel.py`).
+- Some measurements are expensive. They run only occasionally, or when the machine's free memory or
+  disk space has dropped enough that the job could be over its limit.
+- No measurement finds all hidden memory. If the machine runs out of memory, sandboxes are therefore
+  killed even if they seem to be within their limits. Their jobs may start new ones.
 """
 
 from __future__ import annotations
@@ -30,70 +36,87 @@ from grid.worker.sandbox import kernel, usage
 
 T = TypeVar("T")
 
-LOOK_S: Final = 0.25
-LOOK_S_MAX: Final = 1.0
-"""Between two looks; in that range a hundredth of a core is spent on them."""
-RECOUNT_S: Final = 10.0
-"""Between two costly counts of a job's memory at most, while the machine has lost too little for it
-to be over.
+POLL_S: Final = 0.25
+"""The shortest interval between measurements."""
+POLL_S_MAX: Final = 1.0
+"""The longest interval between routine measurements. Between these two bounds, each pause is 200
+times the processor time of the last measurement, which keeps the cost low.
 """
+RECOUNT_S: Final = 10.0
+"""The longest interval between expensive measurements of a job's memory."""
 WALK_S: Final = 30.0
-"""Between two counts of a job's files at most: others may free as much as it takes."""
+"""The longest interval between measurements of a job's files. The disk's free space alone can't be
+trusted, because other programs may free as much as the job takes.
+"""
 DENIALS_MAX: Final = 8
-"""Counts in a row that fail because a job locks a folder again just after it was unlocked."""
+"""The number of consecutive measurements that may fail for lack of permission. They fail if a job
+keeps removing a folder's permissions just after the daemon has restored them.
+"""
 RELIEF_S: Final = 2.0
-"""For a process that was ended to give its memory back."""
+"""The time that is allowed for a killed process to release its memory."""
 END_S_MAX: Final = 60.0
-"""For killed processes to leave their cgroup: the kernel takes seconds to free a large one."""
+"""The time limit for killed processes to leave their cgroup. Freeing a large one takes seconds."""
 MEMORY_SHARE: Final = 0.9
+"""A job's default memory limit, as a fraction of the machine's memory."""
 DISK_SHARE: Final = 0.9
-"""Of the machine's memory, and of the disk's free space as the job begins, unless the user says."""
+"""A job's default disk limit, as a fraction of the space that is free when the job starts."""
 AVAILABLE_SHARE_LOW: Final = 0.06
-"""Of the machine's memory. Below it, a job that may hide much is ended, before the pool ends
-others' large workers.
+"""The fraction of available memory below which a job that may be hiding much memory is killed. It
+is above the pool's threshold, so that this happens before other jobs' workers are killed.
 """
 AVAILABLE_SHARE_MIN: Final = 0.03
-"""If it stays below this, the pool has ended workers in vain, and every sandbox goes."""
+"""The fraction of available memory below which every sandbox is killed after `RELIEF_S`. By then,
+the pool's killing of single workers has not helped.
+"""
 OVERHEAD_BYTES: Final = 256 << 20
-"""Beyond what tasks may use: the fork server and a small script."""
+"""The memory that a job gets on top of the configured limit, for its fork server and its script."""
 PEER_BYTES: Final = 512 << 20
-"""By so much, and half of the job's limit, a job may make the peer itself grow."""
+"""A job may make the daemon's own memory grow by this much, plus half of the job's memory limit."""
 GROWTH_PER_BYTE_MAX: Final = 500
-"""Two bytes of a frame can declare a segment, which takes the peer about a thousand."""
+"""The most that the daemon can grow for each byte that a job sends. Two bytes of a message can
+declare a block of arguments, whose record takes about a thousand bytes.
+"""
 FREE_BYTES_MIN: Final = 1 << 30
+"""The free space below which a disk counts as nearly full. If a twentieth of the space that was
+free at the job's start is less, that smaller amount is used.
+"""
 WRITTEN_BYTES_MAX: Final = 64 << 20
-"""What a job may write while the disk is nearly full."""
+"""The most bytes that a job may write while the disk is nearly full."""
 RUNNING_PER_CORE_MAX: Final = 16
-"""A job with more busy threads gets the lowest priority, or the peer would miss its heartbeats."""
+"""The number of busy threads per core above which a job gets the lowest priority. The daemon would
+otherwise be too starved to send its heartbeats.
+"""
 
 
 class LimitError(PeerError):
-    """A job took more of this machine than it may."""
+    """A job has exceeded one of this machine's resource limits."""
 
     code = "limit"
 
 
 @dataclass(frozen=True)
 class Limits:
-    """What each job may take of the machine of this name. None: the default."""
+    """The resource limits of each job on the machine called `name`. None selects the default."""
 
     name: str
     memory_bytes: int | None = None
     scratch_bytes: int | None = None
     processes: int | None = None
-    """Threads count, too."""
+    """The most processes and threads, counted together."""
     cores: int | None = None
     cgroup: Path | None = None
 
     @property
     def threads_max(self) -> int:
-        """`processes`, or its default."""
+        """The limit on processes and threads, with the default applied."""
         return self.processes or 4096 + 128 * capacity.cpus()
 
     @property
     def pid_max(self) -> int:
-        """How many process ids a sandbox gets: ample, so that they seldom repeat. 0: all, as that
-        is needless or impossible.
+        """The number of process ids for a sandbox, or 0 for no limit.
+
+        The limit is needed only for root without a cgroup, and is possible only from Linux 6.14 on.
+        It is generous, so that ids are seldom reused.
         """
         return (
             0
@@ -103,8 +126,9 @@ class Limits:
 
 
 def take_limits(limits: Limits) -> Limits:
-    """Keep this process, and all that it starts, to its cores. Return the limits with its cgroup,
-    if it has one.
+    """Pin this process and its future children to the allowed cores, and take over its cgroup.
+
+    Return `limits` with `cgroup` filled in, if the daemon has a cgroup of its own.
     """
     if limits.cores:
         capacity.pin_to_cores(limits.cores)
@@ -120,11 +144,11 @@ class Watched(Protocol):
 
     @property
     def children(self) -> Sequence[Child]:
-        """Those that talk to the peer."""
+        """The job's workers and its driver, which are the processes connected to the daemon."""
 
 
 class Watch:
-    """folder: holds all that the processes can write to."""
+    """The monitor of one job's processes. `folder` contains all the files that they may fill."""
 
     def __init__(self, limits: Limits, watched: Watched, folder: Path) -> None:
         self._limits = limits
@@ -152,7 +176,7 @@ class Watch:
         self._oom_since_s = math.inf
 
     async def run(self, exceeded: Callable[[LimitError], None]) -> None:
-        """Watch until a limit is exceeded; then kill all of the processes and say so."""
+        """Monitor the job until cancelled. If it exceeds a limit, kill it and call `exceeded`."""
         try:
             await self._run(exceeded)
         finally:
@@ -160,19 +184,19 @@ class Watch:
                 self._kill()
                 with trio.CancelScope(deadline=trio.current_time() + END_S_MAX, shield=True):
                     while not self._cgroup.remove():  # noqa: ASYNC110
-                        await trio.sleep(LOOK_S / 10)
+                        await trio.sleep(POLL_S / 10)
 
     async def confine(self) -> None:
-        """Put the kernel's limits on a sandbox that has just started, before the job's code runs in
+        """Apply the kernel's limits to a newly started sandbox, before the job's code runs in
         it.
         """
         roots = self._watched.pids
         await self._in_thread(lambda: self._restrict(roots, list(self._threads_below(roots))))
 
     def take_oom_kill(self) -> bool:
-        """Return True if the cgroup's limit explains why a worker was killed just now.
+        """Return True if the cgroup's memory limit explains why a worker has just been killed.
 
-        That worker's task then answers for the event, and the job goes on.
+        The event is then blamed on that worker's task, and the rest of the job continues.
         """
         return self._cgroup is not None and self._cgroup.acknowledge_oom()
 
@@ -210,49 +234,52 @@ class Watch:
 
     def _kill(self) -> None:
         for root in self._watched.pids:
-            # with the sandbox's first process, the kernel ends all
+            # When the sandbox's first process dies, the kernel kills all the others.
             for pid in usage.threads_below(root, 1):
                 with suppress(OSError):
                     os.kill(pid, signal.SIGKILL)
 
     def _error(self, what: str, option: str) -> LimitError:
         return LimitError(
-            f"the job {what} on {self._limits.name}: to allow more there, use grid leave; grid join -d {option}"
+            f"the job {what} on {self._limits.name}: "
+            f"to allow more there, use grid leave; grid join -d {option}"
         )
 
     async def _in_thread(
-        self, look: Callable[..., T], *arguments: object, pause_s_max: float = LOOK_S_MAX
+        self, measure: Callable[..., T], *arguments: object, pause_s_max: float = POLL_S_MAX
     ) -> tuple[T, float]:
-        """Return what a look finds, and the pause that it has earned."""
+        """Run `measure` in a thread. Return its result, and a pause in proportion to its cost."""
 
         def timed() -> tuple[T, float]:
             began_s = time.thread_time()
-            return look(*arguments), min(
-                max(LOOK_S, 200 * (time.thread_time() - began_s)), pause_s_max
+            return measure(*arguments), min(
+                max(POLL_S, 200 * (time.thread_time() - began_s)), pause_s_max
             )
 
         return await trio.to_thread.run_sync(timed, limiter=self._limiter, abandon_on_cancel=True)
 
     async def _watch_processes(self) -> None:
-        await trio.lowlevel.checkpoint()  # the sandbox starts
+        # Give the sandbox a chance to start first.
+        await trio.lowlevel.checkpoint()
         while True:
             _, pause_s = await self._in_thread(self._look, self._watched.pids)
             await trio.sleep(pause_s)
 
     async def _watch_memory(self) -> None:
-        """Apart from the other looks, since a job can make this one slow."""
-        relieved_s, pause_s, due_s, at_most, available = math.inf, LOOK_S, -math.inf, 0, 0
+        """Enforce the memory limit. This is a separate loop, because a job can make it slow."""
+        relieved_s, pause_s, due_s, at_most, available = math.inf, POLL_S, -math.inf, 0, 0
         while True:
-            await trio.sleep(min(pause_s, LOOK_S_MAX))
+            await trio.sleep(min(pause_s, POLL_S_MAX))
             short = _is_short(AVAILABLE_SHARE_LOW)
             before, available = available, resources.machine_bytes()[1]
+            # The job can't have grown by more than the machine's available memory has shrunk.
             at_most += max(0, before - available)
             if at_most <= self._memory_max and not short and trio.current_time() < due_s:
                 continue
             used, pause_s = await self._in_thread(
                 self._memory, 0 if short else self._memory_max, pause_s_max=RECOUNT_S
             )
-            at_most, due_s = used.size, trio.current_time() + pause_s - LOOK_S_MAX
+            at_most, due_s = used.size, trio.current_time() + pause_s - POLL_S_MAX
             if used.size <= self._memory_max:
                 relieved_s = math.inf
                 if (
@@ -268,7 +295,8 @@ class Watch:
 
     def _memory(self, exact_above: int) -> usage.Used:
         if self._cgroup is not None:
-            # If the kernel has killed a worker, the report of its end acknowledges the event soon.
+            # If the kernel killed a worker, `take_oom_kill` will soon acknowledge the event. An
+            # event that stays unacknowledged is blamed on the whole job.
             self._oom_since_s = (
                 min(self._oom_since_s, time.monotonic())
                 if self._cgroup.ran_out_of_memory()
@@ -281,7 +309,8 @@ class Watch:
         began_s = time.thread_time()
         used = self._counts.count(self._threads, exact_above)
         if used.size > self._memory_max and time.thread_time() - began_s < usage.HANDLES_S_MAX:
-            # For a moment, a program that is being started has all of its parent's pages.
+            # Measure again, because a starting subprocess briefly appears to have its parent's
+            # pages.
             return self._counts.count(self._threads, exact_above)
         return used
 
@@ -297,9 +326,10 @@ class Watch:
         )
 
     async def _watch_machine(self) -> None:
+        """Kill the sandbox if the machine stays almost out of memory for `RELIEF_S`."""
         enough_s = trio.current_time()
         while True:
-            await trio.sleep(LOOK_S)
+            await trio.sleep(POLL_S)
             if not _is_short(AVAILABLE_SHARE_MIN):
                 enough_s = trio.current_time()
             elif trio.current_time() - enough_s > RELIEF_S:
@@ -307,7 +337,9 @@ class Watch:
                 self._make_room()
 
     def _make_room(self) -> None:
-        """End the sandbox, which frees whatever it has hidden. The job may start another."""
+        """Kill the sandbox, which frees any memory that it has hidden. The job may start
+        another.
+        """
         for child in self._watched.children:
             child.kill(
                 "memory" if child.role == "driver" else f"{self._limits.name} ran out of memory"
@@ -315,11 +347,11 @@ class Watch:
         self._kill()
 
     def _relieve(self, excess_bytes: int) -> bool:
-        """End workers if that frees enough for the job to go on, and return True if it does.
+        """Kill some workers if that frees enough memory to save the job, and return True if so.
 
-        One large worker is preferred. Without one, many workers may each have leaked a little.
-        Those that have run earlier tasks go, largest first, and their tasks run again in fresh
-        workers.
+        One large worker is preferred. If there is none, many workers may each have leaked a little.
+        Workers that have run several tasks are then killed, largest first, and their current tasks
+        run again in fresh workers.
         """
         least = max(excess_bytes, self._memory_max // 4)
         workers = [child for child in self._watched.children if child.role == "worker"]
@@ -334,6 +366,7 @@ class Watch:
         return False
 
     def _look(self, roots: Sequence[int]) -> None:
+        """Check the job's threads, cores and free disk space, and apply limits to new processes."""
         threads = self._threads_below(roots)
         if sum(map(len, threads.values())) > self._threads_max:
             raise self._error(
@@ -346,8 +379,11 @@ class Watch:
 
     def _restrict(self, roots: Sequence[int], pids: list[int]) -> None:
         for pid in pids:
-            if pid not in roots:  # it is outside, where all of the user's processes would count
-                # a memfd is a file, too
+            # A root process is outside the sandbox, where the limit on processes would count all of
+            # the user's processes.
+            if pid not in roots:
+                # The limit on file size also applies to memfds, so it must allow for the memory
+                # limit.
                 kernel.restrict(pid, max(self._disk_max, self._memory_max), self._threads_max + 16)
         if self._cgroup is not None:
             self._cgroup.add(pids)
@@ -358,10 +394,10 @@ class Watch:
             capacity.allowed_cores(),
         )
         running_max = RUNNING_PER_CORE_MAX * len(cores)
-        crowds = len(every) > running_max and usage.running(threads) > running_max
+        is_crowding = len(every) > running_max and usage.running(threads) > running_max
         for thread in every:
             with suppress(OSError):
-                if crowds:
+                if is_crowding:
                     os.setpriority(os.PRIO_PROCESS, thread, 19)
                 if self._limits.cores and not capacity.allowed_cores(thread) <= cores:
                     raise self._error(
@@ -382,17 +418,18 @@ class Watch:
         )
 
     async def _watch_disk(self) -> None:
-        at_most, due_s = 0, trio.current_time() + LOOK_S_MAX
+        at_most, due_s = 0, trio.current_time() + POLL_S_MAX
         while True:
-            await trio.sleep(LOOK_S)
+            await trio.sleep(POLL_S)
             before, self._free = self._free, usage.free_bytes(self._folder)
             at_most += sum(max(0, old - new) for old, new in zip(before, self._free, strict=True))
             if at_most > self._disk_max or trio.current_time() > due_s:
                 at_most, pause_s = await self._in_thread(self._count_files, pause_s_max=WALK_S)
-                due_s = trio.current_time() + max(LOOK_S_MAX, pause_s)
+                due_s = trio.current_time() + max(POLL_S_MAX, pause_s)
 
     def _count_files(self) -> int:
-        # The default is a share of what was free with the inputs in place.
+        # Stored data in `lent/` never counts. Input files count only against an explicit limit,
+        # because the default limit is based on the space that was free after they were written.
         skipped = ("lent/",) if self._limits.scratch_bytes else ("lent/", "inputs/")
         try:
             used, exact = usage.disk(self._folder, self._threads, self._disk_max, skipped)
@@ -402,9 +439,11 @@ class Watch:
             self._denials += isinstance(error, PermissionError)
             if self._denials >= DENIALS_MAX:
                 raise LimitError(
-                    f"the job kept its files on {self._limits.name} from being counted by locking folders"
+                    f"the job kept its files on {self._limits.name} "
+                    "from being counted by locking folders"
                 ) from None
-            return self._disk_max + 1  # count again at once
+            # Pretend to be over the limit, which makes the caller measure again at its next turn.
+            return self._disk_max + 1
         self._denials = 0
         if used > self._disk_max:
             raise self._error(f"had more than {_size(self._disk_max)} of files", "--scratch SIZE")
@@ -413,17 +452,17 @@ class Watch:
         return used
 
     async def _watch_peer(self) -> None:
-        """Charge the job with the peer's own growth, as far as what it has sent lately can explain
-        that.
+        """Raise LimitError if the job's messages make the daemon's own memory grow too much.
 
-        This bounds every table that its frames can fill: functions, stages, pages, answers that it
-        doesn't read.
+        The job is charged with the daemon's growth, up to the amount that its recent messages could
+        explain. This one check limits every table that a job can fill in the daemon, such as its
+        functions, its arguments, and replies that it never reads.
         """
         charged, credit, size = 0, 0, resources.own_bytes(os.getpid())
         allowed = PEER_BYTES + self._memory_max // 2
         while charged <= allowed:
             before = {child: child.received_bytes for child in self._watched.children}
-            await trio.sleep(LOOK_S)
+            await trio.sleep(POLL_S)
             before = dict.fromkeys(self._watched.children, 0) | before
             sent = sum(child.received_bytes - count for child, count in before.items())
             grown = resources.own_bytes(os.getpid()) - size
@@ -436,8 +475,10 @@ class Watch:
 
 
 async def shrink() -> None:
-    """Give back the memory that a job made this process take, as its tables go. The next job could
-    add to it.
+    """Return the daemon's freed memory to the system, after a job has exceeded a limit.
+
+    The job's data is freed gradually, so this tries three times. Without it, each such job could
+    leave the daemon larger.
     """
     for pause_s in (1, 4, 16):
         await trio.sleep(pause_s)

@@ -1,8 +1,41 @@
-"""The sandbox around a job's processes, made with bubblewrap.
+"""The sandbox that isolates a job's processes from the machine that runs them.
 
-Start with `sandbox.py`, which builds the command line. `visible.py` says what of the machine a job
-sees, `mounts.py` turns that into mounts, `seccomp.py` filters system calls, and `probe.py` finds
-out whether all that works here. `usage.py`, `handles.py` and `kernel.py` measure and limit what
-runs inside. This package needs Linux, so it may make calls that `grid.platform` has no fallback
-for.
+**The problem.** A machine in a grid runs Python code that other members submit. That code must be
+able to use the installed software. It must not read the owner's files or the daemon's keys, change
+the system, or exhaust the machine. The daemon usually has no special privileges, so jobs run under
+its own user id, and file permissions protect nothing.
+
+**The approach.** Each job runs under bubblewrap, a tool that creates Linux namespaces without
+privileges. There are three layers:
+
+1. Namespaces decide what the job can see. Its file system starts empty, and only listed paths are
+   mounted into it, mostly read-only and at their usual locations. /tmp and the home folder are
+   replaced by empty folders of the job's own. The job sees only its own processes, and it has no
+   network unless it asks for one and the machine allows that.
+2. A seccomp filter refuses the system calls that would bypass the namespaces or hide the job's use
+   of resources.
+3. The daemon measures the job's memory, disk and processes from outside, and kills the job if it
+   exceeds a limit (see `grid/worker/processes/watch.py`). Where it can, it also has the kernel
+   enforce those limits between two measurements.
+
+**The invariant.** A job can write only to its own folders and to folders that the owner has shared
+as writable. The daemon treats everything in them as untrusted, and never relies on a job's
+cooperation to measure or to stop it.
+
+**An example.** A task imports numpy, writes /tmp/out.csv and then opens ~/.ssh/id_rsa. The import
+works, because the job's packages are mounted read-only. The CSV file lands in the job's folder on
+the daemon's disk, not in the machine's /tmp. The last step raises FileNotFoundError, because the
+job's home folder has no such file.
+
+The files:
+
+- `sandbox.py` builds the command line. Start reading there.
+- `visible.py` lists the paths that a job may see, and `mounts.py` turns them into mounts.
+- `launcher.py` does the setup that bubblewrap can't do, and then executes bubblewrap.
+- `seccomp.py` builds the system call filter.
+- `probe.py` tests whether a sandbox works on this machine.
+- `usage.py` and `handles.py` measure a job's resources, and `kernel.py` sets the kernel's limits.
+
+The sandbox exists only on Linux, so this package may use calls for which `grid.platform` has no
+portable fallback.
 """

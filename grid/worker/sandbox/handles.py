@@ -1,11 +1,13 @@
-"""What processes keep alive without a name: memfds, shared mappings, removed files, buffers of
-pipes and sockets.
+"""Measures the memory and disk space that a job holds without any file name.
 
-They are found by their handles: descriptors, mappings, and descriptors that wait in a Unix socket.
-Rules:
-- nothing is taken out of a pipe or socket, and no call waits for the job;
-- only root may ask for the size of a file that is merely mapped. For others, the mapping's end
-  stands in.
+A job could evade its limits by storing data in anonymous files (memfds), shared mappings, deleted
+files, or the buffers of pipes and sockets. None of these appears in a folder or in a process's
+private memory. `usage.py` therefore uses this module to find them through the handles that keep
+them alive: open descriptors, memory mappings, and descriptors that are queued inside a Unix socket.
+
+- The measurement never consumes data from a pipe or socket, and never waits for the job.
+- Only root can get the size of a file that is mapped but not open. For other users, the highest
+  mapped offset serves as an estimate.
 """
 
 from __future__ import annotations
@@ -27,13 +29,15 @@ from typing import Final
 from grid.platform.features import libc
 
 DESCRIPTOR_BYTES: Final = 2 << 10
-"""About what the kernel needs for an empty pipe, socket or file."""
+"""The approximate kernel memory for one empty pipe, socket or open file."""
 MAPPING_BYTES: Final = 256
-"""And for a mapping."""
+"""The approximate kernel memory for one memory mapping."""
 MESSAGES_MAX: Final = 1024
-"""Looked at in one socket. Its buffer holds fewer unless it was enlarged."""
+"""The most messages that are inspected in one socket. A buffer of the default size holds fewer."""
 NESTING_MAX: Final = 2
-"""Of sockets that wait in sockets. Each level takes up to 253 of the peer's descriptors."""
+"""The depth to which sockets that are queued inside other sockets are followed. Each level can take
+up to 253 of the daemon's descriptors.
+"""
 _PIDFD_OPEN, _PIDFD_GETFD, _SO_PEEK_OFF, _SO_MEMINFO, _SCM_PIDFD = 434, 438, 42, 55, 4
 _REMOVED: Final = re.compile(
     rb"^(\w+)-(\w+) \S+ (\w+) (\w+):(\w+) (\d+) +(.*) \(deleted\)$", re.MULTILINE
@@ -41,15 +45,19 @@ _REMOVED: Final = re.compile(
 
 
 class _OverdueError(Exception):
-    """The count has used up its time."""
+    """The measurement has used up its processor time."""
 
 
 class Handles:
-    """One count of the files without a name on one device, and of all buffers. All of it blocks."""
+    """One measurement of a job's unnamed files on one device, and of its pipes and sockets.
+
+    Call `add` for each process, and then read the totals. The calls block.
+    """
 
     def __init__(self, device: int, spent_s_max: float = math.inf) -> None:
-        """spent_s_max: of this thread's processor time, so that a busy machine makes no
-        difference.
+        """Start a measurement that gives up after `spent_s_max` seconds.
+
+        The limit counts this thread's processor time, so the machine's load does not affect it.
         """
         self._due_s = time.thread_time() + spent_s_max
         self._device = device
@@ -59,34 +67,38 @@ class Handles:
         self._kernel_bytes = self._charged_bytes = self._unread_bytes = 0
         self.unix_sockets = 0
         self.missed = False
-        """Some descriptors could not be followed."""
+        """True if some descriptors could not be inspected."""
         self.overdue = False
-        """The count was given up."""
+        """True if the measurement ran out of time."""
 
     @property
     def file_bytes(self) -> int:
-        """Of the files whose size is known."""
+        """The total size of the unnamed files whose size is known."""
         return sum(self._sizes.values())
 
     @property
     def mapped_bytes(self) -> int:
-        """Of the others, up to the last byte that is mapped."""
+        """The estimated size of the files whose size is unknown, up to their last mapped byte."""
         return sum(end for inode, end in self._ends.items() if inode not in self._sizes)
 
     @property
     def buffer_bytes(self) -> int:
-        """Of pipes and sockets. What waits in a Unix socket is charged to its sender, which may be
-        closed.
+        """The kernel memory for pipes, sockets and the handles themselves.
+
+        The kernel charges a Unix socket's queued data to the sender, which may be closed and so
+        invisible. The receivers' unread bytes are therefore used if they are more.
         """
         return self._kernel_bytes + max(self._charged_bytes, self._unread_bytes)
 
     @property
     def exact(self) -> bool:
-        """Whether each handle could be followed."""
+        """True if the size of every handle is known."""
         return not self.missed and not self.mapped_bytes
 
     def add(self, pid: int, thread: int) -> None:
-        """Count those of a process, by one of its threads that lives."""
+        """Count the handles of process `pid`. `thread` is one of its threads that is still
+        alive.
+        """
         try:
             self._check_time()
             with suppress(OSError), os.scandir(f"/proc/{thread}/fdinfo") as entries:
@@ -104,7 +116,7 @@ class Handles:
 
     def _descriptor(self, pid: int, thread: int, number: int) -> None:
         self._check_time()
-        # it runs a program that it can't read, which closes this folder
+        # Access is denied if the process runs a program that it may execute but not read.
         with suppress(PermissionError):
             status = os.stat(f"/proc/{thread}/fd/{number}")
             if not _has_buffer(status) or (status.st_dev, status.st_ino) in self._seen:
@@ -114,7 +126,7 @@ class Handles:
             self._open_file(fd, NESTING_MAX)
 
     def _note(self, status: os.stat_result) -> bool:
-        """Count a file; return whether it is new."""
+        """Count a file, and return True, unless it has been counted before."""
         if (status.st_dev, status.st_ino) in self._seen:
             return False
         self._seen.add((status.st_dev, status.st_ino))
@@ -124,11 +136,13 @@ class Handles:
         return True
 
     def _open_file(self, fd: int, levels: int) -> None:
+        """Count an open file with its buffers, and follow queued descriptors `levels` deep."""
         self._check_time()
         if not self._note(status := os.fstat(fd)) or not _has_buffer(status):
             return
         unread = array.array("i", [0])
-        with suppress(OSError):  # it listens
+        # This call fails for a listening socket.
+        with suppress(OSError):
             fcntl.ioctl(fd, termios.FIONREAD, unread)
         if stat.S_ISFIFO(status.st_mode):
             self._kernel_bytes += unread[0]
@@ -153,6 +167,7 @@ class Handles:
                 self.missed |= left > 0
 
     def _removed(self, process: Path) -> Iterator[tuple[bytes, ...]]:
+        """Count all mappings of a process, and yield the fields of those whose file is deleted."""
         with open(process / "maps", "rb") as maps:
             while lines := maps.readlines(64 << 10):
                 self._check_time()
@@ -171,7 +186,8 @@ class Handles:
                 mounts = mounts or [
                     line.split()[4:6] for line in (process / "mountinfo").read_bytes().splitlines()
                 ]
-                if _is_read_only(path, mounts):  # a library that was upgraded meanwhile
+                # The job can't have created this file. It is probably a library that was upgraded.
+                if _is_read_only(path, mounts):
                     continue
             try:
                 self._note((process / f"map_files/{start:x}-{end:x}").stat())
@@ -184,8 +200,10 @@ def _has_buffer(status: os.stat_result) -> bool:
 
 
 def _is_read_only(path: bytes, mounts: list[list[bytes]]) -> bool:
-    """mounts: the place and options of each. "/" matches nothing: files that were moved out of
-    sight seem to be there.
+    """Return True if `path` lies on a read-only mount. `mounts` holds [mount point, options].
+
+    The root mount never matches, because the kernel also reports a path below "/" for a file that
+    was moved out of the sandbox's view.
     """
     above = [mount for mount in mounts if path.replace(b" ", rb"\040").startswith(mount[0] + b"/")]
     return bool(above) and max(above)[1].startswith(b"ro")
@@ -193,9 +211,12 @@ def _is_read_only(path: bytes, mounts: list[list[bytes]]) -> bool:
 
 @contextmanager
 def _borrowed(pid: int, number: int) -> Iterator[int]:
-    """Yield a copy of another process's descriptor. Raises OSError, as always before Linux 5.6."""
+    """Yield a duplicate of another process's descriptor.
+
+    Raises OSError if that fails, which it always does before Linux 5.6.
+    """
     with ExitStack() as stack:
-        # not every Python has os.pidfd_open
+        # Not every build of Python has os.pidfd_open.
         if (process := libc().syscall(_PIDFD_OPEN, pid, 0)) < 0:
             raise ProcessLookupError
         stack.callback(os.close, process)
@@ -215,7 +236,7 @@ def _waiting(end: socket.socket) -> Iterator[int]:
             _SO_PEEK_OFF,
             end.getsockopt(socket.SOL_SOCKET, _SO_PEEK_OFF),
         )
-        # each peek goes on where the last one ended
+        # With a peek offset, each peek continues where the previous one ended.
         end.setsockopt(socket.SOL_SOCKET, _SO_PEEK_OFF, 0)
         for _ in range(MESSAGES_MAX):
             data, extras, _, _ = end.recvmsg(64 << 10, 2 << 10, flags)

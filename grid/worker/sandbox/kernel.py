@@ -1,7 +1,10 @@
-"""Limits that the kernel enforces between two looks of the watch: cgroup v2 and resource limits.
+"""Sets the resource limits that the kernel enforces on a sandboxed job: cgroup v2 and rlimits.
 
-Rules: only a cgroup that was delegated to this peer alone is changed; where the kernel refuses
-something, the watch is what remains.
+The daemon's `Watch` measures each job periodically, and kills it if it uses too much. A job could
+do damage between two measurements, so the kernel's limits serve as a backstop.
+
+A cgroup is modified only if it was delegated to this daemon and contains no other process. Errors
+from the kernel are ignored, because the `Watch` still enforces the limits.
 """
 
 from __future__ import annotations
@@ -19,7 +22,9 @@ from grid.worker.sandbox.usage import read, total
 
 CGROUPS: Final = Path("/sys/fs/cgroup")
 CONTROLLERS: Final = ("cpu", "memory", "pids")
-"""With "cpu", the peer and each job get equal shares, however many processes a job starts."""
+"""The cgroup controllers to enable. With "cpu", the daemon and each job get equal shares of the
+processor, however many processes a job starts.
+"""
 LINUX: Final = tuple(int(part) for part in re.findall(r"\d+", os.uname().release)[:2])
 
 
@@ -30,7 +35,10 @@ def own_cgroup() -> Path | None:
 
 
 def take_cgroup(folder: Path | None) -> Path | None:
-    """Make this process's cgroup ready to have one below it for each job. None: it isn't ours."""
+    """Prepare this process's cgroup to have a child cgroup for each job, and return its folder.
+
+    Return None if the cgroup was not delegated to this process alone, or can't be changed.
+    """
     if folder is None or read(folder / "cgroup.procs").split() != [b"%d" % os.getpid()]:
         return None
     wanted = [
@@ -39,10 +47,10 @@ def take_cgroup(folder: Path | None) -> Path | None:
         if name in CONTROLLERS
     ]
     with suppress(OSError):
-        # root can write to any
+        # Root can write to every cgroup, so for root only an explicit mark proves delegation.
         marked = not {"trusted.delegate", "user.delegate"}.isdisjoint(os.listxattr(folder))
         if wanted and (marked or folder.stat().st_uid == os.getuid() != 0):
-            # a cgroup has either processes or others below it
+            # A cgroup with controlled children can't contain processes, so the daemon moves down.
             (folder / "peer").mkdir(exist_ok=True)
             (folder / "peer/cgroup.procs").write_text(str(os.getpid()))
             (folder / "cgroup.subtree_control").write_text(" ".join(wanted))
@@ -51,8 +59,10 @@ def take_cgroup(folder: Path | None) -> Path | None:
 
 
 class Cgroup:
-    """One job's. Above `memory_bytes` its processes all but stand still, so the watch can choose
-    which to end.
+    """The cgroup of one job.
+
+    Above `memory_bytes`, the kernel slows the job's processes almost to a halt. That gives the
+    `Watch` time to choose which of them to kill.
     """
 
     def __init__(self, parent: Path, memory_bytes: int, threads: int) -> None:
@@ -70,30 +80,30 @@ class Cgroup:
             _write(self.folder / name, limit)
 
     def add(self, pids: list[int]) -> None:
-        """Move processes in. What they start is in it from the beginning."""
+        """Move processes into the cgroup. Their future children will start inside it."""
         inside = set(map(int, read(self.folder / "cgroup.procs").split()))
         for pid in pids:
             if pid not in inside:
                 _write(self.folder / "cgroup.procs", pid)
 
     def memory_bytes(self) -> int:
-        """Return all of their memory that can't be dropped; 0 if the kernel doesn't count it."""
+        """Return the job's memory that can't be reclaimed, or 0 if the kernel doesn't count it."""
         size = Counter(
             {
                 key: int(number)
                 for key, number in map(bytes.split, read(self.folder / "memory.stat").splitlines())
             }
         )
-        # before Linux 5.18
+        # Before Linux 5.18, there is no "kernel" total, so add up its main parts.
         kernel = size[b"kernel"] or size[b"slab"] + size[b"pagetables"] + size[b"kernel_stack"]
         return size[b"anon"] + size[b"shmem"] + size[b"sock"] + kernel - size[b"slab_reclaimable"]
 
     def ran_out_of_memory(self) -> bool:
-        """Return whether the kernel had to act before the watch did, since `acknowledge_oom`."""
+        """Return True if the job has hit the hard memory limit since the last `acknowledge_oom`."""
         return total(self.folder / "memory.events", b"oom") > self._acknowledged
 
     def acknowledge_oom(self) -> bool:
-        """Return what `ran_out_of_memory` would, and count from now on."""
+        """Mark all out-of-memory events as handled, and return True if any of them was new."""
         before, self._acknowledged = (
             self._acknowledged,
             total(self.folder / "memory.events", b"oom"),
@@ -101,18 +111,22 @@ class Cgroup:
         return self._acknowledged > before
 
     def remove(self) -> bool:
-        """Return whether it is gone, which takes the end of all of its processes."""
+        """Try to remove the cgroup, and return True if it is gone. Its processes must exit
+        first.
+        """
         with suppress(OSError):
             self.folder.rmdir()
         return not self.folder.exists()
 
 
 def restrict(pid: int, file_bytes: int, threads: int) -> None:
-    """Limit a process in a sandbox and what it starts, for good. If memory runs out, these go
-    first.
+    """Permanently limit the file size and thread count of a sandboxed process and its children.
+
+    Also make them the kernel's first choice to kill if the machine runs out of memory.
     """
     limits = {resource.RLIMIT_FSIZE: file_bytes}
-    if LINUX >= (5, 14):  # before, it counted all of the user's processes
+    # Before Linux 5.14, this limit also counted the user's processes outside the sandbox.
+    if LINUX >= (5, 14):
         limits[resource.RLIMIT_NPROC] = threads
     for kind, limit in limits.items():
         with suppress(OSError, ValueError):

@@ -1,16 +1,22 @@
-"""What bubblewrap can't do, done before it starts: `python -I -S launcher.py PARENT PID_MAX
-[DEVICE...] -- BWRAP...`.
+"""A script that does the sandbox setup which bubblewrap can't do, and then executes bubblewrap.
 
-- The devices are mounted read-only. Root owns them, so its jobs could `chmod 0 /dev/null` for the
-  whole machine, and bubblewrap's own read-only mounts make a device unusable.
-- Abstract Unix sockets (X11, D-Bus) belong to the network namespace, which a job with `--network`
-  shares. Landlock keeps it from them, from Linux 6.12 on.
-- Process ids begin at a random number. Scripts name files and seed generators by them, and each
-  sandbox would count from 1.
-- There are only PID_MAX of them, unless that is 0. Nothing else bounds root's forks without a
-  cgroup.
-- A sandbox that is starting ends with bubblewrap, and with the process PARENT. `--die-with-parent`
-  takes effect late, and until then bubblewrap's child would wait for a dead parent for ever.
+The daemon starts it for every sandbox, with the command line that `sandbox.py` builds:
+
+    python -I -S launcher.py PARENT PID_MAX [DEVICE...] -- BWRAP...
+
+- It mounts each DEVICE read-only. Root owns the devices, so a job that runs as root could otherwise
+  run `chmod 0 /dev/null` for the whole machine. Bubblewrap's own read-only mounts would make the
+  devices unusable.
+- It blocks access to the machine's abstract Unix sockets, such as those of X11 and D-Bus. A job
+  with `--network` shares the machine's network namespace, which contains them. This uses Landlock,
+  and needs Linux 6.12.
+- It makes process ids start at a random number. Scripts use process ids in file names and random
+  seeds, and every sandbox would otherwise produce the same ids.
+- It limits the sandbox to PID_MAX process ids, unless that is 0. Without a cgroup, nothing else
+  limits the number of processes that root can create.
+- It kills a starting sandbox if bubblewrap or the process PARENT dies. Bubblewrap's
+  `--die-with-parent` takes effect late, and until then its child would wait forever for a dead
+  parent.
 """
 
 import ctypes
@@ -33,20 +39,21 @@ PR_SET_NO_NEW_PRIVS = 38
 PID_MAX = "/proc/sys/kernel/pid_max"
 SIGKILL = 9
 NS_GET_USERNS = 0xB701
-LOOK_MS = 50
+POLL_MS = 50
 
 libc = ctypes.CDLL(None, use_errno=True)
 
 
 def check(result: int, what: str) -> None:
-    """End with the reason if a call has failed."""
+    """Exit with "can't <what>" and the system's error text if a libc call returned an error."""
     if result < 0:
         sys.exit(f"can't {what}: {os.strerror(ctypes.get_errno())}")
 
 
 def protect(devices: list[str]) -> None:
-    """Enter a mount namespace in which these can be used, but not changed. For root only."""
-    if libc.unshare(CLONE_NEWNS) < 0:  # the root of a container
+    """Enter a mount namespace in which the devices can be used but not modified. Needs root."""
+    # Root in a container may lack the capability for this, and needs a user namespace first.
+    if libc.unshare(CLONE_NEWNS) < 0:
         group = os.getegid()
         check(libc.unshare(CLONE_NEWUSER | CLONE_NEWNS), "create a user namespace")
         for name, text in (
@@ -68,15 +75,14 @@ def protect(devices: list[str]) -> None:
         )
         check(libc.mount(None, path, None, read_only, None), f"mount {device} read-only")
     null = os.open(os.devnull, os.O_RDWR)
-    for fd in range(3):  # what is open already leads to the old mount
+    # Standard streams that are already open on /dev/null still refer to the writable mount.
+    for fd in range(3):
         if os.path.sameopenfile(fd, null):
             os.dup2(null, fd)
 
 
 def scope_sockets() -> None:
-    """Be unable to reach abstract sockets of other processes than our descendants, if the kernel
-    can do that.
-    """
+    """Block access to abstract sockets outside this process tree, if the kernel supports that."""
     attributes = (ctypes.c_uint64 * 3)(0, 0, LANDLOCK_SCOPE_ABSTRACT_UNIX_SOCKET)
     ruleset = libc.syscall(
         LANDLOCK_CREATE_RULESET, attributes, ctypes.c_size_t(ctypes.sizeof(attributes)), 0
@@ -90,32 +96,37 @@ def scope_sockets() -> None:
 
 
 def start_helper(parent: int, pid_max: int) -> list[str]:
-    """Start a process that attends the start from outside. Return the options that make the sandbox
-    wait for it.
+    """Start a helper process that supervises the sandbox's start from outside.
+
+    Return the bubblewrap options that make the sandbox wait for the helper.
     """
-    (info, tell), (wait, hold) = os.pipe(), os.pipe()
+    (info, info_writer), (wait, hold) = os.pipe(), os.pipe()
     bwrap = os.getpid()
     if os.fork() == 0:
         try:
-            if os.fork() == 0:  # an orphan, or it would be killed with the peer's process tree
-                os.close(tell)
+            # Fork twice, so that the helper is not killed together with the daemon's process tree.
+            if os.fork() == 0:
+                os.close(info_writer)
                 os.close(wait)
-                if not attend(info, hold, pid_max, (parent, bwrap)):
+                if not supervise_start(info, hold, pid_max, (parent, bwrap)):
                     libc.killpg(bwrap, SIGKILL)
         finally:
             os._exit(0)
     os.wait()
     os.close(hold)
-    # its own reader: a broken pipe would end bubblewrap half way
-    tell = os.open(f"/proc/self/fd/{tell}", os.O_RDWR)
-    os.set_inheritable(tell, True)
+    # Reopen the pipe for reading too. If the helper died, a broken pipe would otherwise kill
+    # bubblewrap halfway through its setup.
+    info_writer = os.open(f"/proc/self/fd/{info_writer}", os.O_RDWR)
+    os.set_inheritable(info_writer, True)
     os.set_inheritable(wait, True)
-    return ["--info-fd", str(tell), "--block-fd", str(wait)]
+    return ["--info-fd", str(info_writer), "--block-fd", str(wait)]
 
 
-def attend(info: int, hold: int, pid_max: int, parents: tuple[int, int]) -> bool:
-    """Set the sandbox's process ids and let it go on. Return whether its parents lived until it
-    did.
+def supervise_start(info: int, hold: int, pid_max: int, parents: tuple[int, int]) -> bool:
+    """Set up the sandbox's process ids, and then let the sandbox continue.
+
+    Bubblewrap writes its child's process id to the pipe `info`, and waits for a byte on the pipe
+    `hold`. Return False if one of `parents` dies before the sandbox has continued.
     """
     if not wait_closed(info, parents):
         return False
@@ -125,37 +136,40 @@ def attend(info: int, hold: int, pid_max: int, parents: tuple[int, int]) -> bool
             pid_max,
         )
     except (OSError, IndexError, ValueError):
-        pass  # where the kernel refuses, ids count from 1
+        # If the kernel refuses, process ids simply start at 1.
+        pass
     libc.write(hold, b"1", 1)
     return wait_closed(hold, parents)
 
 
 def wait_closed(pipe: int, parents: tuple[int, int]) -> bool:
-    """Wait until a pipe's other end is closed. Return False as soon as one of the processes has
-    ended.
-    """
+    """Return True once the pipe's other end is closed, or False once one of `parents` has died."""
     poll = select.poll()
     poll.register(pipe, 0)
     while True:
-        closed = poll.poll(LOOK_MS)
-        if not all(map(lives, parents)):
+        closed = poll.poll(POLL_MS)
+        if not all(map(is_alive, parents)):
             return False
         if closed:
             return True
 
 
-def lives(pid: int) -> bool:
-    """Return whether a process has not ended. A zombie has."""
+def is_alive(pid: int) -> bool:
+    """Return True if the process exists and is not a zombie."""
     try:
         with open(f"/proc/{pid}/stat", "rb") as file:
             return file.read().rpartition(b") ")[2][:1] not in b"ZX"
     except OSError:
-        return not libc.kill(pid, 0)  # /proc may hide it
+        # /proc may be mounted so that it hides the process.
+        return not libc.kill(pid, 0)
 
 
 def set_last_pid(init: int, pid_max: int) -> None:
-    """Only a process in that PID namespace can, with the capabilities of its owner. It is gone when
-    this returns.
+    """Randomize the next process id in the sandbox whose first process is `init`, and set the
+    limit.
+
+    Only a process inside the PID namespace, with the capabilities of the namespace's owner, can do
+    that. This function forks such a process and waits for it to exit.
     """
     machines = os.open(PID_MAX, os.O_RDONLY)
     pids = os.open(f"/proc/{init}/ns/pid", os.O_RDONLY)
@@ -165,8 +179,9 @@ def set_last_pid(init: int, pid_max: int) -> None:
         os.wait()
         return
     try:
-        if os.getppid() == 0:  # its parent is outside, so these are not the machine's own numbers
-            # from Linux 6.14 on
+        # A parent id of 0 proves that we are inside the namespace, and won't affect the machine.
+        if os.getppid() == 0:
+            # A PID namespace has its own pid_max only from Linux 6.14 on.
             is_own = not os.path.samestat(os.fstat(machines), os.stat(PID_MAX))
             if pid_max and is_own:
                 with open(PID_MAX, "wb") as limit:

@@ -1,10 +1,13 @@
-"""From the paths that a sandbox shows and hides to bubblewrap's options.
+"""Turns lists of paths to show and to hide into the mount options of a bubblewrap sandbox.
 
-Rules:
-- whatever is shown has the path that it has outside, and the links that lead to it;
-- the innermost mount counts, so a hidden folder stays hidden below a shown one;
-- a folder that exists only on the way to something else is read-only: what a script wrote there
-  would be lost.
+`sandbox.py` collects a `Mount` for each path, and `plan_mounts` orders them and removes the
+redundant ones.
+
+- A visible file has the same path inside the sandbox as outside. Any symbolic links in that path
+  are recreated too.
+- The innermost mount wins, so a hidden folder stays hidden inside a visible one.
+- Some folders exist in the sandbox only as the parents of a mounted path. These are called facades.
+  They are read-only, because anything that a script wrote there would be silently lost.
 """
 
 from __future__ import annotations
@@ -15,28 +18,35 @@ from collections.abc import Iterable, Iterator
 from typing import Final, NamedTuple
 
 LINKS_MAX: Final = 40
-"""On the way to one file, as in the kernel."""
+"""The most symbolic links that are followed in one path. The kernel has the same limit."""
 
 
 class Kind(enum.IntEnum):
-    """Of two mounts at one path, the earlier kind counts."""
+    """The way in which a path appears in the sandbox.
+
+    If two mounts have the same path, the kind that is listed first here wins.
+    """
 
     HIDDEN = enum.auto()
     WRITABLE = enum.auto()
     READ_ONLY = enum.auto()
     READABLE = enum.auto()
-    """Read-only, unless it lies in something writable."""
+    """The path is read-only, unless it lies inside a writable mount."""
     LINK = enum.auto()
     PRIVATE = enum.auto()
-    """A folder of the job's stands in for the machine's, unless that is shown."""
+    """The path is replaced by a folder of the job's own, unless another mount shows the real
+    one.
+    """
 
 
 SHOWN: Final = Kind.WRITABLE, Kind.READ_ONLY, Kind.READABLE
 
 
 class Mount(NamedTuple):
-    """path: absolute, without links. source: what is put there, if not the machine's own; of a
-    link, its target.
+    """One entry of the sandbox's file system.
+
+    `path` is absolute, and none of its parents is a symbolic link. `source` is the file or folder
+    to mount there, or "" for the machine's file at the same path. For a link, it is the target.
     """
 
     path: str
@@ -45,7 +55,11 @@ class Mount(NamedTuple):
 
 
 class Layout(NamedTuple):
-    """A sandbox's file system. See `wire.Walls` for the folders."""
+    """The bubblewrap options for a sandbox's file system, and a description of the result.
+
+    `facades` are the empty parent folders and the hidden folders, and `private` are the folders
+    that the job's own replace. `mounted` are the mount points inside private folders.
+    """
 
     options: list[str]
     facades: tuple[str, ...]
@@ -54,7 +68,7 @@ class Layout(NamedTuple):
 
 
 def resolve(path: str, kind: Kind, source: str = "") -> list[Mount]:
-    """Return the links on the way to an absolute path, and last the mount of what it leads to."""
+    """Return a mount for each symbolic link in an absolute path, followed by one for its target."""
     links: list[Mount] = []
     real, left = "/", path.split("/")
     while left and len(links) < LINKS_MAX:
@@ -77,12 +91,12 @@ def show(paths: Iterable[str | os.PathLike[str]], kind: Kind = Kind.READ_ONLY) -
 
 
 def is_within(path: str, folder: str) -> bool:
-    """Return whether a path is a folder, or lies below it."""
+    """Return True if `path` is `folder` or lies inside it."""
     return f"{path}/".startswith(folder.rstrip("/") + "/")
 
 
-def lay_out(mounts: Iterable[Mount]) -> Layout:
-    """Put mounts in order, without those that change nothing."""
+def plan_mounts(mounts: Iterable[Mount]) -> Layout:
+    """Order the mounts from the outside in, drop the redundant ones, and return the layout."""
     made = {"/": Mount("/", Kind.HIDDEN)}
     facades: dict[str, None] = {}
     for mount in sorted(mounts):
@@ -95,12 +109,14 @@ def lay_out(mounts: Iterable[Mount]) -> Layout:
         outer = made[above].kind
         if not _is_needed(mount.kind, outer):
             continue
-        # a mount point can't be renamed, which would uncover this for the next sandbox
+        # A job could rename a parent folder, and the next sandbox would then fail to protect this
+        # path. Mount points can't be renamed, so make each parent a mount point.
         if outer is Kind.WRITABLE:
             made.update((path, Mount(path, Kind.WRITABLE)) for path in between)
         elif outer not in SHOWN:
             facades.update(dict.fromkeys(between))
-            # ~/.cache
+            # Facades inside a private folder need a read-only mount of their own. Dot folders such
+            # as ~/.cache stay writable, because programs expect to write there.
             if (
                 outer is Kind.PRIVATE
                 and between
@@ -120,6 +136,7 @@ def lay_out(mounts: Iterable[Mount]) -> Layout:
 
 
 def _is_needed(kind: Kind, outer: Kind) -> bool:
+    """Return True if a mount of this kind changes anything inside a mount of kind `outer`."""
     match kind:
         case Kind.HIDDEN:
             return outer in SHOWN

@@ -1,10 +1,13 @@
-"""The command line that runs a program in the sandbox.
+"""Builds the bubblewrap command line that runs a program in the sandbox.
 
-Inside, it has namespaces of its own, no capabilities, a seccomp filter, and the peer's user id. It
-dies with the thread that started it. Rules:
+The daemon creates one `Sandbox` when it starts, and asks it for a command whenever it starts a
+job's processes or installs a job's packages. The program gets its own namespaces, no capabilities,
+a seccomp filter, and the daemon's user id. It is killed when the thread that started it exits, so
+start it from a long-lived thread.
 
-- of the peer's home it sees only what the caller names;
-- no mount is made through a folder that an earlier sandbox could write to.
+- The program sees only those parts of the daemon's data folder that the caller names explicitly.
+- No mount is made through a folder to which a previous sandbox could write, because a job could
+  have planted a symbolic link there.
 """
 
 from __future__ import annotations
@@ -23,15 +26,17 @@ from grid.platform import loader
 from grid.platform.capacity import physical_bytes
 from grid.platform.memory import anonymous_file
 from grid.worker.sandbox import seccomp, visible
-from grid.worker.sandbox.mounts import Kind, Mount, is_within, lay_out, resolve, show
+from grid.worker.sandbox.mounts import Kind, Mount, is_within, plan_mounts, resolve, show
 
 Paths: TypeAlias = Iterable[str | os.PathLike[str]]
 
 LAUNCHER: Final = Path(__file__).with_name("launcher.py")
 TMPDIR: Final = "/grid-tmp"
-"""Not /tmp, where a script may mean a file to stay, so that it is brought home."""
+"""The folder for temporary files. It is separate from /tmp, because files that tasks leave in /tmp
+are treated as output and sent back to the user.
+"""
 SHARED_MEMORY_SHARE: Final = 0.25
-"""Of the machine's memory, for /dev/shm."""
+"""The size of a sandbox's /dev/shm, as a fraction of the machine's memory."""
 ISOLATION: Final = (
     "--unshare-all",
     "--unshare-user",
@@ -43,8 +48,10 @@ ISOLATION: Final = (
 
 
 class Command(NamedTuple):
-    """Run `argv` in a new process group, with `fds` passed on. It gets all environment variables
-    that it is started with.
+    """A command that starts a sandbox, and a description of the sandbox for the processes in it.
+
+    Run `argv` in a new process group, and let it inherit `fds`. All environment variables that it
+    is started with are visible inside.
     """
 
     argv: list[str]
@@ -53,19 +60,22 @@ class Command(NamedTuple):
 
 
 class Sandbox:
-    """How this peer makes sandboxes."""
+    """The settings that all sandboxes on this machine have in common."""
 
     def __init__(
         self, bwrap: str, *, hidden: Paths = (), shares: Iterable[str] = (), gpus: bool = False
     ) -> None:
-        """hidden: folders that stay so below what is shown. shares: as `--share` takes them,
-        absolute.
+        """Collect the paths that every sandbox shows. `bwrap` is the path of bubblewrap.
+
+        The folders in `hidden` stay invisible even if they lie inside a visible folder. `shares`
+        are the values of the `--share` option: absolute paths, followed by ":rw" if they are
+        writable.
         """
         self._bwrap = bwrap
         self.has_gpus = gpus
-        """The machine's owner offers its GPUs to jobs that ask."""
+        """True if the machine's owner offers its GPUs to the jobs that ask for them."""
         self._accounts = visible.accounts()
-        # Links are followed once, before any job can have changed one.
+        # Symbolic links are resolved only once, here, before any job could have changed them.
         self._mounts = [
             *show(
                 dict.fromkeys(
@@ -85,8 +95,10 @@ class Sandbox:
             )
 
     def inodes(self) -> tuple[tuple[int, int], ...]:
-        """Return what the machine's paths lead to now. A sandbox goes on showing a file or folder
-        that was replaced.
+        """Return the (device, inode) to which each mounted path currently leads on the machine.
+
+        A running sandbox keeps showing a file or folder that has been replaced outside. Comparing
+        these numbers reveals whether a sandbox that was started in advance is out of date.
         """
         found = []
         for path in (*visible.NETWORK, *(mount.path for mount in self._mounts)):
@@ -96,7 +108,7 @@ class Sandbox:
         return tuple(found)
 
     def variables(self, outside: dict[str, str], python: str) -> dict[str, str]:
-        """Return a job's environment variables as they must be inside. python: its interpreter."""
+        """Adapt a job's environment variables to the sandbox. `python` is the job's interpreter."""
         path = [
             os.path.dirname(python) if visible.is_shims(each) else each
             for each in outside["PATH"].split(os.pathsep)
@@ -106,8 +118,10 @@ class Sandbox:
         if home == "/" or any(
             mount.kind is Kind.READ_ONLY and is_within(home, mount.path) for mount in self._mounts
         ):
+            # The home folder is read-only in this case, so caches need another place.
             found |= {"XDG_CACHE_HOME": f"{TMPDIR}/cache", "MPLCONFIGDIR": f"{TMPDIR}/matplotlib"}
-        if os.geteuid() == 0:  # tar would give files to their owners, who don't exist inside
+        # As root, tar restores the owners of files, but other users don't exist in the sandbox.
+        if os.geteuid() == 0:
             found["TAR_OPTIONS"] = "--no-same-owner"
         return found
 
@@ -126,13 +140,15 @@ class Sandbox:
         temporary: Path | None = None,
         pid_max: int = 0,
     ) -> Iterator[Command]:
-        """Yield the command that runs `argv` in a new sandbox; start it within the block. Raises
-        OSError.
+        """Yield the command that runs `argv` in a new sandbox. Start it inside the `with` block.
 
-        `folder` is shown read-only, and what is written to /tmp and the home lands in its subfolder
-        `private`. `programs` are shown with their libraries. They and `protected` are read-only
-        even in a writable share. TMPDIR leads to `temporary`, if that is given. `pid_max`: see
-        launcher.py.
+        `folder` is visible read-only, and its subfolder `private` receives whatever the program
+        writes to /tmp and the home folder. `readable` and `writable` list further paths to show.
+        `programs` are shown together with their libraries. Unlike `readable`, both `programs` and
+        `protected` stay read-only even inside a writable shared folder.
+
+        If `temporary` is given, TMPDIR is a link to it. A `pid_max` other than 0 limits the number
+        of process ids (see `launcher.py`). Raises OSError if the private folders can't be created.
         """
         settings = self._accounts | ({} if network else visible.hosts())
         mounts = [
@@ -148,7 +164,9 @@ class Sandbox:
         gpus = visible.matching(visible.GPU_DEVICES) if gpu and self.has_gpus else []
         mounts += show(visible.matching(visible.GPU_FILES) if gpus else ())
         mounts += [] if temporary is None else [Mount(TMPDIR, Kind.LINK, str(temporary))]
-        layout = lay_out([*mounts, *show(readable, Kind.READABLE), *show(writable, Kind.WRITABLE)])
+        layout = plan_mounts(
+            [*mounts, *show(readable, Kind.READABLE), *show(writable, Kind.WRITABLE)]
+        )
         devices = [*visible.DEVICES, *gpus] if os.geteuid() == 0 else []
         fd = anonymous_file("seccomp")
         try:
@@ -175,8 +193,10 @@ class Sandbox:
             os.close(fd)
 
     def read_only(self, writable: Paths) -> list[str]:
-        """Return the words before a trusted program that reads hostile data: it sees all, and can
-        write only there.
+        """Return a command prefix that confines a trusted program which reads untrusted data.
+
+        The program can read the whole machine and use the network, but can write only to
+        `writable`.
         """
         binds = [
             word for path in map(os.path.realpath, writable) for word in ("--bind", path, path)
@@ -185,6 +205,10 @@ class Sandbox:
         return [*_launcher(0, []), self._bwrap, *ISOLATION, "--share-net", *system, *binds, "--"]
 
     def _private(self, folder: Path, settings: dict[str, str]) -> Iterator[Mount]:
+        """Yield mounts for new, empty temporary and home folders, and for generated files in /etc.
+
+        `settings` maps the name of each file in /etc to its content.
+        """
         (folder / "private").mkdir(parents=True, exist_ok=True)
         own = Path(tempfile.mkdtemp(dir=folder / "private"))
         for number, path in enumerate((TMPDIR, *visible.TEMPORARY, os.path.expanduser("~"))):
@@ -216,8 +240,11 @@ def _dev(gpus: list[str]) -> Iterator[str]:
 
 
 def _proc(gpus: bool) -> Iterator[str]:
-    """Root needs no capability to change the kernel's settings in /proc, so it is read-only."""
-    # Process 1 is bubblewrap, whose `exe` leads to its file on a writable mount.
+    """Yield the options that mount /proc read-only.
+
+    It must be read-only because root can change kernel settings there without any capability.
+    """
+    # Hide process 1, which is bubblewrap. Its `exe` link leads to its file on a writable mount.
     yield from ("--proc", "/proc", "--tmpfs", "/proc/1", "--remount-ro", "/proc/1")
     for path in (f"/proc/{name}" for name in os.listdir("/proc") if not name.isdigit()):
         mode = os.lstat(path).st_mode
@@ -227,5 +254,7 @@ def _proc(gpus: bool) -> Iterator[str]:
             yield from ("--ro-bind", os.devnull, path)
         elif gpus and not stat.S_ISLNK(mode):
             yield from ("--ro-bind", path, path)
-    if not gpus:  # CUDA must name its threads there
+    # CUDA must write its threads' names to /proc. With GPUs, the loop above has therefore protected
+    # the entries one by one, and left the processes' own folders writable.
+    if not gpus:
         yield from ("--remount-ro", "/proc")

@@ -1,9 +1,15 @@
-"""The seccomp filter: system calls that fail in the sandbox, as a classic BPF program.
+"""Builds the seccomp filter, a classic BPF program that makes some system calls fail in the
+sandbox.
 
-Namespaces do the isolating. This closes what they leave shared (keyrings, vsock, the terminal),
-what would hide a job's use of memory or disk, and parts of the kernel where most exploits begin. A
-refused call returns an error, so that libraries fall back. A call of a foreign ABI ends its
-process.
+Namespaces provide most of a job's isolation. The filter blocks three more kinds of system call:
+
+- calls that reach things which namespaces don't separate, such as keyrings, vsock and the terminal;
+- calls that would hide a job's use of memory or disk from the daemon, which measures it
+  periodically;
+- calls into the parts of the kernel where most exploits begin.
+
+A refused call returns an error, so that libraries can fall back to another method. Only a call that
+uses another architecture's ABI kills the process.
 """
 
 from __future__ import annotations
@@ -15,39 +21,46 @@ from collections.abc import Iterator
 from typing import Final, NamedTuple
 
 ARCHITECTURES: Final = {"x86_64": 0xC000003E, "aarch64": 0xC00000B7}
-"""AUDIT_ARCH_*, in the order of the numbers below."""
+"""The AUDIT_ARCH_* value of each supported machine. The tables below give each system call's
+numbers in this order, with None where an architecture lacks the call.
+"""
 NUMBER_MAX: Final = 466
-"""The last call of Linux 6.13. Later ones, and those of x32, don't exist in the sandbox."""
+"""The number of the last system call in Linux 6.13. Newer calls and x32 calls fail with ENOSYS."""
 
 # fmt: off
 FORBIDDEN: Final = {
-    "ptrace": (101, 117), "process_vm_readv": (310, 270), "process_vm_writev": (311, 271), "pidfd_getfd": (438, 438),
-    "mount": (165, 40), "umount2": (166, 39), "pivot_root": (155, 41), "chroot": (161, 51), "open_tree": (428, 428),
-    "move_mount": (429, 429), "fsopen": (430, 430), "fsconfig": (431, 431), "fsmount": (432, 432), "fspick": (433, 433),
-    "mount_setattr": (442, 442), "unshare": (272, 97), "setns": (308, 268), "open_by_handle_at": (304, 265),
-    "add_key": (248, 217), "request_key": (249, 218), "keyctl": (250, 219), "bpf": (321, 280), "syslog": (103, 116),
-    "perf_event_open": (298, 241), "userfaultfd": (323, 282), "fanotify_init": (300, 262), "quotactl": (179, 60),
+    "ptrace": (101, 117), "process_vm_readv": (310, 270), "process_vm_writev": (311, 271),
+    "pidfd_getfd": (438, 438), "mount": (165, 40), "umount2": (166, 39), "pivot_root": (155, 41),
+    "chroot": (161, 51), "open_tree": (428, 428), "move_mount": (429, 429), "fsopen": (430, 430),
+    "fsconfig": (431, 431), "fsmount": (432, 432), "fspick": (433, 433),
+    "mount_setattr": (442, 442), "unshare": (272, 97), "setns": (308, 268),
+    "open_by_handle_at": (304, 265), "add_key": (248, 217), "request_key": (249, 218),
+    "keyctl": (250, 219), "bpf": (321, 280), "syslog": (103, 116), "perf_event_open": (298, 241),
+    "userfaultfd": (323, 282), "fanotify_init": (300, 262), "quotactl": (179, 60),
     "quotactl_fd": (443, 443), "modify_ldt": (154, None), "uselib": (134, None),
 }
 ABSENT: Final = {
-    # a filter can't read their arguments
+    # A filter can't inspect these calls, because their arguments are in memory.
     "clone3": (435, 435), "openat2": (437, 437), "io_uring_setup": (425, 425),
-    # memory that nobody counts
+    # These calls allocate memory that the daemon can't measure.
     "shmget": (29, 194), "semget": (64, 190), "msgget": (68, 186), "memfd_secret": (447, 447),
-    "vmsplice": (278, 75),  # one byte in a pipe would hold a huge page
+    # With this call, a single byte in a pipe could keep a whole huge page allocated.
+    "vmsplice": (278, 75),
 }
 NUMBERS: Final[dict[str, tuple[int, int | None]]] = {
     **FORBIDDEN, **ABSENT,
-    "clone": (56, 220), "ioctl": (16, 29), "socket": (41, 198), "socketpair": (53, 199), "prctl": (157, 167),
-    "fallocate": (285, 47), "chmod": (90, None), "fchmod": (91, 52), "fchmodat": (268, 53), "fchmodat2": (452, 452),
-    "open": (2, None), "openat": (257, 56), "creat": (85, None), "mknod": (133, None), "mknodat": (259, 33), "fcntl": (72, 25),
+    "clone": (56, 220), "ioctl": (16, 29), "socket": (41, 198), "socketpair": (53, 199),
+    "prctl": (157, 167), "fallocate": (285, 47), "chmod": (90, None), "fchmod": (91, 52),
+    "fchmodat": (268, 53), "fchmodat2": (452, 452), "open": (2, None), "openat": (257, 56),
+    "creat": (85, None), "mknod": (133, None), "mknodat": (259, 33), "fcntl": (72, 25),
     "close_range": (436, 436), "setsockopt": (54, 208),
 }
 # fmt: on
 
 _LOAD, _EQUAL, _ABOVE, _ANY_BIT, _RETURN = 0x20, 0x15, 0x25, 0x45, 0x06
 _KILL, _ERRNO, _ALLOW = 0x80000000, 0x00050000, 0x7FFF0000
-_NUMBER_AT, _ARCHITECTURE_AT, _ARGUMENTS_AT = 0, 4, 16  # in struct seccomp_data
+# These are offsets in the kernel's struct seccomp_data.
+_NUMBER_AT, _ARCHITECTURE_AT, _ARGUMENTS_AT = 0, 4, 16
 
 _NEW_NAMESPACES: Final = 0x7E020000
 _TERMINAL_INPUT: Final = 0x5412, 0x541C  # TIOCSTI, TIOCLINUX
@@ -61,11 +74,13 @@ _SETUID, _SETGID, _GROUP_ENTERS = 0o4000, 0o2000, 0o010
 _CLONE_FILES, _CLONE_THREAD, _CLOSE_RANGE_UNSHARE = 0x400, 0x10000, 2
 _SOL_SOCKET, _SO_SNDBUF, _SO_LINGER = 1, 7, 13
 _IGNORED: Final = 0
-"""As an error: the call does nothing, and succeeds."""
+"""The error number 0, which makes a call report success without doing anything."""
 
 
 class _If(NamedTuple):
-    """A condition on the lower half of an argument, which is all that the kernel reads of these."""
+    """A condition on the lower 32 bits of an argument. The kernel ignores the upper bits of the
+    arguments that are tested here.
+    """
 
     argument: int
     test: int
@@ -78,10 +93,11 @@ def _none_of(argument: int, *values: int) -> list[_If]:
 
 
 def _rules(shares: bool) -> Iterator[tuple[str, int, list[_If]]]:
-    """Yield a call, its error, and the conditions that must all hold for that. The first that fits
-    counts.
+    """Yield rules of the form (system call, error number, conditions).
+
+    A call fails with the error of the first rule whose conditions all hold.
     """
-    # A setuid or setgid program in a shared folder would give the peer's rights to whoever runs it.
+    # A setuid or setgid program in a shared folder would give any user the daemon's rights.
     bits = _SETUID | (_SETGID if shares else 0)
     for name, flags in (("openat", 2), ("open", 1)):
         yield name, errno.EPERM, [_If(flags, _ANY_BIT, _CREATES), _If(flags + 1, _ANY_BIT, bits)]
@@ -94,29 +110,31 @@ def _rules(shares: bool) -> Iterator[tuple[str, int, list[_If]]]:
         "mknod": 1,
         "mknodat": 2,
     }.items():
-        # copying a group's folder sets that bit, and a filter can't tell folders from files
+        # Copying a group's folder sets the setgid bit, and must not fail. A filter can't tell
+        # folders from files, so such a chmod is silently skipped.
         if shares and "chmod" in name:
             wanted = {_SETUID: False, _SETGID: True, _GROUP_ENTERS: True}
             yield name, _IGNORED, [_If(mode, _ANY_BIT, bit, holds) for bit, holds in wanted.items()]
         yield name, errno.EPERM, [_If(mode, _ANY_BIT, bits)]
     for request in (*_TERMINAL_INPUT, *_PREALLOCATE):
         yield "ioctl", errno.EPERM, [_If(1, _EQUAL, request)]
-    # it makes the peer wait when it opens that file
+    # A lease on a file would block the daemon when it opens that file.
     yield "fcntl", errno.EINVAL, [_If(1, _EQUAL, _SET_LEASE)]
-    yield "fallocate", errno.EOPNOTSUPP, []  # it fills a disk between two looks at it
+    # fallocate could fill the disk between two measurements.
+    yield "fallocate", errno.EOPNOTSUPP, []
     yield "clone", errno.EPERM, [_If(0, _ANY_BIT, _NEW_NAMESPACES)]
-    # The watch looks at the descriptors of one thread in each process.
+    # The daemon inspects one thread per process, so all threads must share their descriptors.
     yield (
         "clone",
         errno.EPERM,
         [_If(0, _ANY_BIT, _CLONE_THREAD), _If(0, _ANY_BIT, _CLONE_FILES, holds=False)],
     )
     yield "close_range", errno.EINVAL, [_If(2, _ANY_BIT, _CLOSE_RANGE_UNSHARE)]
-    # Whoever closes such a socket last has to wait, and a job can send one to the peer.
+    # Closing a socket with SO_LINGER can block, and a job could send such a socket to the daemon.
     yield "setsockopt", _IGNORED, [_If(1, _EQUAL, _SOL_SOCKET), _If(2, _EQUAL, _SO_LINGER)]
-    # A socket that the watch can't look into counts with the default size.
+    # The daemon assumes the default buffer size for a socket that it can't inspect.
     yield "setsockopt", _IGNORED, [_If(1, _EQUAL, _SOL_SOCKET), _If(2, _EQUAL, _SO_SNDBUF)]
-    # it hides a process's open files
+    # A process that is not dumpable hides its open files from the daemon.
     yield "prctl", errno.EPERM, [_If(0, _EQUAL, _SET_DUMPABLE), _If(1, _EQUAL, 0)]
     yield "socket", errno.EAFNOSUPPORT, _none_of(0, _UNIX, _INET, _INET6, _NETLINK)
     yield "socket", errno.EPROTONOSUPPORT, _none_of(2, *_PROTOCOLS)
@@ -128,8 +146,9 @@ def _rules(shares: bool) -> Iterator[tuple[str, int, list[_If]]]:
 
 @functools.cache
 def program(machine: str, shares: bool = False) -> bytes:
-    """Return the filter for one of ARCHITECTURES. shares: the sandbox can write where other users
-    read.
+    """Return the compiled filter for `machine`, which must be a key of `ARCHITECTURES`.
+
+    `shares` is True if the sandbox can write to a folder that other users may read.
     """
     code = [
         (_LOAD, 0, 0, _ARCHITECTURE_AT),
@@ -144,7 +163,7 @@ def program(machine: str, shares: bool = False) -> bytes:
         if number is None:
             continue
         rule = [(_RETURN, 0, 0, _ERRNO | error)]
-        # built backwards: each may skip all that follows it
+        # The rule is built backwards, because a failed condition jumps over everything after it.
         for argument, test, value, holds in conditions:
             skips = (0, len(rule)) if holds else (len(rule), 0)
             rule = [(_LOAD, 0, 0, _ARGUMENTS_AT + 8 * argument), (test, *skips, value), *rule]

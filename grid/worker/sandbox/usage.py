@@ -1,7 +1,15 @@
-"""What a tree of processes takes of this machine, as /proc and the disk tell it.
+"""Measures the memory, disk space and threads that a job's process tree uses.
 
-Rules: nothing that the job says is asked; what vanishes meanwhile counts as nothing; no count goes
-far beyond its limit. All of it blocks.
+The daemon's `Watch` calls these functions periodically to enforce a sandboxed job's limits. They
+all block, so it calls the slow ones in threads.
+
+- The job is untrusted, so all figures come from /proc and the file system, never from the job.
+- A process or file that disappears during a measurement counts as zero.
+- A measurement stops soon after it passes its limit, so that a job can't make it arbitrarily slow.
+
+Memory is the hard part, because a job can hold memory that belongs to no process, such as anonymous
+files and socket buffers. `handles.py` finds that memory through the job's handles, meaning its file
+descriptors and memory mappings.
 """
 
 from __future__ import annotations
@@ -21,35 +29,39 @@ from grid.storage import trees
 from grid.worker.sandbox.handles import Handles
 
 Threads: TypeAlias = dict[int, list[int]]
-"""The threads of each process, parents first."""
+"""A map from each process id to its thread ids, with parents before their children."""
 FILE_BYTES_MIN: Final = 16 << 10
-"""What any file counts as: ext4 has one inode for so many bytes."""
+"""The least size that is charged for a file. ext4 has one inode for this many bytes, so many tiny
+files could otherwise exhaust the disk's inodes.
+"""
 HANDLES_S_MAX: Final = 0.5
-"""Of processor time for the handles in one count of memory: enough for some 50,000."""
+"""The most processor time that one measurement of memory spends on handles. It is enough for about
+50,000 of them.
+"""
 _NUMBER: Final = re.compile(rb"^(\w+):?\s+(\d+)", re.MULTILINE)
 
 
 class Used(NamedTuple):
-    """size: in bytes. exact: no handle was met whose size the kernel keeps to itself."""
+    """A size in bytes. `exact` is False if the size of some handle could not be determined."""
 
     size: int
     exact: bool = True
 
 
 def read(path: str | Path) -> bytes:
-    """Return a file of the kernel; b"" if it is gone."""
+    """Return the contents of a file in /proc or /sys, or b"" if it can't be read."""
     with suppress(OSError), open(path, "rb", buffering=0) as file:
         return file.readall()
     return b""
 
 
 def total(path: str | Path, *keys: bytes) -> int:
-    """Return the sum of these numbers in a file of lines "key: number" or "key number"."""
+    """Return the sum of the values of `keys` in a file of "key: number" or "key number" lines."""
     return sum(int(number) for key, number in _NUMBER.findall(read(path)) if key in keys)
 
 
 def threads_below(root: int, count_max: int) -> Threads:
-    """Return a process and its descendants, until they have more than `count_max` threads."""
+    """Return the threads of `root` and its descendants, stopping once `count_max` is exceeded."""
     found: Threads = {}
     pending = [root] if root else []
     while pending and count_max >= 0:
@@ -70,8 +82,8 @@ def _handles(threads: Threads, device: int, spent_s_max: float = math.inf) -> Ha
 
 
 def ownerless_bytes() -> tuple[int, int]:
-    """Return the machine's memory that is no process's own, at most: what is shared, and the
-    kernel's.
+    """Return upper bounds on the machine's (shared, kernel) memory, which no single process
+    owns.
     """
     size = {
         key.decode(): int(number) << 10 for key, number in _NUMBER.findall(read("/proc/meminfo"))
@@ -85,18 +97,20 @@ def ownerless_bytes() -> tuple[int, int]:
 
 
 class Memory:
-    """Counts of one sandbox's memory.
+    """Repeated measurements of one sandbox's memory.
 
-    Where handles are too many or out of reach, they count as all that the machine's ownerless
-    memory has grown by since the last count that could follow them all.
+    A job's handles may be too many or impossible to inspect. The job is then charged with all the
+    growth of the machine's shared and kernel memory since the last complete measurement.
     """
 
     def __init__(self) -> None:
         self._others_shared, self._others_kernel = ownerless_bytes()
 
     def count(self, threads: Threads, exact_above: int) -> Used:
-        """Return the memory that can't be dropped, or a larger size up to `exact_above` if it is no
-        more.
+        """Return the job's memory that the kernel can't reclaim.
+
+        An exact measurement is slow. If a quick upper bound is at most `exact_above`, return that
+        bound.
         """
         folders = [f"/proc/{thread}" for _, thread in living(threads)]
         own = (
@@ -117,7 +131,7 @@ class Memory:
         files = _dev_shm_bytes(folders) + min(shared, handles.file_bytes + handles.mapped_bytes)
         buffers = handles.buffer_bytes
         if network and not handles.overdue:
-            # others came or went meanwhile
+            # Sockets may have opened or closed during the scan, so use the smaller of two counts.
             unseen = max(0, min(sockets, _unix_sockets(network)) - handles.unix_sockets)
             buffers = max(
                 buffers,
@@ -136,7 +150,7 @@ class Memory:
 
 
 def _own_network(folders: list[str]) -> str:
-    """Return the folder that describes their network; "" if it is the machine's."""
+    """Return the /proc folder of the job's network namespace, or "" if it shares the machine's."""
     for folder in folders:
         with suppress(OSError):
             if not os.path.samefile(f"{folder}/net/unix", "/proc/net/unix"):
@@ -145,8 +159,9 @@ def _own_network(folders: list[str]) -> str:
 
 
 def _unix_sockets(network: str) -> int:
-    """Return how many there are, with those not yet accepted, and closed ones whose data still
-    waits.
+    """Count the Unix sockets in a network namespace.
+
+    The count includes connections that are not accepted yet, and closed sockets with unread data.
     """
     return sum(
         int(line.split()[2])
@@ -156,19 +171,21 @@ def _unix_sockets(network: str) -> int:
 
 
 def _socket_bytes_max() -> int:
-    """Return what a Unix socket can have sent: a buffer that is all but full takes one more
-    message.
+    """Return the most unread data that a Unix socket can have sent.
+
+    That is twice its buffer, because an almost full buffer still accepts one more message.
     """
     with socket.socket(socket.AF_UNIX) as probe:
         return 2 * probe.getsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF)
 
 
 def _unowned_tcp_bytes(network: str) -> int:
-    """Return what waits in connections that are not yet accepted, or closed."""
+    """Return the bytes queued in TCP connections that are not accepted yet or already closed."""
     if not re.search(
         rb"TCP6?: inuse [1-9]", read(f"{network}/sockstat") + read(f"{network}/sockstat6")
     ):
-        return 0  # even empty lists take milliseconds
+        # Reading the tables of connections takes milliseconds even when they are empty.
+        return 0
     rows = (
         line.split() for name in ("tcp", "tcp6") for line in read(f"{network}/{name}").splitlines()
     )
@@ -187,8 +204,11 @@ def _dev_shm_bytes(folders: list[str]) -> int:
 
 
 def disk(folder: Path, threads: Threads, bytes_max: int, skipped: tuple[str, ...]) -> Used:
-    """Return what a folder takes, but for names that begin as in `skipped`, with the files that
-    were removed and are still in use. Raises TooDeepError, OSError.
+    """Return the disk space of a folder, plus that of deleted files that the job still has open.
+
+    Paths that start with a prefix in `skipped` are not counted, and counting stops above
+    `bytes_max`. Raises TooDeepError if folders are nested too deeply, and OSError if one can't be
+    read.
     """
     with trees.opened(folder, "") as top:
         handles = _handles(threads, os.fstat(top).st_dev)
@@ -203,18 +223,21 @@ def disk(folder: Path, threads: Threads, bytes_max: int, skipped: tuple[str, ...
 
 
 def written_bytes(threads: Threads) -> int:
-    """Return what they and their ended children have written to any disk, wherever it is now."""
+    """Return the total bytes that the processes and their exited children have written to disks."""
     return sum(total(f"/proc/{pid}/io", b"write_bytes") for pid in threads)
 
 
 def free_bytes(folder: Path) -> tuple[int, int]:
-    """Return the room on a folder's disk: in its blocks, and in its inodes. Raises OSError."""
+    """Return the free space on a folder's disk, measured by blocks and by inodes, both in bytes.
+
+    Raises OSError if the folder can't be accessed.
+    """
     status = os.statvfs(folder)
     return status.f_bavail * status.f_frsize, status.f_favail * FILE_BYTES_MIN
 
 
 def running(threads: Threads) -> int:
-    """Return how many of the threads want a core now."""
+    """Return the number of threads that are running or waiting for a core."""
     states = (
         read(f"/proc/{pid}/task/{thread}/stat").rpartition(b") ")[2]
         for pid, own in threads.items()

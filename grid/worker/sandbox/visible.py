@@ -1,8 +1,8 @@
-"""What of this machine a job needs to see: installed software, and the settings that it can't run
-without.
+"""Lists the files of this machine that a sandboxed job may see.
 
-All of it is listed, since a job has the peer's user id, which may be root's: permissions protect
-nothing.
+A job needs the installed software and a few system settings. It runs under the daemon's user id,
+which may be root, so file permissions can't keep it from anything else. This module is therefore an
+allowlist: `sandbox.py` mounts the paths that it names, and leaves out the rest of the machine.
 """
 
 from __future__ import annotations
@@ -24,27 +24,29 @@ from grid.worker.sandbox.mounts import is_within
 
 # fmt: off
 SYSTEM: Final = (
-    "/usr", "/bin", "/sbin", "/lib", "/lib32", "/lib64", "/nix/store", "/gnu/store", "/var/cache/fontconfig", "/var/lib/texmf",
-    "/var/lib/ghostscript", "/sys/devices/system/cpu", "/sys/devices/system/node", "/sys/kernel/mm/transparent_hugepage",
+    "/usr", "/bin", "/sbin", "/lib", "/lib32", "/lib64", "/nix/store", "/gnu/store",
+    "/var/cache/fontconfig", "/var/lib/texmf", "/var/lib/ghostscript", "/sys/devices/system/cpu",
+    "/sys/devices/system/node", "/sys/kernel/mm/transparent_hugepage",
 )
 SETTINGS: Final = (
-    "alternatives", "ld.so.cache", "ld-musl-*", "localtime", "timezone", "locale.alias", "os-release", "machine-id", "hosts",
-    "nsswitch.conf", "services", "protocols", "mime.types", "fonts", "java*", "R", "texmf", "ImageMagick*", "matplotlibrc",
-    "ghostscript", "libreoffice", "octave*", "openmpi", "OpenCL", "crypto-policies", "hostname", "debian_version",
+    "alternatives", "ld.so.cache", "ld-musl-*", "localtime", "timezone", "locale.alias",
+    "os-release", "machine-id", "hosts", "nsswitch.conf", "services", "protocols", "mime.types",
+    "fonts", "java*", "R", "texmf", "ImageMagick*", "matplotlibrc", "ghostscript", "libreoffice",
+    "octave*", "openmpi", "OpenCL", "crypto-policies", "hostname", "debian_version",
 )
-"""In /etc."""
+"""Patterns for the names of the files and folders in /etc that a job may read."""
 CERTIFICATES: Final = (
-    "/etc/ssl/certs", "/etc/ssl/cert.pem", "/etc/ssl/ca-bundle.pem", "/etc/ssl/openssl.cnf", "/etc/pki/tls/certs",
-    "/etc/pki/tls/cert.pem", "/etc/pki/tls/openssl.cnf", "/etc/pki/ca-trust", "/etc/ca-certificates/extracted",
-    "/var/lib/ca-certificates",
+    "/etc/ssl/certs", "/etc/ssl/cert.pem", "/etc/ssl/ca-bundle.pem", "/etc/ssl/openssl.cnf",
+    "/etc/pki/tls/certs", "/etc/pki/tls/cert.pem", "/etc/pki/tls/openssl.cnf", "/etc/pki/ca-trust",
+    "/etc/ca-certificates/extracted", "/var/lib/ca-certificates",
 )
 # fmt: on
 NETWORK: Final = "/etc/resolv.conf", "/etc/host.conf", "/etc/gai.conf"
 HIDDEN: Final = ("/usr/local/etc",)
 DEVICES: Final = "/dev/null", "/dev/zero", "/dev/full", "/dev/random", "/dev/urandom", "/dev/tty"
-"""Those of bubblewrap's --dev."""
+"""The devices that bubblewrap's `--dev` option provides."""
 GPU_TAG: Final = "gpu"
-"""What tags begin with by which GPUs are offered and asked for."""
+"""The prefix of the tags with which machines offer GPUs and jobs ask for them."""
 GPU_DEVICES: Final = "/dev/nvidia*", "/dev/dri/renderD*", "/dev/kfd", "/dev/dxg"
 GPU_FILES: Final = (
     "/sys/bus",
@@ -67,9 +69,13 @@ INSTALLED: Final = (
     "ssl/cert.pem",
     "pyvenv.cfg",
 )
-"""Beside a folder named bin. Credentials lie there, too, as in ~/.cargo."""
+"""The paths that are shown next to a `bin` folder. Its parent is not shown as a whole, because it
+may also hold credentials, as ~/.cargo does.
+"""
 PREFIXES_MAX: Final = 32
-"""That links on PATH lead to; each adds a few milliseconds to the start of a sandbox."""
+"""The most installations that are shown because a symbolic link on PATH points into them. Each adds
+a few milliseconds to the start of a sandbox.
+"""
 
 
 def asks_for_gpu(tags: Iterable[str]) -> bool:
@@ -78,7 +84,7 @@ def asks_for_gpu(tags: Iterable[str]) -> bool:
 
 
 def system() -> list[str]:
-    """Return the paths of the operating system; not all exist."""
+    """Return the operating system's paths that a job may see. Some of them may not exist."""
     names = os.listdir("/etc")
     return [
         *SYSTEM,
@@ -93,8 +99,9 @@ def matching(patterns: Iterable[str]) -> list[str]:
 
 
 def is_personal(folder: str) -> bool:
-    """Return whether a folder holds all kinds of things, as a home does, so that only `--share` may
-    show it.
+    """Return True if a folder is or contains a place for private data, such as the home folder.
+
+    Such a folder is never shown automatically. Only the owner's `--share` option can show it.
     """
     real = os.path.realpath(folder)
     kept = "~", "~/.local/share", "~/.config", "/etc", "/run", *TEMPORARY
@@ -102,24 +109,25 @@ def is_personal(folder: str) -> bool:
 
 
 def program(path: str) -> Iterator[str]:
-    """Yield what a program needs, such as the Python of a virtual environment."""
+    """Yield the paths that a program needs in order to run, including its installation."""
     yield path
     for each in (path, os.path.realpath(path)):
         yield from _installation(os.path.dirname(each))
     prefix = os.path.dirname(os.path.dirname(os.path.realpath(path)))
-    # the standard library may be a link to another place
+    # Python's standard library may be a symbolic link to another place.
     yield from matching([f"{glob.escape(prefix)}/lib/python3*"])
 
 
 def is_shims(folder: str) -> bool:
-    """Return whether a folder on PATH is of pyenv or the like, whose programs would need all of
-    their manager.
+    """Return True if a folder on PATH holds the wrapper scripts of a version manager such as pyenv.
+
+    The wrappers work only if the whole manager is visible, so such folders are left out.
     """
     return os.path.basename(folder) == "shims"
 
 
 def on_path() -> Iterator[str]:
-    """Yield what the programs on this process's PATH need."""
+    """Yield the paths that the programs on this process's PATH need in order to run."""
     folders = [os.path.normpath(folder) for folder in os.get_exec_path() if os.path.isabs(folder)]
     folders = [folder for folder in dict.fromkeys(folders) if not is_shims(folder)]
     linked: dict[str, None] = {}
@@ -144,10 +152,11 @@ def on_path() -> Iterator[str]:
 
 
 def libraries(folders: Iterable[str]) -> Iterator[str]:
-    """Yield what the loader needs to find the libraries in these folders of LD_LIBRARY_PATH.
+    """Yield the paths that the dynamic loader needs for these folders of LD_LIBRARY_PATH.
 
-    Of a personal folder only the libraries are shown. Links that lead out of a folder are followed
-    for the libraries that this process has loaded, which include the interpreter's.
+    If a folder may hold private data, only the libraries in it are shown. Otherwise the whole
+    folder is shown. A symbolic link that leaves the folder is followed only if this process has
+    loaded that library, which covers the libraries that Python itself needs.
     """
     for folder in folders:
         found = matching([f"{glob.escape(folder)}/*.so", f"{glob.escape(folder)}/*.so.*"])
@@ -162,6 +171,7 @@ def libraries(folders: Iterable[str]) -> Iterator[str]:
 
 
 def _installation(folder: str) -> Iterator[str]:
+    """Yield a folder of programs and, if it is called `bin`, the related folders next to it."""
     if not os.path.isdir(folder) or is_personal(folder):
         return
     yield folder
@@ -173,9 +183,7 @@ def _installation(folder: str) -> Iterator[str]:
 
 
 def editable(sites: Iterable[str]) -> Iterator[str]:
-    """Yield the folders of the projects that are installed in these site-packages with `pip install
-    -e`.
-    """
+    """Yield the source folders of the editable installs in these site-packages folders."""
     for record in matching(f"{glob.escape(site)}/*.dist-info/direct_url.json" for site in sites):
         with contextlib.suppress(OSError, ValueError, LookupError), open(record, "rb") as file:
             origin = json.load(file)
@@ -184,8 +192,10 @@ def editable(sites: Iterable[str]) -> Iterator[str]:
 
 
 def hosts() -> dict[str, str]:
-    """Return /etc/hosts with this machine's own name, if only a name server knows that; else
-    nothing.
+    """Return {"hosts": text} for an /etc/hosts that includes this machine's name.
+
+    A job without network access can't ask a name server for that name. Return {} if the real file
+    already lists it.
     """
     name, text = os.uname().nodename, ""
     with contextlib.suppress(OSError), open("/etc/hosts", "rb") as file:
@@ -196,8 +206,9 @@ def hosts() -> dict[str, str]:
 
 
 def accounts() -> dict[str, str]:
-    """Return /etc/passwd and /etc/group with this user alone, whom the real ones lack where there
-    is LDAP.
+    """Return the contents of a minimal /etc/passwd and /etc/group for the current user.
+
+    The real files are not enough, because they don't list users who are managed through LDAP.
     """
     uid, gid = os.geteuid(), os.getegid()
     user = group = "grid"
@@ -205,6 +216,9 @@ def accounts() -> dict[str, str]:
         user = pwd.getpwuid(uid).pw_name
         group = grp.getgrgid(gid).gr_name
     return {
-        "passwd": f"{user}:x:{uid}:{gid}::{os.path.expanduser('~')}:/bin/sh\nnobody:x:65534:65534::/:/bin/false\n",
+        "passwd": (
+            f"{user}:x:{uid}:{gid}::{os.path.expanduser('~')}:/bin/sh\n"
+            "nobody:x:65534:65534::/:/bin/false\n"
+        ),
         "group": f"{group}:x:{gid}:\nnogroup:x:65534:\n",
     }

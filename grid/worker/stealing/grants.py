@@ -1,9 +1,32 @@
-"""Granting ranges to a peer that asks for work: they are taken from the queue's tail, signed, and
-sent with what they need.
+"""Hands queued tasks to another machine that has asked for work, without losing any on the way.
 
-The peer that grants goes on claiming the ranges until the other one says that it has them. If that
-word doesn't come in time, or the connection ends, they run here after all. Short segments and
-functions travel inside the grant, long ones as blobs.
+**The problem.** An idle peer (the thief) may ask any peer that has queued tasks of a job, not only
+the job's leader. Tasks therefore move between peers without the leader's involvement. Either peer
+may crash during a transfer, and messages may be lost. The leader must still notice every task that
+no peer will run, and it must not accept results from a peer that was never given the task.
+
+**The approach.** Tasks move in a grant, a list of task ranges that the giving peer signs. The
+transfer has three steps:
+
+1. The giver takes a share of the tasks from the tail of its queue, and records them as given.
+2. It sends the grant, together with the functions and arguments that the thief lacks. Small ones
+   are included in the message. Large ones are named by hash, and the thief downloads them. A giver
+   that is not the leader also includes the grants through which it got the tasks. This chain of
+   signatures leads back to a leader, and proves the thief's right to run them.
+3. The thief queues the tasks and acknowledges the grant. Only then does the giver forget them.
+
+Separately, each peer sends the leader regular heartbeats that claim all the tasks it holds. The
+leader queues a task again if no peer claims it.
+
+**The invariant.** During a transfer, at least one peer always claims the tasks. The giver claims
+them until the acknowledgement arrives, and the thief claims them from the moment it accepts. If the
+thief declines, disconnects, or does not answer within `STEAL_TIMEOUT_S`, the giver queues the tasks
+again. A task may thus run twice, but it is never lost.
+
+**An example.** Peer B has tasks [0, 100) queued, and peer C asks for work. B grants [50, 100) and
+continues to claim [0, 100). If C's acknowledgement arrives, B claims only [0, 50) from then on. If
+the acknowledgement is lost, B takes [50, 100) back after the timeout. Both peers may then run those
+tasks, and the leader keeps the first result of each.
 """
 
 from __future__ import annotations
@@ -28,13 +51,17 @@ if TYPE_CHECKING:
     from grid.worker.runner import TaskRunner
 
 SEGMENTS_MAX = 512
-"""Segments of one grant: their table stays under 50 KiB."""
+"""The most segments in one grant, which keeps their table under 50 KiB. A segment holds the pickled
+arguments of consecutive tasks.
+"""
 STAGE_BYTES = 512
-"""About the size of a stage's signed declaration."""
+"""The approximate size of a signed declaration, in which the leader names the function and options
+of a stage (one `map`, for example).
+"""
 REF_BYTES = 40
-"""The name of a blob that a segment's tasks will read."""
+"""The approximate size of a reference to a stored file that a segment's tasks will read."""
 KNOWN_RANGES_MAX = 64
-"""Ranges of stages that a thief may say it knows."""
+"""The most ranges that are read from a thief's list of the stages that it already knows."""
 
 Choose = Callable[[PeerId, Steal], tuple[list[TaskRange], float]]
 """Takes from the queue the tasks that should run on a peer because their data is there. Returns
@@ -42,14 +69,16 @@ those tasks, and the number of seconds for which the peer should not pass them o
 
 
 @dataclass(slots=True)
-class _Given:
+class _PendingGrant:
+    """A grant that its thief has not acknowledged yet."""
+
     works: list[TaskRange]
     to: PeerId
     since_s: float
 
 
 class Granter:
-    """Grants one job's ranges."""
+    """The giving side of one job's grants on this peer."""
 
     def __init__(
         self,
@@ -61,27 +90,37 @@ class Granter:
         declared: Callable[[int], bool] = lambda stage: True,
         choose: Choose = lambda thief, steal: ([], 0.0),
     ) -> None:
-        """declare: a stage's signed declaration; declared: whether the present leader has one."""
+        """Grant tasks from `runner`'s queue, in the leadership term `epoch`.
+
+        `declare(stage)` returns a stage's signed declaration. `declared(stage)` returns True if a
+        declaration signed by the current leader is available.
+        """
         self.epoch = epoch
         self._choose = choose
         self.chain: Callable[[list[TaskRange]], tuple[Signed, ...]] = lambda works: ()
-        """Returns the grants by which this peer holds tasks. A leader needs none."""
+        """A hook that returns the grants through which this peer got the given tasks. The leader's
+        hook returns none.
+        """
         self._runner = runner
         self._data = data
         self._identity = identity
         self._declare = declare
         self._declared = declared
-        self._given: dict[int, _Given] = {}
+        self._given: dict[int, _PendingGrant] = {}
         self._last = 0
 
     async def give(
         self, thief: PeerId, steal: Steal, works: list[TaskRange] | None = None, thieves: int = 1
     ) -> tuple[Give, list[TaskRange]] | None:
-        """Return a grant and its ranges, or None if there is nothing for this thief.
+        """Return a grant for the thief and the ranges in it, or None if there is nothing to give.
 
-        It gets a share of the time that the tasks it can run will take. thieves: how many peers
-        look for work now; together they get as much as stays here, but each at least one task per
-        slot, if that is no more than half. works: grant these instead, which are not queued here.
+        Shares are measured in estimated run time, counting only tasks that the thief can run.
+        `thieves` is the number of peers that are looking for work, and the thief gets 1 / (1 +
+        thieves) of the queue. That is raised to one task for each of its slots, but never to more
+        than half of the queue.
+
+        If `works` is given, those ranges are granted instead, and the queue is not touched. If
+        building the grant fails or is cancelled, its tasks are queued here.
         """
         stay_s = 0.0
         if works is not None:
@@ -95,7 +134,7 @@ class Granter:
             return None
         self._last += 1
         number = self._last
-        self._given[number] = _Given(works, thief, trio.current_time())
+        self._given[number] = _PendingGrant(works, thief, trio.current_time())
         chain = () if steal.bare else self.chain(works)
         if not grant_chain.fits(chain):
             self._return(number)
@@ -106,13 +145,16 @@ class Granter:
             self._return(number)
             raise
         given = self._given.get(number)
-        if give is None or given is None:  # settled or taken back meanwhile
+        # The tasks finished, or the grant was taken back, while the message was being built.
+        if give is None or given is None:
             self._given.pop(number, None)
             return None
         return msgspec.structs.replace(give, chain=chain), given.works
 
     def taken(self, thief: PeerId, number: int) -> list[TaskRange]:
-        """The thief has the grant of this number: return the ranges, which are its own now."""
+        """Handle the thief's acknowledgement of grant `number`, and return the ranges it now
+        owns.
+        """
         given = self._given.get(number)
         if given is None or given.to != thief:
             return []
@@ -120,7 +162,7 @@ class Granter:
         return given.works
 
     def declined(self, thief: PeerId, number: int) -> list[TaskRange]:
-        """The thief won't run the grant of this number: queue its ranges again, and return them."""
+        """Handle the thief's refusal of grant `number`: queue its ranges again, and return them."""
         given = self._given.get(number)
         if given is None or given.to != thief:
             return []
@@ -128,22 +170,25 @@ class Granter:
         return given.works
 
     def lost(self, thief: PeerId) -> None:
-        """The connection to a peer has ended: take back what it has not acknowledged."""
+        """Take back all unacknowledged grants to a peer whose connection has ended."""
         for number in list(self._given):
             self.declined(thief, number)
 
     def forget(self, works: Sequence[TaskRange]) -> None:
-        """Never take these back: they are settled, or have come back in a grant."""
+        """Remove tasks from the unacknowledged grants, so that they are never taken back.
+
+        The tasks have either finished or returned to this peer in another grant.
+        """
         for given in self._given.values():
             for work in works:
                 given.works = [part for each in given.works for part in each.without(*work)]
 
     def held(self) -> list[TaskRange]:
-        """Return the ranges that are granted and still claimed here."""
+        """Return the ranges in unacknowledged grants, which this peer must still claim."""
         return [work for given in self._given.values() for work in given.works]
 
     def expire(self, now_s: float) -> None:
-        """Take back what no thief has acknowledged in time."""
+        """Take back the grants that have not been acknowledged within `STEAL_TIMEOUT_S`."""
         for number, given in list(self._given.items()):
             if now_s - given.since_s > limits.STEAL_TIMEOUT_S:
                 self._return(number)
@@ -156,12 +201,19 @@ class Granter:
             self._runner.slots.fill()
 
     def _take(self, steal: Steal, thieves: int) -> list[TaskRange]:
-        """Take the thief's share from the queue."""
+        """Remove the thief's share from the queue, and return it.
+
+        A `bare` request comes from a peer that already has all the arguments. If the queue has
+        nothing for such a peer, it gets tasks that are waiting here for a download.
+        """
         runner, stages = self._runner, self._runner.store.stages
         tags = frozenset(steal.tags)
         share = min(0.5, max(1 / (1 + thieves), steal.slots / max(1, runner.queue.total)))
 
         def seconds_of(stage: int) -> float | None:
+            """Estimate the duration of a stage's tasks, or return None if the thief can't have
+            them.
+            """
             known = stages[stage]
             if not known.options.fits(tags, steal.memory_bytes) or known.function.body is None:
                 return None
@@ -181,7 +233,7 @@ class Granter:
         )
 
     def _fitting(self, works: list[TaskRange]) -> tuple[list[TaskRange], list[TaskRange]]:
-        """Return what fits into one grant, and the rest."""
+        """Split ranges into those that fit within the size limits of one grant, and the rest."""
         kept: list[TaskRange] = []
         counted: set[int] = set()
         count = size = 0
@@ -201,7 +253,11 @@ class Granter:
         return joined(kept), []
 
     def _boundary(self, stage: int, index: int) -> int:
-        """Return where to cut a range near this task: where its segment starts, if close."""
+        """Move a split point back to the start of its segment, if it is in the segment's first
+        half.
+
+        Splitting at that point saves both peers from holding the same segment.
+        """
         segment = self._runner.store.stages[stage].segments.at(index)
         if segment is None or index - segment.first > segment.count // 2:
             return index
@@ -210,7 +266,10 @@ class Granter:
     async def _pack(
         self, thief: PeerId, steal: Steal, number: int, taken: list[TaskRange], stay_s: float
     ) -> Give | None:
-        """Sign the grant and gather what the thief lacks. None: all was settled meanwhile."""
+        """Sign the grant, and add the declarations, functions and arguments that the thief lacks.
+
+        Return None if all of its tasks finished, or the grant was taken back, in the meantime.
+        """
         known = self._runner.store.stages
         refs: list[SegmentRef] = []
         inline: list[bytes] = []
@@ -238,10 +297,11 @@ class Granter:
                 continue
             declarations.append(self._declare(index))
             function = known[index].function
-            assert function.body is not None
+            assert function.body is not None, f"stage {index} was granted without its function"
             if payloads.size_of(function.body) <= limits.SEGMENT_INLINE_BYTES:
                 functions[function.digest] = payloads.read(function.body)
             else:
+                # Store a large function as a blob, which the thief downloads by its hash.
                 await self._data.put("", payloads.read(function.body))
         paces = tuple(
             (index, int(pace * 1e6))
@@ -283,7 +343,10 @@ class Granter:
     async def _segment(
         self, stage: int, segment: Segment, bare: bool
     ) -> tuple[SegmentRef, bytes] | None:
-        """Return a segment's reference and, if short, its bytes. None: settled meanwhile."""
+        """Return a segment's entry for the grant, with the segment's bytes if it is small.
+
+        Return None if the segment has been released because its tasks have finished.
+        """
         table = self._runner.store.stages[stage].held
         held = table.get(segment.first)
         if held is None:
@@ -292,7 +355,7 @@ class Granter:
         if not bare:
             short = segment.size <= limits.SEGMENT_INLINE_BYTES
             if not held.blob:
-                assert held.body is not None
+                assert held.body is not None, f"{segment} of stage {stage} has no bytes or blob"
                 if short:
                     held.blob = payloads.hash_of(held.body)
                 else:
@@ -308,17 +371,21 @@ class Granter:
 
 
 def _knows(steal: Steal, stage: int) -> bool:
-    """Whether the thief has the stage's declaration."""
+    """Return True if the thief already has the stage's declaration."""
     return any(lo <= stage < hi for lo, hi in steal.known_stages[:KNOWN_RANGES_MAX])
 
 
 def declaration_of(
     runner: TaskRunner, job: bytes, epoch: int, stage: int, name: str, same: bytes
 ) -> Declaration:
-    """Return a stage as its leader declares it."""
+    """Build the declaration of a stage, for its leader to sign.
+
+    `same` is the hash that identifies the stage's function across changes of leader. It is left out
+    if it equals the hash of the current pickle.
+    """
     known = runner.store.stages[stage]
     digest, body = known.function.digest, known.function.body
-    assert body is not None
+    assert body is not None, f"stage {stage} is declared without its function"
     return Declaration(
         job,
         epoch,
