@@ -1,7 +1,21 @@
-"""The code inside a job's processes: the workers, which run tasks, and the driver, which runs the
-script.
+"""The code that runs inside a job's processes, next to the user's own code.
 
-It imports only the standard library, msgspec, cloudpickle and `grid.api`, since it shares its
-process with the user's code. A `zygote.py` is started by `bootstrap.py` and forks both: `worker.py`
-and `driver.py`.
+A job has one driver process, which runs its script, and worker processes, which run its tasks. The
+daemon (the peer) starts a zygote for each job, and the zygote forks both kinds. These processes use
+the job's Python environment, so this code needs no third-party packages except msgspec and
+cloudpickle.
+
+Starting a process:
+
+- `bootstrap.py` is the zygote's entry point, and sets up imports.
+- `zygote.py` forks and kills processes, following the messages in `orders.py`.
+- `start.py` sets up each new process, which then runs `driver.py` or `worker.py`.
+
+Running tasks in a worker:
+
+- `tasks.py` is the loop over tasks, and `loading.py` unpickles their functions and arguments.
+- `results.py` reports results and failures, and `prints.py` captures output.
+- `seeding.py` seeds random number generators, and `threads.py` sizes libraries' thread pools.
+- `tidy.py` undoes a task's changes to the process, and `open_files.py` flushes its files.
+- `separate.py` and `probe.py` are used only by jobs that run with `--verify`.
 """

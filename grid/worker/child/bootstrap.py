@@ -1,15 +1,25 @@
-"""The first code in a zygote, run as `PYTHON -S -s -P -X utf8 bootstrap.py KEY=VALUE...`.
+"""The entry point of a zygote, the process that forks a job's workers and its driver.
 
-It decides what the job's processes can import, before anything else is imported:
+The daemon runs this file with the job's interpreter:
 
-- the standard library, and the job's environment (`site=`, `prefix=`) or the caller's path
-  (`path=`);
-- `grid`, always from the peer's own installation (`grid=` names the folder that holds the package);
-- `cloudpickle`, `msgspec` and `fsspec`, from the peer if the environment has none
-  (`fallback=NAME=FOLDER`).
+    PYTHON -S -s -P -X utf8 bootstrap.py KEY=VALUE...
 
-New interpreters that these processes start with multiprocessing find the same (`Spawning`). With
--S, Python does not run `site`, so what that does for a program is done here.
+The job's environment need not contain peergrid, and the job must not see the daemon's other
+packages. Before it imports anything else, this script therefore sets up exactly what can be
+imported:
+
+- The standard library, plus either the job's environment (`site=FOLDER`, `prefix=FOLDER`) or the
+  import path of the user's own process (`path=FOLDER`).
+- The `grid` package, always from the daemon's installation. `grid=FOLDER` names its parent folder.
+- `cloudpickle`, `msgspec` and `fsspec` from the daemon's installation, but only if the job's
+  environment lacks them (`fallback=NAME=FOLDER`).
+
+The -S option stops Python from running the `site` module, so this script does that module's work
+itself. Interpreters that a job starts through multiprocessing get the same imports (see
+`Spawning`).
+
+A daemon of an older release may start this file after an upgrade, so its path and arguments must
+not change.
 """
 
 from __future__ import annotations
@@ -22,7 +32,7 @@ from typing import Any
 
 
 class FolderFinder:
-    """Finds the top-level packages it was given, each in its folder, and nothing else there."""
+    """An import finder for specific top-level packages, which ignores the rest of their folders."""
 
     def __init__(self, folders: dict[str, str]) -> None:
         self._folders = folders
@@ -30,27 +40,28 @@ class FolderFinder:
     def find_spec(
         self, name: str, path: Sequence[str] | None = None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
-        """Part of the import protocol."""
+        """Find a module if it is one of our packages. Python's import system calls this method."""
         folder = self._folders.get(name)
         return None if folder is None else PathFinder.find_spec(name, [folder], target)
 
 
 class Spawning:
-    """Finds the modules that start new interpreters, and has these find what a program's own would.
+    """An import hook that patches three modules as soon as they are imported.
 
-    multiprocessing.spawn tells them what `install` was told; subprocess doesn't pass on the options
-    that only this one has.
+    `multiprocessing.spawn` is patched to install our finders in each new interpreter. `subprocess`
+    is patched not to pass `OWN_OPTIONS` to new interpreters. `fsspec.registry` is given the grid://
+    file system.
     """
 
     def __init__(self, own: dict[str, str], fallback: dict[str, str]) -> None:
-        self._told = own, fallback
+        self._install_arguments = own, fallback
 
     def find_spec(
         self, name: str, path: Sequence[str] | None = None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
-        """Part of the import protocol."""
+        """Return a spec that patches the module after loading it, or None for any other module."""
         change = {
-            "multiprocessing.spawn": self._tell,
+            "multiprocessing.spawn": self._patch_spawn,
             "subprocess": _drop_options,
             "fsspec.registry": _register,
         }.get(name)
@@ -67,24 +78,25 @@ class Spawning:
         loader.exec_module = exec_module
         return spec
 
-    def _tell(self, module: Any) -> None:
+    def _patch_spawn(self, module: Any) -> None:
         from grid.api import patches
 
         def add(call: patches.Call) -> None:
             if call.error is None:
-                # the fork server would run the script before it could import this
+                # multiprocessing's fork server passes the name "ignore". It would run the script
+                # before our finders are installed, so don't let it import the script.
                 if call.argument(0, "name") == "ignore":
                     call.result.pop("init_main_from_path", None)
                     call.result.pop("init_main_from_name", None)
-                call.result["grid"] = _Told(
-                    *self._told, type(sys.modules["__main__"]).__name__ == "TaskMain"
+                call.result["grid"] = _InstallOnUnpickle(
+                    *self._install_arguments, type(sys.modules["__main__"]).__name__ == "TaskMain"
                 )
 
         patches.observe("multiprocessing.spawn.get_preparation_data", after=add)
 
 
 OWN_OPTIONS = ("-S", "-s", "-P")
-"""Of this interpreter: with them, another one finds no installed packages."""
+"""The options of this interpreter that would keep a new one from finding its installed packages."""
 
 
 def _drop_options(module: Any) -> None:
@@ -97,12 +109,12 @@ def _drop_options(module: Any) -> None:
 
 
 def _register(registry: Any) -> None:
-    """Do what our entry point does elsewhere: these processes don't see the peer's metadata."""
+    """Register grid:// with fsspec. Our entry point normally does that, but is not visible here."""
     registry.register_implementation("grid", "grid.data.filesystem.GridFileSystem", clobber=True)
 
 
-class _Told:
-    """Installs the finders in a new interpreter, which unpickles this first."""
+class _InstallOnUnpickle:
+    """An object that calls `install` when it is unpickled by a new multiprocessing interpreter."""
 
     def __init__(self, *arguments: Any) -> None:
         self._arguments = arguments
@@ -119,11 +131,14 @@ class _Told:
 
 
 started_by_task = False
-"""Whether this is a new interpreter that a task started."""
+"""True if this is a new interpreter that a task has started."""
 
 
 def install(own: dict[str, str], fallback: dict[str, str], by_task: bool = False) -> None:
-    """Have these packages found, each in its folder: `own` first of all, `fallback` last."""
+    """Install finders for the packages in `own` and `fallback`, which map names to folders.
+
+    The packages in `own` take precedence over all others. Those in `fallback` are the last resort.
+    """
     global started_by_task
     started_by_task = by_task
     sys.meta_path[:0] = [FolderFinder(own), Spawning(own, fallback)]
@@ -131,7 +146,9 @@ def install(own: dict[str, str], fallback: dict[str, str], by_task: bool = False
 
 
 def prepare(arguments: list[str]) -> int:
-    """Set up importing as the arguments say. Return the control socket's descriptor."""
+    """Set up imports from the command-line arguments, and return the control socket's
+    descriptor.
+    """
     control = -1
     own: dict[str, str] = {}
     fallback: dict[str, str] = {}
@@ -159,7 +176,8 @@ def prepare(arguments: list[str]) -> int:
     if path:
         sys.path[:] = path
 
-    import site  # with -S this defines functions and does nothing
+    # Because of -S, importing `site` has no side effects.
+    import site
 
     site.setquit()
     site.setcopyright()
@@ -171,14 +189,15 @@ def prepare(arguments: list[str]) -> int:
 
 
 def main() -> None:
-    """Become a zygote; in a forked child, become that child."""
+    """Run the zygote. In each forked child, continue with that child's main function."""
     control = prepare(sys.argv[1:])
     sys.argv[:] = [""]
 
     from grid.worker.child import zygote
 
     become = zygote.serve(control)
-    sys.exit(become())  # at the bottom of the stack: a child ends as any Python program does
+    # The child runs from here, outside the zygote's loop, so it exits like any Python program.
+    sys.exit(become())
 
 
 if __name__ == "__main__":

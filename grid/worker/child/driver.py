@@ -1,8 +1,9 @@
-"""The driver process: runs the job's script as Python would, with a session on the job's channel.
+"""The main function of the driver, the process that runs a job's script.
 
-The script is the real `__main__`, its folder comes first in sys.path, its exit status is Python's.
-The process ends as any Python program does, and `grid.api.session.shutdown` waits for the stages
-that are not done by then.
+The driver connects the script's grid calls to the daemon, and otherwise behaves like `python
+job.py`. The script is the real `__main__` module, its folder comes first in `sys.path`, and the
+exit status is the one that Python would return. The process ends through Python's normal shutdown,
+during which `grid.api.session.shutdown` waits for unfinished tasks.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ from grid.worker.child.start import start_child
 
 
 def main(sock: socket.socket) -> int:
-    """Run the script; return the exit status, or raise SystemExit with it."""
+    """Run the script, and return its exit status or let its SystemExit propagate."""
     channel = Channel(sock, wire.to_child_decoder)
     setup = start_child(channel)
     _renew_streams()
@@ -58,6 +59,11 @@ def main(sock: socket.socket) -> int:
 
 
 def _attach(channel: Channel, setup: wire.Setup) -> Session:
+    """Create the session for the script's grid calls.
+
+    After a change of leader, the script is run again (replayed). The session must then also answer
+    requests to compare the script's arguments with the recorded ones.
+    """
     if not setup.replay:
         return current.attach(channel, setup)
     from grid.api.pickling.compare import Comparer
@@ -69,7 +75,7 @@ def _attach(channel: Channel, setup: wire.Setup) -> Session:
 
 
 def _renew_streams() -> None:
-    """Line-buffered streams on the driver's own descriptors, whatever the zygote had."""
+    """Replace the zygote's standard streams with new ones. stdout and stderr are line-buffered."""
     for name, fd, mode in (("stdin", 0, "r"), ("stdout", 1, "w"), ("stderr", 2, "w")):
         stream: Any = open(fd, mode, encoding="utf-8", errors=errors_of(fd), closefd=False)  # noqa: SIM115
         stream.reconfigure(line_buffering=fd > 0)
@@ -78,14 +84,14 @@ def _renew_streams() -> None:
 
 
 def report(error: BaseException, setup: wire.Setup) -> int:
-    """Say what ended the script, as Python does, without our own frames."""
+    """Print an uncaught exception as Python would, without this module's frames, and return 1."""
     unsent_messages.explain(error, setup)
     trace = error.__traceback__
     while trace is not None and trace.tb_frame.f_code.co_filename in (__file__,):
         trace = trace.tb_next
     sys.last_type, sys.last_value, sys.last_traceback = type(error), error, trace
     sys.excepthook(type(error), error.with_traceback(trace), trace)
-    # Python sends itself the signal, too, once all else is done
+    # After an uncaught KeyboardInterrupt, Python shuts down and then kills itself with SIGINT.
     if isinstance(error, KeyboardInterrupt):
         threading._shutdown()  # type: ignore[attr-defined]
         atexit._run_exitfuncs()

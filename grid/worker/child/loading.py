@@ -1,5 +1,9 @@
-"""Loads a worker's functions and the segments of their arguments, and keeps what the next bundle
-most likely needs again."""
+"""Unpickles the functions and arguments of a worker's tasks, and caches them for later tasks.
+
+A worker receives tasks in bundles (`wire.Run` messages). Each bundle names a function that the
+daemon has sent before, and comes with a segment, which holds the pickled arguments of consecutive
+tasks. A bundle may cover only a part of its segment.
+"""
 
 from __future__ import annotations
 
@@ -22,12 +26,12 @@ from grid.platform import memory
 from grid.worker.child import threads
 
 SEGMENTS_KEPT: Final = 2
-"""Segments of which parts were run: the next bundle most likely is the rest of one."""
+"""The number of partly used segments to cache. The next bundle often continues one of them."""
 _USED: Final = object()
 
 
 class LoadedFunction:
-    """A function and what it expects the process to be like."""
+    """An unpickled function, with the settings of the script's process that it must run under."""
 
     __slots__ = ("function", "guard", "states")
 
@@ -42,16 +46,18 @@ class LoadedFunction:
 
 
 class Loader:
-    """The functions and segments of a worker."""
+    """The cache of one worker's functions and segments."""
 
     def __init__(self) -> None:
         self.pickled: dict[int, Any] = {}
-        """Functions that no bundle has needed yet, by number."""
+        """The functions that have arrived but have not been unpickled yet, by number."""
         self.forked = False
-        """This process has forked since it was given shared memory: another maps that, too."""
+        """True if this process has forked during the bundle. The fork may still map shared
+        memory.
+        """
         self._functions: dict[int, LoadedFunction] = {}
         self._entered: States | None = {}
-        """What the process is like now."""
+        """The settings that are applied to this process, or None if applying them has failed."""
         self._threads = 0
         self._segments: deque[tuple[wire.Run, Any, serialize.Segment]] = deque(maxlen=SEGMENTS_KEPT)
         self._mapped: mmap.mmap | None = None
@@ -61,7 +67,10 @@ class Loader:
         self.forked = True
 
     def function(self, run: wire.Run) -> LoadedFunction:
-        """Return the bundle's function, in a process as it expects. Raises what loading raised."""
+        """Apply the settings of the bundle's function to this process, and return the function.
+
+        Any exception from unpickling propagates to the caller.
+        """
         data = self.pickled.get(run.fn)
         if data is None:
             known = self._functions[run.fn]
@@ -75,13 +84,16 @@ class Loader:
         return loaded
 
     def forget(self, fn: int) -> None:
-        """No bundle needs this function any more."""
+        """Discard function number `fn`, which no further bundle will use."""
         self.pickled.pop(fn, None)
         self._functions.pop(fn, None)
 
     def _enter(self, states: States, count: int) -> None:
+        """Apply a function's settings and a limit of `count` threads, unless they already apply."""
         if states is not self._entered or count != self._threads:
-            self._entered = None  # should this fail half way, the next function enters anew
+            # If the next lines fail halfway, this makes the next function apply all its settings
+            # again.
+            self._entered = None
             process_state.enter(states)
             if count:
                 threads.limit(count)
@@ -90,7 +102,10 @@ class Loader:
     def arguments(
         self, run: wire.Run, body: Any, function: Callable[..., Any]
     ) -> tuple[Callable[[Any], Any], Sequence[Any]]:
-        """Return the call to make and its items. Raises what loading them raised."""
+        """Return a callable that runs one task, and the argument to pass to it for each task.
+
+        Any exception from unpickling propagates to the caller.
+        """
         lo, hi = run.lo - run.first, run.hi - run.first
         segment = self._known(run, body, lo, hi)
         if segment is None:
@@ -100,7 +115,7 @@ class Loader:
         items = segment.items
         if len(items) > hi - lo:
             part = items[lo:hi]
-            # each is used once: tasks may change their arguments, and memory comes back
+            # Use each argument only once, because a task may modify it. This also frees its memory.
             if isinstance(items, list):
                 items[lo:hi] = [_USED] * (hi - lo)
             items = part
@@ -109,7 +124,9 @@ class Loader:
         return refs.bind(segment, function), items
 
     def _known(self, run: wire.Run, body: Any, lo: int, hi: int) -> serialize.Segment | None:
-        """Return the bundle's segment if it was loaded before and these items are unused."""
+        """Return the bundle's cached segment, if there is one in which these arguments are
+        unused.
+        """
         for other, data, segment in self._segments:
             if (
                 (other.stage, other.first, other.path) == (run.stage, run.first, run.path)
@@ -123,12 +140,15 @@ class Loader:
         return None
 
     def _map(self, run: wire.Run) -> memoryview:
-        """Map the bundle's file, and shared memory at once: a few pages at a time is slow."""
+        """Map the file with the bundle's arguments.
+
+        Shared memory is paged in all at once, because taking page faults one by one is slower.
+        """
         try:
             view = serialize.map_file(run.path)
         except (FileNotFoundError, PermissionError, ProcessLookupError):
-            # its driver was killed. The task is not to blame, and a worker's death doesn't count
-            # against it
+            # The shared memory vanished because the script's process was killed. Exit instead of
+            # raising, so that the task is retried and not blamed for the error.
             if run.shared:
                 os._exit(1)
             raise
@@ -139,7 +159,9 @@ class Loader:
         return view
 
     def unmap(self) -> bool:
-        """Let go of shared memory. Return whether no task has kept it, or forked."""
+        """Unmap the bundle's shared memory. Return False if a task or a fork may still be using
+        it.
+        """
         mapping, self._mapped = self._mapped, None
         try:
             if mapping is not None:

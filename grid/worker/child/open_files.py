@@ -1,7 +1,8 @@
-"""Files that a task writes to and leaves open.
+"""Flushes the files that a task has written to but not closed.
 
-Python writes out what they have buffered when its process ends. A worker ends when nobody collects
-its files any more, so they are flushed after each task.
+A normal Python program flushes its open files when it exits, so scripts often omit `close`. A
+worker process keeps running long after a task's files have been collected and sent with its result.
+The worker therefore flushes open files before it collects them.
 """
 
 from __future__ import annotations
@@ -17,14 +18,16 @@ _READING: Final = ("r", "rb", "rt")
 
 
 class OpenFiles:
-    """Those that were opened for writing since `watch` was called, and may be open still."""
+    """The files that were opened for writing since `watch` was called."""
 
     def __init__(self) -> None:
         self.files: weakref.WeakSet[IO[Any]] = weakref.WeakSet()
-        """Look here first: mostly there are none, and there is nothing to flush."""
+        """The files that may still be open. It is usually empty, so check it before calling
+        `flush`.
+        """
 
     def watch(self) -> None:
-        """Note each file that this process opens from now on."""
+        """Start to record the files that this process opens for writing."""
         patches.observe("builtins.open", after=self._opened)
 
     def _opened(self, call: patches.Call) -> None:
@@ -33,8 +36,8 @@ class OpenFiles:
             outside_writes.current.note(call.path("file"))
 
     def flush(self) -> None:
-        """Write out what is buffered. What a file can't take is its task's to find out, at
-        close.
+        """Flush all open files. Errors are ignored, because a task sees them when it closes the
+        file.
         """
         for stream in list(self.files):
             if stream.closed:

@@ -1,6 +1,8 @@
-"""What a peer and a zygote say to each other over a Unix socket: frames, with file descriptors.
+"""The messages between the daemon and a zygote, the process that forks a job's workers and driver.
 
-An order and its descriptors are sent in one piece (SCM_RIGHTS), so they arrive together.
+The daemon sends orders over a Unix socket, and the zygote answers with reports. An order to fork
+comes with the new child's file descriptors. The order and its descriptors are sent in one system
+call (with SCM_RIGHTS), so they arrive together.
 """
 
 from __future__ import annotations
@@ -14,34 +16,36 @@ from grid import msgpack
 from grid.ipc import frames, wire
 
 FDS_MAX = 8
-"""Descriptors in one order; a fork takes five."""
+"""The most descriptors in one order. An order to fork uses at most five."""
 
 
 class Fork(wire.Message, tag=1, frozen=True):
-    """Peer: fork child number `child`. One descriptor comes for each name in `fds`:
+    """An order to fork a child, which later messages identify by the number `child`.
 
-    channel, progress (kept), stdin, stdout, stderr (put in place of 0, 1, 2; /dev/null
-    where not given).
+    One descriptor is attached for each name in `fds`. The child keeps "channel" and "progress" for
+    talking to the daemon. "stdin", "stdout" and "stderr" become its standard streams, and default
+    to /dev/null.
     """
 
     child: int
     role: str  # "worker" or "driver"
     fds: tuple[str, ...]
-    memory_bytes_max: int = 0  # 0: no limit
+    # Zero means no limit.
+    memory_bytes_max: int = 0
 
 
 class Kill(wire.Message, tag=2, frozen=True):
-    """Peer: SIGKILL this child and all processes of its group."""
+    """An order to send SIGKILL to a child and its whole process group."""
 
     child: int
 
 
 class Hello(wire.Message, tag=20, frozen=True):
-    """Zygote: ready for orders."""
+    """A report that the zygote is ready for orders."""
 
 
 class Forked(wire.Message, tag=21, frozen=True):
-    """Zygote: the child runs, or `error` says why not."""
+    """A report that the child is running, or that the fork failed with `error`."""
 
     child: int
     pid: int
@@ -49,7 +53,7 @@ class Forked(wire.Message, tag=21, frozen=True):
 
 
 class Exited(wire.Message, tag=22, frozen=True):
-    """Zygote: the child and its group are gone. status: exit code, or minus the signal."""
+    """A report that a child has exited. `status` is its exit code, or the negated signal number."""
 
     child: int
     status: int
@@ -62,7 +66,7 @@ report_decoder: msgpack.Decoder[Report] = msgpack.Decoder(Report)
 
 
 class OrderReader:
-    """The zygote's reading end: orders with their descriptors."""
+    """The zygote's reader of the socket, which pairs each order with its descriptors."""
 
     def __init__(self, control: socket.socket) -> None:
         self._control = control
@@ -70,7 +74,7 @@ class OrderReader:
         self._fds: deque[int] = deque()
 
     def read(self) -> list[tuple[Any, list[int]]] | None:
-        """Receive once and return the orders that are now whole; None at the end of the stream."""
+        """Read from the socket once, and return the complete orders, or None if it has closed."""
         data, ancillary, _, _ = self._control.recvmsg(
             64 << 10, socket.CMSG_SPACE(FDS_MAX * array.array("i").itemsize)
         )
@@ -89,7 +93,10 @@ class OrderReader:
 
 
 def send_order(control: socket.socket, order: Order, fds: list[int]) -> None:
-    """Send without blocking. Raises BlockingIOError if the zygote doesn't read, else OSError."""
+    """Send an order with its descriptors, without blocking.
+
+    Raises BlockingIOError if the zygote has stopped reading, and another OSError if it is gone.
+    """
     data = frames.encode(order)
     sent = socket.send_fds(control, [data], fds) if fds else control.send(data)
     if sent != len(data):

@@ -1,16 +1,20 @@
-"""A worker's stdout and stderr, whoever writes to them: Python, C code or a subprocess.
+"""Captures a worker's stdout and stderr, whether Python, C code or a subprocess writes to them.
 
-Descriptor 1 is a file without a name. What a task writes there travels with its result (`take`) and
-so reaches its caller's stdout. People who watch the job, and its logs, get copies in Print frames:
-of stdout, and of stderr, which C code and subprocesses write to a pipe that the peer reads. The
-copies of one task are bounded.
+A task's stdout must reach the stdout of the script that called the task. File descriptor 1 is
+therefore redirected to an unnamed file. The worker collects that file's contents with
+`Prints.take`, and sends them with the task's result.
+
+Separately, the job's log and the users who watch the job get a live copy of both streams, in
+`wire.Print` messages to the daemon. That copy is limited to `TASK_PRINT_BYTES_MAX` per task. Output
+that C code and subprocesses write to stderr bypasses this module, through a pipe that the daemon
+reads.
 """
 
 from __future__ import annotations
 
 import io
 import os
-import subprocess  # noqa: F401 - it must be loaded to be patched
+import subprocess  # noqa: F401 - the module must be imported before it is patched
 import sys
 import threading
 import time
@@ -22,23 +26,27 @@ from grid.ipc import wire
 from grid.platform import processes
 
 PRINT_FLUSH_BYTES: Final = 8 << 10
-"""A frame's worth."""
+"""The amount of buffered stderr at which it is sent."""
 TASK_PRINT_BYTES_MAX: Final = 1 << 20
-"""Of one task; more would drown everyone else's prints."""
+"""The most output that is copied for one task. More would drown out the other tasks' output."""
 
 TOO_MUCH: Final = (
     b"\n[this task printed more than 1 MiB: the rest is dropped here, stdout has it]\n"
 )
 
 _BYTES_PASS: Final = ("C", "POSIX", "C.UTF-8", "C.utf8", "UTF-8")
-"""Locales in which Python's stdin and stdout pass bytes that are not valid UTF-8."""
+"""The locales in which Python's stdin and stdout let invalid UTF-8 pass through."""
 
 Tag = tuple[int, int, int]
-"""(stage, index, attempt) of the task that prints."""
+"""The (stage, index, attempt) that identifies the task that is printing."""
 
 
 class Prints:
-    """One worker's output. `running` tells which task runs, `wrote` is called when one prints."""
+    """The captured output of one worker.
+
+    `send` sends a message to the daemon, and `running` returns the current task. `wrote` is called
+    when a task may have written to stdout.
+    """
 
     def __init__(
         self,
@@ -51,51 +59,55 @@ class Prints:
         self._running = running
         self._wrote = wrote
         self._logged = setup.logged
-        self._lock = threading.RLock()  # a finalizer that prints may run while we hold it
+        # The lock is reentrant, because a finalizer that prints may run while we hold it.
+        self._lock = threading.RLock()
         self._tag = running()
         self._pending = bytearray()
-        """Of stderr."""
-        self._left = TASK_PRINT_BYTES_MAX
+        """The stderr output that has not been sent yet."""
+        self._allowance = TASK_PRINT_BYTES_MAX
         self._out: io.TextIOWrapper | None = None
         self._err: io.TextIOWrapper | None = None
         self.noted = False
-        """Whether what is in the file is known to be the running task's."""
+        """True if the file's contents are known to come from the running task."""
         self._held = b""
-        """What was in the file before a process was started."""
+        """The output that was moved from the file to memory before a subprocess started."""
         self._shared = False
-        """Whether a process was started since the file was empty."""
+        """True if a subprocess has started since the file was last emptied."""
         self._base = 0
-        """Where in the file begins what was not taken."""
+        """The offset in the file of the first byte that has not been taken."""
         self._copied = 0
-        """Bytes of the file that the peer has."""
+        """The number of untaken bytes that have already been copied to the daemon."""
         self._seen = 0
-        """Bytes that were there when the clock ticked last."""
+        """The number of untaken bytes at the previous call of `tick`."""
         self.touched: Callable[[], None] = lambda: None
-        """Called when a task closes one of the streams."""
+        """A callback for when a task closes `sys.stdout` or `sys.stderr`."""
         path = os.path.join(setup.spool, f"stdout-{os.getpid()}-{time.monotonic_ns()}")
         self._file = os.open(
             path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_APPEND | os.O_CLOEXEC, 0o600
         )
         os.unlink(path)
         os.dup2(self._file, 1)
-        processes.unbuffer_c_stdout()  # C's own stream must not keep what belongs to a task
+        # A buffer in C's stdout would hold a task's output back until some later task.
+        processes.unbuffer_c_stdout()
         os.register_at_fork(before=self._starting, after_in_child=_restore)
         for name in ("os.system", "subprocess.Popen._execute_child"):
             patches.observe(name, before=lambda _: self._starting())
 
     def install(self) -> None:
-        """Put streams that end here in place of sys.stdout and sys.stderr."""
+        """Replace `sys.stdout` and `sys.stderr` with capturing streams, unless that is already
+        done.
+        """
         if not self.installed:
             sys.stdout = sys.__stdout__ = self._out = self._stream(1)  # type: ignore[misc]
             sys.stderr = sys.__stderr__ = self._err = self._stream(2)  # type: ignore[misc]
 
     @property
     def installed(self) -> bool:
-        """Whether they are there, and open."""
+        """True if the capturing streams are in place and open."""
         return sys.stdout is self._out is not None and sys.stderr is self._err
 
     def closed(self) -> None:
-        """A task has closed one."""
+        """Record that a task has closed one of the streams, so that `install` replaces them."""
         self._out = None
         self.touched()
 
@@ -105,11 +117,12 @@ class Prints:
             _Raw(self, fd), encoding, errors_of(fd), newline="\n", write_through=True
         )
 
-    # ---- stdout
-    # ------------------------------------------------------------------------------------------------------
+    # ---- stdout ----
 
     def write_out(self, data: bytes) -> None:
-        """Write what a task printed, behind what its subprocesses have written. Raises OSError."""
+        """Append a task's output to stdout, after any output of its subprocesses. Raises
+        OSError.
+        """
         self._note()
         written = os.write(1, data)
         while written < len(data):
@@ -121,7 +134,10 @@ class Prints:
             self._wrote()
 
     def _starting(self) -> None:
-        """A process starts: keep what is there, since opening /dev/stdout empties a file."""
+        """Move the file's contents to memory before a subprocess starts.
+
+        The subprocess might open /dev/stdout for writing, which would truncate the file.
+        """
         self._note()
         with self._lock:
             self._held = self._cut(self.size)
@@ -129,14 +145,14 @@ class Prints:
 
     @property
     def size(self) -> int:
-        """Bytes that were written to stdout and not taken yet."""
+        """The number of bytes on stdout that have not been taken yet."""
         end = os.lseek(self._file, 0, os.SEEK_END)
         if end < self._base:
             self._base = 0
         return len(self._held) + end - self._base
 
     def take(self) -> bytes:
-        """Take what was written to stdout."""
+        """Remove and return everything that has been written to stdout."""
         with self._lock:
             self.noted = False
             size = self.size
@@ -149,7 +165,9 @@ class Prints:
             return data
 
     def _cut(self, size: int) -> bytes:
-        """Take the first bytes. The file is emptied unless other processes may write to it."""
+        """Take the first `size` bytes, and empty the file unless a subprocess may be writing to
+        it.
+        """
         data = self._read(0, size)
         if self._shared and processes.may_have_children():
             self._base += size - len(self._held)
@@ -167,15 +185,19 @@ class Prints:
         return data
 
     def _copy(self, data: bytes) -> None:
-        """Tell the peer what is new."""
+        """Send the daemon a copy of new output on stdout."""
         if data:
             self.flush()
-            self._turn()
+            self._switch_task()
             self._copied += len(data)
-            self._tell(1, self._allowed(data))
+            self._send_copy(1, self._allowed(data))
 
     def tick(self) -> None:
-        """Called by the clock: send copies of what has gathered, if only to those who watch."""
+        """Send copies of pending output. The worker's background thread calls this regularly.
+
+        If the daemon keeps no log, stdout is copied only once it has waited for a whole interval.
+        Output of short tasks is then not copied at all, because it arrives with their results.
+        """
         with self._lock:
             size, before = self.size, self._seen
             self._seen = size
@@ -184,13 +206,12 @@ class Prints:
                 self._copy(self._read(self._copied, end))
             self.flush()
 
-    # ---- stderr
-    # ------------------------------------------------------------------------------------------------------
+    # ---- stderr ----
 
     def write_err(self, data: bytes) -> None:
-        """Take what a task wrote to stderr."""
+        """Buffer output that a task wrote to `sys.stderr`."""
         with self._lock:
-            self._turn()
+            self._switch_task()
             if self._logged and (size := self.size) > self._copied:
                 self._copy(self._read(self._copied, size))
             self._pending += self._allowed(data)
@@ -198,31 +219,30 @@ class Prints:
                 self.flush()
 
     def flush(self) -> None:
-        """Send what has gathered."""
+        """Send the buffered stderr output."""
         if self._pending:
             with self._lock:
                 data, self._pending = bytes(self._pending), bytearray()
-                self._tell(2, data)
+                self._send_copy(2, data)
 
-    # ---- both
-    # --------------------------------------------------------------------------------------------------------
+    # ---- both streams ----
 
-    def _turn(self) -> None:
-        """What comes next is the running task's."""
+    def _switch_task(self) -> None:
+        """If a new task is running, flush the previous task's output and reset the allowance."""
         tag = self._running()
         if tag != self._tag:
             self.flush()
             self._tag = tag
-            self._left = TASK_PRINT_BYTES_MAX
+            self._allowance = TASK_PRINT_BYTES_MAX
 
     def _allowed(self, data: bytes) -> bytes:
-        """What of this the peer is told."""
-        if self._left <= 0:
+        """Return the part of `data` that fits the task's allowance, with a notice if it is cut."""
+        if self._allowance <= 0:
             return b""
-        self._left -= len(data)
-        return data if self._left > 0 else data[: self._left or None] + TOO_MUCH
+        self._allowance -= len(data)
+        return data if self._allowance > 0 else data[: self._allowance or None] + TOO_MUCH
 
-    def _tell(self, fd: int, data: bytes) -> None:
+    def _send_copy(self, fd: int, data: bytes) -> None:
         stage, index, _ = self._tag
         for start in range(0, len(data), wire.INLINE_BYTES_MAX):
             self._send(wire.Print(stage, index, fd), data[start : start + wire.INLINE_BYTES_MAX])
@@ -246,19 +266,19 @@ class _Raw(io.BufferedIOBase):
         return len(copy)
 
     def flush(self) -> None:
-        """Nothing: whoever flushes after each character would send a frame for each."""
+        """Do nothing, or a task that flushes after each character would send a message for each."""
 
     def fileno(self) -> int:
         return self._fd
 
     def close(self) -> None:
-        """Close the stream, not the descriptor."""
+        """Close the stream, but leave its file descriptor open."""
         super().close()
         self._prints.closed()
 
 
 def errors_of(fd: int) -> str:
-    """Return what a standard stream does with invalid UTF-8, as Python chooses it."""
+    """Return the error handler for encoding that Python would choose for this standard stream."""
     chosen = os.environ.get("PYTHONIOENCODING", "").partition(":")[2]
     locale = os.environ.get("LC_ALL") or os.environ.get("LC_CTYPE") or os.environ.get("LANG") or "C"
     if fd == 2:
@@ -271,7 +291,7 @@ def errors_of(fd: int) -> str:
 
 
 def _restore() -> None:
-    """In a process that a task forked: print to the descriptors."""
+    """Give a process that a task has forked plain streams, which write to descriptors 1 and 2."""
     for name, fd in (("stdout", 1), ("stderr", 2)):
         raw = io.FileIO(fd, "w", closefd=False)
         stream = io.TextIOWrapper(raw, "utf-8", errors_of(fd), write_through=True)

@@ -1,7 +1,13 @@
-"""Watches a task whose results have differed, for what would differ on honest machines, too.
+"""Detects whether a task uses inputs that can legitimately differ between machines.
 
-A profile function sees each call, also of C functions, without changing what the task does. That
-makes Python code several times slower, so only disputed tasks are probed.
+With `--verify`, a task runs on several machines, and different results suggest that one machine is
+dishonest. But a task that reads the clock or the host name gives different results on honest
+machines too. A disputed task is therefore run again under a `Probe`, which reports the kinds of
+such input that the task used.
+
+The probe is a profile function (`sys.setprofile`). It sees every call, including calls of C
+functions, without changing the task's behaviour. It makes Python code several times slower, which
+is why only disputed tasks are probed.
 """
 
 from __future__ import annotations
@@ -17,18 +23,26 @@ from grid.api.patches import FORWARDER_NAME
 from grid.ipc.verification import CHANCE, CLOCK, LOCAL, MACHINE, NUMERIC
 
 _NAMES: Final = {
-    CLOCK: "time monotonic perf_counter process_time thread_time clock_gettime times now utcnow today strftime localtime gmtime "
+    CLOCK: "time monotonic perf_counter process_time thread_time clock_gettime times now utcnow "
+    "today strftime localtime gmtime "
     "ctime asctime getrusage getmtime getctime uuid1",
-    MACHINE: "gethostname uname getnode cpu_count sched_getaffinity sysconf getloadavg statvfs getuid getlogin getuser "
-    "python_version getaddrinfo connect getpid getppid get_ident get_native_id id current_process current_thread",
-    CHANCE: "urandom getrandom listdir scandir start_new_thread start_joinable_thread fork fork_exec posix_spawn system "
+    MACHINE: "gethostname uname getnode cpu_count sched_getaffinity sysconf getloadavg statvfs "
+    "getuid getlogin getuser "
+    "python_version getaddrinfo connect getpid getppid get_ident get_native_id id "
+    "current_process current_thread",
+    CHANCE: "urandom getrandom listdir scandir start_new_thread start_joinable_thread fork "
+    "fork_exec posix_spawn system "
     "mkstemp mkdtemp",
     LOCAL: "fromtimestamp timestamp astimezone mktime getlocale setlocale getpwuid platform which",
     NUMERIC: "sin cos tan tanh exp log",
 }
 SOURCES: Final = {name: flag for flag, names in _NAMES.items() for name in names.split()}
-"""Functions, by their bare names: to see too much only spares a liar its quarantine."""
-BYSTANDERS: Final = frozenset(
+"""The flag for each function whose result can vary, keyed by the function's name without its
+module.
+
+A false match does little harm. At worst, a dishonest machine escapes being quarantined.
+"""
+IGNORED_PACKAGES: Final = frozenset(
     {
         "grid",
         "importlib",
@@ -39,11 +53,11 @@ BYSTANDERS: Final = frozenset(
         "json",
     }
 )
-"""Packages whose own calls don't show in results."""
+"""The packages whose internal calls are ignored, because they don't affect a task's result."""
 _TAKE_PATHS: Final = frozenset(
     {"exists", "isfile", "isdir", "getsize", "stat", "is_file", "is_dir", "read_table", "dataset"}
 )
-"""Functions that look at their first argument, a path, without Python's `open`."""
+"""The functions that access the path in their first argument without calling Python's `open`."""
 _VARIABLES: Final = (
     "HOME",
     "USER",
@@ -56,15 +70,16 @@ _VARIABLES: Final = (
     "_THREADS",
     "_DEVICES",
 )
-"""How the names of environment variables end that differ between machines."""
+"""The suffixes of the names of environment variables that differ between machines."""
 _NOW: Final = frozenset({"now", "utcnow", "today"})
-"""Words by which a script has pandas or numpy read the clock, with no call that can be seen."""
+"""The names and strings that make pandas or numpy read the clock without any visible call."""
 
 
 class Probe:
-    """Calls a task's function. `reads`: the flags of what the last call has used.
+    """A wrapper around a task's function that records which varying inputs the function uses.
 
-    common: the folders that hold the same on all machines, besides those of modules.
+    After each call, `reads` holds the flags of those inputs. `common` lists the folders whose
+    contents are the same on all machines. The folders on `sys.path` are added to them.
     """
 
     _hooked = False
@@ -72,10 +87,12 @@ class Probe:
     def __init__(self, call: Callable[[Any], Any], common: Iterable[str] = ()) -> None:
         self.reads = 0
         self._call = call
-        # of the script's functions, as they were
+        # This holds the globals of each user function that was called, and their state at that
+        # time.
         self._globals: dict[CodeType, tuple[dict[str, Any], object]] = {}
         self._common = tuple(os.path.join(folder, "") for folder in (*common, *sys.path) if folder)
-        if not Probe._hooked:  # a hook can't be removed
+        # An audit hook can't be removed, so all probes share one.
+        if not Probe._hooked:
             Probe._hooked = True
             sys.addaudithook(Probe._audit)
 
@@ -86,7 +103,8 @@ class Probe:
             return self._call(item)
         finally:
             sys.setprofile(before)
-            self.reads |= NUMERIC * ("numpy" in sys.modules)  # its operators are no calls
+            # numpy's operators don't appear as calls, so assume that they were used.
+            self.reads |= NUMERIC * ("numpy" in sys.modules)
             self.reads |= LOCAL * any(
                 _state(code, names) != state for code, (names, state) in self._globals.items()
             )
@@ -100,6 +118,7 @@ class Probe:
             probe._see_path(arguments[0])
 
     def _see_path(self, path: object) -> None:
+        """Set the LOCAL flag for an absolute path outside the folders that all machines share."""
         if isinstance(path, str | bytes | PurePath):
             text = os.fsdecode(path)
             if (
@@ -110,10 +129,11 @@ class Probe:
                 self.reads |= LOCAL
 
     def _see_frame(self, frame: FrameType, name: str) -> None:
+        """Inspect a Python call's arguments, and record the globals of a user's function."""
         code = frame.f_code
         if name in _TAKE_PATHS and code.co_argcount:
             self._see_path(frame.f_locals.get(code.co_varnames[0]))
-        # a profiler sees no arguments of C functions
+        # A profile function can't see a C function's arguments, so read them from our wrapper.
         elif name == FORWARDER_NAME and frame.f_locals["function"] == os.stat:
             self._see_path(next(iter(frame.f_locals["args"]), None))
         elif name == "__getitem__" and frame.f_globals is vars(os):
@@ -123,7 +143,7 @@ class Probe:
         if (
             "/python3." in code.co_filename
             or code.co_name == "<module>"
-            or _is_bystander(frame)
+            or _is_ignored(frame)
             or code in self._globals
         ):
             return
@@ -140,17 +160,19 @@ class Probe:
         else:
             return
         flag = SOURCES.get(name.removesuffix("_ns"))
-        if flag and caller is not None and not _is_bystander(caller):
+        if flag and caller is not None and not _is_ignored(caller):
             self.reads |= flag
 
 
-def _is_bystander(frame: FrameType) -> bool:
-    return str(frame.f_globals.get("__name__")).partition(".")[0] in BYSTANDERS
+def _is_ignored(frame: FrameType) -> bool:
+    return str(frame.f_globals.get("__name__")).partition(".")[0] in IGNORED_PACKAGES
 
 
 def _state(code: CodeType, names: dict[str, Any]) -> object:
-    """Return what changes when a function sets or fills its globals, which its worker keeps for
-    later tasks.
+    """Return a fingerprint of the globals that a function uses.
+
+    It changes if the function rebinds a global or resizes a container. Such changes persist in the
+    worker, so they can make a later task's result depend on the machine.
     """
     return [
         (id(value), isinstance(value, list | dict | set) and len(value))

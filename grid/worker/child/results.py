@@ -1,9 +1,15 @@
-"""What a worker reports: results, gathered into segments (Done), and failures (Failed).
+"""Collects the results and failures of a worker's tasks, and sends them to the daemon.
 
-The results of a bundle leave in order, each once; the frame that ends the bundle is `final`. A
-result waits for others until FLUSH_NS have passed or FLUSH_BYTES have gathered. The clock thread
-flushes, too, so that a long task doesn't hold back the results before it. Only `tiny` is appended
-to without the lock.
+A worker receives tasks in bundles (`wire.Run` messages). A message per task would be too slow, so
+the results of consecutive tasks are pickled together into a segment and sent in one `wire.Done`. A
+failure is sent alone, in a `wire.Failed`. Files that a task wrote and text that it printed are
+attached to its result.
+
+- Each task is reported exactly once, in order. The bundle's last message is marked `final`.
+- Results are sent when `FLUSH_NS` has passed or `FLUSH_BYTES` have accumulated.
+- The worker's background thread (the clock thread) sends them too, so that a long task does not
+  delay earlier results. All state is therefore guarded by a lock, with one exception for speed: the
+  main thread appends to `Reporter.tiny` without it.
 """
 
 from __future__ import annotations
@@ -32,27 +38,36 @@ from grid.ipc import wire
 from grid.worker.child.prints import Prints
 
 FLUSH_NS: Final = 50_000_000
-"""Results are reported at least this often."""
+"""The longest time that results are collected before they are sent."""
 GIVE_BACK_NS: Final = 250_000_000
-"""A Run that takes so long, several times what bundles are made for, was expected to be shorter:
-what is not begun goes back, for whoever is free."""
+"""The run time after which a bundle's unstarted tasks are returned, so that other workers can run
+them. It is several times a bundle's intended duration, so the estimate must have been wrong.
+"""
 FLUSH_BYTES: Final = 48 << 10
-"""And when they are this large: with what a last small one adds, still under the 64 KiB that travel
-inside messages. Also so low that no result with an out-of-band buffer, which would still be the
-task's memory, is held back."""
+"""The size at which collected results are sent.
+
+Even with one more small result, a segment then stays below the 64 KiB that peers send inside a
+message. The limit also ensures that a result with an out-of-band buffer is sent at once. Such a
+buffer is not copied, so a later task could otherwise modify it.
+"""
 INLINE_BYTES_MAX: Final = 128 << 10
-"""A larger segment is a file, which the peer hands on by its name. Through the channel each byte
-would be copied twice more, by the one process that all results pass, and a segment larger than a
-socket's buffer wakes both ends several times."""
+"""The largest segment that is sent through the socket. A larger one is written to a file, and only
+its path is sent.
+
+The socket would cost two more copies in the daemon, which all results pass through. A segment that
+exceeds the socket's buffer would also wake both processes several times.
+"""
 TINY_MAX: Final = 1 << 14
-"""Scalars in one segment (at most 9 bytes each, but for huge integers)."""
+"""The most scalar results in one segment. Each takes at most 9 bytes, except for huge integers."""
 FAILED_BYTES_MAX: Final = serialize.EXCEPTION_BYTES_MAX // 2
-"""Files that a failed task left: they travel in a frame with its exception."""
+"""The size limit for a failed task's files, which are sent in one message with its exception."""
 TEXT_MAX: Final = 64 << 10
-"""Characters of a traceback or message."""
+"""The most characters in a traceback or an error message."""
 NAME_CHARS_MAX: Final = 1_000
 TINY: Final = frozenset({int, float, bool, type(None)})
-"""Results that take next to no room and can't change: gathered without a look."""
+"""The types of results that are small and immutable. Pickling them can wait, and is done in
+bulk.
+"""
 assert FLUSH_BYTES <= OUT_OF_BAND_BYTES
 assert FLUSH_BYTES < INLINE_BYTES_MAX <= wire.INLINE_BYTES_MAX
 
@@ -60,15 +75,17 @@ _OWN_CODE = str(Path(__file__).parents[2])
 
 
 class Reporter:
-    """The answers to one worker's Runs."""
+    """Reports the outcome of every task that this worker runs."""
 
     tiny_types: frozenset[object] = TINY
 
     def __init__(self, session: Session, prints: Prints, folder: Folder | None = None) -> None:
         self.tiny: list[Any] = []
-        """Append results of TINY types here; `keep` others."""
+        """The results that wait to be pickled. Append only `tiny_types`, and pass others to
+        `keep`.
+        """
         self.flush_at_ns = 0
-        """When the next flush is due."""
+        """The time at which the next flush is due, on the monotonic clock."""
         self._session = session
         self._prints = prints
         self._lock = threading.RLock()
@@ -81,11 +98,11 @@ class Reporter:
         self._writer = serialize.ResultWriter()
         self._folder = folder
         self._files: list[tuple[int, list[Change]]] = []
-        self._looked = 0
-        """The tasks before this one have ended, and what they left in the folder was taken."""
+        self._files_taken_until = 0
+        """The index below which all tasks have ended and their files have been collected."""
 
     def begin(self, run: wire.Run) -> None:
-        """The next results are this Run's, from its first task on."""
+        """Start reporting a new bundle, from its first task."""
         with self._lock:
             self._run = run
             self._lo = self._begun = run.lo
@@ -94,28 +111,33 @@ class Reporter:
             self.flush_at_ns = self._since_ns + FLUSH_NS
 
     def probing(self, call: Callable[[Any], Any]) -> Callable[[Any], Any]:
-        """Return the call for a Run with `probe`."""
+        """Return `call` unchanged. Under `--verify`, a subclass wraps it to watch what it reads."""
         return call
 
     def take(self, count: int) -> int:
-        """So many tasks more are begun, or as many as are left."""
+        """Mark up to `count` more tasks as started, so that `give_back` skips them. Return how
+        many.
+        """
         with self._lock:
-            self._looked = self._begun
+            self._files_taken_until = self._begun
             count = min(count, self._hi - self._begun)
             self._begun += count
             return count
 
     @property
     def last(self) -> int:
-        """The last task begun."""
+        """The index of the last task that is marked as started."""
         return self._begun - 1
 
     def give_back(self) -> None:
-        """Called by the clock: return what is not begun of a Run that takes too long."""
+        """Return the bundle's unstarted tasks to the daemon if the bundle is taking too long.
+
+        The clock thread calls this method.
+        """
         with self._lock:
             now_ns = time.monotonic_ns()
             if self._run.lo < self._begun < self._hi and now_ns - self._began_ns > GIVE_BACK_NS:
-                # the delay says nothing about the tasks
+                # Time spent on loading stored objects does not mean that the tasks are slow.
                 if cache.is_warming_up or cache.overhead_s:
                     return
                 self._hi = self._begun
@@ -125,7 +147,7 @@ class Reporter:
                 self._session.channel.send(returned)
 
     def keep(self, index: int, value: Any) -> None:
-        """Add the result of task `index`; if it can't be sent, report that instead."""
+        """Pickle and add the result of task `index`. If that fails, report the task as failed."""
         with self._lock:
             if self.tiny:
                 self._gather()
@@ -149,11 +171,14 @@ class Reporter:
                 self.flush()
 
     def take_files(self, index: int) -> bool:
-        """Have the result of task `index`, or of the first after it that is not reported yet, bring
-        along what has changed in the job's folder since the last look. Returns whether anything
-        had."""
+        """Attach the files that have changed since the last call to the result of task `index`.
+
+        If that task is already reported, use the first unreported task. Return True if any file
+        changed.
+        """
         assert self._folder is not None
-        # else the clock might see an unchanged folder, and report the result without its files
+        # Without the lock, the clock thread could find no changes after we have taken them, and
+        # send the result before its files are attached.
         with self._lock:
             files = [*self._folder.take(), *self._take_outside(index)]
             self._attach(index, files)
@@ -163,7 +188,11 @@ class Reporter:
         return outside_writes.current.take()
 
     def take_prints(self, index: int) -> bool:
-        """The same with what was written to stdout since the last look."""
+        """Attach new output on stdout to the result of task `index`, and return True if there is
+        any.
+
+        If that task is already reported, use the first unreported task.
+        """
         with self._lock:
             data = self._prints.take()
             if not data:
@@ -181,7 +210,7 @@ class Reporter:
             self.flush_at_ns = 0
 
     def _attached(self, end: int) -> dict[int, list[Change]]:
-        """Take the changes that go with the results before this one."""
+        """Remove and return the changes that are attached to tasks before `end`, by task index."""
         found: dict[int, list[Change]] = {}
         for index, files in self._files:
             if index < end:
@@ -190,8 +219,11 @@ class Reporter:
         return found
 
     def flush(self, now_ns: int = 0, printed: bool = True) -> None:
-        """Report the results gathered so far. printed: C code may have printed something since
-        `take_prints`.
+        """Send the results collected so far.
+
+        `printed` means that C code may have written to stdout since the last `take_prints`. If a
+        task has modified a stored object that other tasks share, the results can't be trusted. The
+        worker then exits instead of sending them.
         """
         with self._lock:
             self._prints.flush()
@@ -209,7 +241,8 @@ class Reporter:
             self.flush_at_ns = now_ns + FLUSH_NS
             if not count:
                 return
-            if printed and not self._prints.noted:  # in one of these tasks or in the one that runs
+            # We can't tell which task wrote this output, so attach it to the first one.
+            if printed and not self._prints.noted:
                 self.take_prints(self._lo)
             try:
                 self._send(count, now_ns)
@@ -240,24 +273,33 @@ class Reporter:
         )
 
     def flush_stale(self) -> None:
-        """Called by the clock: report what is due, unless files may have to go with it."""
+        """Send overdue results, unless their tasks may have written files that are not attached
+        yet.
+
+        The clock thread calls this method.
+        """
         with self._lock:
-            # A stored object is not compared from this thread while a task may be using it.
+            # A flush would check stored objects for changes, which is unsafe while a task uses
+            # them.
             if time.monotonic_ns() < self.flush_at_ns or cache.needs_verifying:
                 return
             done = self._lo + self._writer.count + len(self.tiny)
-            if self._folder is None or done <= self._looked or not self._folder.touched():
+            if (
+                self._folder is None
+                or done <= self._files_taken_until
+                or not self._folder.touched()
+            ):
                 self.flush()
 
     def fail(self, index: int, error: BaseException, trace: TracebackType | None) -> None:
-        """Report that task `index` raised."""
+        """Report that task `index` raised `error`."""
         unsent_messages.explain(error, self._session.setup)
         self._fail(
             index, "raised", type(error).__qualname__, _message(error), _format(error, trace), error
         )
 
     def fail_all(self, kind: str, error: BaseException, message: str) -> None:
-        """Report that no task of the Run can be run."""
+        """Report every task of the bundle as failed, because the bundle could not be loaded."""
         text = _format(error, error.__traceback__)
         for index in range(self._run.lo, self._run.hi):
             self._fail(
@@ -291,7 +333,10 @@ class Reporter:
                     for change in files
                 ]
             if changes.size_of(files) > FAILED_BYTES_MAX:
-                text = f"grid: the task failed, and {len(files)} files that it left are too large to come with its error\n"
+                text = (
+                    f"grid: the task failed, and {len(files)} files that it left "
+                    "are too large to come with its error\n"
+                )
                 self._session.channel.send(wire.Print(self._run.stage, index, 2), text.encode())
                 named = [
                     change._replace(data=b"") for change in files if change.kind == changes.LEFT
@@ -307,7 +352,9 @@ class Reporter:
             )
 
     def _stored(self, printed: Change) -> Change:
-        """What a failed task printed, as a blob: an error travels in a frame."""
+        """Store a failed task's output as a separate file, because it is too large for the
+        message.
+        """
         data = (
             printed.data.encode("utf-8", "surrogateescape")
             if isinstance(printed.data, str)
@@ -335,7 +382,9 @@ class Reporter:
         self._session.channel.send(failed, body)
 
     def _gather(self) -> None:
-        """Move scalars into the segment. What the main thread adds meanwhile stays in the list."""
+        """Pickle the results in `tiny`. Values that the main thread appends meanwhile stay
+        there.
+        """
         values = self.tiny[:]
         self._writer.add_batch(values)
         del self.tiny[: len(values)]
@@ -349,7 +398,7 @@ def _message(error: BaseException) -> str:
 
 
 def _format(error: BaseException, trace: TracebackType | None) -> str:
-    """The traceback as text, from the user's first frame on."""
+    """Format a traceback, starting at the first frame of the user's code."""
     while trace is not None and trace.tb_frame.f_code.co_filename.startswith(_OWN_CODE):
         trace = trace.tb_next
     try:

@@ -1,7 +1,11 @@
-"""Seeds the global generators of `random` and `numpy.random` before each task.
+"""Seeds the global generators of `random` and `numpy.random`, so that tasks are reproducible.
 
-That costs some microseconds, more than a trivial task. So it is done only in processes that have
-imported one of these modules, even in the middle of a task.
+A worker seeds them before each task, with a seed that depends only on the job and the task's
+position in it. The driver, which runs the script, seeds them once.
+
+Seeding takes a few microseconds, which is longer than a trivial task. A generator is therefore
+seeded only once its module has been imported. If a task imports the module, it is seeded right
+then.
 """
 
 from __future__ import annotations
@@ -15,15 +19,18 @@ from grid.api.session.seeds import stage_seed, task_seed
 from grid.api.settings.modules import MODULES
 
 MASKS = {"random": -1, "numpy.random": 0xFFFFFFFF}
-"""What of a seed each generator takes; numpy's is the legacy one."""
+"""The bits of a seed that each generator accepts. numpy's legacy generator takes only 32."""
 
 
 class Seeder:
-    """Seeds the generators that this process has loaded. One a process: it is told of imports."""
+    """Seeds the generators that this process has imported.
+
+    Create only one per process, because it takes over the single hook that reports imports.
+    """
 
     def __init__(self, job_seed: int) -> None:
         self.active = False
-        """Whether there is a generator to seed: look before each task, call `seed` only then."""
+        """True if any generator is imported. Callers check this first, to avoid calling `seed`."""
         self._job_seed = job_seed
         self._stage = -1
         self._base = stage_seed(job_seed, -1)
@@ -35,26 +42,27 @@ class Seeder:
         MODULES.told = self._imported
 
     def watch(self, seed_of: Callable[[], int]) -> None:
-        """Seed what is loaded from now on with what `seed_of` returns at that moment."""
+        """Seed each generator that is imported later with the value of `seed_of()` at that time."""
         self._seed_of = seed_of
 
     def of(self, stage: int, index: int) -> int:
-        """The seed of a task."""
+        """Return the seed of task `index` in a stage (one `map`, for example)."""
         if stage != self._stage:
             self._stage, self._base = stage, stage_seed(self._job_seed, stage)
         return task_seed(self._base, index)
 
     def seed(self, seed: int) -> None:
-        """Seed what is loaded."""
+        """Seed all imported generators."""
         for name, function in self._loaded.items():
             function(seed & MASKS[name])
 
     def _imported(self, module: ModuleType) -> None:
         name, seed = module.__name__, getattr(module, "seed", None)
-        if name not in MASKS or not callable(seed):  # a user's own random.py may have none
+        # A user's own module named `random` may have no `seed` function.
+        if name not in MASKS or not callable(seed):
             return
         self._loaded[name] = seed
         self.active = True
-        # this one alone: the other may have been drawn from, or seeded, since
+        # Seed only the new generator. The task may already have used or seeded the other one.
         if self._seed_of is not None:
             seed(self._seed_of() & MASKS[name])

@@ -1,9 +1,14 @@
-"""The reporter of a job with `--verify`: a task's bytes don't depend on its bundle or its
-neighbours.
+"""Reports a worker's results in a form that can be compared, for jobs that run with `--verify`.
 
-Each result is a pickle of its own. One that is large, or comes with classes, buffers, files or
-prints, has a segment to itself (`grid.worker.result_hashes` reads both kinds). Files in the
-sandbox's /tmp and home are those of all its tasks, so they go with no result.
+Verification runs a task on several machines and compares the bytes of its results. The normal
+`Reporter` pickles consecutive results together into one segment, so a result's bytes depend on the
+neighbouring tasks. The reporter here removes that dependence.
+
+- Each result is pickled separately. Small, self-contained pickles may still share a segment.
+- A result gets a segment of its own if it is large, or if it comes with classes, buffers, files or
+  printed output. `grid.worker.result_hashes` reads both kinds of segment.
+- Files in the sandbox's /tmp and home folder are shared by all tasks on the machine, so they are
+  not attached to any result.
 """
 
 from __future__ import annotations
@@ -26,7 +31,7 @@ from grid.worker.child.results import FLUSH_BYTES, Reporter
 
 
 class SeparateReporter(Reporter):
-    """See `Reporter`."""
+    """A `Reporter` whose bytes for a task depend only on that task."""
 
     tiny_types = frozenset()
     _probe: Probe | None = None
@@ -47,7 +52,8 @@ class SeparateReporter(Reporter):
             self.take_prints(index)
             set_namespace(f"{self._session.setup.job}/{self._run.stage}/{index}")
             item, table = None, ClassTable()
-            with contextlib.suppress(BaseException):  # `Reporter.keep` reports it
+            # If pickling fails, `Reporter.keep` below tries again and reports the error.
+            with contextlib.suppress(BaseException):
                 item = None if is_large(value) else pickle_value(value, table)
             alone = (
                 type(item) is not bytes
@@ -66,15 +72,17 @@ class SeparateReporter(Reporter):
                 self.flush()
 
     def flush(self, now_ns: int = 0, printed: bool = True) -> None:
-        super().flush(now_ns, printed=False)  # when the clock ticks must not show in a result
+        # Never collect output here. The timing of a flush must not affect the bytes of a result.
+        super().flush(now_ns, printed=False)
 
     def _take_outside(self, index: int) -> list[Change]:
         found = super()._take_outside(index)
-        # each time, as prints may be dropped
+        # Warn every time, because printed output may be dropped on its way to the user.
         if any(change.kind == LEFT and change.before for change in found):
             self._session.channel.send(wire.Print(self._run.stage, index, 2), LEFT_BEHIND)
         for change in found:
-            # it names the machine, and only a worker's first task has it
+            # This notice names the machine, and only a worker's first task produces it. It would
+            # make results differ, so it is printed instead.
             if change.kind == OUTSIDE:
                 self._session.channel.send(
                     wire.Print(self._run.stage, index, 2),

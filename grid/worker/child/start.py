@@ -1,5 +1,9 @@
-"""How every process of a job starts, worker or driver: it takes its `Setup`, and finds around it
-what it would find at home."""
+"""The startup steps that a job's workers and its driver have in common.
+
+A newly forked process first receives a `wire.Setup` message from the daemon. It uses the message to
+recreate the conditions under which the user would have run the script directly: the environment
+variables, the working directory, `sys.argv` and `sys.path`.
+"""
 
 from __future__ import annotations
 
@@ -20,9 +24,9 @@ from grid.ipc.channel import Channel
 
 
 def start_child(channel: Channel) -> wire.Setup:
-    """Receive the setup, put it in place, say that this process is ready, return the setup."""
+    """Receive and apply the setup, report to the daemon that we are ready, and return the setup."""
     setup, _ = channel.receive()
-    assert isinstance(setup, wire.Setup)
+    assert isinstance(setup, wire.Setup), f"the first message is a {type(setup).__name__}"
     os.environ.clear()
     os.environ.update(setup.env)
     if setup.picture and (mask := umask.of_job(setup.env)) is not None:
@@ -30,7 +34,8 @@ def start_child(channel: Channel) -> wire.Setup:
         del os.environ[umask.VARIABLE]
     paths.set_sealed([setup.env[name] for name in setup.sealed])
     time.tzset()
-    with contextlib.suppress(_locale.Error):  # type: ignore[attr-defined]  # this machine may not have the submitter's
+    # This machine may not have the submitter's locale.
+    with contextlib.suppress(_locale.Error):  # type: ignore[attr-defined]
         _locale.setlocale(_locale.LC_CTYPE, "")
     if setup.picture:
         folder.begin(setup.code, setup.picture, setup.role == "worker")
@@ -41,7 +46,7 @@ def start_child(channel: Channel) -> wire.Setup:
     beside = os.path.dirname(setup.script)
     if setup.script and beside not in sys.path[:1]:
         sys.path.insert(0, beside)
-    # as it is called at home
+    # A relative path makes `sys.argv[0]` look as it would on the user's own machine.
     sys.argv[:] = [os.path.relpath(setup.script) if setup.code else setup.script, *setup.argv]
     sys.modules["__main__"] = types.ModuleType("__main__")
     if setup.code:

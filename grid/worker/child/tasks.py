@@ -1,7 +1,14 @@
-"""Runs the tasks of one bundle after the other, in a worker's main thread.
+"""The inner loop of a worker process, which runs a bundle (a batch of tasks) in the main thread.
 
-The work for a trivial task stays near a tenth of a microsecond: nothing is hashed, locked, sent or
-timed for a single one, unless its stage limits its tasks' time.
+A job may have millions of trivial tasks, so the overhead per task must stay near 0.1 microseconds.
+The loop therefore does no hashing, locking, sending or timing for a single task, unless the task
+has a time limit. It runs tasks in groups that take about `CHECK_INTERVAL_NS`. Between two groups it
+sends results, collects the tasks' files and output, and restores the process's settings.
+
+Before each task, the loop writes the task's index to the progress cell, a few bytes of memory that
+it shares with the daemon. If the worker crashes, the daemon reads there which task was running. The
+cell holds four integers: the running task's index or -1, its start time, the bundle's number, and
+the index of the last task that ran.
 """
 
 from __future__ import annotations
@@ -32,15 +39,16 @@ from grid.worker.child.results import TINY_MAX, Reporter
 from grid.worker.child.seeding import Seeder
 from grid.worker.child.tidy import Tidy
 
-LOOK_NS: Final = 500_000
-"""About how often the loop over tasks looks at the clock, to flush what is due: it tries so many
-tasks more, or fewer, each time. Where tasks turn slow in between, the clock thread flushes."""
-LOOK_GROWTH: Final = 4
-LOOK_TASKS_MAX: Final = 1024
+CHECK_INTERVAL_NS: Final = 500_000
+"""The target duration of a group of tasks. The size of the groups adapts to reach it. If tasks
+suddenly become slow within a group, the worker's background thread sends the earlier results.
+"""
+GROUP_GROWTH: Final = 4
+GROUP_TASKS_MAX: Final = 1024
 
 
 class TaskLoop:
-    """What a worker's tasks share: session, results, and the state of the process."""
+    """Runs bundles of tasks, and holds the state that they share in this process."""
 
     def __init__(
         self,
@@ -49,26 +57,35 @@ class TaskLoop:
         cell: memoryview,
         take: Callable[[Any, Any], None],
     ) -> None:
-        """cell: shows the peer which task runs. take: gets frames that aren't the session's."""
+        """Prepare this process for running tasks.
+
+        `cell` is the progress cell. `take` receives the daemon's messages that don't concern the
+        tasks' own grid calls.
+        """
         self.loader = Loader()
         self._cell = cell
-        self._left: list[str] = []
-        """Not empty: the task leaves something to see to before the next one."""
-        self._spent = False
-        """Whether a task did to this process what can't be undone."""
+        self._cleanup_reasons: list[str] = []
+        """The things that the current task has changed. If there are any, `_after` must run."""
+        self._must_exit = False
+        """True if a task has changed this process in a way that can't be undone."""
         self._seeder = Seeder(setup.seed)
         self._modules = 0
-        """How many were loaded when a bundle's function and arguments were loaded last."""
+        """The size of `sys.modules` after the last bundle was loaded, which reveals new imports."""
         self._open = OpenFiles()
         self._open.watch()
         self._files = folder.current
-        self.session = current.attach(channel, setup, take, partial(_TaskSession, cell, self._left))
+        self.session = current.attach(
+            channel, setup, take, partial(_TaskSession, cell, self._cleanup_reasons)
+        )
         self.prints = Prints(
-            channel.send, lambda: self.session.task, lambda: self._left.append("its prints"), setup
+            channel.send,
+            lambda: self.session.task,
+            lambda: self._cleanup_reasons.append("its prints"),
+            setup,
         )
         self.prints.install()
         self.reporter = _reporter_for(setup)(self.session, self.prints, self._files)
-        self._tidy = Tidy(self.prints, lambda: self._left.append("its process"))
+        self._tidy = Tidy(self.prints, lambda: self._cleanup_reasons.append("its process"))
         cache.reuses, cache.running_task = True, lambda: (cell[2], cell[0])
         self._seeder.watch(lambda: self._seeder.of(*self.session.task[:2]))
 
@@ -76,8 +93,9 @@ class TaskLoop:
         """Run a bundle, and report each of its tasks once."""
         reporter = self.reporter
         reporter.begin(run)
-        reporter.take_prints(run.lo)  # by what earlier tasks have left running
-        # of what its function and arguments run as they are loaded
+        # Collect output from threads and programs that earlier tasks have left running.
+        reporter.take_prints(run.lo)
+        # Unpickling can run user code, which is attributed to the bundle's first task.
         self.session.task = (run.stage, run.lo, run.attempt)
         self._cell[2] = run.bundle
         cache.checks_late = run.checks_late
@@ -101,23 +119,26 @@ class TaskLoop:
             call = self._files.fetching(call)
         if loaded.guard is not None:
             call = loaded.guard.around(loaded.guard.seeding(call, self._seed_of), len(items))
-        if self._left or len(sys.modules) != self._modules or self.prints.noted:
+        if self._cleanup_reasons or len(sys.modules) != self._modules or self.prints.noted:
             self._modules = len(sys.modules)
-            self.prints.take()  # by what was imported just now: the caller has imported it, too
+            # Discard what the new imports have printed. The script printed it when it imported
+            # them.
+            self.prints.take()
             process.PROCESS.adopt()
-            self._put_right()
-        self._left.clear()
+            self._restore_process()
+        self._cleanup_reasons.clear()
         self._run_all(run, call, items)
         self.session.task = (run.stage, reporter.last, run.attempt)
         self._cell[3] = reporter.last
         self._cell[0] = -1
         reporter.flush(printed=False)
         if self._tidy.due:
-            self._put_right()
-        if self._spent:
+            self._restore_process()
+        if self._must_exit:
             self._end()
 
     def _run_all(self, run: wire.Run, call: Callable[[Any], Any], items: Sequence[Any]) -> None:
+        """Run the bundle's tasks in groups, and do the periodic work between the groups."""
         cell, reporter, tiny, clock = (
             self._cell,
             self.reporter,
@@ -125,7 +146,7 @@ class TaskLoop:
             time.monotonic_ns,
         )
         tasks = enumerate(items, run.lo)
-        step, looked_ns, count, careful = (
+        step, checked_ns, count, one_at_a_time = (
             1,
             0,
             0,
@@ -140,38 +161,43 @@ class TaskLoop:
                 and self._files.touched()
                 and reporter.take_files(reporter.last - count + 1)
             ):
-                # most likely the next tasks leave files, too: each one's go with its own result
-                step, careful = 1, True
+                # The next tasks will probably write files too. Run them one at a time, so that each
+                # file is sent with the result of the task that wrote it.
+                step, one_at_a_time = 1, True
             if count and reporter.take_prints(reporter.last - count + 1):
-                step, careful = 1, True
-            if reporter.last + 1 == run.hi:  # the last result goes before the process is put right
+                step, one_at_a_time = 1, True
+            # Return early, so that the last result is sent before the process is restored.
+            if reporter.last + 1 == run.hi:
                 return
             if count and self._tidy.due:
-                self._put_right()
-                step = 1  # where one task did that, the next may, too
-            if self._spent:
+                self._restore_process()
+                # If one task has changed the process, the next one may do so too.
+                step = 1
+            if self._must_exit:
                 self._end()
             now_ns = clock()
             if now_ns >= reporter.flush_at_ns or len(tiny) >= TINY_MAX:
                 reporter.flush(now_ns, printed=False)
-            if not careful:
-                step = _next_step(step, now_ns - looked_ns if looked_ns else LOOK_NS)
-                looked_ns = now_ns
+            if not one_at_a_time:
+                step = _next_step(step, now_ns - checked_ns if checked_ns else CHECK_INTERVAL_NS)
+                checked_ns = now_ns
             count = reporter.take(min(step, TINY_MAX - len(tiny)))
             if not count:
                 return
-            # before the index: whoever reads between the two sees too young a task, never too old a
-            # one
+            # Write the start time before the index. If the daemon reads between the two writes, it
+            # then underestimates the task's age, and never kills a task too early.
             cell[1] = now_ns
             self._run_some(islice(tasks, count), call)
 
     def _run_some(self, tasks: Iterable[tuple[int, Any]], call: Callable[[Any], Any]) -> None:
-        """All that is done for each task."""
-        cell, seeder, reporter, left, tiny_types = (
+        """Run one group of tasks. This is the hot loop, and every line in it costs time per
+        task.
+        """
+        cell, seeder, reporter, cleanup_reasons, tiny_types = (
             self._cell,
             self._seeder,
             self.reporter,
-            self._left,
+            self._cleanup_reasons,
             self.reporter.tiny_types,
         )
         append, files, opened = reporter.tiny.append, self._files, self._open
@@ -181,7 +207,7 @@ class TaskLoop:
                 self._before(index)
             try:
                 value = call(item)
-                if left:
+                if cleanup_reasons:
                     self._after(False)
             except BaseException as error:
                 if isinstance(error, ChannelClosed):
@@ -211,29 +237,32 @@ class TaskLoop:
         self.reporter.fail(index, error, error.__traceback__)
 
     def _before(self, index: int) -> None:
-        if self._spent:
+        if self._must_exit:
             self._end()
         self._seeder.seed(self._seeder.of(self.session.task[0], index))
 
     def _after(self, failed: bool) -> None:
-        """See to what the task has left. Raises what a wait for its own calls raised."""
+        """Clean up after a task. Raises any error from waiting for the task's own grid calls."""
         try:
             tidy.finish(self._files is not None)
             if self.session.nested:
                 self.session.finish_task(failed)
         finally:
             self.reporter.take_prints(self.session.task[1])
-            self._put_right()
+            self._restore_process()
 
-    def _put_right(self) -> None:
+    def _restore_process(self) -> None:
         try:
             self._tidy.put_right()
         except Exception:
-            self._spent = self._seeder.active = True  # so that `_before` is called
-        self._left.clear()
+            # Activating the seeder makes the hot loop call `_before`, which exits the process.
+            self._must_exit = self._seeder.active = True
+        self._cleanup_reasons.clear()
 
     def _end(self) -> None:
-        """Leave what is not done of the bundle to another process."""
+        """Send the finished results and exit. The daemon gives the remaining tasks to another
+        worker.
+        """
         self._cell[0] = -1
         if self._files is not None and self._files.touched():
             self.reporter.take_files(0)
@@ -242,27 +271,30 @@ class TaskLoop:
 
 
 class _TaskSession(Session):
-    """A worker's session. It reads from the progress cell which task runs: that costs nothing."""
+    """The session through which tasks make grid calls of their own.
 
-    def __init__(self, cell: memoryview, left: list[str], *args: Any) -> None:
+    It reads the current task from the progress cell, which saves an assignment for every task.
+    """
+
+    def __init__(self, cell: memoryview, cleanup_reasons: list[str], *args: Any) -> None:
         self._cell = cell
-        self._left = left
+        self._cleanup_reasons = cleanup_reasons
         super().__init__(*args)
 
     @property
     def nested(self) -> bool:
-        """Whether the running task made stages."""
+        """True if the running task has made grid calls of its own."""
         return self._nested
 
     @nested.setter
     def nested(self, value: bool) -> None:
         self._nested = value
         if value:
-            self._left.append("calls")
+            self._cleanup_reasons.append("calls")
 
     @property
     def task(self) -> tuple[int, int, int]:
-        """(stage, index, attempt) of the task that runs; what was set while none does."""
+        """The (stage, index, attempt) of the running task, or the last value set if none runs."""
         stage, index, attempt = self._set
         running = self._cell[0]
         return stage, index if running < 0 else running, attempt
@@ -281,7 +313,9 @@ def _reporter_for(setup: wire.Setup) -> type[Reporter]:
 
 
 def _next_step(step: int, elapsed_ns: int) -> int:
-    """Return how many tasks to run until the next look at the clock."""
-    if elapsed_ns < LOOK_NS // LOOK_GROWTH:
-        return min(LOOK_TASKS_MAX, step * LOOK_GROWTH)
-    return max(1, step * LOOK_NS // elapsed_ns) if elapsed_ns > LOOK_NS else step
+    """Return the size of the next group, given that the last `step` tasks took `elapsed_ns`."""
+    if elapsed_ns < CHECK_INTERVAL_NS // GROUP_GROWTH:
+        return min(GROUP_TASKS_MAX, step * GROUP_GROWTH)
+    return (
+        max(1, step * CHECK_INTERVAL_NS // elapsed_ns) if elapsed_ns > CHECK_INTERVAL_NS else step
+    )

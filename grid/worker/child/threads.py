@@ -1,8 +1,12 @@
-"""How many threads the numerical libraries of a worker start: its share of the machine's cores.
+"""Limits the thread pools of numerical libraries in a worker to the worker's share of the cores.
 
-Most read an environment variable when they are loaded. It is set for C code and child processes,
-but not in `os.environ`, where a task sees the variables of its script; what the user has set
-counts. A library that is loaded already is told by a call.
+Libraries such as OpenBLAS start a thread for every core, which would overload a machine that runs
+many workers. Most of them read a limit from an environment variable when they are loaded. This
+module sets those variables with `putenv`, so that C code and subprocesses see them, while
+`os.environ` still shows only the script's variables. A library that is already loaded is configured
+through a function call instead.
+
+A variable that the user has set is never overridden.
 """
 
 from __future__ import annotations
@@ -22,7 +26,7 @@ FOLLOWERS: Final = (
     "BLIS_NUM_THREADS",
     "NUMEXPR_NUM_THREADS",
 )
-"""Their libraries go by OMP_NUM_THREADS where these are not set."""
+"""The variables of libraries that fall back on OMP_NUM_THREADS if their own variable is unset."""
 OTHERS: Final = (
     "VECLIB_MAXIMUM_THREADS",
     "NUMBA_NUM_THREADS",
@@ -45,16 +49,18 @@ LOADED: Final = {
     "libomp": (OMP, ["omp_set_num_threads"]),
     "libiomp": (OMP, ["omp_set_num_threads"]),
 }
-"""Part of a library's file name → its variable, and how its function may be called."""
+"""The libraries that can be configured after loading. Each key is a part of a library's file name,
+and each value holds its variable and the possible names of its setter function.
+"""
 LOADERS: Final = ("numpy", "torch")
-"""Modules without which none of them is there."""
+"""The Python modules that load those libraries. If none is imported, the search is skipped."""
 MODULES: Final = {"numexpr": "NUMEXPR_NUM_THREADS", "numba": "NUMBA_NUM_THREADS"}
-"""Python's own, which look into `os.environ`: they have a set_num_threads."""
+"""The Python modules that read `os.environ`, and so need a call of their `set_num_threads`."""
 
 _putenv: Final[Callable[[str, str], None]] = os.putenv
 _unsetenv: Final[Callable[[str], None]] = os.unsetenv
 _ours: dict[str, int] = {}
-"""What was set here."""
+"""The variables that this module has set, with their values."""
 
 
 def limit(count: int) -> None:
@@ -72,13 +78,13 @@ def limit(count: int) -> None:
             _ours[name] = count
             _putenv(name, str(count))
     if changed and any(module in sys.modules for module in LOADERS):
-        _tell_loaded(count)
+        _limit_loaded_libraries(count)
     for module, name in MODULES.items():
         if name in _ours and hasattr(sys.modules.get(module), "set_num_threads"):
             sys.modules[module].set_num_threads(count)
 
 
-def _tell_loaded(count: int) -> None:
+def _limit_loaded_libraries(count: int) -> None:
     for path in loaded_libraries():
         for part, (name, functions) in LOADED.items():
             if part in os.path.basename(path) and name in _ours:

@@ -1,10 +1,13 @@
-"""Puts a worker's process right after a task that has changed it, for the next task.
+"""Undoes a task's changes to its worker process, so that they don't affect the next task.
 
-Reading all settings takes microseconds, and a trivial task takes a tenth of one. So a worker looks
-about every half millisecond, which means after every task unless its tasks are very short. It also
-looks right after a task that has called a patched setter. Setters are patched if a leaked change
-could alter the next task's result. What can't be undone, such as a closed descriptor, ends the
-worker.
+A task may change process-wide settings, such as the recursion limit, timers or `sys.stdout`.
+Checking all of them takes microseconds, while a trivial task takes only a tenth of a microsecond. A
+worker therefore checks about every half millisecond, which means after every task unless the tasks
+are very short.
+
+Some changes could alter the next task's result, so they must never be missed. The functions that
+make such changes are patched to trigger a check right after the task. If a change can't be undone,
+such as closing a standard stream's descriptor, the worker exits.
 """
 
 from __future__ import annotations
@@ -38,16 +41,20 @@ POLLED_SETTERS = (
     "warnings.filterwarnings",
     "warnings.resetwarnings",
 )
-"""These change settings that a script's process polls at each call. A worker can't afford to."""
+"""The setters that are patched only in workers. A script's process detects these changes by polling
+at each grid call, which would be too slow for a worker.
+"""
 STARTERS = ("threading.Thread.start", "subprocess.Popen._execute_child")
-"""After a task that calls one of these, `finish` looks for what is still running."""
+"""The functions that start threads or programs. `finish` runs after a task that calls one."""
 
 
 class Tidy:
-    """What a task may change in its process: `grid.api.settings.process`, timers, streams."""
+    """Restores the settings in `grid.api.settings.process`, timers, tracing and standard
+    streams.
+    """
 
     def __init__(self, prints: Prints, touched: Callable[[], None]) -> None:
-        """`touched` is called whenever a task may have left something to put right."""
+        """Install hooks that call `touched` whenever a task may have changed the process."""
         self._prints = prints
         prints.touched = touched
         PROCESS.add(
@@ -65,21 +72,23 @@ class Tidy:
 
     @property
     def due(self) -> bool:
-        """Whether there is something to put right."""
+        """True if the process has changed and must be restored."""
         return not (self._prints.installed and PROCESS.right)
 
     def put_right(self) -> None:
-        """Undo what tasks have changed. Raises what can't be undone."""
+        """Undo the changes that tasks have made. Raises an exception if a change can't be
+        undone.
+        """
         self._prints.install()
         PROCESS.put_right()
 
 
 def finish(alone: bool) -> None:
-    """Wait for the threads that a task has left running, as Python does at its end: they may write
-    files, or print.
+    """Wait for the threads that a task has left running, because they may still write or print.
 
-    `alone`: nobody will see what a program writes that the task has left running, which may never
-    end: it is told.
+    Python does the same when a program ends. Subprocesses are not waited for, because they may
+    never exit. `alone` means that the worker has a private copy of the job's files. A running
+    subprocess's later files are then lost, so a warning is printed.
     """
     for thread in threading.enumerate():
         if (
@@ -96,20 +105,22 @@ def finish(alone: bool) -> None:
                 else program.args
             )
             print(
-                f"grid: a task ended before what it started, whose files are lost from now on: {text}",
+                "grid: a task ended before what it started, "
+                f"whose files are lost from now on: {text}",
                 file=sys.stderr,
             )
 
 
 def _is_kept(thread: threading.Thread) -> bool:
-    """Whether the thread belongs to a pool that is still there: it waits for more work."""
-    # of a pool of processes: Python's own, or joblib's
+    """Return True if the thread belongs to a live executor, and so would wait for work forever."""
+    # This thread manages a process pool of concurrent.futures or of joblib.
     if type(thread).__name__ == "_ExecutorManagerThread":
         return True
     module: Any = sys.modules.get("concurrent.futures.thread")
     if thread not in getattr(module, "_threads_queues", ()):
         return False
-    gc.collect()  # else a pool that nobody has any more may seem to be there
+    # Collect garbage first, so that an unreachable executor is not mistaken for a live one.
+    gc.collect()
     return any(
         type(pool) is module.ThreadPoolExecutor and thread in pool._threads
         for pool in gc.get_objects()
@@ -135,7 +146,7 @@ def _set_tracing(value: tuple[Any, Any]) -> None:
 
 
 def _descriptors() -> list[tuple[int, int] | None]:
-    """What the standard streams' descriptors lead to."""
+    """Return the (device, inode) of each standard stream's descriptor, or None if it is closed."""
     found: list[tuple[int, int] | None] = []
     for fd in range(3):
         try:

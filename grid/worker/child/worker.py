@@ -1,8 +1,11 @@
-"""A worker process: it takes bundles of tasks from its peer, runs them in its main thread, and
-reports each of them once.
+"""The main loop of a worker, the process that runs a job's tasks.
 
-What arrives while a task runs is queued: the task's own calls read the channel, or the clock thread
-does when the task takes long. When the peer is gone, so is the worker.
+The daemon on this machine sends tasks in batches called bundles. The worker runs them one at a time
+in its main thread, and reports each task exactly once. It exits when the daemon disconnects.
+
+Bundles that arrive while a task is running are queued. The main thread can't read the socket at
+such times, unless the task itself is waiting for grid calls. A background thread, the clock thread,
+therefore wakes up regularly to read messages and to send any results and output that are due.
 """
 
 from __future__ import annotations
@@ -24,17 +27,23 @@ from grid.worker.child.start import start_child
 from grid.worker.child.tasks import TaskLoop
 
 TICK_S: Final = 0.1
-"""Of the clock thread: how long a result, a print or a Revoke may wait behind a long task."""
+"""The clock thread's interval. It bounds how long a long task can delay earlier results, printed
+output, or the answer to a `wire.Revoke`.
+"""
 NESTED_TICK_S: Final = 0.02
-"""The same while a task waits for calls of its own: other work may wait for its slot."""
+"""The clock thread's interval while a task has made grid calls of its own. It is shorter because
+those calls may need the capacity that the waiting task gives up.
+"""
 IDLE_S: Final = 1.0
-"""Between two looks of an idle worker at whether its peer is still there."""
+"""The interval at which an idle worker checks whether the daemon is still connected."""
 
 
 def main(sock: socket.socket, progress_fd: int) -> NoReturn:
-    """Serve until the peer is gone."""
+    """Run tasks until the daemon disconnects. `progress_fd` is shared memory for the task's
+    index.
+    """
     channel = Channel(sock, wire.to_child_decoder)
-    # what a task forks is no worker
+    # A process that a task forks is not a worker, and must not keep the socket open.
     os.register_at_fork(after_in_child=lambda: os.close(channel.fileno()))
     try:
         setup = start_child(channel)
@@ -44,11 +53,12 @@ def main(sock: socket.socket, progress_fd: int) -> NoReturn:
         with memoryview(cell).cast("q") as view:
             Worker(channel, setup, view).serve()
     except (ChannelClosed, frames.FrameError):
-        os._exit(1)  # nobody is left to hear of it
+        # The daemon is gone, so the error can't be reported.
+        os._exit(1)
 
 
 class Worker:
-    """The bundles that wait in this process, and the clock that looks after long tasks."""
+    """The queue of bundles in this process, and its clock thread."""
 
     def __init__(self, channel: Channel, setup: wire.Setup, cell: memoryview) -> None:
         self._channel = channel
@@ -60,8 +70,9 @@ class Worker:
         self._session = self._tasks.session
 
     def serve(self) -> NoReturn:
-        """Run what arrives. Raises ChannelClosed."""
-        before = threading.stack_size(256 << 10)  # it counts against the memory limit
+        """Run bundles as they arrive. Raises ChannelClosed when the daemon disconnects."""
+        # Give the clock thread a small stack, because stacks count against the memory limit.
+        before = threading.stack_size(256 << 10)
         threading.Thread(target=self._clock, name="grid-clock", daemon=True).start()
         threading.stack_size(before)
         while True:
@@ -82,7 +93,7 @@ class Worker:
                 self._channel.send(wire.Unmapped(run.bundle, loader.unmap()))
 
     def _take(self, message: Any, body: Any) -> None:
-        """Take a frame that is none of the session's, in whichever thread read it."""
+        """Handle a message that is meant for the worker itself. Any thread may call this method."""
         kind = type(message)
         if kind is wire.Function:
             self._tasks.loader.pickled[message.fn] = body
@@ -108,23 +119,27 @@ class Worker:
         """Wait for the next bundle. Raises ChannelClosed."""
         reading = self._session.reading
         if self._queue:
-            reading.pump(_never, 0.0)  # a Revoke may stand behind the Run that it revokes
+            # Read pending messages first, because one of them may revoke the next bundle.
+            reading.pump(_never, 0.0)
         while True:
             with self._lock:
                 if self._queue:
                     return self._queue.popleft()
             if reading.pump(self._queue.__len__):
                 continue
-            with self._arrived:  # the session's reader has taken over
+            # Another thread is reading the socket, so wait for it to queue a bundle.
+            with self._arrived:
                 while not self._queue and self._session.error is None:
                     self._arrived.wait(IDLE_S)
             if not self._queue and self._session.error is not None:
                 raise ChannelClosed(str(self._session.error))
 
     def _clock(self) -> None:
-        """Thread: see to what a long task would hold up, every TICK_S."""
+        """Run the clock thread, which does the periodic work that a long task would otherwise
+        delay.
+        """
         slot, reporter, reading = self._session.slot, self._tasks.reporter, self._session.reading
-        assert slot is not None
+        assert slot is not None, "a worker's session has no slot"
         with contextlib.suppress(ChannelClosed):
             while True:
                 time.sleep(NESTED_TICK_S if self._session.nested else TICK_S)

@@ -1,15 +1,17 @@
-"""The zygote: one process per job and environment, which forks the job's workers and its driver.
+"""The zygote, a process that forks a job's workers and its driver on the daemon's orders.
 
-It imports what every child needs, so that a child starts in the time of a fork and shares that
-memory.
+Starting Python and importing modules is slow. The zygote does both once for each job, so a new
+child starts in the time of a fork and shares the zygote's memory. The daemon's side is
+`processes/fork_server.py`, and the messages are in `orders.py`.
 
-- It has one thread and runs no user's code.
-- A child has its own session and process group, and keeps no descriptor but its own. If the zygote
-  is killed, the kernel or else the peer kills its children.
-- What a child leaves behind is killed: its group, and on Linux also orphans that have left the
-  group. When the peer closes the control socket, all children are killed.
-- It records which files its workers open for appending (`grid.platform.appends`). They wait for
-  that, so it must never block for long.
+- The zygote has one thread and never runs the user's script or tasks, so it is always safe to fork.
+- Each child gets its own session and process group, and inherits only the descriptors meant for it.
+- When a child exits, the rest of its process group is killed.
+- When the daemon closes the control socket, all children are killed. On Linux, that includes
+  orphans that have left their group. If the zygote itself is killed, the kernel or the daemon kills
+  the children.
+- The zygote also records which files its workers open for appending (see `grid.platform.appends`).
+  Workers wait for that, so the zygote must never block for long.
 """
 
 from __future__ import annotations
@@ -31,45 +33,50 @@ from grid.platform import appends, files, processes
 from grid.worker.child import orders as control
 
 API_MODULES = ("calls", "context", "errors", "files", "refs")
-"""What scripts and tasks are likely to use of grid.api."""
+"""The modules of `grid.api` that scripts and tasks are likely to import."""
 
 
 def preload() -> None:
-    """Import what children need, so that forks share it."""
+    """Import the modules that children need, so that all forks share them."""
     import cloudpickle
 
     from grid.worker.child import worker as child  # noqa: F401
 
-    cloudpickle.loads(cloudpickle.dumps(lambda: None))  # what it imports on first use
+    # This round trip triggers the imports that cloudpickle makes on first use.
+    cloudpickle.loads(cloudpickle.dumps(lambda: None))
     for name in API_MODULES:
         with contextlib.suppress(ModuleNotFoundError):
             importlib.import_module(f"grid.api.{name}")
 
 
 def serve(control_fd: int) -> Callable[[], int]:
-    """Serve until the peer is gone. Return in forked children only, with what they are to run."""
+    """Run the zygote, and exit the process when the daemon disconnects.
+
+    This function returns only in a forked child. It then returns the child's main function.
+    """
     connection = socket.socket(fileno=control_fd)
     connection.setblocking(True)
     processes.adopt_orphans()
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     preload()
     gc.collect()
+    # A garbage collection in a child would write to the shared objects and copy their pages.
     gc.disable()
     gc.freeze()
     zygote = Zygote(connection)
     try:
-        become = zygote.run()
+        child_main = zygote.run()
     except BaseException:
         if os.getpid() == zygote.pid:
             zygote.end(1)
         raise
-    if become is None:
+    if child_main is None:
         zygote.end(0)
-    return become
+    return child_main
 
 
 class Zygote:
-    """State of the serving process."""
+    """The zygote's event loop and its table of children."""
 
     def __init__(self, connection: socket.socket) -> None:
         self.pid = os.getpid()
@@ -81,7 +88,10 @@ class Zygote:
         self._appends = appends.AppendMonitor(self._poll)
 
     def run(self) -> Callable[[], int] | None:
-        """Serve. Returns None when the peer is gone; in a forked child, what it is to run."""
+        """Execute orders until the daemon disconnects, and then return None.
+
+        In a forked child, return the child's main function instead.
+        """
         wake_read, wake_write = socket.socketpair()
         wake_read.setblocking(False)
         wake_write.setblocking(False)
@@ -104,12 +114,13 @@ class Zygote:
                 if orders is None:
                     return None
                 for order, fds in orders:
-                    become = self._obey(order, fds)
-                    # we are a child: these numbers are other descriptors by now
-                    if become is not None:
+                    child_main = self._execute(order, fds)
+                    # This is the child, which has reused these descriptor numbers. Detach the
+                    # sockets, so that their finalizers don't close the wrong files.
+                    if child_main is not None:
                         for own in (self._control, wake_read, wake_write, self._appends.socket):
                             own.detach()
-                        return become
+                        return child_main
 
     def end(self, status: int) -> NoReturn:
         """Kill every descendant, then exit."""
@@ -117,7 +128,8 @@ class Zygote:
             with contextlib.suppress(OSError):
                 os.killpg(pid, signal.SIGKILL)
         with contextlib.suppress(ChildProcessError):
-            while True:  # orphans that become ours as their parents die are found by the next round
+            # Killing a parent makes its children ours, so repeat until no process is left.
+            while True:
                 for pid in processes.children(self.pid) or self._children:
                     with contextlib.suppress(OSError):
                         os.kill(pid, signal.SIGKILL)
@@ -131,14 +143,17 @@ class Zygote:
         except OSError:
             self.end(0)
 
-    def _obey(self, order: control.Order, fds: list[int]) -> Callable[[], int] | None:
+    def _execute(self, order: control.Order, fds: list[int]) -> Callable[[], int] | None:
+        """Execute one order. Return None in the zygote, and the main function in a new child."""
         if isinstance(order, control.Kill):
             pid = self._pids.get(order.child)
-            if pid is not None:  # not reaped yet, so the number is still its own
+            # The child has not been reaped yet, so its process id can't have been reused.
+            if pid is not None:
                 with contextlib.suppress(OSError):
                     os.killpg(pid, signal.SIGKILL)
                 with contextlib.suppress(OSError):
-                    os.kill(pid, signal.SIGKILL)  # if it has not made its group yet
+                    # The child may not have created its process group yet.
+                    os.kill(pid, signal.SIGKILL)
             return None
         try:
             pid = os.fork()
@@ -164,16 +179,20 @@ class Zygote:
                 self._report(control.Exited(child, status))
 
     def _kill_group(self, pid: int) -> None:
-        if pid in self._children:  # an adopted orphan has no group of its own
+        # An adopted orphan does not lead a process group of ours.
+        if pid in self._children:
             with contextlib.suppress(OSError):
                 os.killpg(pid, signal.SIGKILL)
 
 
 def enter_child(order: control.Fork, fds: dict[str, int], parent: int) -> Callable[[], int]:
-    """Turn the freshly forked process into a child of its own; return its main function."""
+    """Reset a newly forked process's signals, descriptors and limits, and return its main
+    function.
+    """
     os.setsid()
     processes.die_with_parent()
-    if os.getppid() != parent:  # it died before the line above took effect
+    # The zygote died before the previous line took effect.
+    if os.getppid() != parent:
         os._exit(1)
     signal.set_wakeup_fd(-1)
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
@@ -194,9 +213,13 @@ def enter_child(order: control.Fork, fds: dict[str, int], parent: int) -> Callab
 
 
 def _arrange_descriptors(fds: dict[str, int]) -> dict[str, int]:
-    """Arrange the descriptors: standard streams, then what is kept. Return where that is."""
+    """Renumber the child's descriptors from 0, and close all others.
+
+    The standard streams come first. Return the new numbers of the remaining descriptors, by name.
+    """
     null = os.open(os.devnull, os.O_RDWR)
-    floor = 16 + max([null, *fds.values()])  # first out of each other's way
+    # Copy them to high numbers first, so that none is overwritten before it has been moved.
+    floor = 16 + max([null, *fds.values()])
     kept = [name for name in ("channel", "progress", "appends") if name in fds]
     places = [
         fds.get("stdin", null),
