@@ -257,7 +257,7 @@ class Peer:
                 # A peer that was killed may have left the working folders of its jobs behind.
                 trees.remove(home.workspaces)
                 if self.services.sandbox is not None:
-                    pool.spares.kinds = self.services.usual_enclosures
+                    pool.spares.kinds = self.services.usual_sandbox_specs
                 nursery.start_soon(self._stop_if_displaced, node)
                 await nursery.start(pool.run)
                 overseer.keep(slots.watch)

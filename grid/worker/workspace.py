@@ -40,7 +40,7 @@ from grid.storage.exchange import Exchange
 from grid.storage.job_blobs import JobData, Quota
 from grid.storage.loans import Loans
 from grid.worker.archive import below, unpack
-from grid.worker.processes.enclosure import Enclosure
+from grid.worker.processes.sandbox_spec import SandboxSpec
 from grid.worker.processes.watch import Limits
 from grid.worker.runner import TaskRunner
 from grid.worker.sandbox import visible
@@ -106,9 +106,9 @@ class Services:
         """Return an unused path for a workspace's folder, without creating the folder."""
         return self.workspaces / str(next(self._numbers))
 
-    async def enclosure(
+    async def sandbox_spec(
         self, network: bool = False, trusted: bool = False, readable: tuple[str, ...] = ()
-    ) -> Enclosure | None:
+    ) -> SandboxSpec | None:
         """Return the sandbox settings for a new workspace, or None if this peer has no sandbox.
 
         `network` allows network access, and `readable` lists additional paths that the job may
@@ -128,16 +128,16 @@ class Services:
             inodes = await trio.to_thread.run_sync(
                 self.sandbox.inodes, abandon_on_cancel=True, limiter=self._stats
             )
-        return Enclosure(
+        return SandboxSpec(
             self.sandbox, self.new_folder(), network, readable, limits=self.limits, inodes=inodes
         )
 
-    async def usual_enclosures(self) -> list[Enclosure | None]:
+    async def usual_sandbox_specs(self) -> list[SandboxSpec | None]:
         """Return the settings of each kind of sandbox that a submitted job can get on this peer."""
-        found = [await self.enclosure()]
+        found = [await self.sandbox_spec()]
         if self.allows_network:
             found += [
-                await self.enclosure(network=True, trusted=trusted) for trusted in (True, False)
+                await self.sandbox_spec(network=True, trusted=trusted) for trusted in (True, False)
             ]
         return found
 
@@ -193,9 +193,9 @@ async def open_workspace(
     if (refusal := services.refusal(spec)) and (caller is None or services.slots.total):
         raise RefusedError(refusal.reason)
     sealed = unseal(spec, key)
-    enclosure, spare = await _enclose(spec, services, caller)
-    folder = services.new_folder() if enclosure is None else enclosure.folder
-    spool = payloads.Spool(folder / "held", folder / "spool", hostile=enclosure is not None)
+    sandbox_spec, spare = await _choose_sandbox(spec, services, caller)
+    folder = services.new_folder() if sandbox_spec is None else sandbox_spec.folder
+    spool = payloads.Spool(folder / "held", folder / "spool", hostile=sandbox_spec is not None)
     for made in (spool.folder, spool.exchange.folder):
         made.mkdir(parents=True, exist_ok=True)
     data.exchange, data.quota = spool.exchange, Quota(services.name, services.limits.scratch_bytes)
@@ -207,24 +207,24 @@ async def open_workspace(
             caller.environment if caller is not None else await _environment(spec, services, data)
         )
         loans = data.loans = (
-            None if enclosure is None else Loans(folder / "lent", services.relinked)
+            None if sandbox_spec is None else Loans(folder / "lent", services.relinked)
         )
         # The sandbox never shows a personal folder, such as the home folder itself. If the caller
         # imports from one, use the job's archive instead, as other machines do.
-        if enclosure is not None and any(map(visible.is_personal, environment.path)):
+        if sandbox_spec is not None and any(map(visible.is_personal, environment.path)):
             caller = None
         code = folder / "code"
         await trio.to_thread.run_sync(unpack, await data.path(spec.code.id, spec.code.size), code)
-        if enclosure is not None and enclosure.sandbox.has_gpus:
+        if sandbox_spec is not None and sandbox_spec.sandbox.has_gpus:
             # A `grid.connect` session gives all of its tasks access to the GPUs.
             is_session = os.path.basename(spec.script) == "session"
-            enclosure = replace(
-                enclosure, gpu=is_session or visible.asks_for_gpu(spec.options.tags)
+            sandbox_spec = replace(
+                sandbox_spec, gpu=is_session or visible.asks_for_gpu(spec.options.tags)
             )
         await _inputs(spec, services, data, folder, leads)
         variables = environment.variables()
-        if enclosure is not None:
-            variables = enclosure.sandbox.variables(variables, environment.python)
+        if sandbox_spec is not None:
+            variables = sandbox_spec.sandbox.variables(variables, environment.python)
         setup = wire.Setup(
             role="worker",
             job=job.hex(),
@@ -256,7 +256,7 @@ async def open_workspace(
             setup=setup,
             environment=environment,
             memory_bytes_max=limit,
-            enclosure=enclosure,
+            sandbox_spec=sandbox_spec,
             spare=spare,
         )
 
@@ -276,7 +276,7 @@ async def open_workspace(
             data.serve,
         )
         runner.has_gpu_sandbox = (
-            enclosure is not None and enclosure.sandbox.has_gpus and not enclosure.gpu
+            sandbox_spec is not None and sandbox_spec.sandbox.has_gpus and not sandbox_spec.gpu
         )
         processes.on_exceeded = lambda error: nursery.start_soon(_give_up, error)
         services.slots.runners.append(runner)
@@ -321,26 +321,26 @@ async def fetch_segment(data: JobData, held: HeldSegment) -> None:
         log.debug("job %s: a segment can't be fetched: %s", data.job.hex()[:8], error)
 
 
-async def _enclose(
+async def _choose_sandbox(
     spec: JobSpec, services: Services, caller: Caller | None
-) -> tuple[Enclosure | None, ForkServer | None]:
+) -> tuple[SandboxSpec | None, ForkServer | None]:
     """Return the job's sandbox settings, and a prestarted fork server if a suitable one exists.
 
     Prestarted servers use the peer's own Python, so they suit only jobs without extra packages.
     """
     from grid.worker.processes.environment import python_minor
 
-    enclosure = await services.enclosure(
+    sandbox_spec = await services.sandbox_spec(
         spec.options.network, services.trusts(spec), () if caller is None else (caller.workdir,)
     )
     is_bare = (
-        enclosure is not None
+        sandbox_spec is not None
         and caller is None
         and spec.lock is None
         and spec.python == python_minor()
     )
-    spare = services.slots.pool.spares.take(enclosure) if is_bare else None
-    return enclosure if spare is None else spare.enclosure, spare
+    spare = services.slots.pool.spares.take(sandbox_spec) if is_bare else None
+    return sandbox_spec if spare is None else spare.sandbox_spec, spare
 
 
 async def _environment(spec: JobSpec, services: Services, data: JobData) -> Environment:

@@ -315,7 +315,7 @@ class SimPool:
         setup: wire.Setup,
         environment: Any = None,
         memory_bytes_max: int | None = None,
-        enclosure: None = None,
+        sandbox_spec: None = None,
         spare: None = None,
     ) -> SimProcesses:
         """See `WorkerPool.open_job`."""

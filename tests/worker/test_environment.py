@@ -18,7 +18,7 @@ from grid.ipc import wire
 from grid.worker.processes import environment as module
 from grid.worker.processes.environment import Environment, EnvironmentFailed, ensure, python_minor
 from grid.worker.processes.pool import WorkerPool
-from grid.worker.processes.tools import MESSAGE_LINES_MAX, telling_lines
+from grid.worker.processes.tools import MESSAGE_LINES_MAX, extract_error
 from tests import PATIENCE_S
 from tests.worker.conftest import Tasks, poll
 
@@ -244,12 +244,12 @@ async def test_cache_that_cannot_be_made(tmp_path: Path, lock: str) -> None:
         await ensure(lock, python_minor(), tmp_path / "file" / "cache")
 
 
-def test_telling_lines_of_uv() -> None:
+def test_extract_error_of_uv() -> None:
     text = "Using Python 3\n  \u00d7 No solution found:\n  \u2570\u2500\u25b6 Because a needs b\n      and b is not there, no.\n"
-    assert telling_lines(text) == "No solution found:\nBecause a needs b\nand b is not there, no."
+    assert extract_error(text) == "No solution found:\nBecause a needs b\nand b is not there, no."
     assert (
-        telling_lines("error: it broke\n  Caused by: disk full\n")
+        extract_error("error: it broke\n  Caused by: disk full\n")
         == "it broke\nCaused by: disk full"
     )
-    assert telling_lines("") == "uv failed and did not say why"
-    assert telling_lines("error: x\n" + "line\n" * 20).endswith("(15 more lines)")
+    assert extract_error("") == "uv failed and did not say why"
+    assert extract_error("error: x\n" + "line\n" * 20).endswith("(15 more lines)")

@@ -19,7 +19,7 @@ from typing import Final
 
 import trio
 
-from grid.worker.processes.enclosure import libraries
+from grid.worker.processes.sandbox_spec import libraries
 
 COMPILE: Final = """
 import compileall, os, sys

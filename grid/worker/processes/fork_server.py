@@ -26,9 +26,9 @@ from grid.platform import processes, resources
 from grid.platform.memory import anonymous_file
 from grid.protocol.errors import PeerError
 from grid.worker.child import orders
-from grid.worker.processes.enclosure import Enclosure, libraries
 from grid.worker.processes.environment import Environment
 from grid.worker.processes.installation import replaced_note
+from grid.worker.processes.sandbox_spec import SandboxSpec, libraries
 
 START_S_MAX = 60.0
 """The time limit for starting the zygote or forking a child. It allows for a slow, uncached
@@ -102,19 +102,19 @@ class ForkServer:
         """The id of the outermost process. With a sandbox, that is bubblewrap, whose child is the
         sandbox's process 1, and whose grandchild is the zygote.
         """
-        self.enclosure: Enclosure | None = None
+        self.sandbox_spec: SandboxSpec | None = None
         self.walls: wire.Walls | None = None
 
     @classmethod
-    def start(cls, environment: Environment, enclosure: Enclosure | None = None) -> ForkServer:
+    def start(cls, environment: Environment, sandbox_spec: SandboxSpec | None = None) -> ForkServer:
         """Start a zygote. Raises WorkerStartError."""
         ours, theirs = socket.socketpair()
         stderr = anonymous_file("stderr")
         argv, fds, walls = command(environment, theirs.fileno()), tuple[int, ...](), None
         starting = contextlib.ExitStack()
         try:
-            if enclosure is not None:
-                argv, fds, walls = starting.enter_context(enclosure.command(argv, environment))
+            if sandbox_spec is not None:
+                argv, fds, walls = starting.enter_context(sandbox_spec.command(argv, environment))
             process = subprocess.Popen(
                 argv,
                 env=environment.start_variables(),
@@ -137,7 +137,7 @@ class ForkServer:
             starting.close()
             theirs.close()
         server = cls(process, ours, stderr)
-        server.enclosure, server.walls = enclosure, walls
+        server.sandbox_spec, server.walls = sandbox_spec, walls
         return server
 
     async def run(self) -> None:
@@ -218,7 +218,9 @@ class ForkServer:
                 if answer
                 else f"the job's fork server ended: {self.last_error_line()}"
             )
-        return number, answer[0].pid if self.enclosure is None else self._outer_pid(answer[0].pid)
+        return number, answer[0].pid if self.sandbox_spec is None else self._outer_pid(
+            answer[0].pid
+        )
 
     def _outer_pid(self, inner: int) -> int:
         """Translate a child's process id inside the sandbox to its id outside, or 0 if not
@@ -233,7 +235,7 @@ class ForkServer:
 
     def kill(self, number: int) -> None:
         """Order the zygote to send SIGKILL to a child and its process group."""
-        if self.enclosure is not None and number in self._on_exit:
+        if self.sandbox_spec is not None and number in self._on_exit:
             self._kills_due_s.setdefault(number, trio.current_time() + KILL_S_MAX)
             self._waiting.cancel()
         try:
@@ -249,7 +251,7 @@ class ForkServer:
         """Start to shut down the zygote and its children. `gone` is set when done. Idempotent."""
         if not self._closed:
             self._closed = True
-            if self.enclosure is not None and self._process.poll() is None:
+            if self.sandbox_spec is not None and self._process.poll() is None:
                 # Kill the sandbox's process 1. bubblewrap then exits after all processes inside.
                 for init in processes.children(self.pid):
                     with contextlib.suppress(OSError):
@@ -293,7 +295,7 @@ class ForkServer:
         if isinstance(report, orders.Hello):
             self.ready.set()
         elif isinstance(report, orders.Forked):
-            if self.enclosure is None and report.pid > 0:
+            if self.sandbox_spec is None and report.pid > 0:
                 self._groups[report.child] = report.pid
             waiting = self._forks.get(report.child)
             if waiting is not None:

@@ -31,11 +31,11 @@ from grid.platform import resources
 from grid.storage import trees
 from grid.worker.processes import bytecode
 from grid.worker.processes.channel import ChildGone, shared_cell
-from grid.worker.processes.enclosure import Enclosure
 from grid.worker.processes.environment import Environment
 from grid.worker.processes.fork_server import CHANNEL_BUFFER_BYTES, ForkServer, WorkerStartError
 from grid.worker.processes.installation import replaced_note
 from grid.worker.processes.process import Child
+from grid.worker.processes.sandbox_spec import SandboxSpec
 from grid.worker.processes.spares import Spares
 from grid.worker.processes.watch import LimitError, Watch, shrink
 
@@ -87,13 +87,13 @@ class WorkerPool:
         setup: wire.Setup,
         environment: Environment | None = None,
         memory_bytes_max: int | None = None,
-        enclosure: Enclosure | None = None,
+        sandbox_spec: SandboxSpec | None = None,
         spare: ForkServer | None = None,
     ) -> JobProcesses:
         """Start a job's fork server, and return the object that starts the job's processes.
 
         `setup` is the first message to each worker. Without an `environment`, the job has only the
-        standard library. `memory_bytes_max` is the default limit of each worker. `enclosure`
+        standard library. `memory_bytes_max` is the default limit of each worker. `sandbox_spec`
         describes the sandbox, and `spare` is a fork server that is already running in it.
 
         Raises WorkerStartError if the fork server can't start.
@@ -101,17 +101,17 @@ class WorkerPool:
         if self._nursery is None:
             raise WorkerStartError("the pool does not run")
         environment = environment or Environment.bare()
-        if enclosure is None:
+        if sandbox_spec is None:
             spare = self.spares.take(None) if environment == Environment.bare() else None
         elif (
             spare is not None
-            and spare.enclosure is not None
-            and spare.enclosure.gpu != enclosure.gpu
+            and spare.sandbox_spec is not None
+            and spare.sandbox_spec.gpu != sandbox_spec.gpu
         ):
             spare.close()
             await spare.gone.wait()
             spare = None
-        job = JobProcesses(self, setup, environment, memory_bytes_max or 0, enclosure, spare)
+        job = JobProcesses(self, setup, environment, memory_bytes_max or 0, sandbox_spec, spare)
         self._jobs.add(job)
         # Enforce the limits from the start, because a job's packages can run code while its fork
         # server is starting.
@@ -128,12 +128,12 @@ class WorkerPool:
         return [child for job in self._jobs for child in job.children]
 
     def start_server(
-        self, environment: Environment, enclosure: Enclosure | None = None
+        self, environment: Environment, sandbox_spec: SandboxSpec | None = None
     ) -> ForkServer:
         """Start a fork server, which runs in the pool's nursery. Raises WorkerStartError."""
-        server = ForkServer.start(environment, enclosure)
+        server = ForkServer.start(environment, sandbox_spec)
         self._parts.start_soon(server.run)
-        if enclosure is not None and not self._compiled:
+        if sandbox_spec is not None and not self._compiled:
             self._compiled = True
             self._parts.start_soon(bytecode.compile_missing)
         return server
@@ -211,11 +211,11 @@ class JobProcesses:
         setup: wire.Setup,
         environment: Environment,
         memory_bytes_max: int,
-        enclosure: Enclosure | None,
+        sandbox_spec: SandboxSpec | None,
         spare: ForkServer | None,
     ) -> None:
-        self.sandboxed = enclosure is not None
-        self._enclosure = enclosure
+        self.sandboxed = sandbox_spec is not None
+        self._sandbox_spec = sandbox_spec
         self._spare = spare
         self.environment = environment
         self.children: list[Child] = []
@@ -229,8 +229,8 @@ class JobProcesses:
         """
         self._exceeded = ""
         self._watch = (
-            Watch(enclosure.limits, self, enclosure.folder)
-            if enclosure and enclosure.limits
+            Watch(sandbox_spec.limits, self, sandbox_spec.folder)
+            if sandbox_spec and sandbox_spec.limits
             else None
         )
         self._watching = trio.CancelScope()
@@ -338,10 +338,12 @@ class JobProcesses:
                 # If the spare has died in the meantime, fall through and start a new server.
                 with contextlib.suppress(WorkerStartError):
                     return await self._confined(self._servers[gpu])
-            enclosure = (
-                replace(self._enclosure, gpu=True) if gpu and self._enclosure else self._enclosure
+            sandbox_spec = (
+                replace(self._sandbox_spec, gpu=True)
+                if gpu and self._sandbox_spec
+                else self._sandbox_spec
             )
-            self._servers[gpu] = self._pool.start_server(self.environment, enclosure)
+            self._servers[gpu] = self._pool.start_server(self.environment, sandbox_spec)
             return await self._confined(self._servers[gpu])
 
     async def _confined(self, server: ForkServer) -> ForkServer:

@@ -18,9 +18,9 @@ from typing import Final
 import trio
 
 from grid.storage import trees
-from grid.worker.processes.enclosure import Enclosure
 from grid.worker.processes.environment import Environment
 from grid.worker.processes.fork_server import ForkServer, WorkerStartError
+from grid.worker.processes.sandbox_spec import SandboxSpec
 
 PAUSE_S: Final = 2.0, 10.0
 """The range of the random delay between a job's start and the start of a replacement spare.
@@ -31,31 +31,31 @@ early if a job ends.
 """
 
 
-async def _without_sandbox() -> list[Enclosure | None]:
+async def _without_sandbox() -> list[SandboxSpec | None]:
     return [None]
 
 
 class Spares:
     """The spare fork servers of this daemon. There are none until `run` is started."""
 
-    def __init__(self, start: Callable[[Environment, Enclosure | None], ForkServer]) -> None:
-        self.kinds: Callable[[], Awaitable[list[Enclosure | None]]] = _without_sandbox
+    def __init__(self, start: Callable[[Environment, SandboxSpec | None], ForkServer]) -> None:
+        self.kinds: Callable[[], Awaitable[list[SandboxSpec | None]]] = _without_sandbox
         """A function that returns the kinds of sandbox to keep a spare for. None means no
         sandbox.
         """
         self.job_ended = trio.Event()
         self._start = start
-        self._servers: dict[Enclosure | None, ForkServer] = {}
+        self._servers: dict[SandboxSpec | None, ForkServer] = {}
         self._asked = trio.Event()
 
-    def take(self, enclosure: Enclosure | None) -> ForkServer | None:
+    def take(self, sandbox_spec: SandboxSpec | None) -> ForkServer | None:
         """Remove and return the spare for this kind of sandbox, or None if there is none.
 
         The server may still be starting, or may have died.
         """
         self.job_ended = trio.Event()
         self._asked.set()
-        return self._servers.pop(enclosure, None)
+        return self._servers.pop(sandbox_spec, None)
 
     async def run(self) -> None:
         """Start spares, and replace those that are taken or out of date, until cancelled."""
@@ -78,5 +78,5 @@ class Spares:
 async def _discard(server: ForkServer) -> None:
     server.close()
     await server.gone.wait()
-    if server.enclosure is not None:
-        await trio.to_thread.run_sync(trees.remove, server.enclosure.folder)
+    if server.sandbox_spec is not None:
+        await trio.to_thread.run_sync(trees.remove, server.sandbox_spec.folder)

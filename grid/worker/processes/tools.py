@@ -101,7 +101,7 @@ async def run(
         stdout, stderr = _tail(out.fileno()), _tail(err.fileno())
     if exceeded or process.returncode:
         raise EnvironmentFailed(
-            CANT_BUILD + (str(exceeded[0]) if exceeded else telling_lines(stderr or stdout))
+            CANT_BUILD + (str(exceeded[0]) if exceeded else extract_error(stderr or stdout))
         )
     return stdout
 
@@ -118,7 +118,7 @@ def _tail(fd: int) -> str:
     )
 
 
-def telling_lines(text: str) -> str:
+def extract_error(text: str) -> str:
     """Extract the error message from uv's stderr, without progress lines and decoration."""
     raw = text.splitlines()
     start = next(

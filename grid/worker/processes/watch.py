@@ -262,7 +262,7 @@ class Watch:
         # Give the sandbox a chance to start first.
         await trio.lowlevel.checkpoint()
         while True:
-            _, pause_s = await self._in_thread(self._look, self._watched.pids)
+            _, pause_s = await self._in_thread(self._check_processes, self._watched.pids)
             await trio.sleep(pause_s)
 
     async def _watch_memory(self) -> None:
@@ -365,7 +365,7 @@ class Watch:
                 return True
         return False
 
-    def _look(self, roots: Sequence[int]) -> None:
+    def _check_processes(self, roots: Sequence[int]) -> None:
         """Check the job's threads, cores and free disk space, and apply limits to new processes."""
         threads = self._threads_below(roots)
         if sum(map(len, threads.values())) > self._threads_max:

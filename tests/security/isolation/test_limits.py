@@ -20,9 +20,9 @@ from grid.platform import processes, resources
 from grid.storage.blobs.store import BlobStore
 from grid.storage.job_blobs import REQUESTS_MAX, JobData, Quota
 from grid.worker.processes import fork_server, watch
-from grid.worker.processes.enclosure import Enclosure
 from grid.worker.processes.environment import Environment
 from grid.worker.processes.pool import _open_child
+from grid.worker.processes.sandbox_spec import SandboxSpec
 from grid.worker.sandbox import kernel, usage
 from grid.worker.sandbox.probe import probe
 from grid.worker.sandbox.sandbox import Sandbox
@@ -41,7 +41,7 @@ async def test_job_that_stops_its_fork_server_is_killed_all_the_same(
     monkeypatch.setattr(fork_server, "KILL_S_MAX", 0.05)
     server, ended = (
         fork_server.ForkServer.start(
-            Environment.bare(), Enclosure(Sandbox(probe().bwrap), tmp_path)
+            Environment.bare(), SandboxSpec(Sandbox(probe().bwrap), tmp_path)
         ),
         Mock(),
     )
@@ -224,17 +224,17 @@ def test_job_that_goes_on_writing_is_stopped_on_a_nearly_full_disk(
         watching = watch_of(process, tmp_path)
         for _ in range(2):
             step(process)
-            watching._look([process.pid])
+            watching._check_processes([process.pid])
         if usage.written_bytes(watching._threads) < 2 << 20:
             pytest.skip("the kernel doesn't count what is written to this file system")
         monkeypatch.setattr(usage, "free_bytes", lambda _: (0, 0))
         for _ in range(2):
-            watching._look([process.pid])
+            watching._check_processes([process.pid])
         step(process)
         with pytest.raises(
             watch.LimitError, match="went on writing when the disk of desk was nearly full"
         ):
-            watching._look([process.pid])
+            watching._check_processes([process.pid])
 
 
 def test_files_of_unknown_size_end_a_job_only_on_a_nearly_full_disk(
@@ -260,7 +260,7 @@ def test_job_with_too_many_busy_threads_gets_the_lowest_priority(
         watching = watch_of(process, tmp_path)
 
         def priorities() -> set[int]:
-            watching._look([process.pid])
+            watching._check_processes([process.pid])
             return {os.getpriority(os.PRIO_PROCESS, pid) for pid in watching._threads}
 
         assert priorities() == {os.nice(0)}

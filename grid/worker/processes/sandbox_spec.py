@@ -1,8 +1,8 @@
 """Describes the sandbox of one job: the folders that it contains, and its permissions and limits.
 
-`Sandbox` holds the settings that all sandboxes on this machine share. An `Enclosure` adds the parts
-that are specific to a job, namely its working folder, its Python interpreter and packages, and
-peergrid's own code. The daemon uses it to build the command that starts the job's processes.
+`Sandbox` holds the settings that all sandboxes on this machine share. A `SandboxSpec` adds the
+parts that are specific to a job, namely its working folder, its Python interpreter and packages,
+and peergrid's own code. The daemon uses it to build the command that starts the job's processes.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ def _linked_libraries() -> list[Path]:
 
 
 @dataclass(frozen=True)
-class Enclosure:
+class SandboxSpec:
     """The settings of one job's sandbox.
 
     `folder` is the job's working folder, and `readable` lists further paths that the job may read.
