@@ -197,7 +197,7 @@ async def test_peer_killed_takes_everything_along(tmp_path: Path) -> None:
     program.write_text(
         """
 import sys, trio
-from grid.api import wire
+from grid.ipc import wire
 from grid.api.pickling import serialize
 from grid.api.pickling.functions import dump_function
 from grid.worker.processes.pool import WorkerPool
