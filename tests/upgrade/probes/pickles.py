@@ -29,9 +29,11 @@ from grid.api.pickling import classes, functions, serialize
 try:
     from grid.api.analysis import lost_updates
     from grid.api.session import process_state
+    from grid.ipc.segment_format import CALL, MANY, ONE
 except ImportError:  # Release 871222d has them under other names.
     from grid.api import process_state
     from grid.api.analysis import losses as lost_updates
+    from grid.api.pickling.serialize import CALL, MANY, ONE
 
 HERE = pathlib.Path(__file__).parent
 Number = typing.TypeVar("Number")
@@ -88,7 +90,7 @@ def plain_values():
     """Return the pickles that hold no code."""
     blob = "ab" * 32
 
-    def arguments(items, kind=serialize.ONE):
+    def arguments(items, kind=ONE):
         return joined(serialize.dump_segment(items, kind)[0])
 
     return {
@@ -96,8 +98,8 @@ def plain_values():
         "containers": arguments(
             [[1, (2, 3)], {"a": {4}}, collections.OrderedDict(b=1), decimal.Decimal("1.5")]
         ),
-        "several arguments": arguments([(1, "a"), (2, [3])], serialize.MANY),
-        "a call": arguments([((1,), {"key": 2})], serialize.CALL),
+        "several arguments": arguments([(1, "a"), (2, [3])], MANY),
+        "a call": arguments([((1,), {"key": 2})], CALL),
         "a reference": arguments([grid.Ref(blob, 7)]),
         "an input file": arguments([grid.File("/inputs/a.txt", 7, blob, "a.txt")]),
         "a stored file": arguments([files.StoredFile("a.txt", (blob, 7, 0, 7, ()))]),
