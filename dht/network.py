@@ -23,8 +23,7 @@ import trio
 from trio import socket
 from trio.abc import HalfCloseableStream
 
-Address = tuple[str, int]
-"""(host, port), the host numeric wherever it came from the network."""
+from dht.address import Address as Address
 
 DATAGRAM_BYTES_MAX = 1_400
 """Largest datagram: fits Ethernet, PPPoE and WireGuard without fragments."""

@@ -20,6 +20,7 @@ from pathlib import Path
 
 import trio
 
+from dht.address import format_address
 from dht.core.datagram import Kind
 from dht.core.identity import ID_BYTES, PeerId
 from dht.core.membership import Chain, Membership, MembershipError
@@ -233,7 +234,7 @@ class Node:
         """What `info` gives at another node. Raises `Unanswered`."""
         with trio.move_on_after(timeout_s):
             return await self._protocol.call_info(contact)
-        raise Unanswered(f"no answer from {contact.ip}:{contact.port} within {timeout_s} s")
+        raise Unanswered(f"no answer from {format_address(contact.address)} within {timeout_s} s")
 
     async def add(
         self, address: Address, key: bytes | None = None, chain: Chain = ()

@@ -12,8 +12,9 @@ Rules this file keeps:
 
 from __future__ import annotations
 
+from collections.abc import Hashable
 from functools import lru_cache
-from typing import Annotated, Any, TypeVar
+from typing import Annotated, Any, TypeVar, cast
 
 import msgspec
 
@@ -44,14 +45,23 @@ def encode(value: Any) -> bytes:
     return _encoder.encode(value)
 
 
-@lru_cache(maxsize=256)
-def _decoder(type_: Any) -> msgspec.msgpack.Decoder[Any]:
-    return msgspec.msgpack.Decoder(type_)
+@lru_cache(maxsize=512)
+def _decoder(decoder_class: Any, type_: Any) -> Any:
+    return decoder_class(type_)
 
 
-def decode(data: bytes | bytearray | memoryview, type_: type[T]) -> T:
-    """Return the value of `type_` that `data` holds. Raises `CodecError` for anything else."""
-    decoder = _decoder(type_)  # type: ignore[arg-type]  # a type that can't be decoded is the caller's fault
+def decode(
+    data: bytes | bytearray | memoryview,
+    type_: type[T],
+    decoder_class: Any = msgspec.msgpack.Decoder,
+) -> T:
+    """Return the value of `type_` that `data` encodes. Raises `CodecError` if `data` is invalid.
+
+    A caller that needs msgpack extensions passes its own `decoder_class`, which is constructed and
+    used like msgspec's.
+    """
+    # This line is outside the `try` because an unsupported type is a bug, not invalid input.
+    decoder = _decoder(decoder_class, cast("Hashable", type_))
     try:
         value: T = decoder.decode(data)
     except (msgspec.MsgspecError, ValueError, RecursionError, OverflowError, MemoryError) as error:

@@ -14,6 +14,7 @@ from dataclasses import dataclass
 
 from kademlia.node import Node as KademliaNode
 
+from dht.address import format_address
 from dht.core.datagram import NO_TOKEN
 from dht.core.identity import PeerId, peer_id
 from dht.network import Address
@@ -51,7 +52,7 @@ class Contact(KademliaNode):  # type: ignore[misc]
         return hash(self.key)
 
     def __repr__(self) -> str:
-        return f"Contact({self.id.hex()[:8]} at {self.ip}:{self.port})"
+        return f"Contact({self.id.hex()[:8]} at {format_address(self.address)})"
 
 
 class Target(KademliaNode):  # type: ignore[misc]

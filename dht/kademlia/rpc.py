@@ -24,6 +24,7 @@ from dataclasses import dataclass, field
 
 import trio
 
+from dht.address import format_address
 from dht.core.codec import CodecError
 from dht.core.datagram import (
     ANYBODY,
@@ -317,7 +318,7 @@ class Rpc:
                 break
             pending.answer, pending.answered, pending.sendings = None, trio.Event(), 0
         self._give_up(id_, pending)
-        raise Unanswered(f"no answer from {address[0]}:{address[1]}")
+        raise Unanswered(f"no answer from {format_address(address)}")
 
     def _give_up(self, id_: bytes, pending: _Pending) -> None:
         self._given_up[id_] = pending

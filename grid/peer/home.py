@@ -29,6 +29,7 @@ from typing import Any
 
 import msgspec
 
+from dht.address import DEFAULT_PORT, parse_address_option
 from grid.ipc import units
 from grid.ipc.control_client import OUT, SOCKET_NAME, ControlError, home_folder
 from grid.platform import capacity
@@ -43,7 +44,6 @@ KEEP_UNKNOWN_S = 3_650 * 86_400.0
 """Ended jobs are kept this long if the settings file is damaged. The lost settings may have had a
 long `--keep`, and falling back to the default would delete the jobs that it protected.
 """
-DEFAULT_PORT = 4743
 SETTINGS_BYTES_MAX = 64 << 10
 """The most that is read of a settings file. Valid files are smaller than 1 KiB."""
 
@@ -77,24 +77,11 @@ def _parsed(parse: Callable[[str], float], text: str) -> float:
 
 def parse_address(text: str) -> tuple[str, int]:
     """Return (host, port) of "HOST:PORT", "[V6]:PORT", "HOST" or ":PORT". Raises ConfigError."""
-    wrong = ConfigError(
-        "usage",
-        f"{text!r} is not an address",
-        "write HOST:PORT, such as 0.0.0.0:4743 or 127.0.0.1:0",
-    )
-    match = re.fullmatch(r"(?:\[([0-9a-fA-F:.%\w]+)\]|([^:\[\]\s/]*))(?::(\d{1,5}))?", text.strip())
-    if match is None or not text.strip():
-        raise wrong
-    port = int(match[3]) if match[3] else DEFAULT_PORT
-    if port > 65535:
-        raise wrong
-    return match[1] or match[2] or "0.0.0.0", port
-
-
-def format_address(address: tuple[str, int]) -> str:
-    """Return "host:port", with brackets around an IPv6 host."""
-    host, port = address
-    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+    address = parse_address_option(text)
+    if address is None:
+        hint = "write HOST:PORT, such as 0.0.0.0:4743 or 127.0.0.1:0"
+        raise ConfigError("usage", f"{text!r} is not an address", hint)
+    return address
 
 
 # ---- settings ----

@@ -31,6 +31,7 @@ from typing import Any
 import trio
 
 from dht import invites
+from dht.address import format_address
 from dht.core.identity import PeerId
 from dht.core.membership import Certificate, Chain, Membership
 from dht.discovery import Discovery
@@ -46,7 +47,7 @@ from grid.peer.aside_blobs import AsideBlobs
 from grid.peer.commands.file_commands import open_files, route_files
 from grid.peer.commands.grid_commands import GridCommands
 from grid.peer.commands.job_commands import Commands
-from grid.peer.home import ConfigError, Home, JoinOptions, format_address, parse_address
+from grid.peer.home import ConfigError, Home, JoinOptions, parse_address
 from grid.peer.job_registry import JobRegistry
 from grid.peer.jobs.gossip import Gossip
 from grid.peer.jobs.hosted_jobs import HostedJobs

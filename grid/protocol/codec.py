@@ -7,8 +7,7 @@ errors), so `grid` encodes and decodes here. The rules are those of `dht.core.co
 
 from __future__ import annotations
 
-from functools import lru_cache
-from typing import Annotated, Any, Final, TypeVar
+from typing import Annotated, Final, TypeVar
 
 import msgspec
 
@@ -18,6 +17,7 @@ from dht.core.codec import Bytes64 as Bytes64
 from dht.core.codec import CodecError as CodecError
 from dht.core.codec import Seconds as Seconds
 from dht.core.codec import Struct as Struct
+from dht.core.codec import decode as _decode
 from grid import msgpack
 
 T = TypeVar("T")
@@ -28,11 +28,6 @@ encode: Final = msgpack.Encoder("sorted").encode
 """Return a value's canonical bytes. Raises TypeError for what msgpack can't express."""
 
 
-@lru_cache(maxsize=256)
-def _decoder(type_: Any) -> msgpack.Decoder[Any]:
-    return msgpack.Decoder(type_)
-
-
 def decode(data: bytes | bytearray | memoryview, type_: type[T]) -> T:
     """Return the value of `type_` that `data` holds. Raises `CodecError` for anything else.
 
@@ -40,13 +35,11 @@ def decode(data: bytes | bytearray | memoryview, type_: type[T]) -> T:
     class method `from_earlier_layout(data)`, which returns None if the data isn't in that one
     either.
     """
-    decoder = _decoder(type_)  # type: ignore[arg-type]  # a type that can't be decoded is the caller's fault
     try:
-        value: T = decoder.decode(data)
-    except ValueError as error:
+        return _decode(data, type_, msgpack.Decoder)
+    except CodecError:
         from_earlier_layout = getattr(type_, "from_earlier_layout", None)
         earlier: T | None = from_earlier_layout(data) if from_earlier_layout else None
-        if earlier is not None:
-            return earlier
-        raise CodecError(f"not a {getattr(type_, '__name__', type_)}: {error}") from None
-    return value
+        if earlier is None:
+            raise
+        return earlier

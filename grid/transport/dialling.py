@@ -9,6 +9,7 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 import trio
 from trio.abc import HalfCloseableStream
 
+from dht.address import UNSPECIFIED, format_address, parse_address
 from dht.core.identity import PeerId
 from dht.network import Address, Network
 from grid.transport.channel import SecureChannel, initiate
@@ -22,33 +23,8 @@ ADDRESSES_PER_PEER_MAX = 4
 """A dead one costs up to CONNECT_S, so only the best are remembered."""
 LOCATE_S = 5.0
 """For the DHT to find a peer's address."""
-HOST_CHARS_MAX = 253
-"""RFC 1035."""
-UNSPECIFIED = ("", "0.0.0.0", "::", "*")
 
 Locate = Callable[[PeerId], Awaitable[Sequence[Address]]]
-
-
-def parse_address(text: str) -> Address | None:
-    """ "host:port" or "[v6]:port" as an address; None when it is neither."""
-    host, colon, port = text.rpartition(":")
-    if (
-        not colon
-        or not port.isascii()
-        or not port.isdigit()
-        or len(port) > 5
-        or not 0 < int(port) < 65536
-    ):
-        return None
-    if len(host) > HOST_CHARS_MAX or not host.isascii() or not host.isprintable() or " " in host:
-        return None
-    return host.removeprefix("[").removesuffix("]"), int(port)
-
-
-def format_address(address: Address) -> str:
-    """The text that `parse_address` reads."""
-    host, port = address
-    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
 async def open_stream(network: Network, address: Address) -> HalfCloseableStream:

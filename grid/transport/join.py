@@ -12,6 +12,7 @@ from collections.abc import Callable
 
 import trio
 
+from dht.address import UNSPECIFIED, format_address, parse_address
 from dht.core.codec import CodecError
 from dht.core.identity import Identity
 from dht.core.invite import Invite
@@ -20,7 +21,7 @@ from dht.core.roster import Roster
 from dht.core.statements import make_claim
 from dht.network import Address, Network
 from grid.transport.channel import initiate
-from grid.transport.dialling import UNSPECIFIED, format_address, open_stream, parse_address
+from grid.transport.dialling import open_stream
 from grid.transport.errors import (
     BrokenOff,
     HandshakeError,

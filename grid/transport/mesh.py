@@ -25,6 +25,7 @@ from typing import Final
 
 import trio
 
+from dht.address import format_address
 from dht.core.identity import PeerId
 from dht.core.membership import Membership, MembershipError
 from dht.network import Address, Network
@@ -32,7 +33,7 @@ from dht.supervision import Overseer, contained
 from grid.protocol import codec
 from grid.transport import compression
 from grid.transport.channel import SecureChannel
-from grid.transport.dialling import AddressBook, Dialler, Locate, format_address
+from grid.transport.dialling import AddressBook, Dialler, Locate
 from grid.transport.errors import BlobMissing, HandshakeError, PeerUnreachable, Refused, RemoteError
 from grid.transport.frames import DIAL_ME, MESSAGE, TWIN, Frame
 from grid.transport.handler import MeshHandler as MeshHandler

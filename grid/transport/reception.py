@@ -16,12 +16,12 @@ from typing import Final
 import trio
 from trio.abc import HalfCloseableStream
 
+from dht.address import format_address
 from dht.core.rates import source_of
 from dht.network import Address, Listener
 from dht.supervision import Overseer
 from grid.protocol import codec
 from grid.transport.channel import SecureChannel, respond
-from grid.transport.dialling import format_address
 from grid.transport.errors import (
     ChannelClosed,
     HandshakeError,

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from dht.address import format_address
 from grid.peer import home as config
 from grid.peer.home import ConfigError, Home, JoinOptions, parse_address, parse_duration, parse_size
 from grid.platform import capacity
@@ -78,7 +79,7 @@ def test_what_is_no_duration(text: str) -> None:
 )
 def test_addresses(text: str, address: tuple[str, int]) -> None:
     assert parse_address(text) == address
-    assert parse_address(config.format_address(address)) == address
+    assert parse_address(format_address(address)) == address
 
 
 @pytest.mark.parametrize(

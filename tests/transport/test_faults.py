@@ -17,16 +17,11 @@ import pytest
 import trio
 import trio.testing
 
+from dht.address import HOST_CHARS_MAX, format_address, parse_address
 from dht.core.identity import PeerId
 from dht.network import Address, RealNetwork
 from grid.transport.channel import initiate, respond
-from grid.transport.dialling import (
-    HOST_CHARS_MAX,
-    AddressBook,
-    format_address,
-    open_stream,
-    parse_address,
-)
+from grid.transport.dialling import AddressBook, open_stream
 from grid.transport.errors import ChannelClosed, PeerUnreachable
 from grid.transport.frames import MESSAGE, Frame, FrameQueue
 from grid.transport.hello import PEER, Hello

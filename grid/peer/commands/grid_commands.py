@@ -12,12 +12,12 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 import trio
 
+from dht.address import format_address
 from dht.core.identity import PeerId
 from dht.node import Unanswered
 from grid.ipc.control_client import ControlError
 from grid.peer.archive.archive import REMOVED
 from grid.peer.control import Call, Handler
-from grid.peer.home import format_address
 from grid.peer.members.profile import read_info, row
 from grid.peer.members.releases import Releases, read_any_info, update_checks
 from grid.peer.policy import refusals

@@ -24,6 +24,7 @@ import trio
 from msgspec.structs import replace
 
 from dht import invites
+from dht.address import format_address
 from dht.core.codec import decode, encode
 from dht.core.identity import peer_id
 from dht.core.invite import (
@@ -39,7 +40,6 @@ from dht.core.rates import Buckets
 from dht.core.records import RecordError
 from dht.core.statements import Admitted, Claim, Withdrawal, signed
 from grid.ipc.control_client import ControlError
-from grid.peer.home import format_address
 from grid.replication import aside
 from grid.storage.disk import write_file
 from grid.transport.errors import RemoteError

@@ -19,13 +19,14 @@ from typing import Any, Final, Literal, TypeAlias
 import trio
 
 import grid
+from dht.address import format_address
 from dht.core.identity import PeerId
 from dht.core.membership import Membership, Role
 from dht.core.messages import Count
 from dht.core.statements import NAME_CHARS_MAX
 from dht.network import Address
 from dht.node import Node, Unanswered
-from grid.peer.home import JoinOptions, format_address
+from grid.peer.home import JoinOptions
 from grid.peer.job_registry import JobRegistry
 from grid.peer.policy.trust import TrustList
 from grid.protocol import codec, features

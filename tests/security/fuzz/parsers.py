@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from cli.display.terminal import Filter, Screen
+from dht.address import parse_address
 from dht.core import codec as plain_codec
 from dht.core import datagram
 from dht.core.identity import Identity
@@ -41,7 +42,6 @@ from grid.scheduler.summary import unpack_outcome, unpack_shown
 from grid.scheduler.verify import differences
 from grid.storage.blobs.manifest import Manifest
 from grid.transport import compression, noise
-from grid.transport.dialling import parse_address
 from grid.transport.errors import HandshakeError
 from grid.transport.hello import Hello
 from grid.worker import archive, result_hashes

@@ -1,0 +1,53 @@
+"""Converts network addresses between `(host, port)` pairs and text such as "10.0.0.5:4743".
+
+Text comes from two sources, and each has its own parser. `parse_address` reads an address that
+another peer sent or that an invite contains, which must have a port that can be connected to.
+`parse_address_option` reads the value of an option such as `--listen`, in which a user may leave
+out the host or the port, or give port 0 to let the system choose.
+
+Every `grid` command imports this module, so it must not import anything slow, such as trio.
+"""
+
+from __future__ import annotations
+
+import re
+
+Address = tuple[str, int]
+"""A host and a port. The host is an IP address if the pair was read from a socket."""
+
+DEFAULT_PORT = 4743
+PORT_MAX = 65_535
+HOST_CHARS_MAX = 253
+"""The length of the longest host name that DNS allows (RFC 1035)."""
+UNSPECIFIED = ("", "0.0.0.0", "::", "*")
+"""The hosts that mean "every interface". Another machine cannot connect to them."""
+
+
+def format_address(address: Address) -> str:
+    """Return "host:port", with brackets around an IPv6 host."""
+    host, port = address
+    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+
+
+def parse_address(text: str) -> Address | None:
+    """Parse "HOST:PORT" or "[IPV6]:PORT" from a peer or an invite. Return None if it is invalid."""
+    host, colon, port = text.rpartition(":")
+    if not colon or not re.fullmatch(r"[0-9]{1,5}", port) or not 0 < int(port) <= PORT_MAX:
+        return None
+    if len(host) > HOST_CHARS_MAX or not host.isascii() or not host.isprintable() or " " in host:
+        return None
+    return host.removeprefix("[").removesuffix("]"), int(port)
+
+
+def parse_address_option(text: str) -> Address | None:
+    """Parse "HOST:PORT", "[IPV6]:PORT", "HOST" or ":PORT" as a user typed it.
+
+    The host defaults to "0.0.0.0" and the port to `DEFAULT_PORT`. Return None if `text` is invalid.
+    """
+    match = re.fullmatch(r"(?:\[([0-9a-fA-F:.%\w]+)\]|([^:\[\]\s/]*))(?::(\d{1,5}))?", text.strip())
+    if match is None or not text.strip():
+        return None
+    port = int(match[3]) if match[3] else DEFAULT_PORT
+    if port > PORT_MAX:
+        return None
+    return match[1] or match[2] or "0.0.0.0", port
