@@ -22,7 +22,7 @@ from simulations.host import Host
 from simulations.scene import Scene, SimJob
 
 if TYPE_CHECKING:
-    from grid.protocol.ranges import TaskRange
+    from grid.ipc.ranges import TaskRange
     from grid.scheduler.scheduler import Scheduler
 
 

@@ -12,10 +12,10 @@ import trio
 
 from dht.core import identity
 from dht.core.identity import PeerId
+from grid.ipc.ranges import TaskRange
 from grid.peer.jobs.hosted_jobs import HostedJobs
 from grid.peer.router import MessageRouter
 from grid.protocol.messages import AnyMessage
-from grid.protocol.ranges import TaskRange
 from grid.replication.journal.journal import Journal
 from grid.replication.raft import base, log
 from grid.replication.raft.log import Durable

@@ -15,10 +15,10 @@ from contextlib import suppress
 from typing import Final, NamedTuple
 
 from dht.core.identity import BadSignature, PeerId
+from grid.ipc.ranges import Range, RangeSet, TaskRange
 from grid.protocol import limits
 from grid.protocol.codec import CodecError
 from grid.protocol.errors import RefusedError
-from grid.protocol.ranges import Range, RangeSet, TaskRange
 from grid.protocol.signed import GRANT_DOMAIN, Grant, Signed, open_signed
 
 LINKS_MAX: Final = 128

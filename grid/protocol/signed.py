@@ -15,9 +15,9 @@ from typing import Any, Final, TypeVar
 import msgspec
 
 from dht.core.identity import Identity, PeerId, peer_id, verify
+from grid.ipc.ranges import TaskRange
 from grid.protocol import codec, limits
 from grid.protocol.errors import FencedError, RefusedError
-from grid.protocol.ranges import TaskRange
 
 DECLARATION_DOMAIN: Final = "grid/stage/1"
 GRANT_DOMAIN: Final = "grid/bundle/1"

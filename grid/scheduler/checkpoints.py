@@ -28,10 +28,10 @@ from typing import TYPE_CHECKING, Final
 import trio
 
 from grid.ipc import wire
+from grid.ipc.ranges import RangeSet
 from grid.protocol import limits
 from grid.protocol.errors import NotLeadingError, in_one_line
 from grid.protocol.job import Stored
-from grid.protocol.ranges import RangeSet
 from grid.replication.state.events import Checkpointed
 from grid.scheduler.replay.files import RecordedFiles
 from grid.storage import payload as payloads

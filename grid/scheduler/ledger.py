@@ -17,9 +17,9 @@ from collections.abc import Collection, Reversible
 from dataclasses import dataclass, field
 
 from grid.ipc import wire
+from grid.ipc.ranges import RangeSet, size_of
 from grid.protocol import limits
 from grid.protocol.errors import RefusedError
-from grid.protocol.ranges import RangeSet, size_of
 from grid.protocol.signed import StageOptions
 
 

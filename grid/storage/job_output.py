@@ -24,10 +24,10 @@ from typing import Any
 import trio
 
 from dht.core.identity import PeerId
+from grid.ipc.ranges import RangeSet
 from grid.platform.files import sync
 from grid.protocol import limits
 from grid.protocol.job import FINAL, PENDING, Outcome
-from grid.protocol.ranges import RangeSet
 
 CHUNK_BYTES_MAX = 256 << 10
 """The amount of output that one answer to a poll may carry."""

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 import trio
 
-from grid.protocol.ranges import TaskRange
+from grid.ipc.ranges import TaskRange
 
 if TYPE_CHECKING:
     from grid.worker.segment_store import HeldSegment

@@ -29,8 +29,8 @@ from typing import TYPE_CHECKING
 import trio
 
 from grid.ipc import wire
+from grid.ipc.ranges import RangeSet, TaskRange
 from grid.protocol import limits
-from grid.protocol.ranges import RangeSet, TaskRange
 from grid.storage.payload import Spool
 from grid.worker.fetches import Fetches
 from grid.worker.processes.fork_server import WorkerStartError

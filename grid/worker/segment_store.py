@@ -14,8 +14,8 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 
 from dht.core.identity import PeerId
+from grid.ipc.ranges import RangeSet
 from grid.protocol import limits
-from grid.protocol.ranges import RangeSet
 from grid.protocol.signed import StageOptions
 from grid.storage import payload as payloads
 from grid.storage.payload import Payload

@@ -21,8 +21,8 @@ from typing import TYPE_CHECKING, Protocol
 import trio
 
 from grid.ipc import wire
+from grid.ipc.ranges import TaskRange
 from grid.protocol import limits
-from grid.protocol.ranges import TaskRange
 from grid.storage.payload import Spool
 from grid.worker.processes.fork_server import WorkerStartError
 from grid.worker.scheduler_link import SchedulerLink

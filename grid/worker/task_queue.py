@@ -20,7 +20,7 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Callable, Iterable
 
-from grid.protocol.ranges import Range, RangeSet, TaskRange, joined, size_of
+from grid.ipc.ranges import Range, RangeSet, TaskRange, joined, size_of
 
 STEAL_RANGES_MAX = 64
 """The most ranges that one steal takes. It keeps their signed list to about a kilobyte."""

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from grid.ipc import wire
-from grid.protocol.ranges import RangeSet
+from grid.ipc.ranges import RangeSet
 from grid.storage import payload as payloads
 from grid.storage.payload import FileSlice, Payload, SharedFile, Spool
 from grid.worker.processes.channel import ChildGone

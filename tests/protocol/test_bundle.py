@@ -8,9 +8,9 @@ import msgspec
 import pytest
 
 from dht.core.identity import BadSignature
+from grid.ipc.ranges import TaskRange
 from grid.protocol import codec, limits
 from grid.protocol.errors import FencedError, RefusedError
-from grid.protocol.ranges import TaskRange
 from grid.protocol.signed import (
     COMPLETION_DOMAIN,
     DECLARATION_DOMAIN,

@@ -8,9 +8,9 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
 from dht.core.identity import PeerId
+from grid.ipc.ranges import RangeSet
 from grid.protocol import limits
 from grid.protocol.errors import RefusedError
-from grid.protocol.ranges import RangeSet
 from grid.scheduler.tasks.claims import ClaimTable
 
 A, B = PeerId(b"a" * 20), PeerId(b"b" * 20)

@@ -7,10 +7,10 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
+from grid.ipc.ranges import RangeSet
 from grid.ipc.wire import DIED
 from grid.protocol import limits
 from grid.protocol.errors import RefusedError
-from grid.protocol.ranges import RangeSet
 from grid.protocol.signed import StageOptions
 from grid.scheduler.ledger import Ledger, StageState
 

@@ -15,10 +15,10 @@ import trio.testing
 
 from dht.core.identity import PeerId
 from grid.ipc import wire
+from grid.ipc.ranges import TaskRange
 from grid.ipc.wire import DIED
 from grid.protocol import limits
 from grid.protocol.errors import RefusedError
-from grid.protocol.ranges import TaskRange
 from grid.protocol.signed import StageOptions
 from grid.scheduler.producer import Producer, post_body
 from grid.scheduler.scheduler import Scheduler

@@ -15,10 +15,10 @@ import trio.testing
 
 from dht.core.identity import Identity, PeerId
 from grid.ipc import wire
+from grid.ipc.ranges import Range, TaskRange
 from grid.protocol import limits
 from grid.protocol.errors import PeerError
 from grid.protocol.messages import Claims, Drop, Give, Nothing, Steal
-from grid.protocol.ranges import Range, TaskRange
 from grid.scheduler.tasks.speculation import LATE_S, Arrival, Speculator
 from tests.doubles.fakes import JOB, FakeChild, FakeProcesses, FakeQueue
 from tests.doubles.material import LEADER

@@ -13,9 +13,9 @@ import trio
 import trio.testing
 
 from grid.ipc import wire
+from grid.ipc.ranges import TaskRange
 from grid.ipc.wire import DIED, TIMEOUT
 from grid.protocol import limits
-from grid.protocol.ranges import TaskRange
 from grid.protocol.signed import StageOptions
 from grid.storage import payload as payloads
 from grid.worker.processes.fork_server import WorkerStartError

@@ -9,7 +9,7 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
-from grid.protocol.ranges import TaskRange
+from grid.ipc.ranges import TaskRange
 from grid.worker.task_queue import STEAL_RANGES_MAX, TaskQueue
 
 Task = tuple[int, int]

@@ -34,6 +34,7 @@ from grid.api.folders import changes
 from grid.api.folders.changes import Change
 from grid.api.folders.local_copy import open_inodes
 from grid.api.folders.private import Version
+from grid.ipc.ranges import Range, RangeSet
 from grid.ipc.temporary import TemporaryFolder
 from grid.platform.files import path_of
 
@@ -46,17 +47,7 @@ REMOVALS_MAX: Final = 10_000
 time.
 """
 
-Ranges: TypeAlias = tuple[tuple[int, int], ...]
-
-
-def _merged(*ranges: tuple[int, int]) -> Ranges:
-    merged: list[tuple[int, int]] = []
-    for start, end in sorted(ranges):
-        if merged and start <= merged[-1][1]:
-            merged[-1] = merged[-1][0], max(end, merged[-1][1])
-        elif start < end:
-            merged.append((start, end))
-    return tuple(merged)
+Ranges: TypeAlias = tuple[Range, ...]
 
 
 @dataclass
@@ -78,7 +69,7 @@ class _Copy:
 
     def close_gaps(self) -> bool:
         """Leave only the bytes that have arrived. Return whether there were others."""
-        if self.arrived == _merged((0, self.version.size)):
+        if self.arrived == tuple(RangeSet([(0, self.version.size)])):
             return False
         with open(self.path, "r+b") as file:
             for start, end in self.arrived:
@@ -128,13 +119,13 @@ class Leftovers:
                     copy.call, copy.removed = call, False
                 copy.version = version
             if version.base == copy.version.base and version.size >= 0:
-                copy.named = _merged(*copy.named, (version.start, version.size))
+                copy.named = tuple(RangeSet([*copy.named, (version.start, version.size)]))
                 mode = version.mode & 0o777 | 0o600
                 with contextlib.suppress(OSError):  # then it isn't whole, which is told
                     with open(os.open(copy.path, os.O_WRONLY | os.O_CREAT, mode), "wb") as file:
                         file.seek(start := version.size - len(change.data))
                         file.write(change.data)
-                    copy.arrived = _merged(*copy.arrived, (start, version.size))
+                    copy.arrived = tuple(RangeSet([*copy.arrived, (start, version.size)]))
 
     def _new_path(self) -> str:
         # TMPDIR is in the workspace, and /tmp would come home

@@ -25,9 +25,9 @@ from typing import Any, Final
 
 import msgspec
 
+from grid.ipc.ranges import Range, RangeSet
 from grid.protocol import features, limits
 from grid.protocol.job import Stored
-from grid.protocol.ranges import Range, RangeSet
 from grid.replication.state import events, records
 from grid.replication.state.events import JobEvent, Where
 from grid.replication.state.range_table import Row

@@ -18,7 +18,7 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Iterator
 from typing import Final, NamedTuple, TypeAlias
 
-from grid.protocol.ranges import Range
+from grid.ipc.ranges import Range
 
 BLOCK_ROWS_MAX: Final = 512
 """The maximum number of rows in a block. It limits the memory that one insertion has to move."""

@@ -24,8 +24,8 @@ from typing import Final, NamedTuple, Self
 
 import msgspec
 
+from grid.ipc.ranges import RangeSet
 from grid.protocol.job import Stored
-from grid.protocol.ranges import RangeSet
 from grid.replication.state.events import DIGEST_BYTES, StageOpened, TaskFailed, Where
 from grid.replication.state.range_table import RangeTable, Row
 

@@ -15,10 +15,10 @@ from typing import Final, TypeAlias
 
 import msgspec
 
+from grid.ipc.ranges import RangeSet
 from grid.protocol import codec, features, limits
 from grid.protocol.codec import CodecError
 from grid.protocol.job import Stored
-from grid.protocol.ranges import RangeSet
 from grid.replication.state.events import Checkpointed, FilesAnswered, StageOpened, TaskFailed
 from grid.replication.state.job_state import Dropped, JobState, Provisional
 from grid.replication.state.range_table import Columns

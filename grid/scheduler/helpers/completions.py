@@ -26,10 +26,10 @@ from typing import TYPE_CHECKING, NamedTuple
 import trio
 
 from grid.ipc import wire
+from grid.ipc.ranges import RangeSet, TaskRange
 from grid.protocol.errors import FencedError, NotLeadingError, RefusedError
 from grid.protocol.job import Stored
 from grid.protocol.messages import Accepted
-from grid.protocol.ranges import RangeSet, TaskRange
 from grid.protocol.signed import (
     COMPLETION_DOMAIN,
     Completion,

@@ -27,6 +27,7 @@ from typing import TYPE_CHECKING
 import trio
 
 from dht.core.identity import Identity, PeerId
+from grid.ipc.ranges import Range, TaskRange
 from grid.protocol import limits
 from grid.protocol.errors import FencedError, RefusedError
 from grid.protocol.messages import (
@@ -47,7 +48,6 @@ from grid.protocol.messages import (
     RelayClosed,
     Steal,
 )
-from grid.protocol.ranges import Range, TaskRange
 from grid.protocol.signed import (
     DECLARATION_DOMAIN,
     Signed,

@@ -24,7 +24,7 @@ from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
 from dht.core.identity import PeerId
-from grid.protocol.ranges import Range, RangeSet
+from grid.ipc.ranges import Range, RangeSet
 
 MOVE_BYTES_MIN: Final = 1 << 20
 """Smaller amounts of data are ignored. Moving them is as fast as handing a task to another peer."""

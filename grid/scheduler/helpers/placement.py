@@ -18,9 +18,9 @@ from typing import TYPE_CHECKING
 import trio
 
 from dht.core.identity import PeerId
+from grid.ipc.ranges import Range, RangeSet, TaskRange
 from grid.protocol import limits
 from grid.protocol.errors import RefusedError
-from grid.protocol.ranges import Range, RangeSet, TaskRange
 from grid.scheduler.helpers.locality import Choice, Locality, Read
 from grid.storage.blobs.blob import BlobId
 from grid.storage.copy_plan import COPY_BYTES_PER_S

@@ -15,11 +15,11 @@ from typing import TYPE_CHECKING
 import trio
 
 from dht.core.identity import BadSignature, PeerId
+from grid.ipc.ranges import TaskRange
 from grid.protocol import limits
 from grid.protocol.codec import CodecError
 from grid.protocol.errors import PeerError
 from grid.protocol.messages import Give, GrantTaken, Message, Steal
-from grid.protocol.ranges import TaskRange
 from grid.protocol.signed import check_grant
 from grid.scheduler.tasks.dispatcher import Dispatcher
 from grid.transport.errors import TransportError

@@ -36,9 +36,9 @@ from typing import Any, NamedTuple, TypeAlias
 
 import msgspec
 
+from grid.ipc.ranges import Range, RangeSet
 from grid.ipc.segment_format import CALL
 from grid.protocol.job import Stored
-from grid.protocol.ranges import Range, RangeSet
 from grid.protocol.signed import StageOptions
 from grid.replication.state.events import RangeDone, TaskFailed, Where
 from grid.replication.state.job_state import JobState

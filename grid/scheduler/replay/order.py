@@ -22,7 +22,7 @@ from __future__ import annotations
 from heapq import heappop, heappush
 from typing import Generic, NamedTuple, TypeVar
 
-from grid.protocol.ranges import Range, RangeSet
+from grid.ipc.ranges import Range, RangeSet
 from grid.replication.state.range_table import RangeTable
 
 T = TypeVar("T")

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 
-from grid.protocol.ranges import Range
+from grid.ipc.ranges import Range
 
 
 class ReplayedOutput:

@@ -26,9 +26,9 @@ import trio
 
 from grid.ipc import segment_hints as cuts
 from grid.ipc import wire
+from grid.ipc.ranges import RangeSet, TaskRange
 from grid.protocol import limits
 from grid.protocol.job import Stored
-from grid.protocol.ranges import RangeSet, TaskRange
 from grid.replication.state.events import DIGEST_BYTES, RangeDone, Redo, TaskFailed, Where
 from grid.scheduler.lost_blobs import DISCARDED_NEEDED
 from grid.scheduler.replay.matching import RecordMatcher, Reuse

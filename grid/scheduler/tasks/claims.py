@@ -20,9 +20,9 @@ import math
 from collections.abc import Iterable, Mapping
 
 from dht.core.identity import PeerId
+from grid.ipc.ranges import RangeSet
 from grid.protocol import limits
 from grid.protocol.errors import RefusedError
-from grid.protocol.ranges import RangeSet
 
 StageRanges = Mapping[int, Iterable[tuple[int, int]]]
 

@@ -25,10 +25,10 @@ import trio
 
 from dht.core.identity import PeerId
 from grid.ipc import wire
+from grid.ipc.ranges import RangeSet, TaskRange
 from grid.protocol import limits
 from grid.protocol.errors import RefusedError
 from grid.protocol.job import JobId
-from grid.protocol.ranges import RangeSet, TaskRange
 from grid.protocol.signed import StageOptions, segment_name
 from grid.scheduler.ledger import Ledger, StageState
 from grid.scheduler.recorder import Recorder

@@ -18,11 +18,11 @@ from collections.abc import Sequence
 from typing import Final
 
 from dht.core.identity import PeerId
+from grid.ipc.ranges import RangeSet
 from grid.protocol import limits
 from grid.protocol.errors import RefusedError
 from grid.protocol.grant_chain import GrantTable, Leadership, Link, open_chain
 from grid.protocol.messages import Ranges
-from grid.protocol.ranges import RangeSet
 from grid.protocol.signed import Signed
 
 UNPROVEN_HEARTBEATS_MAX: Final = 3

@@ -14,8 +14,8 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Mapping
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
+from grid.ipc.ranges import TaskRange
 from grid.protocol.messages import Give, Steal
-from grid.protocol.ranges import TaskRange
 
 if TYPE_CHECKING:
     from dht.core.identity import PeerId

@@ -26,8 +26,8 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 import trio
 
 from dht.core.identity import PeerId
+from grid.ipc.ranges import RangeSet, TaskRange
 from grid.protocol import limits
-from grid.protocol.ranges import RangeSet, TaskRange
 
 if TYPE_CHECKING:
     from grid.scheduler.ledger import Ledger

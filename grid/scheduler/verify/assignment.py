@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, Final
 import trio
 
 from dht.core.identity import PeerId
+from grid.ipc.ranges import Range, RangeSet, TaskRange
 from grid.protocol import limits
-from grid.protocol.ranges import Range, RangeSet, TaskRange
 from grid.scheduler.verify.validator import PATIENCE_S
 from grid.worker.task_queue import STEAL_RANGES_MAX, TaskQueue
 

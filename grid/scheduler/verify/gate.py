@@ -14,9 +14,9 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Any
 
+from grid.ipc.ranges import TaskRange
 from grid.ipc.verification import LEFT_BEHIND, Mode, parse_mode
 from grid.protocol.job import FAILED
-from grid.protocol.ranges import TaskRange
 from grid.scheduler.recorder import EventRecorder
 from grid.scheduler.tasks.result_gate import GateContext, Granting, OpenGate, ResultGate
 from grid.scheduler.verify.account import Account

@@ -27,8 +27,8 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Final, NamedTuple
 
 from dht.core.identity import PeerId
+from grid.ipc.ranges import RangeSet, TaskRange
 from grid.ipc.verification import BATCH_TASKS_MAX, Mode
-from grid.protocol.ranges import RangeSet, TaskRange
 from grid.scheduler.verify.escrow import LAG_RESULTS, Ballot, Escrow
 from grid.scheduler.verify.ruling import DOUBTS, FAILS, Basis, Ruling, Vote, count_owners, rule
 from grid.scheduler.verify.trust import Trust

@@ -25,11 +25,11 @@ import trio
 from dht.core.identity import BadSignature, Identity, PeerId, verify
 from dht.core.membership import Chain
 from grid.ipc import wire
+from grid.ipc.ranges import TaskRange
 from grid.ipc.verification import Mode
 from grid.protocol import codec
 from grid.protocol.errors import RefusedError
 from grid.protocol.evidence import RECEIPT_DOMAIN, Receipt
-from grid.protocol.ranges import TaskRange
 from grid.protocol.signed import Signed, segment_name, sign
 from grid.scheduler.verify import runs
 from grid.scheduler.verify.account import Account

@@ -20,8 +20,8 @@ from collections import OrderedDict
 import trio
 
 from dht.core.identity import PeerId
+from grid.ipc.ranges import RangeSet
 from grid.protocol.messages import Chunks, Fetching
-from grid.protocol.ranges import RangeSet
 from grid.storage.blobs.blob import (
     BLOB_ID_BYTES,
     CHECKED_SUFFIX,

@@ -30,8 +30,8 @@ from collections.abc import Awaitable, Callable, Sequence
 import trio
 
 from dht.core.identity import PeerId
+from grid.ipc.ranges import RangeSet
 from grid.protocol.messages import Chunks
-from grid.protocol.ranges import RangeSet
 from grid.storage.blobs.blob import BLOB_ID_BYTES, BlobId, chunk_span
 from grid.storage.blobs.writer import Writer
 

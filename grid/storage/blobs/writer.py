@@ -19,7 +19,7 @@ from pathlib import Path
 
 from blake3 import blake3
 
-from grid.protocol.ranges import RangeSet
+from grid.ipc.ranges import RangeSet
 from grid.storage.blobs.blob import (
     BLOB_ID_BYTES,
     CHUNK_BYTES,

@@ -23,12 +23,12 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 import trio
 
 from dht.core.identity import Identity
+from grid.ipc.ranges import RangeSet, TaskRange
 from grid.ipc.verification import BATCH_TASKS_MAX
 from grid.protocol import codec, limits
 from grid.protocol.evidence import RECEIPT_DOMAIN, Receipt
 from grid.protocol.job import JobId
 from grid.protocol.messages import Completed
-from grid.protocol.ranges import RangeSet, TaskRange
 from grid.protocol.signed import COMPLETION_DOMAIN, Completion, ResultRange, TaskFailure, sign
 from grid.storage import payload as payloads
 from grid.storage.payload import FileSlice, Payload

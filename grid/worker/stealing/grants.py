@@ -39,9 +39,9 @@ import msgspec
 import trio
 
 from dht.core.identity import Identity, PeerId
+from grid.ipc.ranges import TaskRange, joined
 from grid.protocol import grant_chain, limits
 from grid.protocol.messages import Give, Steal
-from grid.protocol.ranges import TaskRange, joined
 from grid.protocol.signed import GRANT_DOMAIN, Declaration, Grant, SegmentRef, Signed, sign
 from grid.storage import payload as payloads
 from grid.worker.segments import Segment

@@ -24,6 +24,7 @@ from typing import Final
 import trio
 
 from dht.core.identity import PeerId
+from grid.ipc.ranges import RangeSet, TaskRange
 from grid.protocol import limits
 from grid.protocol.errors import FencedError, RefusedError
 from grid.protocol.grant_chain import (
@@ -36,7 +37,6 @@ from grid.protocol.grant_chain import (
 )
 from grid.protocol.job import JobId
 from grid.protocol.messages import Give, GrantChain
-from grid.protocol.ranges import RangeSet, TaskRange
 from grid.protocol.signed import (
     Declaration,
     Grant,

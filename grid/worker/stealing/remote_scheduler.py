@@ -27,6 +27,7 @@ import trio
 
 from dht.core.identity import Identity, PeerId
 from grid.ipc import wire
+from grid.ipc.ranges import RangeSet, TaskRange
 from grid.protocol import limits
 from grid.protocol.errors import RefusedError
 from grid.protocol.gossip.needs import in_words
@@ -48,7 +49,6 @@ from grid.protocol.messages import (
     Release,
     Steal,
 )
-from grid.protocol.ranges import RangeSet, TaskRange
 from grid.protocol.signed import TaskFailure, segment_name
 from grid.storage.job_blobs import JobData, Task, relayed
 from grid.storage.needed import Needed

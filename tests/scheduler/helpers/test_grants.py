@@ -16,6 +16,7 @@ from blake3 import blake3
 
 from dht.core.identity import BadSignature, PeerId
 from grid.ipc import frames, wire
+from grid.ipc.ranges import TaskRange
 from grid.protocol import codec, limits
 from grid.protocol.errors import FencedError, RefusedError
 from grid.protocol.messages import (
@@ -33,7 +34,6 @@ from grid.protocol.messages import (
     RelayClosed,
     Steal,
 )
-from grid.protocol.ranges import TaskRange
 from grid.protocol.signed import (
     COMPLETION_DOMAIN,
     DECLARATION_DOMAIN,

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dht.core.identity import PeerId
-from grid.protocol.ranges import RangeSet
+from grid.ipc.ranges import RangeSet
 from grid.scheduler.helpers.locality import DELAY_S_MAX, Locality, Read
 
 A, B, C = (PeerId(bytes([n]) * 20) for n in range(3))

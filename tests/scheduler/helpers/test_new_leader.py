@@ -14,6 +14,7 @@ import trio.testing
 from blake3 import blake3
 
 from grid.ipc import wire
+from grid.ipc.ranges import TaskRange
 from grid.protocol import limits
 from grid.protocol.errors import FencedError, RefusedError
 from grid.protocol.messages import (
@@ -28,7 +29,6 @@ from grid.protocol.messages import (
     RelayClosed,
     Steal,
 )
-from grid.protocol.ranges import TaskRange
 from grid.protocol.signed import COMPLETION_DOMAIN, Completion, open_signed, segment_name
 from grid.worker.stealing.completions import UNACKNOWLEDGED_MAX
 from grid.worker.worker_handle import WorkerHandle

@@ -9,8 +9,8 @@ import trio
 from trio.testing import MockClock
 
 from grid.ipc import wire
+from grid.ipc.ranges import TaskRange
 from grid.protocol.messages import Give, Have, Nothing, Poke
-from grid.protocol.ranges import TaskRange
 from grid.storage.copy_plan import COPY_BYTES_PER_S
 from tests.doubles.fakes import JOB, segment_bytes
 from tests.doubles.team import Team

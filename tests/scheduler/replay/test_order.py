@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 
-from grid.protocol.ranges import RangeSet
+from grid.ipc.ranges import RangeSet
 from grid.scheduler.replay.order import Offer, Order
 
 

@@ -12,8 +12,8 @@ import trio
 from trio.testing import MockClock
 
 from dht.core.identity import PeerId
+from grid.ipc.ranges import RangeSet
 from grid.protocol.messages import Chunks, Fetching, decode, encode
-from grid.protocol.ranges import RangeSet
 from grid.storage.blobs.blob import BLOB_ID_BYTES, CHUNK_BYTES, BlobId, BlobMissing, blob_id
 from grid.storage.blobs.fetch import Fetcher
 from grid.storage.blobs.serving import BlobServer

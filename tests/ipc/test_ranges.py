@@ -9,7 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
-from grid.protocol.ranges import INDEX_MAX, RangeSet
+from grid.ipc.ranges import INDEX_MAX, RangeSet
 
 BOUND = 40
 pairs = st.tuples(st.integers(0, BOUND), st.integers(0, BOUND)).map(lambda p: (min(p), max(p)))
