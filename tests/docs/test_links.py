@@ -1,13 +1,15 @@
-"""Every relative link in a Markdown file leads to a file, and to a heading if it has an anchor."""
+"""Links in Markdown files lead to files and headings, and the source files named there exist."""
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 from urllib.parse import unquote, urlsplit
 
 import pytest
 
 from tests.docs import markdown
+from tests.program import ROOT
 
 
 def broken_links(page: Path) -> list[str]:
@@ -44,3 +46,12 @@ def test_missing_files_and_headings_are_found(tmp_path):
         "#limits: no such heading",
         "d.md: no such file",
     ]
+
+
+@pytest.mark.parametrize("page", markdown.all_pages(), ids=markdown.name)
+def test_source_files_that_a_page_names_exist(page):
+    folders = [ROOT, ROOT / "grid", page.parent]
+    packages = {path.name for folder in folders for path in folder.iterdir() if path.is_dir()}
+    named = re.findall(r"`((\w+)/[\w/]+\.py)`", markdown.read(page))
+    paths = [path for path, package in named if package in packages]
+    assert [path for path in paths if not any((top / path).exists() for top in folders)] == []
